@@ -35,7 +35,7 @@ from alerts.schedulers.base import SchedulerSender
 from alerts.schedulers.launcher import RESTART, LauncherRestarts
 from alerts.schedulers.outdated import LateOrders
 from alerts.schedulers.watch import SchedulerWatch
-from alerts.schedulers.witness_client import Report, WitnessClient
+from alerts.schedulers.witness_client import Report, SignalSender
 from alerts.sender import Attempt, Sender
 from alerts.webhook_schema import read_message
 from detectors.ledger import make_ledger
@@ -79,8 +79,8 @@ PARALLEL: Final = 64
 PARALLEL_TARGET: Final = 16
 #: Rows read in one turn. The batch grows to the maximum only while all of its rows belong to
 #: targets that accept nothing now.
-PAGE: Final = 96
-PAGE_MAX: Final = 16384
+BATCH_ROWS: Final = 96
+BATCH_ROWS_MAX: Final = 16384
 #: Targets that have accepted nothing for this long are more than busy, seconds.
 BLOCKED_SECONDS: Final = 0.1
 #: How often a standby checks whether the lease is free, seconds.
@@ -262,7 +262,7 @@ class Deliverer:
         self._recent: dict[str, tuple[int, float]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._task_ended = asyncio.Event()
-        self._batch_limit = PAGE
+        self._batch_limit = BATCH_ROWS
         self._started_t = 0.0
         #: Monotonic time until which deliveries may start; 0 without the lease.
         self._send_until = 0.0
@@ -375,9 +375,9 @@ class Deliverer:
             self._started_t = now
         is_blocked = now - self._started_t >= BLOCKED_SECONDS and len(self._tasks) < PARALLEL
         if len(rows) == self._batch_limit and is_blocked:
-            self._batch_limit = min(self._batch_limit * 4, PAGE_MAX)
-        elif started or len(rows) < PAGE:
-            self._batch_limit = PAGE
+            self._batch_limit = min(self._batch_limit * 4, BATCH_ROWS_MAX)
+        elif started or len(rows) < BATCH_ROWS:
+            self._batch_limit = BATCH_ROWS
 
     def _is_stale(self, row: OutboxRow, now: float) -> bool:
         """Return whether the row was read from a replica that lacks our own last attempt."""
@@ -598,7 +598,7 @@ def _witness_reports(config: Config) -> Report | None:
     witnesses = config.get(WitnessSection)
     security = config.get(SecuritySection)
     can_send = witnesses.members and (security.node_key_file or security.agent_token_file)
-    return WitnessClient(witnesses, security).send if can_send else None
+    return SignalSender(witnesses, security).send if can_send else None
 
 
 def _node_checks(config: Config, ledger: Ledger, report: Report | None) -> NodeCheckRunner | None:

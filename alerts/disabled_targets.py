@@ -11,7 +11,7 @@ from typing import Final
 
 from alerts.audit import audit_entry
 from detectors.ledger.incident_record import iso
-from detectors.ledger.protocol import Control, Ledger, Origin, encode_body
+from detectors.ledger.protocol import CommandOrigin, Control, Ledger, encode_body
 from outrider.cli.options import user_name
 
 #: Kind of the ledger's control records for disabled targets.
@@ -91,7 +91,7 @@ class DisabledTargets:
 
     async def record(self, target: str, reason: str) -> None:
         """Record that a target answered 410."""
-        origin = Origin(who="deliverer", reason=reason, wall=iso(time.time()))
+        origin = CommandOrigin(who="deliverer", reason=reason, wall=iso(time.time()))
         await self._ledger.put_control(
             Control(kind=CONTROL_KIND, key=target, body=encode_body(origin))
         )
@@ -124,7 +124,7 @@ async def enable_target(ledger: Ledger, target: str, reason: str) -> bool:
     if target not in {record.target for record in await disabled_targets(ledger)}:
         return False
     await ledger.put_control(
-        Control(kind=CONTROL_KIND, key=target, body=encode_body(Origin()), seconds_left=0)
+        Control(kind=CONTROL_KIND, key=target, body=encode_body(CommandOrigin()), seconds_left=0)
     )
     await ledger.put_audit([audit_entry(user_name(), "enable", reason, target=target)])
     return True

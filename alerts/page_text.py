@@ -15,9 +15,9 @@ from detectors.ledger.views import DeliveryView, IncidentView
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig
 from outrider.incidents import NEEDS_APPROVAL
+from outrider.outage_text import full_text, headline, idle_gpus, restart_advice
 from outrider.shell_commands import COMMAND_IN_TEXT, outrider_command
 from outrider.signals import Subject
-from outrider.standstill_text import full_text, headline, idle_gpus, restart_advice
 
 #: Pieces of evidence in a page; the console and the export have all of them.
 EVIDENCE_MAX: Final = 6

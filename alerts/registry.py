@@ -12,7 +12,7 @@ import msgspec
 
 from alerts.schedulers.base import SchedulerSender
 from alerts.schedulers.witness_client import Report
-from alerts.sender import Sender, Surroundings
+from alerts.sender import Sender, SenderContext
 from detectors.ledger.protocol import Ledger
 from outrider.config.alerts import AlertsConfig
 from outrider.errors import InputError
@@ -46,7 +46,7 @@ def make_senders(
     """
     senders: list[Sender] = []
     scheduler_senders: list[SchedulerSender] = []
-    for sender in _configured(Surroundings(settings, ledger, site, switches)):
+    for sender in _configured(SenderContext(settings, ledger, site, switches)):
         if isinstance(sender, SchedulerSender):
             scheduler_senders.append(sender)
         else:
@@ -69,7 +69,7 @@ def make_senders(
     return [*senders, *scheduler_senders]
 
 
-def _configured(around: Surroundings) -> Iterator[Sender]:
+def _configured(around: SenderContext) -> Iterator[Sender]:
     """Yield the sender of each table in `[alerts]`. Raises InputError."""
     settings = around.settings
     points = {

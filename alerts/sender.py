@@ -11,6 +11,7 @@ import structlog
 
 from detectors.ledger.protocol import Ledger, OutboxRow
 from outrider.config.alerts import AlertsConfig
+from outrider.deprecation import renamed_names
 from outrider.incidents import ResultDetail
 from outrider.system.tls import client_context
 
@@ -38,7 +39,7 @@ class Attempt:
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class SenderContext:
     """What the entry point of a target gets besides its own table.
 
     Attributes:
@@ -182,3 +183,6 @@ def unreachable(error: Exception) -> Attempt:
     """Return the outcome of an attempt whose connection failed."""
     reason = f"cannot be reached: {error}"
     return Attempt(outcome="retry", reason=reason, reason_code="unreachable")
+
+
+__getattr__ = renamed_names(__name__, Surroundings="SenderContext")

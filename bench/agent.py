@@ -268,7 +268,9 @@ class Bench:
                 "copy_bytes": 4096,
             }
             writers.append(
-                progress_page.Writer(progress_page.open_page(caller.request(hello)["progress"]))
+                progress_page.ProgressWriter(
+                    progress_page.open_progress_page(caller.request(hello)["progress"])
+                )
             )
             self.connections.append(caller)
 

@@ -16,7 +16,7 @@ import random
 import time
 from collections import Counter, defaultdict
 
-from drills.simulate.hangs import Layout
+from drills.simulate.hangs import ParallelLayout
 from drills.simulate.stalled_cluster import (
     HANGS,
     PAUSES,
@@ -61,7 +61,7 @@ def pauses(options: argparse.Namespace, rng: random.Random) -> None:
 
 
 def cost(ranks: int, rng: random.Random) -> None:
-    job = StalledJob("pipeline", Layout(8, 4, ranks // 32, 4), range(0), 1000)
+    job = StalledJob("pipeline", ParallelLayout(8, 4, ranks // 32, 4), range(0), 1000)
     victim = rng.randrange(len(job.programs))
     stall = Stall("host", job, victim, len(job.programs[victim]) // 2, "sleep", gpus=8)
     began = time.process_time()

@@ -26,7 +26,7 @@ import torch
 from collectors.agent.partner import PartnerSettings
 from collectors.agent.partner_copies import CopyReceiver
 from collectors.agent.partner_sender import CopySender
-from collectors.agent.slots import RankIdentity
+from collectors.agent.slots import ConnectedRank
 from outrider.protocol import area
 from outrider.protocol.copy_wire import receive_into
 from outrider.sdk.save import writer
@@ -123,10 +123,10 @@ def commit_costs(root, memory, ranks, tensors):
 
     write_entries(range(ranks - 8))
     first, other = (CommitWatch(spec, STEP, "emergency") for _ in range(2))
-    first.poll(0.0, patience_over=True)
-    poll = cost(lambda: other.poll(0.0, patience_over=True))
+    first.poll(0.0, timed_out=True)
+    poll = cost(lambda: other.poll(0.0, timed_out=True))
     write_entries(range(ranks - 8, ranks))
-    commit = cost(lambda: try_complete(spec, patience_over=True))  # reads every entry
+    commit = cost(lambda: try_complete(spec, timed_out=True))  # reads every entry
     restore = cost(lambda: usable_sets(root, "j", slot=ranks - 1).sets)
     return {
         "manifest_megabytes": (folder / "MANIFEST.json").stat().st_size / 1e6,
@@ -179,13 +179,13 @@ def send_speeds(memory, copies, label):
     receiver = CopyReceiver(settings("receiver"))
     threading.Thread(target=receiver.run, daemon=True).start()
     partner = f"127.0.0.1:{receiver.port}#n2"
-    rank = RankIdentity(job="j", slot=0, rank=0, copy_bytes=label.length, partner=partner)
+    rank = ConnectedRank(job="j", slot=0, rank=0, copy_bytes=label.length, partner=partner)
     (memory / "slots/j.0.1.json").write_bytes(msgspec.json.encode(rank))
     sender = CopySender(settings("sender"))
     target = memoryview(mmap.mmap(-1, label.length))
 
     def ours(number):
-        copies.mark(
+        copies.set_label(
             area.Label(half=0, state="whole", step=number, length=label.length, cause=label.cause)
         )
         assert sender.send_new() == 1

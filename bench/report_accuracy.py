@@ -47,7 +47,7 @@ def history_seconds(folder: Path) -> tuple[float, float]:
     time.accounts = {account.job: account for account in files.read_accounts()}
     # In the order of writing, not of their dates: a campaign sets the witnesses' clock.
     spells = list(
-        {spell.begin: spell for spell in (*files.spells(0), *time.open_spells())}.values()
+        {spell.begin: spell for spell in (*files.intervals(0), *time.open_intervals())}.values()
     )
     trained = [at for at, spell in enumerate(spells) if spell.use == "train"]
     seconds: Counter[str] = Counter()

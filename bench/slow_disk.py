@@ -39,7 +39,7 @@ run = outrider.attach(model=model, optimizer=optimizer, save_every_steps=killed_
 restored = run.restore()
 if os.path.exists("killed"):
     restored = -1 if restored is None else restored
-    is_right = all((one - (100 * rank + restored + 1)).abs().max() < 0.01 for one in model)
+    is_right = all((weight - (100 * rank + restored + 1)).abs().max() < 0.01 for weight in model)
     source = run.restored_from or "nothing"
     print(f"restored {restored} from {source} right {is_right} at {time.time()}")
     sys.stdout.flush()
@@ -53,8 +53,8 @@ for _ in range(killed_in + 1):
             print(f"killed at {time.time()}", flush=True)
             os.kill(os.getpid(), signal.SIGKILL)
         dist.barrier()
-        for one in model:
-            one.grad = gradient
+        for parameter in model:
+            parameter.grad = gradient
         optimizer.step()
 """
 

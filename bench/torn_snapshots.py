@@ -26,7 +26,7 @@ from outrider.snapshots import raise_fence
 from outrider.snapshots.publish import SnapshotSpec
 from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.shard import lay_out
-from outrider.snapshots.soundness import why_unsound
+from outrider.snapshots.validation import why_invalid
 
 WORLD = 4
 FACTS = {
@@ -109,7 +109,7 @@ def main() -> int:
             assert ended == [signal.SIGKILL] * WORLD, "a writer failed by itself"
             found = usable_sets(root, "j")
             wrong = [damaged.reason for damaged in found.damaged]
-            wrong += filter(None, (why_unsound(snapshot, values=False) for snapshot in found.sets))
+            wrong += filter(None, (why_invalid(snapshot, values=False) for snapshot in found.sets))
             step = found.sets[0].step if found.sets else -1
             if wrong or step < newest:
                 partial += 1

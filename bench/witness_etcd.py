@@ -20,7 +20,7 @@ from typing import Any
 from detectors.ledger.etcd import EtcdLedger
 from detectors.ledger.protocol import Commit, LedgerError
 from drills.harness.etcd import EtcdCluster
-from drills.harness.processes import Processes
+from drills.harness.processes import ChildProcesses
 from outrider.config.ledger import LedgerSection
 
 SECONDS, KILL_AFTER = 12.0, 4.0
@@ -35,7 +35,7 @@ def leads(client: str) -> bool:
     return False
 
 
-async def measure(members: Processes, urls: dict[str, str]) -> None:
+async def measure(members: ChildProcesses, urls: dict[str, str]) -> None:
     leader, *_ = members.until(
         lambda: [name for name, url in urls.items() if leads(url)], "etcd has no leader", 30.0
     )
@@ -77,7 +77,7 @@ def main() -> int:
     if shutil.which("etcd") is None:
         print("witness_etcd: no etcd here; nothing measured")
         return 0
-    with tempfile.TemporaryDirectory() as folder, Processes(Path(folder)) as members:
+    with tempfile.TemporaryDirectory() as folder, ChildProcesses(Path(folder)) as members:
         cluster = EtcdCluster(Path(folder), 3, *OPTIONS)
         for name, command in cluster.commands.items():
             members.start(name, *command)

@@ -3,7 +3,8 @@
 An exporter that is down or hung is an error of this collector, never a healthy GPU. The XID gauge
 keeps its last code, so it counts as an event only if it changes after the first scrape.
 Faults: `gpu.*`. Cost: one scrape of about 100 kB per interval. Privileges: none.
-Source: `outrider/parsers/dcgm.py`; the exporter's counters file is `deploy/dcgm-counters.csv`.
+Source: `outrider/parsers/scrapes/dcgm.py`; the exporter's counters file is
+`deploy/dcgm-counters.csv`.
 """
 
 import math
@@ -23,8 +24,8 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.config.collectors import CollectorsSection
-from outrider.parsers.dcgm import REASONS, GpuLabels, gpu_labels, gpu_measure
-from outrider.parsers.exposition import BadSampleError, ExpositionReader
+from outrider.parsers.scrapes.dcgm import REASONS, GpuLabels, gpu_labels, gpu_measure
+from outrider.parsers.scrapes.exposition import BadSampleError, ExpositionReader
 from outrider.signals import Signal, SignalData
 
 #: The exporter refreshes its values every 30 s by default, and answers within about 10 ms.
@@ -52,7 +53,7 @@ _KINDS: dict[str, tuple[str, str]] = {
 }
 
 
-class GpuPage:
+class GpuScrape:
     """The values of one GPU in a scrape: measure -> part -> value."""
 
     def __init__(self, labels: GpuLabels) -> None:
@@ -65,12 +66,12 @@ class GpuPage:
         return sum(parts.values()) if parts else None
 
 
-def parse_page(text: str, reader: ExpositionReader) -> tuple[dict[str, GpuPage], int, int]:
+def parse_scrape(text: str, reader: ExpositionReader) -> tuple[dict[str, GpuScrape], int, int]:
     """Parse a scrape: GPUs by UUID or index, number of series, number of invalid lines.
 
     A last line without a newline is ignored, because it may be cut off.
     """
-    gpus: dict[str, GpuPage] = {}
+    gpus: dict[str, GpuScrape] = {}
     series = 0
     bad = 0
     for line in text[: text.rfind("\n") + 1].split("\n"):
@@ -89,7 +90,7 @@ def parse_page(text: str, reader: ExpositionReader) -> tuple[dict[str, GpuPage],
         labels = gpu_labels(sample.labels)
         key = labels.uuid or (str(labels.gpu) if labels.gpu is not None else "")
         if key:
-            scraped = gpus.setdefault(key, GpuPage(labels))
+            scraped = gpus.setdefault(key, GpuScrape(labels))
             scraped.values.setdefault(measure, {})[part] = sample.value * factor
     return gpus, series, bad
 
@@ -124,7 +125,7 @@ class Dcgm(Collector):
     def read(self, now: float) -> Outcome:
         self.track_call("dcgm-exporter")
         url = self.context.section.dcgm_url
-        gpus, series, bad = parse_page(self._fetcher.get(url) or "", self._reader)
+        gpus, series, bad = parse_scrape(self._fetcher.get(url) or "", self._reader)
         if not series or bad > BAD_SHARE_MAX * (bad + series):
             raise CollectorError(f"{url}: {series} series and {bad} invalid lines")
         signals = self._xid_signals(gpus, now)
@@ -137,12 +138,12 @@ class Dcgm(Collector):
         ]
         return Readings(signals=signals, samples=samples)
 
-    def _subject(self, scraped: GpuPage) -> GpuNames:
+    def _subject(self, scraped: GpuScrape) -> GpuNames:
         known = self._inventory.by_uuid(scraped.labels.uuid)
         pci = normalize_pci(scraped.labels.pci) if scraped.labels.pci else known and known.pci
         return {"gpu": scraped.labels.gpu, "uuid": scraped.labels.uuid, "pci": pci or None}
 
-    def _xid_signals(self, gpus: dict[str, GpuPage], now: float) -> list[Signal]:
+    def _xid_signals(self, gpus: dict[str, GpuScrape], now: float) -> list[Signal]:
         signals = []
         before = self._xids
         self._xids = {}
@@ -168,7 +169,7 @@ class Dcgm(Collector):
             ]
         return signals
 
-    def _gpu_signals(self, key: str, scraped: GpuPage, now: float) -> list[Signal]:
+    def _gpu_signals(self, key: str, scraped: GpuScrape, now: float) -> list[Signal]:
         subject = self._subject(scraped)
         state: SignalData = {
             name: total for name in _STATE if (total := scraped.total(name)) is not None

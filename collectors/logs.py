@@ -39,11 +39,11 @@ from outrider.parsers.text.prefixes import YEAR_UNKNOWN
 from outrider.parsers.text.wrappers import Unwrapper
 from outrider.parsers.training.job_messages import error_signal
 from outrider.parsers.training.loss_names import is_among_moving_targets
-from outrider.parsers.training.multiline_errors import with_own_reasons
+from outrider.parsers.training.multiline_errors import with_multiline_reasons
 from outrider.parsers.training.scanner import Scanner, to_signal
-from outrider.parsers.training.trailing_errors import LastWords
+from outrider.parsers.training.trailing_errors import TrailingErrorFinder
 from outrider.protocol.wire import UNREADABLE
-from outrider.signals import Signal, as_figure
+from outrider.signals import Signal, as_metric_value
 from outrider.system.safe_paths import open_users_file
 
 CHECK_SECONDS = 1.0
@@ -256,7 +256,7 @@ def parse_json_step(line: str) -> tuple[int, dict[str, float]] | None:
     step = next((value for key in _STEP_KEYS if _is_number(value := record.get(key))), None)
     metrics = {}
     for name, keys in _METRIC_KEYS.items():
-        values = (as_figure(record.get(key)) for key in keys)
+        values = (as_metric_value(record.get(key)) for key in keys)
         value = next((value for value in values if value is not None), None)
         if value is not None:
             metrics[name] = value
@@ -284,7 +284,7 @@ class Logs(Collector):
         self._messages = messages_of(context.catalogue)
         self._scanner = Scanner(book=self._messages)
         #: Path -> what follows the complaints at the end of that file.
-        self._trailing_errors: dict[str, LastWords] = {}
+        self._trailing_errors: dict[str, TrailingErrorFinder] = {}
         #: Path -> what removes the text that a container runtime puts around the lines.
         self._unwrappers: dict[str, Unwrapper] = {}
         self._limiter = RateLimiter(burst=20, seconds_each=5.0)
@@ -337,11 +337,11 @@ class Logs(Collector):
             known = self._unwrappers[block.path] = Unwrapper(block.body[:HEAD_BYTES])
         return known.feed(block.body)
 
-    def _trailing_errors_of(self, path: str) -> LastWords:
+    def _trailing_errors_of(self, path: str) -> TrailingErrorFinder:
         if path not in self._trailing_errors:
             if len(self._trailing_errors) >= FILES_MAX * 2:
                 del self._trailing_errors[next(iter(self._trailing_errors))]
-            self._trailing_errors[path] = LastWords(self._messages)
+            self._trailing_errors[path] = TrailingErrorFinder(self._messages)
         return self._trailing_errors[path]
 
     def _parse(
@@ -357,7 +357,7 @@ class Logs(Collector):
                     step = self.signal(now, "step", found[0], job=job, rank=rank, data=found[1])
         records = self._scanner.feed(body)
         outline = self._scanner.outline()
-        records = with_own_reasons(body, outline, records, YEAR_UNKNOWN, self._messages)
+        records = with_multiline_reasons(body, outline, records, YEAR_UNKNOWN, self._messages)
         for trailing in self._trailing_errors_of(block.path).feed(body, records, now):
             own_rank = trailing.rank if trailing.rank is not None else rank
             complaint = msgspec.structs.replace(

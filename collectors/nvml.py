@@ -30,7 +30,7 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
-from outrider.parsers.dcgm import REASONS
+from outrider.parsers.scrapes.dcgm import REASONS
 from outrider.signals import Signal
 
 #: `NVML_NVLINK_MAX_LINKS`. The reading ends at the first link that a GPU does not have.

@@ -38,7 +38,7 @@ from collectors.runtime.types import (
     Outcome,
     Readings,
 )
-from outrider.parsers.ports import counter_measure
+from outrider.parsers.scrapes.ports import counter_measure
 from outrider.signals import Signal
 
 STATE_SECONDS = 2.0

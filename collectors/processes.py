@@ -23,7 +23,7 @@ from typing import ClassVar
 
 from collectors.runtime.files import read_text
 from collectors.runtime.pidfd import open_pidfd, read_exit_code
-from collectors.runtime.process_tree import Process, ProcessTree, RankProcess, identify_rank
+from collectors.runtime.process_tree import ProcessInfo, ProcessTree, RankProcess, identify_rank
 from collectors.runtime.types import (
     CallTracker,
     ChangeFilter,
@@ -36,7 +36,7 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
-from outrider.parsers.hostlist import expand
+from outrider.parsers.text.hostlist import expand
 from outrider.rank_environment import RANK_VARIABLES, WORLD_MAX, world_of
 from outrider.signals import Signal
 from outrider.system.linux import pidfd_open
@@ -159,7 +159,7 @@ def _group_and_cpu_ticks(stat: str) -> tuple[int, int]:
     return int(fields[2]), int(fields[11]) + int(fields[12])
 
 
-def belongs_to_node(process: Process, node: str, only_socket: str = "") -> bool:
+def belongs_to_node(process: ProcessInfo, node: str, only_socket: str = "") -> bool:
     """Return whether a process belongs to this node.
 
     Matters where several nodes are emulated on one machine: the path of the agent's socket names
@@ -171,7 +171,9 @@ def belongs_to_node(process: Process, node: str, only_socket: str = "") -> bool:
     return not socket or Path(socket).parent.name == node
 
 
-def select_ranks(processes: Iterable[Process], known: Collection[int] = ()) -> list[RankProcess]:
+def select_ranks(
+    processes: Iterable[ProcessInfo], known: Collection[int] = ()
+) -> list[RankProcess]:
     """Return the ranks among processes. `known`: those so far, by pid."""
     return of_first_user(ProcessTree(processes, known).ranks, known)
 
@@ -283,7 +285,7 @@ class Processes(Collector):
         super().__init__(context, track_call)
         self._proc = Path(context.section.proc_root)
         self._epoll = select.epoll()
-        self._known: dict[int, Process] = {}
+        self._known: dict[int, ProcessInfo] = {}
         #: What /proc listed last.
         self._names: set[str] = set()
         #: By the pid of their `root`, as the next three are.
@@ -458,7 +460,7 @@ class Processes(Collector):
             if not self._known[pid].is_excluded:
                 self._known[pid] = replace(self._known[pid], is_excluded=True)
 
-    def _is_left_behind(self, process: Process) -> bool:
+    def _is_left_behind(self, process: ProcessInfo) -> bool:
         """Return whether a process is older than the exit of its rank, and is not a new start."""
         rank = identify_rank(process) if self._exits else None
         ended = self._exits.get((rank.job, rank.attempt, rank.rank)) if rank else None
@@ -470,7 +472,7 @@ class Processes(Collector):
         is_wrapped = parent is not None and parent.is_wrapper and parent.parent == ended.parent
         return process.parent != ended.parent and not is_wrapped
 
-    def _may_differ(self, process: Process) -> bool:
+    def _may_differ(self, process: ProcessInfo) -> bool:
         """Return whether to read a known process again. Its name costs less than its state."""
         return (
             process.reads < ENVIRONMENT_READS_MAX
@@ -479,7 +481,7 @@ class Processes(Collector):
             or read_text(f"{self._proc}/{process.pid}/comm") != process.command
         )
 
-    def _read_process(self, pid: int) -> Process | None:
+    def _read_process(self, pid: int) -> ProcessInfo | None:
         """Return a process; a known one is recognized by its pid and start time."""
         line = read_text(f"{self._proc}/{pid}/stat") or ""
         if (stat := parse_stat(line)) is None:
@@ -488,7 +490,7 @@ class Processes(Collector):
         if state in "ZX":
             # Its exit has been reported. Without an environment it cannot become a rank again,
             # even if its parent never reaps it.
-            return Process(pid, parent, start_ticks, command, {}, ENVIRONMENT_READS_MAX)
+            return ProcessInfo(pid, parent, start_ticks, command, {}, ENVIRONMENT_READS_MAX)
         before = self._known.get(pid)
         if before is not None and (before.start_ticks, before.command) != (start_ticks, command):
             before = None  # another process, or another program in it
@@ -501,7 +503,7 @@ class Processes(Collector):
         if before and not environment:
             environment = before.environment  # it is ending, or has overwritten its title
         is_launcher = bool(_OUTRIDER_RUN.search(read_text(f"{self._proc}/{pid}/cmdline") or ""))
-        return Process(
+        return ProcessInfo(
             pid,
             parent,
             start_ticks,

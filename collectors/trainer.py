@@ -26,7 +26,7 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.config.collectors import CollectorsSection
-from outrider.parsers.exposition import BadSampleError, ExpositionReader
+from outrider.parsers.scrapes.exposition import BadSampleError, ExpositionReader
 from outrider.signals import Signal
 from outrider.system.safe_paths import open_users_file
 
@@ -52,7 +52,7 @@ _BYTES = 2
 _FIXED32 = 5
 
 
-class Scalar(NamedTuple):
+class StepScalar(NamedTuple):
     """One scalar of one step."""
 
     step: int
@@ -86,7 +86,7 @@ def split_records(chunk: bytes) -> tuple[list[bytes], int]:
     return records, offset
 
 
-def parse_event(record: bytes) -> list[Scalar]:
+def parse_event(record: bytes) -> list[StepScalar]:
     """Return the scalars of an event; empty if it has none or is invalid."""
     step = 0
     found = []
@@ -100,7 +100,7 @@ def parse_event(record: bytes) -> list[Scalar]:
                         found.append(pair)
     except (IndexError, struct.error, ValueError):
         return []
-    return [Scalar(step, tag, number) for tag, number in found]
+    return [StepScalar(step, tag, number) for tag, number in found]
 
 
 def _parse_value(body: bytes) -> tuple[str, float] | None:
@@ -165,7 +165,7 @@ def _read_varint(body: bytes, offset: int) -> tuple[int, int]:
             raise ValueError("a varint is too long")
 
 
-def figure_of(name: str) -> str | None:
+def metric_of(name: str) -> str | None:
     """Return which quantity (`step`, `loss`, ..) a metric or tag is, or None."""
     low = name.lower().removesuffix("_total")
     for metric, endings in _NAMES.items():
@@ -184,7 +184,7 @@ class EventFolder:
         self._offset = 0
         self._first = True
 
-    def scalars(self) -> list[Scalar]:
+    def scalars(self) -> list[StepScalar]:
         """Return new scalars. Raises BadRecordError, OSError."""
         files = [self._folder / name for name in list_folder(self._folder) if "tfevents" in name]
         if not files:
@@ -246,7 +246,7 @@ class Trainer(Collector):
             raise CollectorError(f"{self.context.section.tensorboard_dir}: {error}") from None
         steps: dict[int, dict[str, float]] = {}
         for scalar in scalars:
-            metric = figure_of(scalar.tag)
+            metric = metric_of(scalar.tag)
             if metric is not None and metric != "step":
                 steps.setdefault(scalar.step, {}).setdefault(metric, scalar.value)
         if not steps:
@@ -263,7 +263,7 @@ class Trainer(Collector):
             except BadSampleError:
                 continue
             if sample is not None and sample.value is not None:
-                metric = figure_of(sample.name)
+                metric = metric_of(sample.name)
                 if metric:
                     metrics.setdefault(metric, sample.value)
         step = metrics.pop("step", None)

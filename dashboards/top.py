@@ -19,7 +19,7 @@ from outrider.cli.options import config_option
 from outrider.cli.plurals import counted
 from outrider.config.site import read_config
 from outrider.errors import OutriderError
-from outrider.standstill_text import full_text
+from outrider.outage_text import full_text
 
 if TYPE_CHECKING:
     from rich.console import Group

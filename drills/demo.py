@@ -52,7 +52,7 @@ from outrider.protocol.wire import (
 from outrider.signals import Signal, encode_batch
 
 NODES: Final = 200
-NODES_A_RACK: Final = 8
+NODES_PER_RACK: Final = 8
 SPARES: Final = 8
 #: Job -> number of nodes and seconds of a step.
 JOBS: Final = {"llm-70b": (96, 4.2), "moe-8x22b": (48, 2.9), "vision": (24, 1.3), "eval": (8, 0.9)}
@@ -96,7 +96,7 @@ def prepare(folder: Path) -> Path:
             f"gpu-{index:03}",
             address=node_address(index),
             gpus=GPUS,
-            rack=f"r{index // NODES_A_RACK + 1:02}",
+            rack=f"r{index // NODES_PER_RACK + 1:02}",
             nics={"mlx5_0": f"leaf-{index // 32 + 1}"},
         )
         for index in range(NODES)
@@ -121,7 +121,7 @@ def prepare(folder: Path) -> Path:
 
 @dataclass
 class DemoJob:
-    """A job that trains. `stands`: it is blocked by a failed member."""
+    """A job that trains. `is_stalled`: it is blocked by a failed member."""
 
     name: str
     nodes: list[str]
@@ -129,7 +129,7 @@ class DemoJob:
     attempt: int = 1
     step: int = 0
     next_step_t: float = 0.0
-    stands: bool = False
+    is_stalled: bool = False
     loss_is_nan: bool = False
 
 
@@ -161,7 +161,7 @@ class DemoFleet:
             names = names[count:]
 
     def _is_busy(self, node: str) -> bool:
-        return any(node in job.nodes and not job.stands for job in self.jobs.values())
+        return any(node in job.nodes and not job.is_stalled for job in self.jobs.values())
 
     def _notify_agents(self, job: DemoJob, kind: str, value: int | str, **data: Any) -> None:
         """Send the same signal from each rank of a job to the agent of its node."""
@@ -190,7 +190,7 @@ class DemoFleet:
     def train(self, now: float) -> None:
         """Finish the steps that are due."""
         for job in self.jobs.values():
-            if job.stands or now < job.next_step_t:
+            if job.is_stalled or now < job.next_step_t:
                 continue
             seconds = job.step_seconds * self.chance.uniform(0.97, 1.04)
             job.next_step_t = now + seconds
@@ -230,7 +230,7 @@ class DemoFleet:
 
     def read_gpus(self, nodes: list[str]) -> None:
         """Report the gauges of the GPUs of some nodes."""
-        busy = {node for job in self.jobs.values() if not job.stands for node in job.nodes}
+        busy = {node for job in self.jobs.values() if not job.is_stalled for node in job.nodes}
         for node, gpu in itertools.product(sorted({*nodes} - self.silent), range(GPUS)):
             load = self.chance.uniform(0.92, 1.0) if node in busy else 0.0
             data: dict[str, object] = {
@@ -272,13 +272,13 @@ class DemoFleet:
 
     def break_something(self) -> str:
         """Inject one fault; return what it is."""
-        job = self.chance.choice([job for job in self.jobs.values() if not job.stands])
+        job = self.chance.choice([job for job in self.jobs.values() if not job.is_stalled])
         node = self.chance.choice(job.nodes)
         gpu = self.chance.randrange(GPUS)
         if not self.next_faults:
             others = [
                 *(self._kill_rank, self._lose_node, self._corrupt_memory, self._lose_link),
-                *(self._remap_memory, self._spoil_loss, self._overheat_gpu, self._hang_mount),
+                *(self._remap_memory, self._corrupt_loss, self._overheat_gpu, self._hang_mount),
                 self._lose_witness,
             ]
             self.chance.shuffle(others)
@@ -298,7 +298,7 @@ class DemoFleet:
     def _lose_gpu(self, job: DemoJob, node: str, gpu: int) -> str:
         self._log_xid(node, gpu, 79, "GPU has fallen off the bus.")
         self.agents[node].lost_gpus.add(gpu)
-        job.stands = True
+        job.is_stalled = True
         return f"GPU {gpu} of {node} falls off the bus"
 
     def _kill_rank(self, job: DemoJob, node: str, gpu: int) -> str:
@@ -306,12 +306,12 @@ class DemoFleet:
         data = {"attempt": job.attempt}
         self.emit("process_exit", node=node, job=job.name, rank=rank, value=-9, data=data)
         self.agents[node].jobs.observe(self.pending[-1])
-        job.stands = True
+        job.is_stalled = True
         return f"rank {rank} of {job.name} is killed"
 
     def _lose_node(self, job: DemoJob, node: str, _gpu: int) -> str:
         self.silent.add(node)
-        job.stands = True
+        job.is_stalled = True
         for peer in self.chance.sample([name for name in job.nodes if name != node], 3):
             rank = self._rank(job, peer, 0)
             data = {"library": "nccl", "peer": node, "attempt": job.attempt}
@@ -323,20 +323,20 @@ class DemoFleet:
         self._log_xid(node, gpu, 63, "Row Remapper: New row marked for remapping")
         return f"GPU {gpu} of {node} marks a memory row for remapping"
 
-    def _spoil_loss(self, job: DemoJob, _node: str, _gpu: int) -> str:
+    def _corrupt_loss(self, job: DemoJob, _node: str, _gpu: int) -> str:
         job.loss_is_nan = True
         return f"the loss of {job.name} becomes NaN"
 
     def _corrupt_memory(self, job: DemoJob, node: str, gpu: int) -> str:
         self._log_xid(node, gpu, 95, "Uncontained: FBHUB. RST: Yes, D-RST: No")
         self.agents[node].uncorrected[gpu] += 1
-        job.stands = True
+        job.is_stalled = True
         return f"GPU {gpu} of {node} has an uncorrectable memory error"
 
     def _lose_link(self, job: DemoJob, node: str, _gpu: int) -> str:
         self.agents[node].is_port_down = True
         self._report_link(node)
-        job.stands = True
+        job.is_stalled = True
         for name in {node, *self.chance.sample(job.nodes, 3)}:
             rank = self._rank(job, name, 0)
             data = {"library": "nccl", "attempt": job.attempt}
@@ -402,12 +402,12 @@ class DemoFleet:
                 node_index = item.slot // GPUS
                 if item.to or job.nodes[node_index] == item.from_:
                     job.nodes[node_index] = item.to or self._free_node() or item.from_
-            job.stands = True
+            job.is_stalled = True
             job.attempt += 1
             self._notify_agents(job, "phase", "init")
             await asyncio.sleep(START_SECONDS)
             self.describe(job)
-            job.stands = job.loss_is_nan = False
+            job.is_stalled = job.loss_is_nan = False
 
     def _free_node(self) -> str | None:
         """Return a repaired node without a job, for a restart that names no spare."""

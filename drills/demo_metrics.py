@@ -15,10 +15,10 @@ from typing import Final, Literal
 from aiohttp import web
 
 from collectors.agent.job_metrics import JobMetrics
-from collectors.agent.metrics import MetricFamily, MetricsPage, metric_family
+from collectors.agent.metrics import MetricFamily, MetricsExposition, metric_family
 from outrider import __version__
 from outrider.coverage import COLLECTORS
-from outrider.parsers.dcgm import field_names
+from outrider.parsers.scrapes.dcgm import field_names
 
 #: The name of a metric without `outrider_`, its labels, and its value.
 Sample = tuple[str, dict[str, str], float]
@@ -78,7 +78,7 @@ class EmulatedAgent:
     def __post_init__(self) -> None:
         self.jobs = JobMetrics(self.node, time.monotonic)
         self._began = time.monotonic()
-        self._metrics = MetricsPage(0.0)
+        self._metrics = MetricsExposition(0.0)
         self._metrics.sources += [self._families]
 
     def repair(self) -> None:
@@ -97,7 +97,7 @@ class EmulatedAgent:
         """Return whether a GPU overheats."""
         return gpu == 0 and "hot_gpu" in self.passing
 
-    def page(self) -> bytes:
+    def render(self) -> bytes:
         """Return the scrape as it is now."""
         lines = self._exporter_lines() if self.number < WITH_EXPORTERS else ()
         return self._metrics.render() + "".join(lines).encode()
@@ -247,7 +247,7 @@ async def serving(
         agent = by_address[request.transport.get_extra_info("sockname")[0]]
         if is_silent(agent.node):
             return web.Response(status=503)
-        return web.Response(body=agent.page(), content_type="text/plain")
+        return web.Response(body=agent.render(), content_type="text/plain")
 
     application = web.Application()
     application.router.add_get("/metrics", page)

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Commit, LeaderState
 from detectors.witness.history.files import HistoryFiles
-from detectors.witness.history.job_time import Spell, Use
-from detectors.witness.history.node_log import NodeEntry
+from detectors.witness.history.job_time import UsageInterval, Use
+from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.ledger_writes import LedgerWrites
 from outrider.catalogue import FAULTS
 from outrider.config.ledger import LedgerSection
@@ -33,7 +33,7 @@ from outrider.signals import Subject
 
 DAYS: Final = 14
 #: Far above a real site's, which is about 0.0065.
-FAILURES_A_NODE_DAY: Final = 0.02
+FAILURES_PER_NODE_DAY: Final = 0.02
 REPAIR_SECONDS: Final = (2 * 3600.0, 40 * 3600.0)
 HOLDER: Final = "demo"
 #: Part of the demo's configuration, for the report's totals by team.
@@ -74,8 +74,8 @@ class Past:
     """The spells, entries and ledger writes of a past that ends now."""
 
     def __init__(self, chance: random.Random, gpus: int) -> None:
-        self.spells: list[Spell] = []
-        self.entries: list[NodeEntry] = []
+        self.intervals: list[UsageInterval] = []
+        self.entries: list[NodeLogEntry] = []
         self.writes: list[LedgerWrites] = []
         self._chance = chance
         self._gpus = gpus
@@ -89,12 +89,12 @@ class Past:
         def spend(use: Use, seconds: float) -> float:
             end = min(wall + seconds, self._now)
             gpus = len(nodes) * self._gpus
-            self.spells.append(Spell(job=job, begin=wall, end=end, gpus=gpus, use=use))
+            self.intervals.append(UsageInterval(job=job, begin=wall, end=end, gpus=gpus, use=use))
             return end
 
         wall = spend("start", 300.0)
         while True:
-            seconds = chance.expovariate(FAILURES_A_NODE_DAY * len(nodes) / 86_400)
+            seconds = chance.expovariate(FAILURES_PER_NODE_DAY * len(nodes) / 86_400)
             if wall + seconds > self._now - 3600:
                 spend("train", self._now - wall)
                 return
@@ -165,7 +165,7 @@ class Past:
         if kind.xid:
             values: dict[str, int | str] = {"code": str(kind.xid)}
             self.entries.append(
-                NodeEntry(node=node, wall=began, kind="xid", gpu=gpu, text=text, values=values)
+                NodeLogEntry(node=node, wall=began, kind="xid", gpu=gpu, text=text, values=values)
             )
 
     def _turn(self, wall: float) -> LedgerWrites:
@@ -183,7 +183,7 @@ async def write_past(config: Config, jobs: Mapping[str, list[str]], gpus: int) -
     section = config.get(WitnessSection)
     for member in section.members:
         files = HistoryFiles(Path(section.state_dir) / member.name / "history")
-        files.write(past.spells, past.entries, b"[]")
+        files.write(past.intervals, past.entries, b"[]")
     turns = sorted(past.writes, key=lambda writes: writes.now)
     ledger = make_ledger(config.get(LedgerSection))
     await ledger.open()

@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from outrider.cli.plurals import counted
-from outrider.parsers.hostlist import compress
+from outrider.parsers.text.hostlist import compress
 
 #: Kind of signal -> its name in text.
 KINDS: Final = {

@@ -2,6 +2,7 @@
 
 import functools
 import operator
+import sys
 import warnings
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -12,6 +13,18 @@ _Class = TypeVar("_Class", bound=type)
 def warn_renamed(old: str, new: str) -> None:
     """Warn the caller's caller, or the importer of the calling module."""
     warnings.warn(f"{old} is deprecated: use {new}", DeprecationWarning, stacklevel=3)
+
+
+def renamed_names(module: str, **new_names: str) -> Callable[[str], Any]:
+    """Return a `__getattr__` with which a module still offers names under their old spelling."""
+
+    def get(name: str) -> Any:
+        if name not in new_names:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        warn_renamed(f"{module}.{name}", new_names[name])
+        return getattr(sys.modules[module], new_names[name])
+
+    return get
 
 
 def renamed_fields(**new_names: str) -> Callable[[_Class], _Class]:

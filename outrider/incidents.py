@@ -16,7 +16,7 @@ from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 
-from outrider.protocol.wire import Placement, ReplayPlan
+from outrider.protocol.wire import Placement, RerunPlan
 from outrider.signals import KINDS, Subject
 
 Effect = Literal["confirm", "veto", "neutral"]
@@ -26,9 +26,9 @@ ActionName = Literal[
 
 StopKind = Literal["quiet", "hang", "failed", "dead", "stopped", "cancelled", "finished"]
 
-#: `Standstill.reason_code` of a job whose restart is under way: no one has to do anything.
+#: `JobOutage.reason_code` of a job whose restart is under way: no one has to do anything.
 RESTARTING = "restarting"
-#: `Standstill.reason_code` of a job that waits for a file system that hangs.
+#: `JobOutage.reason_code` of a job that waits for a file system that hangs.
 STORAGE_HANGS = "storage"
 #: Evidence layers in the order in which they are listed.
 LAYERS = ("hardware", "communication", "application", "operator")
@@ -40,7 +40,7 @@ NEEDS_APPROVAL = "mode advise"
 #: Actions by which nothing is done about the fault.
 WITHOUT_EFFECT = ("page", "release")
 #: Culprits that are a part of a machine: the whole machine is drained or quarantined.
-OF_A_MACHINE = frozenset({"gpu", "node", "nic", "link"})
+MACHINE_CULPRITS = frozenset({"gpu", "node", "nic", "link"})
 
 
 class Verdict(StrEnum):
@@ -103,7 +103,7 @@ def confirmation(t: float, kind: str, subject: Subject, text: str) -> Evidence:
     return Evidence(t=t, kind=kind, subject=subject, effect="confirm", text=text, layer=KINDS[kind])
 
 
-class ReplayVerdict(msgspec.Struct, frozen=True, kw_only=True):
+class RerunVerdict(msgspec.Struct, frozen=True, kw_only=True):
     """What a rerun showed of the `step` that went wrong. `data` includes the program."""
 
     cause: Literal["hardware", "data"]
@@ -150,8 +150,8 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
     last_seq: float | None = None
     silent_since: float | None = None
     sticky: bool | None = None
-    replay: ReplayPlan | None = None
-    verdict: ReplayVerdict | None = None
+    replay: RerunPlan | None = None
+    verdict: RerunVerdict | None = None
 
     @property
     def awaits_verdict(self) -> bool:
@@ -341,7 +341,7 @@ class JobCondition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     until: float | None = None
 
 
-class Standstill(msgspec.Struct, frozen=True, kw_only=True):
+class JobOutage(msgspec.Struct, frozen=True, kw_only=True):
     """A job that is down, as operators see it.
 
     Attributes:
@@ -364,7 +364,7 @@ class Standstill(msgspec.Struct, frozen=True, kw_only=True):
     until: float | None = None
 
 
-_Timed = TypeVar("_Timed", JobCondition, Standstill)
+_Timed = TypeVar("_Timed", JobCondition, JobOutage)
 
 
 def shifted(state: _Timed, seconds: float) -> _Timed:
@@ -374,7 +374,7 @@ def shifted(state: _Timed, seconds: float) -> _Timed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StandstillChange:
+class OutageChange:
     """A job's outage has changed in an incident. `standstill` None: the job is no longer down.
 
     `pages`: operators must learn of it, also if they were notified of the incident before.
@@ -383,7 +383,7 @@ class StandstillChange:
     t: float
     incident: str
     job: str
-    standstill: Standstill | None = None
+    standstill: JobOutage | None = None
     pages: bool = False
 
 
@@ -523,7 +523,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
     user: int | None = None
     replace: tuple[Replace, ...] = ()
     resume: Resume = Resume()
-    replay: ReplayPlan | msgspec.UnsetType = msgspec.UNSET
+    replay: RerunPlan | msgspec.UnsetType = msgspec.UNSET
     placement: Placement | msgspec.UnsetType = msgspec.UNSET
     checked: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
@@ -786,7 +786,7 @@ def open_incident(vote: Vote, votes: dict[str, str], now: float) -> Incident:
     return incident
 
 
-def taken_out(incident: Incident) -> list[str]:
+def nodes_to_remove(incident: Incident) -> list[str]:
     """Return the machines that the incident's response drains or quarantines.
 
     Of a lost rack or switch these are the nodes that the job lost with it needs.
@@ -794,7 +794,7 @@ def taken_out(incident: Incident) -> list[str]:
     if incident.fault == "domain.lost":
         members = incident.details.members or ()
         return sorted(members) if incident.response == "restart" else []
-    return incident.nodes if incident.culprit in OF_A_MACHINE else []
+    return incident.nodes if incident.culprit in MACHINE_CULPRITS else []
 
 
 def not_released(incident: Incident, nodes: Iterable[str]) -> list[str]:
@@ -804,7 +804,7 @@ def not_released(incident: Incident, nodes: Iterable[str]) -> list[str]:
 
 def still_faulty(incident: Incident) -> list[str]:
     """Return the machines that an incident drains or quarantines, unless they were released."""
-    return not_released(incident, taken_out(incident))
+    return not_released(incident, nodes_to_remove(incident))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -880,6 +880,6 @@ Decision = (
     | CopyRequest
     | IncidentChange
     | Progress
-    | StandstillChange
+    | OutageChange
     | Action
 )

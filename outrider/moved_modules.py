@@ -20,7 +20,7 @@ _MOVES: Final = {
     ("outrider.sdk", "outrider.sdk.save"): (
         "archiver copier lost_rank periodic snapshotter step_copier writer"
     ),
-    ("outrider.sdk", "outrider.sdk.restore"): "restoring resume_check",
+    ("outrider.sdk", "outrider.sdk.restore"): "resume_check",
     ("detectors.witness", "detectors.ledger"): "incident_record views",
     ("detectors.witness", "detectors.operators"): "commands doctor terminal_output up",
     ("detectors.witness", "detectors.witness.local_state"): (
@@ -42,13 +42,11 @@ _MOVES: Final = {
     ("drills.drill", "drills.harness.training"): "cluster nodes records scheduler site",
     ("drills.drill.campaign", "drills.harness.training"): "monitoring",
     ("outrider.parsers", "outrider.parsers.text"): (
-        "host_outputs kernel_log_prefix line_filter mentions prefixes shell_reports wrappers"
+        "kernel_log_prefix line_filter mentions prefixes shell_reports wrappers"
     ),
-    ("outrider.parsers", "outrider.parsers.kernel"): (
-        "host_kernel_messages host_reports kernel_log sxid xid"
-    ),
-    ("outrider.parsers", "outrider.parsers.tools"): ("ras reports rocm_smi tool_outputs"),
-    ("outrider.parsers", "outrider.parsers.dumps"): ("flight stack_activity stack_places stacks"),
+    ("outrider.parsers", "outrider.parsers.kernel"): ("host_kernel_messages kernel_log sxid xid"),
+    ("outrider.parsers", "outrider.parsers.tools"): ("ras rocm_smi"),
+    ("outrider.parsers", "outrider.parsers.dumps"): ("flight stack_activity stacks"),
     ("outrider.parsers", "outrider.parsers.training"): (
         "job_messages loss_history loss_names survived_errors tensorboard_events"
     ),
@@ -56,7 +54,7 @@ _MOVES: Final = {
     ("detectors.inspect", "detectors.inspect.kernel"): (
         "address_ranges nvlink_echoes oops_traces program_xids unused_links"
     ),
-    ("detectors.inspect", "detectors.inspect.reports"): ("burn_in captures"),
+    ("detectors.inspect", "detectors.inspect.reports"): ("burn_in"),
     ("detectors.inspect", "detectors.inspect.output"): ("terminal_text"),
     ("detectors.inspect", "detectors.inspect.train_log"): ("loss_history"),
 }
@@ -91,6 +89,50 @@ MOVED: Final = {
     "detectors.inspect.train_log.last_words": "detectors.inspect.train_log.trailing_errors",
     "detectors.inspect.train_log.setbacks": "detectors.inspect.train_log.loss_regressions",
     "detectors.core.standstills": "detectors.core.outages",
+    "collectors.agent.rank_places": "collectors.agent.rank_locations",
+    "dashboards.console.pages": "dashboards.console.routes",
+    "dashboards.report.page": "dashboards.report.html_document",
+    "detectors.core.job_pace": "detectors.core.job_step_time",
+    "detectors.core.loss_course": "detectors.core.loss_trend",
+    "detectors.core.replay_comparison": "detectors.core.rerun_comparison",
+    "detectors.core.rules.jobs.replays": "detectors.core.rules.jobs.reruns",
+    "detectors.core.table_shares": "detectors.core.table_quotas",
+    "detectors.inspect.captures": "detectors.inspect.reports.nvidia_smi_sections",
+    "detectors.inspect.history.pieces": "detectors.inspect.history.query_chunks",
+    "detectors.inspect.history.trial": "detectors.inspect.history.command",
+    "detectors.inspect.machine_labels": "detectors.inspect.input.machine_labels",
+    "detectors.inspect.metrics": "detectors.inspect.scrapes.analysis",
+    "detectors.inspect.metrics_signals": "detectors.inspect.scrapes.signals",
+    "detectors.inspect.metrics_table": "detectors.inspect.scrapes.series_table",
+    "detectors.inspect.replayed": "detectors.inspect.signal_replay",
+    "detectors.inspect.train_log.figures": "detectors.inspect.train_log.step_metrics",
+    "detectors.inspect.train_log.stages": "detectors.inspect.train_log.training_stages",
+    "detectors.prometheus.screens": "detectors.prometheus.screening_queries",
+    "detectors.witness.api.turns": "detectors.witness.api.batch_scheduler",
+    "detectors.witness.history.of_leader": "detectors.witness.history.leader_history",
+    "drills.chaos.standstill": "drills.chaos.outage",
+    "outrider.parsers.dcgm": "outrider.parsers.scrapes.dcgm",
+    "outrider.parsers.exposition": "outrider.parsers.scrapes.exposition",
+    "outrider.parsers.host_outputs": "outrider.parsers.text.parallel_shell",
+    "outrider.parsers.host_reports": "outrider.parsers.kernel.service_messages",
+    "outrider.parsers.hostlist": "outrider.parsers.text.hostlist",
+    "outrider.parsers.ports": "outrider.parsers.scrapes.ports",
+    "outrider.parsers.reports": "outrider.parsers.tools.report_fields",
+    "outrider.parsers.stack_places": "outrider.parsers.dumps.stack_locations",
+    "outrider.parsers.tool_outputs": "outrider.parsers.tools.tool_detection",
+    "outrider.protocol.device_place": "outrider.protocol.device_position",
+    "outrider.sdk.restore.replays": "outrider.sdk.restore.reruns",
+    "outrider.sdk.restore.restoring": "outrider.sdk.restore.state_finder",
+    "outrider.sdk.restore.resuming": "outrider.sdk.restore.resumer",
+    "outrider.sdk.restoring": "outrider.sdk.restore.state_finder",
+    "outrider.sdk.watch.odd_steps": "outrider.sdk.watch.anomalous_steps",
+    "outrider.sdk.watch.own_work": "outrider.sdk.watch.compute_timer",
+    "outrider.sdk.watch.work_marks": "outrider.sdk.watch.compute_events",
+    "outrider.snapshots.going_back": "outrider.snapshots.rollback_history",
+    "outrider.snapshots.soundness": "outrider.snapshots.validation",
+    "outrider.snapshots.turns": "outrider.snapshots.work_lease",
+    "outrider.standstill_text": "outrider.outage_text",
+    "outrider.system.gzip_pages": "outrider.system.gzip_responses",
     "drills.cluster": "drills.harness",
     "drills.drill.slurm": "drills.harness.training.slurm_scheduler",
     "drills.drill.campaign.cluster": "drills.harness.training.campaign_cluster",

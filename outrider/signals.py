@@ -190,7 +190,7 @@ class Signal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
 NUMBER: Final = (int, float)
 
 
-def as_figure(value: Any) -> float | None:
+def as_metric_value(value: Any) -> float | None:
     """Return a training metric, which may be text ("NaN", "2.31"), as a number.
 
     None if it is not a number.
@@ -271,8 +271,8 @@ _Positive = (
     | Annotated[float, msgspec.Meta(gt=0, le=LARGEST)]
 )
 #: A figure of training: NaN and infinity are what the rules look for, and some programs write them
-#: as text (`as_figure`). None: reported, and unknown; UNSET: not reported.
-Figure = float | int | str | msgspec.UnsetType | None
+#: as text (`as_metric_value`). None: reported, and unknown; UNSET: not reported.
+MetricValue = float | int | str | msgspec.UnsetType | None
 #: What some sources report as a truth value and others as a count or a text.
 Flag = bool | Number | str | None
 
@@ -364,9 +364,9 @@ class StepPayload(Payload):
     compute_s: Number | None = None
     wait_s: Number | None = None
     data_s: Number | None = None
-    loss: Figure = msgspec.UNSET
-    grad_norm: Figure = msgspec.UNSET
-    lr: Figure = msgspec.UNSET
+    loss: MetricValue = msgspec.UNSET
+    grad_norm: MetricValue = msgspec.UNSET
+    lr: MetricValue = msgspec.UNSET
     skipped: Number | None = None
     scale: Number | None = None
     total: Number | None = None
@@ -383,7 +383,7 @@ _Number = Annotated[str, msgspec.Meta(max_length=32)] | None
 _Samples = Annotated[str, msgspec.Meta(max_length=400)]
 
 
-class FiguresPayload(Payload):
+class RankMetricsPayload(Payload):
     """A rank's own figures of its last steps.
 
     Attributes:
@@ -731,7 +731,7 @@ class PhasePayload(Payload):
     open_step: int | None = None
 
 
-class StackPlace(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class StackLocation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Ranks whose training threads stand at the same place.
 
     Attributes:
@@ -747,7 +747,7 @@ class StackPlace(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class DevicesAt(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Ranks whose devices are at the same `outrider.protocol.device_place.DevicePlace`."""
+    """Ranks whose devices are at the same `outrider.protocol.device_position.DevicePosition`."""
 
     ranks: tuple[int, ...]
     stage: int
@@ -761,7 +761,7 @@ class DevicesAt(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 class StacksPayload(Payload):
     """Where the ranks of one node stand, and their devices."""
 
-    places: tuple[StackPlace, ...] = ()
+    places: tuple[StackLocation, ...] = ()
     devices: tuple[DevicesAt, ...] = ()
 
 
@@ -902,7 +902,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "collective_error": CollectiveErrorPayload,
     "flight_record": FlightRecordPayload,
     "step": StepPayload,
-    "figures": FiguresPayload,
+    "figures": RankMetricsPayload,
     "phase": PhasePayload,
     "stacks": StacksPayload,
     "rank_gpus": RankGpusPayload,

@@ -16,19 +16,19 @@ from unittest.mock import patch
 
 from aiohttp import web
 
-from dashboards.console.pages import StaticFiles, add_console
+from dashboards.console.routes import StaticFiles, add_console
 from detectors.ledger.incident_record import iso
 from detectors.ledger.protocol import AuditRecord, Commit, Control, IncidentWrite
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import (
     OutOfService,
     SiteStatus,
-    Training,
+    TrainingTotals,
     WitnessStatus,
     read_leader_state,
 )
 from detectors.witness.api import operators, reports
-from detectors.witness.api.server import Access, Pages, Role, serve
+from detectors.witness.api.server import Access, HttpRoutes, Role, serve
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.recent_state import RecentState
 from drills.harness.ports import free_port
@@ -185,10 +185,10 @@ class ConsoleSite:
         )
         self.section = WitnessSection(members=members, shared_vantage_ok=True)
         self.urls = [member.url for member in members]
-        self.sights = [RecentState(fleet, SystemClock()) for _ in members]
+        self.recent_states = [RecentState(fleet, SystemClock()) for _ in members]
         self.mode: Literal["observe", "advise", "act"] = "advise"
         self._runners: list[web.AppRunner] = []
-        self.pages: list[Pages] = []
+        self.pages: list[HttpRoutes] = []
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
 
@@ -233,7 +233,7 @@ class ConsoleSite:
         async def status() -> SiteStatus:
             controls: list[Control] = await self.ledger.controls()
             council = read_leader_state((await self.ledger.leader_state()).council)
-            jobs = routes.history.job_states(council.standing(time.monotonic(), time.time()))
+            jobs = routes.history.job_states(council.down_jobs(time.monotonic(), time.time()))
             return SiteStatus(
                 site="site-a",
                 mode=self.mode,
@@ -247,7 +247,7 @@ class ConsoleSite:
                 nodes=len(self.fleet.nodes),
                 spares=list(self.fleet.spares),
                 jobs=jobs,
-                training=Training.of(jobs.values()),
+                training=TrainingTotals.of(jobs.values()),
                 incidents={},
                 paused=any(control.kind == "pause" for control in controls),
                 pause=operators.pause_of(controls),
@@ -267,7 +267,7 @@ class ConsoleSite:
                 stalls=0,
             )
 
-        routes = Pages(access, config, self.ledger, status, self.sights[index])
+        routes = HttpRoutes(access, config, self.ledger, status, self.recent_states[index])
         operators.add_routes(
             routes, Metrics(list, Histograms()), lambda: self.fleet, Policy(mode=self.mode)
         )
@@ -293,7 +293,7 @@ class ConsoleSite:
     def restart_with_build(self, place: int, build: str) -> None:
         """Restart a witness with a console of another build."""
         self.stop_witness(place)
-        with patch("dashboards.console.pages.StaticFiles", lambda: _Other(build)):
+        with patch("dashboards.console.routes.StaticFiles", lambda: _Other(build)):
             self.do(self._serve(place))
 
     def put(self, *pictures: dict[str, Any], refused: str | None = None) -> None:
@@ -310,7 +310,7 @@ class ConsoleSite:
         memory = {"recovery": {"quarantined": dict.fromkeys(nodes, "i1")}}
         self.do(self._commit((), json.dumps(memory).encode()))
 
-    def stand(self, job: str, attempt: int) -> None:
+    def set_job_down(self, job: str, attempt: int) -> None:
         """Mark a job as down in the leader's state."""
         shown = {"job": job, "attempt": attempt, "gpus": 128, "since": time.monotonic() - 600}
         shown |= {"reason_code": "limit", "why": "it was restarted 5 times within an hour"}
@@ -341,12 +341,12 @@ class ConsoleSite:
 
     def send_heartbeats(self) -> None:
         """Send a heartbeat of every node to every witness."""
-        for recent_state in self.sights:
+        for recent_state in self.recent_states:
             for node in self.fleet.nodes:
                 recent_state.on_heartbeat(node.node)
 
-    def tell(self, *signals: Signal) -> None:
+    def send_signal(self, *signals: Signal) -> None:
         """Send signals to every witness."""
         for signal in signals:
-            for recent_state in self.sights:
+            for recent_state in self.recent_states:
                 recent_state.on_signal(signal)

@@ -22,7 +22,7 @@ import torch.distributed as dist
 
 import outrider
 from drills.accelerator import BACKEND, DEVICE_TYPE, control, memory
-from drills.accelerator.engine import Command
+from drills.accelerator.engine import QueueCommand
 from drills.accelerator.runtime import RUNTIME
 from drills.accelerator.schedule import Schedule
 from outrider.sdk import attaching
@@ -59,7 +59,7 @@ class Momentum(torch.optim.Optimizer):  # type: ignore[misc]
 
 
 def launch(kernel: Callable[[], object], **options: Any) -> None:
-    RUNTIME.launch(RUNTIME.current_queue(), [Command("kernel", kernel, **options)])
+    RUNTIME.launch(RUNTIME.current_queue(), [QueueCommand("kernel", kernel, **options)])
 
 
 class Rank:

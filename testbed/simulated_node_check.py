@@ -5,15 +5,15 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from outrider.check_nodes.procedure import Criteria, Procedure, Step
+from outrider.check_nodes.procedure import CheckStep, Criteria, Procedure
 from outrider.check_nodes.records import (
+    CheckVerdict,
     Describe,
     Inventory,
     Multiply,
-    Outcome,
     Reduce,
-    Verdict,
     Work,
+    WorkOutcome,
 )
 
 FAULTS: Final = ("throttled-link", "dead-link", "hang", "slow-compute", "wrong-result", "frozen")
@@ -21,7 +21,7 @@ GPU_SPEED: Final = 600e12
 LINK_SPEED: Final = 45e9
 #: Healthy parts differ by up to this share.
 NOISE: Final = 0.05
-_TIMED_OUT: Final = Outcome(failure="no result within 60 s")
+_TIMED_OUT: Final = WorkOutcome(failure="no result within 60 s")
 
 
 @dataclass
@@ -39,10 +39,10 @@ class SimulatedNodes:
     gpus: int = 2
     seed: int = 0
     inventories: Mapping[str, Inventory] = field(default_factory=dict)
-    pair_fault: Callable[[str, str], Outcome | None] = lambda _first, _second: None
-    steps: list[Step] = field(default_factory=list)
+    pair_fault: Callable[[str, str], WorkOutcome | None] = lambda _first, _second: None
+    steps: list[CheckStep] = field(default_factory=list)
 
-    def check(self, criteria: Criteria | None = None, absent: Sequence[str] = ()) -> Verdict:
+    def check(self, criteria: Criteria | None = None, absent: Sequence[str] = ()) -> CheckVerdict:
         """Return the verdict of a check."""
         rng = random.Random(self.seed)  # noqa: S311
         procedure = Procedure(self.nodes, absent, criteria or Criteria()).steps()
@@ -51,26 +51,26 @@ class SimulatedNodes:
             while True:
                 self.steps.append(procedure.send(self._answers(self.steps[-1], rng)))
         except StopIteration as end:
-            verdict: Verdict = end.value
+            verdict: CheckVerdict = end.value
         return verdict
 
-    def _answers(self, step: Step, rng: random.Random) -> dict[str, list[Outcome]]:
+    def _answers(self, step: CheckStep, rng: random.Random) -> dict[str, list[WorkOutcome]]:
         groups: dict[tuple[str, int], list[str]] = {}
         for node, pieces in step.work.items():
             for work in pieces:
                 if isinstance(work, Reduce):
                     groups.setdefault((work.host or node, work.port_index), []).append(node)
 
-        def outcome(node: str, work: Work) -> Outcome:
+        def outcome(node: str, work: Work) -> WorkOutcome:
             if isinstance(work, Describe):
                 usual = Inventory(("H100",) * self.gpus, {"driver": "580.65"})
-                return Outcome(inventory=self.inventories.get(node, usual))
+                return WorkOutcome(inventory=self.inventories.get(node, usual))
             share = rng.uniform(1 - NOISE, 1)
             if isinstance(work, Multiply):
                 fault = self.faults.get(node) if work.gpu == self.gpus - 1 else None
                 if fault == "wrong-result":
-                    return Outcome(failure="wrong result")
-                return Outcome(GPU_SPEED * share * (0.5 if fault == "slow-compute" else 1))
+                    return WorkOutcome(failure="wrong result")
+                return WorkOutcome(GPU_SPEED * share * (0.5 if fault == "slow-compute" else 1))
             return self._reduce(work, groups[work.host or node, work.port_index], share)
 
         return {
@@ -79,7 +79,7 @@ class SimulatedNodes:
             if self.faults.get(node) != "frozen" or not isinstance(pieces[0], Reduce)
         }
 
-    def _reduce(self, work: Reduce, group: Sequence[str], share: float) -> Outcome:
+    def _reduce(self, work: Reduce, group: Sequence[str], share: float) -> WorkOutcome:
         faults = {self.faults.get(node) for node in group}
         if work.host and (faults & {"hang", "frozen"}):
             return _TIMED_OUT
@@ -87,5 +87,5 @@ class SimulatedNodes:
             if "dead-link" in faults:
                 return _TIMED_OUT
             if "throttled-link" in faults:
-                return Outcome(LINK_SPEED * share / 4)
-        return (self.pair_fault(*group) if work.host else None) or Outcome(LINK_SPEED * share)
+                return WorkOutcome(LINK_SPEED * share / 4)
+        return (self.pair_fault(*group) if work.host else None) or WorkOutcome(LINK_SPEED * share)

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from drills.harness.etcd import EtcdCluster
-from drills.harness.processes import Processes, answers
+from drills.harness.processes import ChildProcesses, answers
 
 # How fast examples run depends on the machine, not on the code. A run has the same examples as the
 # one before, so that a failure comes from a change; HYPOTHESIS_PROFILE=explore tries new ones.
@@ -211,7 +211,7 @@ def running_etcd(folder: Path) -> Iterator[str]:
     if shutil.which("etcd") is None:
         pytest.skip("etcd is not installed")
     cluster = EtcdCluster(folder, 1, "--unsafe-no-fsync")
-    with Processes(folder) as processes:
+    with ChildProcesses(folder) as processes:
         processes.start("etcd", *cluster.commands["e1"])
         url = cluster.endpoints["e1"]
         processes.until(lambda: answers(f"{url}/health"), "etcd does not start", 20.0)

@@ -58,8 +58,8 @@ AREAS = {
         ("sdk/test_publish.py", "sdk/test_snapshot_sets.py"),
     ),
     "restore": Area(
-        ("outrider.snapshots.restore", "outrider.sdk.restore.restoring"),
-        ("sdk/test_restore.py", "sdk/test_restoring.py", "sdk/test_agreement.py"),
+        ("outrider.snapshots.restore", "outrider.sdk.restore.state_finder"),
+        ("sdk/test_restore.py", "sdk/test_state_finder.py", "sdk/test_agreement.py"),
     ),
     "states": Area(("detectors.core.job_states",), ("core/test_job_states.py",)),
     "plans": Area(("detectors.core.restart_plans",), ("core/test_restart_plans.py",)),

@@ -9,6 +9,7 @@ import pytest
 
 import outrider.snapshots
 from collectors.runtime.types import CallTracker, CollectorContext, RankUpdate
+from detectors.core.rules.base import Rule
 from outrider.config.collectors import CollectorsSection
 from outrider.moved_modules import MOVED
 from outrider.own_packages import module_command
@@ -29,6 +30,8 @@ NAMES = {
     " job_of amends carry_out",
     "detectors.witness.http": "Pages Role Refusal answer small_body number",
     "detectors.witness.access": "Role",
+    "alerts.sender": "Surroundings",
+    "detectors.witness.api.server": "Pages",
     "outrider.snapshots": "newest_step usable_sets",
     "outrider.sdk.settings": "Place Plan",
     "outrider": "wire credentials",
@@ -117,3 +120,19 @@ def test_a_plan_keeps_its_fields_and_defaults():
     assert dataclasses.replace(plan.limits, grace_seconds=2.0).grace_seconds == 2.0
     assert settings.Place.of({"OUTRIDER_JOB": "llm"}).job == "llm"
     assert outrider.snapshots.newest_step is restore.newest_step
+
+
+def test_a_rule_of_the_second_guide_is_called_for_the_steps_of_a_node():
+    with pytest.warns(DeprecationWarning, match="record_steps_fast_path"):
+
+        class Counter(Rule):
+            def can_note_steps(self, state, steps):
+                return True
+
+            def note_steps(self, state, steps, now):
+                self.seen = steps
+
+    rule = Counter.__new__(Counter)
+    assert rule.can_record_steps_fast_path(None, "steps")
+    rule.record_steps_fast_path(None, "steps", 0.0)
+    assert rule.seen == "steps"

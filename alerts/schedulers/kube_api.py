@@ -20,15 +20,15 @@ from alerts.sender import make_session, read_text, retry_after_seconds
 from outrider.config.targets import KubernetesTarget
 from outrider.protocol.wire import JsonObject
 from outrider.system.kubernetes import (
-    PAGE,
-    PAGES_MAX,
+    LIST_CHUNKS_MAX,
+    LIST_LIMIT,
     Listing,
     StrangeAnswerError,
     address_in_pod,
     decode_object,
 )
 
-__all__ = ["PAGE", "PAGES_MAX", "Conflict", "Expired", "KubeApi", "Missing"]
+__all__ = ["LIST_CHUNKS_MAX", "LIST_LIMIT", "Conflict", "Expired", "KubeApi", "Missing"]
 
 #: Attempts after conflicts. A node's status changes every few seconds, its spec rarely.
 CONFLICTS_MAX: Final = 8
@@ -78,7 +78,9 @@ class KubeApi:
     async def get(self, path: str) -> JsonObject:
         return await self._request("GET", path)
 
-    async def pages(self, path: str, **query: str) -> AsyncIterator[tuple[list[JsonObject], str]]:
+    async def list_chunks(
+        self, path: str, **query: str
+    ) -> AsyncIterator[tuple[list[JsonObject], str]]:
         """Yield the objects of each chunk of a list, with its resource version."""
         listing = Listing(query)
         while listing.query is not None:
@@ -89,7 +91,7 @@ class KubeApi:
 
     async def list(self, path: str, **query: str) -> tuple[list[JsonObject], str]:
         """Return all objects, and the resource version to watch from."""
-        chunks = [chunk async for chunk in self.pages(path, **query)]
+        chunks = [chunk async for chunk in self.list_chunks(path, **query)]
         return [item for items, _ in chunks for item in items], chunks[-1][1]
 
     async def change(

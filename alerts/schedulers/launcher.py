@@ -95,7 +95,7 @@ class LauncherRestarts:
         if is_failed and known and known.launcher and order.launch in (None, known.launch):
             await self._ledger.put_orders(_orders(row, order, known))
 
-    async def _next_attempt(self, order: Data, known: "KnownJob | None") -> "KnownJob | None":
+    async def _next_attempt(self, order: Data, known: "LedgerJob | None") -> "LedgerJob | None":
         """Return what the ledger has on the order's job since `known`."""
         for control in await self._ledger.controls(known.number if known else 0):
             if control.kind != "job" or control.key != order.job:
@@ -103,7 +103,7 @@ class LauncherRestarts:
             signal, payload, _ = validate(control.job)
             if isinstance(payload, JobPayload) and isinstance(signal.value, int):
                 nodes = tuple(dict.fromkeys(node for node, _ in payload.slots or ()))
-                return KnownJob(
+                return LedgerJob(
                     number=control.number,
                     attempt=signal.value,
                     nodes=nodes,
@@ -117,7 +117,7 @@ class LauncherRestarts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class KnownJob:
+class LedgerJob:
     """A job in the ledger. `number`: of the ledger's record; `launcher`: it has launchers."""
 
     number: int
@@ -149,7 +149,7 @@ def _left_nodes(order: Data) -> tuple[str, ...]:
     return tuple(dict.fromkeys(move.from_ for move in order.replace))
 
 
-def _orders(row: OutboxRow, order: Data, job: KnownJob) -> list[OrderTo]:
+def _orders(row: OutboxRow, order: Data, job: LedgerJob) -> list[OrderTo]:
     lost = _left_nodes(order)
     nodes = [node for node in (*job.nodes, *job.spares) if node not in lost]
     if set(job.nodes) <= set(lost):

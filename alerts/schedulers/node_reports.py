@@ -44,7 +44,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
-class NodeReport:
+class NodeConditionReport:
     """One thing that is reported of a node. `failed`: it is a failure, not only a warning."""
 
     node: str
@@ -52,16 +52,16 @@ class NodeReport:
     failed: bool
 
 
-def of_conditions(node: JsonObject, patterns: Iterable[str]) -> Iterator[NodeReport]:
+def of_conditions(node: JsonObject, patterns: Iterable[str]) -> Iterator[NodeConditionReport]:
     """Yield the conditions of a Kubernetes node that report that something has failed."""
     for condition in (node.get("status") or {}).get("conditions") or ():
         name = str(condition.get("type"))
         if condition.get("status") == "True" and _is_problem(name, condition, patterns):
             text = f"condition {name}: {condition.get('message') or condition.get('reason')}"
-            yield NodeReport(node["metadata"]["name"], text, failed=True)
+            yield NodeConditionReport(node["metadata"]["name"], text, failed=True)
 
 
-def of_event(event: JsonObject, patterns: Iterable[str], wall: float) -> NodeReport | None:
+def of_event(event: JsonObject, patterns: Iterable[str], wall: float) -> NodeConditionReport | None:
     """Return a recent event of NVSentinel as a warning; it makes events of what is not fatal."""
     name = str(event.get("type"))
     when = event.get("lastTimestamp") or event["metadata"]["creationTimestamp"]
@@ -69,7 +69,7 @@ def of_event(event: JsonObject, patterns: Iterable[str], wall: float) -> NodeRep
     if not (is_recent and _is_problem(name, event, patterns)):
         return None
     text = f"event {name}: {event.get('message')}"
-    return NodeReport(event["involvedObject"]["name"], text, failed=False)
+    return NodeConditionReport(event["involvedObject"]["name"], text, failed=False)
 
 
 def _is_problem(name: str, record: JsonObject, patterns: Iterable[str]) -> bool:
@@ -80,16 +80,16 @@ def _matches(text: str, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(text, pattern) for pattern in patterns)
 
 
-async def read_kubernetes(target: KubernetesTarget) -> AsyncIterator[NodeReport]:
+async def read_kubernetes(target: KubernetesTarget) -> AsyncIterator[NodeConditionReport]:
     """Yield the reports of a cluster. One chunk is in memory at a time: nodes are large."""
     api = KubeApi(target)
     await api.open()
     try:
-        async for nodes, _ in api.pages("/api/v1/nodes"):
+        async for nodes, _ in api.list_chunks("/api/v1/nodes"):
             for node in nodes:
                 for report in of_conditions(node, target.failure_conditions):
                     yield report
-        async for events, _ in api.pages(EVENTS, fieldSelector="involvedObject.kind=Node"):
+        async for events, _ in api.list_chunks(EVENTS, fieldSelector="involvedObject.kind=Node"):
             for event in events:
                 if warning := of_event(event, target.failure_conditions, time.time()):
                     yield warning
@@ -97,7 +97,7 @@ async def read_kubernetes(target: KubernetesTarget) -> AsyncIterator[NodeReport]
         await api.close()
 
 
-async def read_slurm(target: SlurmTarget) -> AsyncIterator[NodeReport]:
+async def read_slurm(target: SlurmTarget) -> AsyncIterator[NodeConditionReport]:
     """Yield the reasons of nodes. One that is not known as a failure may be planned work."""
     api = make_api(target)
     await api.open()
@@ -106,7 +106,7 @@ async def read_slurm(target: SlurmTarget) -> AsyncIterator[NodeReport]:
             reason = _SET_BY.sub("", node.reason)
             if reason not in ("", "Not responding") and read_fence(reason) is None:
                 failed = _matches(reason, target.failure_reasons)
-                yield NodeReport(node.name, f"Slurm's reason: {reason}", failed)
+                yield NodeConditionReport(node.name, f"Slurm's reason: {reason}", failed)
     finally:
         await api.close()
 
@@ -115,7 +115,7 @@ class ReportReader:
     """Sends the reports of one scheduler again and again, and reports when they have ended."""
 
     def __init__(
-        self, name: str, read: Callable[[], AsyncIterator[NodeReport]], send: Report
+        self, name: str, read: Callable[[], AsyncIterator[NodeConditionReport]], send: Report
     ) -> None:
         self._name = name
         self._read = read
@@ -133,7 +133,7 @@ class ReportReader:
 
     async def once(self) -> None:
         """Read and send once. After an incomplete reading no report counts as ended."""
-        found: dict[str, list[NodeReport]] = {}
+        found: dict[str, list[NodeConditionReport]] = {}
         try:
             async for report in self._read():
                 if len(known := found.setdefault(report.node, [])) < REPORTS_MAX:
@@ -148,7 +148,7 @@ class ReportReader:
         if all(sent):
             self._reported -= ended
 
-    def _signal(self, node: str, reports: list[NodeReport]) -> Signal:
+    def _signal(self, node: str, reports: list[NodeConditionReport]) -> Signal:
         failed = any(report.failed for report in reports)
         return Signal(
             t=time.monotonic(),

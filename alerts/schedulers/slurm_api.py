@@ -20,7 +20,7 @@ from alerts.schedulers.drain_reason import read_fence
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
 from outrider.config.targets import SlurmTarget
-from outrider.parsers.hostlist import expand
+from outrider.parsers.text.hostlist import expand
 from outrider.protocol.wire import JsonObject
 
 T = TypeVar("T")

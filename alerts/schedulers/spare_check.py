@@ -7,7 +7,7 @@ from alerts.sender import Attempt
 from alerts.webhook_schema import Data
 from outrider.config.alerts import SpareCheck
 from outrider.incidents import ResultDetail
-from outrider.parsers.hostlist import compress
+from outrider.parsers.text.hostlist import compress
 from outrider.system.site_commands import fill, run_command, unsafe_value
 
 

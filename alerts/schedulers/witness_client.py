@@ -22,7 +22,7 @@ log = structlog.get_logger()
 Report = Callable[[Sequence[Signal]], Awaitable[bool]]
 
 
-class WitnessClient:
+class SignalSender:
     """Sends signals to all witnesses of a site.
 
     Opens a session for each report, because there are few.

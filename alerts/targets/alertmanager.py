@@ -22,7 +22,7 @@ from alerts.redact import Redactor
 from alerts.secret_files import read_token
 from alerts.sender import (
     Attempt,
-    Surroundings,
+    SenderContext,
     classify_answer,
     make_session,
     no_answer,
@@ -308,6 +308,6 @@ def _rfc3339(wall: float) -> str:
     return moment.replace("+00:00", "Z")
 
 
-def make_sender(target: AlertmanagerTarget, around: Surroundings) -> AlertmanagerSender:
+def make_sender(target: AlertmanagerTarget, around: SenderContext) -> AlertmanagerSender:
     """Return the sender of a table; this is the kind's entry point."""
     return AlertmanagerSender(target, around.settings, around.ledger, around.site, around.switches)

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from alerts.sender import Attempt, Surroundings
+from alerts.sender import Attempt, SenderContext
 from alerts.webhook_schema import read_message
 from detectors.ledger.protocol import OutboxRow
 from outrider.config.targets import CommandTarget
@@ -53,6 +53,6 @@ class CommandSender:
         )
 
 
-def make_sender(target: CommandTarget, _: Surroundings) -> CommandSender:
+def make_sender(target: CommandTarget, _: SenderContext) -> CommandSender:
     """Return the sender of a table; this is the kind's entry point."""
     return CommandSender(target)

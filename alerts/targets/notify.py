@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, cast
 from alerts.page_text import Page, incident_page
 from alerts.redact import Redactor
 from alerts.secret_files import read_lines
-from alerts.sender import Attempt, Surroundings, no_answer
+from alerts.sender import Attempt, SenderContext, no_answer
 from alerts.targets.chat_text import chat_format
 from alerts.targets.notify_services import fitted_text, is_robot, post_to_robot, prepare
 from detectors.ledger.protocol import Ledger, OutboxRow
@@ -143,6 +143,6 @@ def _apprise() -> Notifier:
     return cast(Notifier, apprise.Apprise())
 
 
-def make_sender(target: NotifyTarget, around: Surroundings) -> NotifySender:
+def make_sender(target: NotifyTarget, around: SenderContext) -> NotifySender:
     """Return the sender of a table; this is the kind's entry point."""
     return NotifySender(target, around.settings, around.ledger, around.site)

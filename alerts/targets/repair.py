@@ -19,7 +19,7 @@ from alerts.schedulers.spare_check import check_command
 from alerts.schedulers.witness_client import Report
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, read_message
-from detectors.ledger.protocol import Control, Ledger, Origin, OutboxRow, encode_body
+from detectors.ledger.protocol import CommandOrigin, Control, Ledger, OutboxRow, encode_body
 from detectors.witness.operator_input import put_command
 from outrider.config.alerts import SpareCheck
 from outrider.config.targets import NodeRepairTarget
@@ -110,7 +110,9 @@ class RepairSender:
             await self._check(node, words)
         done = f"{order.repair} of {node} is done, and it passed its check"
         if await self._wait_until_idle(row, node):
-            await put_command(self._ledger, "release", node, Origin(who=self.name, reason=done))
+            await put_command(
+                self._ledger, "release", node, CommandOrigin(who=self.name, reason=done)
+            )
         return done
 
     async def _wait_until_idle(self, row: OutboxRow, node: str) -> bool:
@@ -179,7 +181,7 @@ class RepairSender:
         return {(control.kind, control.key) for control in await self._ledger.controls(_NO_JOBS)}
 
     async def _mark(self, row: OutboxRow, seconds: float) -> None:
-        body = encode_body(Origin(who=self.name))
+        body = encode_body(CommandOrigin(who=self.name))
         await self._ledger.put_control(
             Control(kind=BEGUN, key=row.id, body=body, seconds_left=seconds)
         )

@@ -14,7 +14,7 @@ from alerts.redact import Redactor
 from alerts.secret_files import read_token
 from alerts.sender import (
     Attempt,
-    Surroundings,
+    SenderContext,
     classify_answer,
     make_session,
     no_answer,
@@ -202,6 +202,6 @@ class TraceSender:
             return unreachable(error)
 
 
-def make_sender(target: TraceTarget, around: Surroundings) -> TraceSender:
+def make_sender(target: TraceTarget, around: SenderContext) -> TraceSender:
     """Return the sender of a table; this is the kind's entry point."""
     return TraceSender(target, around.ledger, around.site, Redactor(around.settings.redact))

@@ -14,7 +14,7 @@ from standardwebhooks.webhooks import Webhook, WebhookVerificationError
 from alerts.redact import Redactor
 from alerts.sender import (
     Attempt,
-    Surroundings,
+    SenderContext,
     classify_answer,
     make_session,
     no_answer,
@@ -176,6 +176,6 @@ def verify(secrets: Sequence[str], body: bytes, headers: Mapping[str, str]) -> N
     raise WebhookVerificationError(str(failure))
 
 
-def make_sender(target: Target, around: Surroundings) -> WebhookSender:
+def make_sender(target: Target, around: SenderContext) -> WebhookSender:
     """Return the sender of a table; this is the kind's entry point."""
     return WebhookSender(target, Redactor(around.settings.redact))

@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 
 from collectors.agent.metrics import MetricFamily, metric_family
-from outrider.signals import PHASES, Signal, SignalData, as_figure
+from outrider.signals import PHASES, Signal, SignalData, as_metric_value
 
 #: Jobs kept; a node runs a few at a time.
 JOBS_MAX = 64
@@ -224,4 +224,4 @@ def _step_readings(ranks: list[_Rank]) -> Iterator[_Reading]:
 
 
 def _values(ranks: list[_Rank], key: str) -> list[float]:
-    return [value for rank in ranks if (value := as_figure(rank.data.get(key))) is not None]
+    return [value for rank in ranks if (value := as_metric_value(rank.data.get(key))) is not None]

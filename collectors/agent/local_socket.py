@@ -18,7 +18,7 @@ from typing import Annotated, Protocol, TypeVar
 import msgspec
 
 from collectors.agent.loop import EventLoop
-from collectors.agent.slots import RankIdentity
+from collectors.agent.slots import ConnectedRank
 from collectors.runtime.pidfd import process_start_ticks
 from outrider.errors import InputError
 from outrider.protocol.wire import UNREADABLE, Order
@@ -35,7 +35,7 @@ EVENTS_PER_SECOND = 50.0
 USER_RANKS = 16
 #: Time after which a user's lines wait for the loop's next turn, so that heartbeats are sent. One
 #: read has few enough bytes to end soon after it.
-USER_TURN_SECONDS = 0.05
+USER_SLICE_SECONDS = 0.05
 READ_BYTES = 8192
 #: Names of jobs that one user may have used within `JOB_NAME_SECONDS`.
 JOB_NAMES_MAX = 128
@@ -64,7 +64,7 @@ _Message = TypeVar("_Message", bound=msgspec.Struct)
 _Launch = Annotated[str, msgspec.Meta(max_length=64)]
 
 
-class Hello(msgspec.Struct, kw_only=True):
+class ClientHello(msgspec.Struct, kw_only=True):
     """First line of a connection. `hello`: `rank`, `launcher`, or `stack` for a rank's stacks.
 
     `secrets`: a launcher asks for those of its user and job.
@@ -179,9 +179,9 @@ class ConnectionHandler(Protocol):
 
     def former_rank(self, job: str) -> int | None: ...
 
-    def on_rank_hello(self, rank: RankIdentity, connection: "Connection") -> None: ...
+    def on_rank_hello(self, rank: ConnectedRank, connection: "Connection") -> None: ...
 
-    def on_rank_event(self, rank: RankIdentity, event: RankEvent) -> None: ...
+    def on_rank_event(self, rank: ConnectedRank, event: RankEvent) -> None: ...
 
     def on_exit_report(self, report: ExitReport, uid: int) -> None: ...
 
@@ -260,11 +260,11 @@ class UserLimits:
         #: Hash of a job's name, which may be long -> when it was last used.
         self._names: dict[int, float] = {}
         #: Time that his lines have taken in this turn of the loop.
-        self.turn_seconds = 0.0
+        self.slice_seconds = 0.0
 
-    def end_turn(self) -> None:
+    def end_slice(self) -> None:
         """Let the user's lines be read again."""
-        self.turn_seconds = 0.0
+        self.slice_seconds = 0.0
 
     def use_name(self, job: str, now: float) -> None:
         """Count the name of a job. Raises ValueError if it is one too many."""
@@ -290,7 +290,7 @@ class Connection:
         self._server = server
         self._connection = connection
         self.pid, self.uid, self.gid = peer
-        self.rank: RankIdentity | None = None
+        self.rank: ConnectedRank | None = None
         self.role = ""
         self.job = ""  # of a launcher
         #: What a connection for stacks has sent since the last request.
@@ -318,15 +318,15 @@ class Connection:
 
     def read(self) -> None:
         """Read what has arrived and handle the complete lines, if the user has time left."""
-        if self._limits.turn_seconds >= USER_TURN_SECONDS:
+        if self._limits.slice_seconds >= USER_SLICE_SECONDS:
             return
         loop = self._server.loop
         began = loop.clock.monotonic()
         try:
             self._read()
         finally:
-            self._limits.turn_seconds += loop.clock.monotonic() - began
-            loop.call_later(0.0, self._limits.end_turn)
+            self._limits.slice_seconds += loop.clock.monotonic() - began
+            loop.call_later(0.0, self._limits.end_slice)
 
     def _read(self) -> None:
         try:
@@ -360,14 +360,14 @@ class Connection:
         try:
             message = decode_line(line)
             if message.hello is not None:
-                self._on_hello(_decode(line, Hello))
+                self._on_hello(_decode(line, ClientHello))
             elif not self._dispatch(message):
                 raise ValueError("this client may not send such a line")
         except (ValueError, OverflowError, *UNREADABLE) as error:
             self._server.bad_lines += 1
             self.reply({"ok": False, "error": str(error)[:300]})
 
-    def _on_hello(self, hello: Hello) -> None:
+    def _on_hello(self, hello: ClientHello) -> None:
         if self.role:
             raise ValueError("hello was received already: open a new connection")
         if hello.hello == "launcher":
@@ -380,7 +380,7 @@ class Connection:
                 )
             self._check_job(hello.job)
             self.role = "rank"
-            self.rank = RankIdentity(
+            self.rank = ConnectedRank(
                 job=hello.job,
                 slot=hello.slot,
                 rank=hello.rank,
@@ -408,10 +408,10 @@ class Connection:
         else:
             raise ValueError("hello is `rank`, `launcher` or `stack`")
 
-    def _on_stack_hello(self, hello: Hello) -> None:
+    def _on_stack_hello(self, hello: ClientHello) -> None:
         if hello.job and hello.rank >= 0:
             self._check_job(hello.job)
-            self.rank = RankIdentity(
+            self.rank = ConnectedRank(
                 job=hello.job,
                 slot=hello.rank,
                 rank=hello.rank,
@@ -424,7 +424,7 @@ class Connection:
             )
         self.role = "stack"
 
-    def _on_launcher_hello(self, hello: Hello) -> None:
+    def _on_launcher_hello(self, hello: ClientHello) -> None:
         self.role = "launcher"
         server = self._server
         answer = {"ok": True, "node": server.node, "acts": server.acts, "parts": True}
@@ -574,7 +574,7 @@ class LocalSocketServer:
         self.is_quarantined = False
         return self._notify_launchers({"released": True})
 
-    def notify_taken_out(self) -> None:
+    def notify_out_of_service(self) -> None:
         """Notify all launchers that the site drains this node."""
         self.is_quarantined = True
         self._notify_launchers({"taken_out": True})

@@ -25,7 +25,7 @@ import msgspec
 
 from collectors.agent.loop import EventLoop
 from collectors.agent.partner import PartnerCopies
-from collectors.agent.slots import RankIdentity, Slot
+from collectors.agent.slots import ConnectedRank, Slot
 from outrider.protocol.area import EACH_STEP
 from outrider.protocol.wire import Order
 from outrider.sdk.save.lost_rank import LostRank
@@ -69,7 +69,7 @@ class _OpenOrder:
         self.until = now + (self.order.deadline_s or DEADLINE_SECONDS)
 
 
-OnWritten = Callable[[RankIdentity, Order, WrittenSnapshot], None]
+OnWritten = Callable[[ConnectedRank, Order, WrittenSnapshot], None]
 
 
 class LostRankWriter:
@@ -93,7 +93,7 @@ class LostRankWriter:
         self._partner = partner
         self._on_written = on_written
         self._log = log
-        self._running: dict[int, tuple[subprocess.Popen[bytes], RankIdentity, Order]] = {}
+        self._running: dict[int, tuple[subprocess.Popen[bytes], ConnectedRank, Order]] = {}
         self._open: dict[str | None, _OpenOrder] = {}
 
     def write(self, slots: list[Slot], order: Order) -> int:
@@ -144,11 +144,11 @@ class LostRankWriter:
             self._start(slot.rank, slot.copy, 0.0, opened.order) for slot in lost if has_copy(slot)
         )
 
-    def running(self) -> list[tuple[RankIdentity, Order]]:
+    def running(self) -> list[tuple[ConnectedRank, Order]]:
         """Return the ranks whose copies are being written, each with its order."""
         return [(rank, order) for _, rank, order in self._running.values()]
 
-    def _start(self, rank: RankIdentity, copy: Path, after_seconds: float, order: Order) -> bool:
+    def _start(self, rank: ConnectedRank, copy: Path, after_seconds: float, order: Order) -> bool:
         if not rank.snapshots:
             return False
         try:
@@ -160,7 +160,7 @@ class LostRankWriter:
         return True
 
     def _start_process(
-        self, rank: RankIdentity, copy: int, after_seconds: float, order: Order
+        self, rank: ConnectedRank, copy: int, after_seconds: float, order: Order
     ) -> None:
         task = LostRank(
             copy=copy,
@@ -210,7 +210,7 @@ class LostRankWriter:
             self._on_written(rank, order, msgspec.json.decode(output, type=WrittenSnapshot))
 
 
-def _matching_local_rank(rank: RankIdentity, slots: list[Slot]) -> RankIdentity | None:
+def _matching_local_rank(rank: ConnectedRank, slots: list[Slot]) -> ConnectedRank | None:
     """Return a rank of this node with the submission, user and folder of one on another node.
 
     They were sent by the other node, which could otherwise have any file written as any user.
@@ -233,7 +233,7 @@ def has_copy(slot: Slot) -> bool:
     return any(label.cause == EACH_STEP for label in slot.labels())
 
 
-def _process_user(rank: RankIdentity) -> _ProcessUser:
+def _process_user(rank: ConnectedRank) -> _ProcessUser:
     """Return the rank's user with all groups; the agent's own if the agent is not root."""
     if os.getuid() != 0 or rank.uid == 0:
         return _ProcessUser()

@@ -32,7 +32,7 @@ def metric_family(name: str, samples: list[tuple[dict[str, str], float]]) -> Met
     return MetricFamily(name, "gauge", entry.help, samples)
 
 
-class MetricsPage:
+class MetricsExposition:
     """The text of a scrape. `sources` are called for families when it is rendered.
 
     A source that fails is left out and counted in `failures`.

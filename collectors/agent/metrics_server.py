@@ -10,10 +10,10 @@ from hmac import compare_digest
 from typing import TYPE_CHECKING, Any
 
 from collectors.agent.loop import EventLoop
-from collectors.agent.metrics import MetricsPage
+from collectors.agent.metrics import MetricsExposition
 from outrider.errors import InputError
 from outrider.system.addresses import is_loopback
-from outrider.system.gzip_pages import accepts_gzip, to_gzip
+from outrider.system.gzip_responses import accepts_gzip, to_gzip
 
 if TYPE_CHECKING:
     from outrider.system.tls import ReloadingContext
@@ -43,7 +43,7 @@ class MetricsServer:
 
     def __init__(
         self,
-        page: MetricsPage,
+        exposition: MetricsExposition,
         address: str,
         port: int,
         tokens: tuple[str, ...],
@@ -55,7 +55,7 @@ class MetricsServer:
                 key="agent.metrics_address",
             )
         try:
-            self._server = _Server((address, port), _handler(page, tokens), tls)
+            self._server = _Server((address, port), _handler(exposition, tokens), tls)
         except OSError as error:
             raise InputError(
                 f"port {port} at {address}: {error.strerror}", key="agent.metrics_port"
@@ -146,7 +146,7 @@ class _Server(socketserver.ThreadingTCPServer):
 
 
 def _handler(
-    route: MetricsPage, tokens: tuple[str, ...]
+    route: MetricsExposition, tokens: tuple[str, ...]
 ) -> type[socketserver.StreamRequestHandler]:
     allowed = [f"Bearer {token}".encode() for token in tokens]
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from collectors.agent.quiet_ports import QuietPorts
-from collectors.agent.rank_places import RankPlaces
+from collectors.agent.rank_locations import RankLocations
 from collectors.agent.settled_counters import SettledCounters
 from outrider.protocol import restart_summaries
 from outrider.protocol.step_summaries import is_routine, summarize, topics
@@ -27,7 +27,7 @@ LARGE_REFRESH_SECONDS: Final = 300.0
 #: Readings that arrive within this time were read together, seconds.
 TOGETHER_SECONDS: Final = 1.0
 #: After a sign of trouble all readings are sent for this long, so that its end is seen, seconds.
-AFTER_SIGN_SECONDS: Final = 60.0
+AFTER_SYMPTOM_SECONDS: Final = 60.0
 #: Readings wait for the next step for so many times the last one, and for the next read of the
 #: progress pages.
 STEPS_HELD: Final = 1.25
@@ -42,7 +42,7 @@ CLOCK_MARGIN: Final = 0.05
 #: The one reason for a lower clock that healthy GPUs have under load.
 USUAL_THROTTLE: Final = "sw_power_cap"
 #: Keys of a reading that are 0, empty or absent for a healthy GPU.
-SIGNS: Final = ("recovery_action", "fabric", "error")
+SYMPTOMS: Final = ("recovery_action", "fabric", "error")
 GPUS_MAX: Final = 128
 #: What ranks report at a restart waits this long for the node's other ranks, seconds, and until the
 #: loop's next turn. Only signals up to this size wait, so that a summary fits into a batch.
@@ -66,7 +66,7 @@ class _Readings:
     clocks: dict[Hashable, float] = field(default_factory=dict)
     busy_t: float = -math.inf
     sent_t: float = -math.inf
-    sign_t: float = -math.inf
+    symptom_t: float = -math.inf
 
 
 class OutgoingSignals:
@@ -82,7 +82,7 @@ class OutgoingSignals:
 
     Attributes:
         counters: decides which readings of error counters are sent.
-        places: the same for the reports of where ranks are.
+        locations: the same for the reports of where ranks are.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class OutgoingSignals:
         slow_ratio: float,
     ) -> None:
         self.counters = SettledCounters()
-        self.places = RankPlaces()
+        self.locations = RankLocations()
         self._ports = QuietPorts()
         self._send = send
         self._reads_summaries = reads_summaries
@@ -125,19 +125,19 @@ class OutgoingSignals:
         elif signal.source == "page" and restart_summaries.is_progress(signal):
             self._send_of_restart()
             self._phases.append(signal)
-        elif not self.places.extend(signal):
+        elif not self.locations.extend(signal):
             self._send_progress()
             if signal.kind != "snapshot" and restart_summaries.is_expected(signal):
                 self._note_progress(signal.job, signal.t, HELD_SECONDS_MAX)
             if self._may_wait(signal):
                 self._restart_signals.append(signal)
-            elif self.places.may_wait(signal):
+            elif self.locations.may_wait(signal):
                 self._send_of_restart()
-                self.places.hold(signal)
+                self.locations.hold(signal)
             else:
                 for outgoing in self.counters.to_send(signal):
                     self._send_of_restart()
-                    if self.places.is_needed(outgoing):
+                    if self.locations.is_needed(outgoing):
                         self._send(outgoing)
 
     def _may_wait(self, signal: Signal) -> bool:
@@ -158,7 +158,7 @@ class OutgoingSignals:
         return self._commit == before
 
     def _send_of_restart(self) -> None:
-        for report in self.places.release():  # first: rules ignore the ranks of an unknown job
+        for report in self.locations.release():  # first: rules ignore the ranks of an unknown job
             self._send(report)
         if self._restart_signals:
             held, self._restart_signals = self._restart_signals, []
@@ -182,7 +182,7 @@ class OutgoingSignals:
     def flush(self, now: float) -> None:
         """Send what belongs together; call it before the agent's loop waits."""
         self._send_progress()
-        due_t = self.places.due_t
+        due_t = self.locations.due_t
         if due_t is None and self._restart_signals:
             due_t = self._restart_signals[0].t + EXPECTED_SECONDS
         if due_t is not None and now >= due_t:
@@ -232,14 +232,14 @@ class OutgoingSignals:
             throttled = any(
                 reason != USUAL_THROTTLE for reason in signal.data.get("throttle") or ()
             )
-            if throttled or any(map(signal.data.get, SIGNS)):
-                readings.sign_t = now
+            if throttled or any(map(signal.data.get, SYMPTOMS)):
+                readings.symptom_t = now
         clocks = readings.clocks.values()
         if clocks and min(clocks) < self._clock_share * max(clocks):
-            readings.sign_t = now
+            readings.symptom_t = now
         sent_t = readings.sent_t
         is_due = now - sent_t <= TOGETHER_SECONDS or now >= self._refresh_t(sent_t, now)
-        if is_due or now - readings.sign_t < AFTER_SIGN_SECONDS:
+        if is_due or now - readings.symptom_t < AFTER_SYMPTOM_SECONDS:
             together = [reading for reading in readings.held if now - reading.t < TOGETHER_SECONDS]
             self._send_readings(readings, together + new, now)
         elif now - readings.busy_t < IDLE_SECONDS:

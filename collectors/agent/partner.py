@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from collectors.agent.slots import RankIdentity
+from collectors.agent.slots import ConnectedRank
 from outrider.config.witness import Member
 from outrider.own_packages import module_command
 from outrider.protocol.credentials import NodeCredential
@@ -75,9 +75,9 @@ class PartnerCopies:
         self.rack = settings.rack
         self.partners = settings.partners
         #: Where this node keeps copies for others.
-        self.place = f"{settings.address}:{settings.port}" if settings.port else ""
+        self.destination = f"{settings.address}:{settings.port}" if settings.port else ""
 
-    def figures(self) -> dict[str, float]:
+    def metric_values(self) -> dict[str, float]:
         """Return the values of the agent's metrics about copies between nodes."""
         counts = CopyCounts()
         if self._process is not None:
@@ -119,12 +119,12 @@ class PartnerCopies:
             self._process.stdin.write(msgspec.json.encode(self._settings) + b"\n")
             self._process.stdin.flush()
 
-    def kept(self, job: str | None) -> list[tuple[RankIdentity, Path]]:
+    def kept(self, job: str | None) -> list[tuple[ConnectedRank, Path]]:
         """Return the ranks of a job whose copies are kept here, each with its copy area."""
         found = []
         for path in sorted(self.folder.glob(f"{quote(job or '', safe='')}.*.json")):
             with contextlib.suppress(OSError, *UNREADABLE):
-                rank = msgspec.json.decode(path.read_bytes(), type=RankIdentity)
+                rank = msgspec.json.decode(path.read_bytes(), type=ConnectedRank)
                 if rank.job == job:
                     found.append((rank, path.with_suffix(".copy")))
         return found

@@ -33,7 +33,7 @@ from collectors.agent.partner_messages import (
 )
 from collectors.agent.partner_sender import CopySender
 from collectors.agent.partner_store import TIDY_SECONDS, CopyStore, pieces
-from collectors.agent.slots import RankIdentity, open_rank_file
+from collectors.agent.slots import ConnectedRank, open_rank_file
 from outrider.protocol import area
 from outrider.protocol.copy_wire import (
     NONCE_BYTES,
@@ -142,7 +142,7 @@ class CopyReceiver:
         self, connection: socket.socket, nonce: bytes, signed: SignedHeader, request: FetchRequest
     ) -> None:
         path = self._store.path(request.fetch, request.slot)
-        rank = msgspec.json.decode(path.with_suffix(".json").read_bytes(), type=RankIdentity)
+        rank = msgspec.json.decode(path.with_suffix(".json").read_bytes(), type=ConnectedRank)
         key = rank.copies_key.encode()
         if not key or not signed.is_signed(key, nonce):
             return

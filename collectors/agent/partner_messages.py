@@ -26,7 +26,7 @@ from typing import Final
 
 import msgspec
 
-from collectors.agent.slots import RankIdentity
+from collectors.agent.slots import ConnectedRank
 from outrider.snapshots.digest import SLOW_KIND
 
 NOT_KEPT: Final = b"0"
@@ -47,7 +47,7 @@ class CopyHeader(msgspec.Struct, frozen=True, kw_only=True):
         sender: name of the node, if it has a credential of its own.
     """
 
-    rank: RankIdentity
+    rank: ConnectedRank
     step: int
     length: int
     digest: str

@@ -31,7 +31,7 @@ from collectors.agent.partner_messages import (
     CopyHeader,
 )
 from collectors.agent.partner_store import TIDY_SECONDS, CopyStore, pieces
-from collectors.agent.slots import RankIdentity, of_newest_start, open_rank_file
+from collectors.agent.slots import ConnectedRank, of_newest_start, open_rank_file
 from collectors.runtime.files import replace_file
 from outrider.config.witness import Member
 from outrider.protocol import area
@@ -90,7 +90,7 @@ class _Source(NamedTuple):
 class _Route(NamedTuple):
     """The way of a rank's copies to one partner, which is `address:port#node`."""
 
-    rank: RankIdentity
+    rank: ConnectedRank
     partner: str
 
 
@@ -109,7 +109,7 @@ class CopyKeys:
         #: (partner node, job, rank) -> key.
         self._keys: dict[tuple[str, str, int], bytes] = {}
 
-    def get(self, partner: str, rank: RankIdentity) -> bytes:
+    def get(self, partner: str, rank: ConnectedRank) -> bytes:
         """Return the key for a rank's copies. Raises OSError if no witness gives one."""
         cache_key = (partner, rank.job, rank.rank)
         if cache_key not in self._keys:
@@ -122,7 +122,7 @@ class CopyKeys:
                 raise OSError(f"no witness gives a key for copies to {partner}")
         return self._keys[cache_key]
 
-    def forget(self, partner: str, rank: RankIdentity) -> None:
+    def forget(self, partner: str, rank: ConnectedRank) -> None:
         """Ask again for the next copy: the partner may have another credential now."""
         self._keys.pop((partner, rank.job, rank.rank), None)
 
@@ -151,14 +151,14 @@ class CopySender:
         self._store = CopyStore(settings)
         #: Of the ranks that have a slot: the last step that was sent, and that was held.
         self._sent: dict[_Route, int] = {}
-        self._held: dict[RankIdentity, int] = {}
+        self._held: dict[ConnectedRank, int] = {}
         #: How long each rank's last copy took to send, and all of the last ones to hold.
         self._send_seconds: dict[_Route, float] = {}
-        self._hold_seconds: dict[RankIdentity, float] = {}
-        self._holding: dict[RankIdentity, threading.Thread] = {}
+        self._hold_seconds: dict[ConnectedRank, float] = {}
+        self._holding: dict[ConnectedRank, threading.Thread] = {}
         self._asked_to_hold = threading.Event()
         #: When the folder of slots had last changed as it was read, and its ranks.
-        self._listed: tuple[int, dict[RankIdentity, Path]] | None = None
+        self._listed: tuple[int, dict[ConnectedRank, Path]] | None = None
         self._counts = CopyCounts()
         self._counted = CopyCounts()
         #: (partner, job) -> until when. A job whose copies are refused must not pause others.
@@ -226,7 +226,7 @@ class CopySender:
             self._write_times(ranks)
         return sent
 
-    def _ranks(self) -> dict[RankIdentity, Path]:
+    def _ranks(self) -> dict[ConnectedRank, Path]:
         """Return the ranks that have a partner, each with its copy area.
 
         Those of an earlier start are left out. The partner would refuse their copies, which pauses
@@ -242,14 +242,14 @@ class CopySender:
         found = {}
         for path in sorted(self._slots.glob("*.json")):
             with contextlib.suppress(OSError, *UNREADABLE):  # the slot was removed meanwhile
-                rank = msgspec.json.decode(path.read_bytes(), type=RankIdentity)
+                rank = msgspec.json.decode(path.read_bytes(), type=ConnectedRank)
                 found[rank] = path.with_suffix(".copy")
         newest = of_newest_start(found)
         found = {rank: path for rank, path in found.items() if rank.partner and rank in newest}
         self._listed = (changed, found) if is_settled else None
         return found
 
-    def _write_times(self, ranks: dict[RankIdentity, Path]) -> None:
+    def _write_times(self, ranks: dict[ConnectedRank, Path]) -> None:
         """Notify the ranks of how long a copy has to stay, and how often one can be sent."""
         seconds = sum(self._send_seconds.values())
         sending = list({route.rank for route in self._send_seconds})
@@ -264,7 +264,7 @@ class CopySender:
                     stay = min(seconds, holding)
                 area.write_transfer_time(descriptor, stay, round_seconds=seconds)
 
-    def _hold(self, rank: RankIdentity, path: Path, label: area.Label) -> None:
+    def _hold(self, rank: ConnectedRank, path: Path, label: area.Label) -> None:
         began = time.monotonic()
 
         def fill(target: memoryview) -> str:
@@ -393,12 +393,12 @@ def _opened(path: Path) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _is_to_send(label: area.Label, rank: RankIdentity) -> bool:
+def _is_to_send(label: area.Label, rank: ConnectedRank) -> bool:
     """Check a label, into which the rank's user can write anything."""
     return label.cause == area.EACH_STEP and 0 < label.length <= rank.copy_bytes
 
 
-def _first_of_interval(descriptor: int, rank: RankIdentity) -> area.Label | None:
+def _first_of_interval(descriptor: int, rank: ConnectedRank) -> area.Label | None:
     """Return a copy to hold. All nodes choose the same: the first at or after a multiple."""
     every = area.read_send_every(descriptor)
     if not every:

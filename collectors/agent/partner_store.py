@@ -13,7 +13,7 @@ import msgspec
 
 from collectors.agent.partner import PartnerSettings, kept_bytes
 from collectors.agent.partner_messages import PIECE_BYTES
-from collectors.agent.slots import RankIdentity
+from collectors.agent.slots import ConnectedRank
 from collectors.runtime.files import replace_file
 from outrider.protocol import area
 from outrider.protocol.wire import UNREADABLE
@@ -29,7 +29,7 @@ TIDY_SECONDS: Final = 1.0
 
 
 class _CopyOrigin(msgspec.Struct):
-    """What the description of a kept copy has besides its `RankIdentity`."""
+    """What the description of a kept copy has besides its `ConnectedRank`."""
 
     sender: str = ""
 
@@ -65,7 +65,7 @@ class CopyStore:
 
     def keep(
         self,
-        rank: RankIdentity,
+        rank: ConnectedRank,
         step: int,
         length: int,
         fill: Callable[[memoryview], str],
@@ -91,14 +91,14 @@ class CopyStore:
             taken_ns=time.monotonic_ns(),
             cause=area.EACH_STEP,
         )
-        kept.mark(label)
+        kept.set_label(label)
         with kept.view(label) as target:
             digest = fill(target)
         if digest:
-            kept.mark(dataclasses.replace(label, state="whole", digest=digest))
+            kept.set_label(dataclasses.replace(label, state="whole", digest=digest))
         return bool(digest)
 
-    def has_room(self, ranks: list[RankIdentity]) -> bool:
+    def has_room(self, ranks: list[ConnectedRank]) -> bool:
         """Return whether copies of these ranks fit, and leave at least as much memory free."""
         new = (rank for rank in ranks if not self.path(rank.job, rank.slot).exists())
         needed = sum(area.area_bytes(_room(rank.copy_bytes)) for rank in new)
@@ -131,7 +131,7 @@ class CopyStore:
             known = self._areas[path] = inode, area.CopyArea.open(path)
         return known[1]
 
-    def _area_for(self, rank: RankIdentity, length: int, sender: str) -> area.CopyArea:
+    def _area_for(self, rank: ConnectedRank, length: int, sender: str) -> area.CopyArea:
         """Open the rank's area, or create it; memory is reserved, so that no write can fail."""
         path = self.path(rank.job, rank.slot)
         about = path.with_suffix(".json")

@@ -11,7 +11,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final
 
-from outrider.parsers.ports import counter_measure
+from outrider.parsers.scrapes.ports import counter_measure
 from outrider.signals import Signal
 
 #: Measure -> growth a second that is insignificant: no rule judges it, alone or as the median of

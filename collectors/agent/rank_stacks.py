@@ -12,7 +12,7 @@ from typing import Any
 
 from collectors.agent.local_socket import Connection
 from collectors.agent.loop import EventLoop
-from collectors.agent.slots import RankIdentity
+from collectors.agent.slots import ConnectedRank
 from collectors.runtime.pidfd import open_pidfd
 from outrider.signals import Signal
 from outrider.system.linux import pidfd_send_signal
@@ -40,7 +40,7 @@ class StackSampler:
         self._emit = emit
         self._asking: set[str] = set()
 
-    def sample(self, ranks: Iterable[RankIdentity], connections: Iterable[Connection]) -> None:
+    def sample(self, ranks: Iterable[ConnectedRank], connections: Iterable[Connection]) -> None:
         """Ask the running ranks of one job. Those without a connection for stacks are left out."""
         by_process = {
             (connection.pid, connection.uid): connection
@@ -61,7 +61,7 @@ class StackSampler:
         began = self._loop.clock.monotonic()
         self._loop.call_later(ANSWER_SECONDS, lambda: self._signal_the_rest(asked, began))
 
-    def _signal_the_rest(self, asked: dict[RankIdentity, Connection], began: float) -> None:
+    def _signal_the_rest(self, asked: dict[ConnectedRank, Connection], began: float) -> None:
         silent = [rank for rank, connection in asked.items() if not connection.stack_lines]
         for rank in silent:
             if (descriptor := open_pidfd(rank.pid, rank.start_ticks)) is not None:
@@ -70,8 +70,8 @@ class StackSampler:
                 os.close(descriptor)
         self._loop.call_later(SIGNAL_SECONDS if silent else 0.0, lambda: self._send(asked, began))
 
-    def _send(self, asked: dict[RankIdentity, Connection], began: float) -> None:
-        from outrider.parsers.dumps.stack_places import stacks_data  # most agents never need it
+    def _send(self, asked: dict[ConnectedRank, Connection], began: float) -> None:
+        from outrider.parsers.dumps.stack_locations import stacks_data  # most agents never need it
 
         first = next(iter(asked))
         self._asking.discard(first.job)

@@ -25,11 +25,11 @@ from collectors.agent.local_socket import (
 from collectors.agent.loop import EventLoop
 from collectors.agent.lost_ranks import LostRankWriter, WrittenSnapshot
 from collectors.agent.partner import PartnerCopies
-from collectors.agent.slots import RankIdentity, Slot, SlotTable, of_newest_start
+from collectors.agent.slots import ConnectedRank, NodeSlots, Slot, of_newest_start
 from collectors.agent.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
 from collectors.runtime.types import ChangeFilter, LocalRank
-from outrider.protocol.cells import FIGURES, SAVING_COSTS, Command, SideCell, TrainerCell
+from outrider.protocol.cells import METRICS, SAVING_COSTS, Command, SideCell, TrainerCell
 from outrider.protocol.progress_page import can_name
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, SignalData, is_writing
@@ -40,7 +40,7 @@ PROGRESS_SECONDS = 1.0
 #: interval is reported now and not one read later; the next one is not due earlier for it.
 EARLY_SHARE = 0.1
 #: The time from step to step is sent if step and data time together differ from it by this share.
-PACE_SHARE = 0.02
+STEP_TIME_SHARE = 0.02
 #: While no slot comes or goes, membership is checked again at this interval, so that `ChangeFilter`
 #: can repeat it every five minutes.
 MEMBERSHIP_CHECK_SECONDS = 10.0
@@ -127,7 +127,7 @@ class ProgressReporter:
                 step_seconds = (trainer.end_ns - self._end_ns) / (trainer.step - self._step) / 1e9
                 if (
                     abs(step_seconds - data["step_s"] - data.get("data_s", 0.0))
-                    > PACE_SHARE * step_seconds
+                    > STEP_TIME_SHARE * step_seconds
                 ):
                     data["pace_s"] = max(round(step_seconds, 6), 1e-6)
             self._step = trainer.step
@@ -160,7 +160,7 @@ def _step_data(trainer: TrainerCell, side: SideCell | None, now: float) -> Signa
         "age_s": max(0, round(now * 1e6) - trainer.end_ns // 1000) / 1e6,
         "progress": trainer.progress,
     }
-    for name in FIGURES:
+    for name in METRICS:
         if (value := getattr(trainer, name)) is not None:
             data[name] = value
     if trainer.unchanged is not None:
@@ -200,7 +200,7 @@ class MembershipReporter:
         emit: called with each signal.
     """
 
-    def __init__(self, node: str, table: SlotTable, emit: Callable[[Signal], Any]) -> None:
+    def __init__(self, node: str, table: NodeSlots, emit: Callable[[Signal], Any]) -> None:
         self._node = node
         self._table = table
         self._emit = emit
@@ -301,13 +301,13 @@ class RankManager:
         loop: EventLoop,
         node: str,
         boot: str,
-        table: SlotTable,
+        table: NodeSlots,
         emit: Callable[[Signal], Any],
         step_seconds: float,
         launchers: Callable[[], int],
         partner: PartnerCopies,
         on_change: Callable[[], None],
-        replays: Callable[[str], bool] = lambda _: False,
+        reruns: Callable[[str], bool] = lambda _: False,
         owners: JobOwners | None = None,
     ) -> None:
         self._loop = loop
@@ -318,7 +318,7 @@ class RankManager:
         self._step_seconds = step_seconds
         self._launchers = launchers
         self._on_change = on_change
-        self._allows_rerun = replays
+        self._allows_rerun = reruns
         #: Job -> the newest order with a rerun, for the ranks of its later attempts.
         self._rerun_orders: dict[str, Order] = {}
         self._snapshot_progress = SnapshotProgress(emit)
@@ -449,7 +449,7 @@ class RankManager:
         return len(slots)
 
     def _on_lost_rank_written(
-        self, rank: RankIdentity, order: Order, written: WrittenSnapshot
+        self, rank: ConnectedRank, order: Order, written: WrittenSnapshot
     ) -> None:
         """Report the snapshot that a lost rank's copy was written for."""
         self._emit(
@@ -459,7 +459,7 @@ class RankManager:
         )
 
     def _lost_rank_signal(
-        self, rank: RankIdentity, order: Order, step: int | None, state: str, **details: str
+        self, rank: ConnectedRank, order: Order, step: int | None, state: str, **details: str
     ) -> Signal:
         data = {
             "state": state,
@@ -513,7 +513,7 @@ class RankManager:
             self._owners.set_over(signal.job, is_over=signal.value == 0)
         return True
 
-    def on_rank_hello(self, rank: RankIdentity, connection: Connection) -> None:
+    def on_rank_hello(self, rank: ConnectedRank, connection: Connection) -> None:
         """Assign memory files to a rank and pass it their descriptors."""
         second = rank.second_partner if self._partner.partners > 1 else ""
         rank = msgspec.structs.replace(
@@ -543,7 +543,7 @@ class RankManager:
             "copy": str(slot.copy),
             "previous": str(slot.previous) if slot.previous_bytes else "",
             "rack": self._partner.rack,
-            "copies_at": self._partner.place,
+            "copies_at": self._partner.destination,
             "partners": self._partner.partners,
             "stacks": True,
         }
@@ -555,7 +555,7 @@ class RankManager:
         with slot.descriptors() as descriptors:
             connection.reply(answer, descriptors)
 
-    def on_rank_event(self, rank: RankIdentity, event: RankEvent) -> None:
+    def on_rank_event(self, rank: ConnectedRank, event: RankEvent) -> None:
         """Forward a rank's event as a signal."""
         data = {**event.data, **_start_and_slot(rank)}
         if "user" in data:
@@ -688,7 +688,7 @@ class RankManager:
         self._loop.call_later(ENDED_MEMORY_SECONDS, lambda: self.table.drop(slot))
 
     def _report_kernel_exit(
-        self, rank: RankIdentity, side: SideCell | None, descriptor: int | None
+        self, rank: ConnectedRank, side: SideCell | None, descriptor: int | None
     ) -> None:
         """Report an exit with the kernel's exit code, else with the one on the progress page."""
         code = None
@@ -743,13 +743,13 @@ def _remember(known: dict[str, _Value], job: str, value: _Value) -> None:
         del known[next(iter(known))]
 
 
-def _follows(rank: RankIdentity, order: Order) -> bool:
+def _follows(rank: ConnectedRank, order: Order) -> bool:
     """Return whether a rank is of an attempt that was started after an order for its submission."""
     is_later = rank.attempt > (order.attempt or 0) and rank.fence >= order.fence
     return is_later and order.launch in (None, rank.launch)
 
 
-def _is_stopped_by(order: Order, rank: RankIdentity) -> bool:
+def _is_stopped_by(order: Order, rank: ConnectedRank) -> bool:
     """Return whether a stop order addresses a rank of an older attempt."""
     if order.job not in (None, rank.job) or (order.ranks and rank.rank not in order.ranks):
         return False
@@ -758,7 +758,7 @@ def _is_stopped_by(order: Order, rank: RankIdentity) -> bool:
     return 0 < rank.fence < order.fence
 
 
-def _start_and_slot(rank: RankIdentity) -> SignalData:
+def _start_and_slot(rank: ConnectedRank) -> SignalData:
     """Return the keys of a signal's data that identify its slot and start.
 
     The attempt is left out where each node counts its own restarts: then it is not the job's.

@@ -25,13 +25,13 @@ from collectors.agent.job_owners import JobOwners
 from collectors.agent.launcher_keys import LauncherKeys
 from collectors.agent.local_socket import LocalSocketServer
 from collectors.agent.loop import EventLoop
-from collectors.agent.metrics import MetricFamily, MetricsPage, metric_family
+from collectors.agent.metrics import MetricFamily, MetricsExposition, metric_family
 from collectors.agent.metrics_server import MetricsServer
 from collectors.agent.outgoing import OutgoingSignals
 from collectors.agent.partner import PartnerCopies, PartnerSettings
 from collectors.agent.rank_stacks import StackSampler
 from collectors.agent.ranks import RankManager
-from collectors.agent.slots import SlotTable
+from collectors.agent.slots import NodeSlots
 from collectors.agent.spool import CHECK_SECONDS, Spool
 from collectors.agent.state import Folders, boot_id, lower_oom_score, next_start
 from collectors.agent.supervisor import Supervisor
@@ -179,9 +179,11 @@ class Agent:
         self.address = _node_address(config.get(FleetSection), node)
         self.log = AgentLog(node=node)
         self.loop = EventLoop(self._on_failure)
-        self.page = MetricsPage(self.section.metrics_seconds)
+        self.exposition = MetricsExposition(self.section.metrics_seconds)
         self._tls = _metrics_tls(self.section, self.log)
-        self._metrics = _metrics_server(self.page, self.section, self.address, security, self._tls)
+        self._metrics = _metrics_server(
+            self.exposition, self.section, self.address, security, self._tls
+        )
         self._port = HeartbeatSocket(self.address, self.section.udp_port)
         self._witness_addresses = heartbeat_addresses(members, address_family(self.address))
         self.folders = Folders(self.section, node)
@@ -197,7 +199,7 @@ class Agent:
         )
         self.supervisor.on_rank = self._on_rank_found
         self.reports = CollectorReports(node, self.supervisor.states, self.spool.add)
-        self.page.sources.append(self.supervisor.families)
+        self.exposition.sources.append(self.supervisor.families)
 
     def _build(self, config: Config, credential: AgentCredential) -> None:
         members = config.get(WitnessSection).members
@@ -267,13 +269,13 @@ class Agent:
             loop=self.loop,
             node=self.node,
             boot=self.boot,
-            table=SlotTable(self.folders.slots, self.boot, section.copies_bytes_max),
+            table=NodeSlots(self.folders.slots, self.boot, section.copies_bytes_max),
             emit=self._on_rank_signal,
             step_seconds=section.step_signal_seconds,
             launchers=lambda: self.server.connected("launcher"),
             partner=self.partner,
             on_change=self._on_ranks_changed,
-            replays=site_policy(config).replays,
+            reruns=site_policy(config).reruns_steps,
             owners=self.owners,
         )
         self.server = LocalSocketServer(
@@ -287,7 +289,7 @@ class Agent:
             secrets=self.launcher_keys.secrets,
         )
         self.stacks = StackSampler(self.loop, self.node, self._on_rank_signal)
-        self.page.sources += [self._families, self.jobs.families]
+        self.exposition.sources += [self._families, self.jobs.families]
 
     def run(self) -> None:
         """Run until SIGTERM or SIGINT. The ranks' memory files stay for the next agent."""
@@ -373,7 +375,7 @@ class Agent:
         self.ranks.report_jobs_again()
         self.reports.send_again()
         self.outgoing.counters.send_again()
-        self.outgoing.places.send_again()
+        self.outgoing.locations.send_again()
 
     def _on_orders(self, witness: str, orders: list[Order]) -> None:
         """Handle orders in the loop's thread; called from the witness's thread."""
@@ -413,7 +415,7 @@ class Agent:
         else:
             count = self.ranks.execute(order)
         if order.order == "stop" and order.job is None:
-            self.server.notify_taken_out()
+            self.server.notify_out_of_service()
         if order.order == "copy":
             self.supervisor.notify(
                 RankUpdate(
@@ -480,7 +482,7 @@ class Agent:
             "lag_seconds": self._lag(),
             "slots": len(self.ranks.table),
             "copies_bytes": self.ranks.table.size_bytes(),
-            **self.partner.figures(),
+            **self.partner.metric_values(),
             "child_restarts_total": self.supervisor.restarts,
         }
         for name, value in values.items():
@@ -534,7 +536,7 @@ def _metrics_tls(section: AgentSection, log: AgentLog) -> "ReloadingContext | No
 
 
 def _metrics_server(
-    route: MetricsPage,
+    route: MetricsExposition,
     section: AgentSection,
     own_address: str,
     security: SecuritySection,

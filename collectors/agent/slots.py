@@ -152,7 +152,7 @@ def _cut_back(areas: list[tuple[int, int]]) -> None:
         os.close(descriptor)
 
 
-class RankIdentity(msgspec.Struct, frozen=True, kw_only=True):
+class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     """A rank as described by its `hello`. `pid`, `uid` and `gid` come from the kernel.
 
     saves: it writes snapshots, even if the agent keeps no copies for it.
@@ -199,7 +199,7 @@ class RankIdentity(msgspec.Struct, frozen=True, kw_only=True):
         return (self.job, self.launch, self.slot)
 
 
-def of_newest_start(ranks: Collection[RankIdentity]) -> set[RankIdentity]:
+def of_newest_start(ranks: Collection[ConnectedRank]) -> set[ConnectedRank]:
     """Return those of a node's ranks that belong to the last start of their job there.
 
     The slot of a rank that has moved to another node stays for minutes, and its attempt does not
@@ -221,7 +221,7 @@ class Slot:
     `progress`: a link to the progress page, for programs of the agent's own user.
     """
 
-    def __init__(self, folder: Path, rank: RankIdentity, removed: RemovedAreas) -> None:
+    def __init__(self, folder: Path, rank: ConnectedRank, removed: RemovedAreas) -> None:
         launch = f"@{quote(rank.launch, safe='')}" if rank.launch else ""
         base = f"{quote(rank.job, safe='')}{launch}.{rank.slot}.{rank.attempt}"
         self.rank = rank
@@ -301,7 +301,7 @@ class Slot:
             self.previous_bytes = 0
             self._removed.free(wait=wait)
 
-    def update(self, hello: RankIdentity) -> None:
+    def update(self, hello: ConnectedRank) -> None:
         """Take over what a later `hello` of the same process may change. Raises OSError."""
         rank = msgspec.structs.replace(
             self.rank,
@@ -336,7 +336,7 @@ class Slot:
         Raises:
             OSError: there is no copy area, or no memory.
         """
-        body = progress_page.new_page(attempt=self.rank.attempt, slot=self.rank.slot)
+        body = progress_page.new_progress_page(attempt=self.rank.attempt, slot=self.rank.slot)
         with io.FileIO(open_rank_file(self.copy)) as copy:
             name = f"outrider-page-{os.fstat(copy.fileno()).st_ino}"
             last = copy.read(area.HEAD_BYTES)[area.LAST_CELLS]
@@ -354,7 +354,7 @@ class Slot:
         self._memory = mmap.mmap(self._progress_page_fd, progress_page.PAGE_BYTES)
         self.progress.unlink(missing_ok=True)
         self.progress.symlink_to(f"/proc/{os.readlink('/proc/self')}/fd/{self._progress_page_fd}")
-        self.reader = progress_page.Reader(self._memory)
+        self.reader = progress_page.ProgressReader(self._memory)
         self.writer = progress_page.CommandWriter(self._memory)
 
     def has_changed(self) -> bool:
@@ -396,7 +396,7 @@ class Slot:
         self._removed.free(wait=True)
 
 
-class SlotTable:
+class NodeSlots:
     """All slots of this node. A newer start of a slot's rank replaces the older one.
 
     Args:
@@ -437,7 +437,7 @@ class SlotTable:
                 path.unlink(missing_ok=True)
         return list(self._slots.values())
 
-    def assign(self, rank: RankIdentity, done: Callable[[Slot | None, str], None]) -> None:
+    def assign(self, rank: ConnectedRank, done: Callable[[Slot | None, str], None]) -> None:
         """Find or create the slot of a rank.
 
         Calls `done(slot, "")` or `done(None, reason)`, possibly from another thread.
@@ -521,7 +521,7 @@ class SlotTable:
             and (fence == 0 or slot.rank.fence <= fence)
         ]
 
-    def _find_or_create(self, rank: RankIdentity) -> Slot:
+    def _find_or_create(self, rank: ConnectedRank) -> Slot:
         for slot in self:
             same_slot = (slot.rank.job, slot.rank.slot) == (rank.job, rank.slot)
             if slot.ended and same_slot and slot.rank.launch != rank.launch:
@@ -606,7 +606,7 @@ class SlotTable:
 
     def _adopt_one(self, meta: Path) -> Slot | None:
         try:
-            rank = msgspec.json.decode(meta.read_bytes(), type=RankIdentity)
+            rank = msgspec.json.decode(meta.read_bytes(), type=ConnectedRank)
             slot = Slot(self._folder, rank, self.removed)
             if rank.boot != self._boot or slot.meta != meta:
                 return None

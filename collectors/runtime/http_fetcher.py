@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     import requests
 
 #: A scrape of 16 GPUs with hundreds of fields is about 1 MB.
-PAGE_BYTES_MAX = 8 << 20
+RESPONSE_BYTES_MAX = 8 << 20
 
 
 class HttpFetcher:
@@ -71,9 +71,9 @@ class HttpFetcher:
                 while part := answer.raw.read1(65536, decode_content=True):
                     parts.append(part)
                     size += len(part)
-                    if size > PAGE_BYTES_MAX:
+                    if size > RESPONSE_BYTES_MAX:
                         raise CollectorError(
-                            f"{url}: the page is longer than {PAGE_BYTES_MAX} bytes"
+                            f"{url}: the page is longer than {RESPONSE_BYTES_MAX} bytes"
                         )
                     if time.monotonic() > deadline:
                         raise CollectorError(

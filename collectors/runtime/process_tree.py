@@ -48,7 +48,7 @@ WRAPPERS: Final = frozenset(
 
 
 @dataclass(frozen=True)
-class Process:
+class ProcessInfo:
     """One process. `environment` holds only the variables that identify a rank."""
 
     pid: int
@@ -118,7 +118,7 @@ class RankProcess:
         return self.wrapper or self.pid
 
 
-def identify_rank(process: Process) -> RankProcess | None:
+def identify_rank(process: ProcessInfo) -> RankProcess | None:
     """Return the rank that a process's environment describes, or None."""
     if not process.may_be_rank:
         return None
@@ -157,7 +157,7 @@ class ProcessTree:
 
     def __init__(
         self,
-        processes: Iterable[Process],
+        processes: Iterable[ProcessInfo],
         known: Collection[int] = (),
         attached: Collection[int] = (),
     ) -> None:
@@ -200,7 +200,7 @@ class ProcessTree:
             ancestor.pid == pid for other in known for ancestor in self._ancestors(other)
         )
 
-    def _ancestors(self, pid: int) -> Iterator[Process]:
+    def _ancestors(self, pid: int) -> Iterator[ProcessInfo]:
         """Yield the parent, its parent and so on. Reused pids may form a loop."""
         seen = {pid}
         while (pid := self._processes[pid].parent) in self._processes and pid not in seen:
@@ -258,7 +258,7 @@ class ProcessTree:
         names = ("RANK", "LOCAL_RANK", "TORCHELASTIC_RUN_ID", "SLURM_PROCID", "SLURM_STEP_ID")
         return tuple(map(environment.get, names))
 
-    def launcher_of(self, pid: int) -> Process | None:
+    def launcher_of(self, pid: int) -> ProcessInfo | None:
         """Return the `outrider run --no-python` that has started a program or its wrapper, if any.
 
         Other ranks of that launcher are forks of its warm process, whose environment names no rank.
@@ -288,7 +288,7 @@ class ProcessTree:
         process = self._processes[pid]
         return process.cpu_ticks, -process.start_ticks
 
-    def _wraps(self, parent: Process, child: Process) -> bool:
+    def _wraps(self, parent: ProcessInfo, child: ProcessInfo) -> bool:
         """Return whether a child's parent is a wrapper of the same rank."""
         if not parent.is_wrapper or parent.pid in self.excluded or child.pid in self._known:
             return False

@@ -22,7 +22,7 @@ from detectors.ledger.views import (
     SiteStatus,
     read_leader_state,
 )
-from detectors.witness.api.server import Pages, Refusal
+from detectors.witness.api.server import HttpRoutes, Refusal
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
 from detectors.witness.node_states import NodeStates
 from outrider.fleet import Fleet
@@ -65,7 +65,7 @@ class _Jobs(msgspec.Struct, frozen=True):
     jobs: msgspec.Raw | UnsetType = UNSET
 
 
-class IncidentSummary(msgspec.Struct, frozen=True, kw_only=True):
+class IncidentListItem(msgspec.Struct, frozen=True, kw_only=True):
     """Fields of an incident in lists, as stored; the client requests the others by its id."""
 
     incident: msgspec.Raw | UnsetType = UNSET
@@ -88,7 +88,7 @@ class IncidentSummary(msgspec.Struct, frozen=True, kw_only=True):
     extra: _Jobs | UnsetType | None = UNSET
 
 
-_summary_decoder = msgspec.json.Decoder(IncidentSummary)
+_summary_decoder = msgspec.json.Decoder(IncidentListItem)
 
 
 class _Approval(msgspec.Struct, frozen=True):
@@ -99,12 +99,12 @@ class _Approval(msgspec.Struct, frozen=True):
 _approval_decoder = msgspec.json.Decoder(_Approval)
 
 
-def incident_summary(incident: StoredIncident) -> IncidentSummary:
+def incident_summary(incident: StoredIncident) -> IncidentListItem:
     """Return the fields of an incident that lists show."""
     return _summary_decoder.decode(incident.json)
 
 
-class Hello(msgspec.Struct, frozen=True, kw_only=True):
+class FeedHello(msgspec.Struct, frozen=True, kw_only=True):
     """What a client receives about its witness when it connects, and when the fleet changes."""
 
     build: str
@@ -152,9 +152,9 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
         status: status of the site, with what the leader holds back.
     """
 
-    hello: Hello | UnsetType = UNSET
+    hello: FeedHello | UnsetType = UNSET
     states: str | list[tuple[int, str]] | UnsetType = UNSET
-    incidents: list[IncidentSummary] | UnsetType = UNSET
+    incidents: list[IncidentListItem] | UnsetType = UNSET
     status: ConsoleStatus | UnsetType = UNSET
     trouble: str | UnsetType = UNSET
 
@@ -183,17 +183,17 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
 class Feed:
     """Updates for the connected clients of one witness."""
 
-    def __init__(self, pages: Pages, subscribers_max: int) -> None:
-        self._routes = pages
+    def __init__(self, routes: HttpRoutes, subscribers_max: int) -> None:
+        self._routes = routes
         #: The fleet in whose order the letters are.
-        self._fleet = pages.recent_state.fleet
+        self._fleet = routes.recent_state.fleet
         self._subscribers_max = subscribers_max
         #: Each with the names of its teams; none: it sees the whole site.
         self._subscribers: dict[asyncio.Queue[Update | None], set[str]] = {}
         self._task: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
         #: Incident -> its summary, as sent to the clients.
-        self._summaries: dict[str, IncidentSummary] = {}
+        self._summaries: dict[str, IncidentListItem] = {}
         #: Open incidents as last read.
         self._open: dict[str, StoredIncident] = {}
         self._letters = ""
@@ -310,7 +310,7 @@ class Feed:
 
     def _summary(
         self, incident: StoredIncident, before: dict[str, StoredIncident]
-    ) -> IncidentSummary:
+    ) -> IncidentListItem:
         """Return the summary of an incident, the present one if the incident was not read again."""
         name = incident.incident
         present = self._summaries.get(name) if before.get(name) is incident else None

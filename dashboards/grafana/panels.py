@@ -224,7 +224,7 @@ def bar_gauge(
 
 
 @dataclass(frozen=True)
-class Column:
+class TableColumn:
     """A column of a table: `name` is a label or `Value #A`. `link`: (title, address)."""
 
     name: str
@@ -236,7 +236,7 @@ class Column:
 
 
 def table_panel(
-    title: str, about: str, queries: tuple[str, ...], columns: tuple[Column, ...]
+    title: str, about: str, queries: tuple[str, ...], columns: tuple[TableColumn, ...]
 ) -> Any:
     """Return a table of current values, with the given columns only.
 
@@ -292,7 +292,7 @@ def text_panel(title: str, markdown: str) -> Any:
     return text.Panel().title(title).mode("markdown").content(markdown).transparent(True)
 
 
-def _renamed(column: Column) -> Column:
+def _renamed(column: TableColumn) -> TableColumn:
     return replace(column, name="Value")
 
 

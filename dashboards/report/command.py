@@ -10,10 +10,10 @@ from rich.table import Table
 from rich.text import Text
 
 from dashboards.report import tables
-from dashboards.report.page import page
+from dashboards.report.html_document import render_html
 from detectors.operators.terminal_output import plain
 from detectors.witness.api.client import Client
-from detectors.witness.history.report import NodeReport, Report
+from detectors.witness.history.report import NodeReport, SiteReport
 from outrider.cli.options import config_option, read_period
 from outrider.cli.terminal import Terminal
 from outrider.config.site import read_config
@@ -21,7 +21,7 @@ from outrider.errors import InputError
 from outrider.system.atomic_files import replace_file
 
 #: How long a witness may compute, seconds.
-PATIENCE_SECONDS: Final = 60.0
+TIMEOUT_SECONDS: Final = 60.0
 #: Rows of a site's table in the terminal; HTML and JSON have all.
 ROWS_MAX: Final = 20
 
@@ -53,14 +53,14 @@ def report(
 ) -> None:
     """Report goodput, GPU-hours lost by cause, MTBF, repeat offenders and pending repairs."""
     begin, end = read_period(since, until)
-    client = Client(read_config(config), PATIENCE_SECONDS)
+    client = Client(read_config(config), TIMEOUT_SECONDS)
     found = client.get(
         "/v1/report/node" if node else "/v1/report", name=node, since=begin, until=end
     )
-    made = msgspec.convert(found, NodeReport) if node else msgspec.convert(found, Report)
+    made = msgspec.convert(found, NodeReport) if node else msgspec.convert(found, SiteReport)
     if html is not None:
         try:
-            replace_file(html, page(made).encode())
+            replace_file(html, render_html(made).encode())
         except OSError as error:
             raise InputError(f"cannot be written: {error.strerror}", file=str(html)) from None
         click.echo(f"outrider: wrote {html}", err=True)
@@ -70,7 +70,7 @@ def report(
         print_report(made)
 
 
-def print_report(made: Report | NodeReport) -> None:
+def print_report(made: SiteReport | NodeReport) -> None:
     """Print a report."""
     console = Terminal()
     console.print(Text(plain(tables.title(made)), style="bold"))
@@ -86,7 +86,7 @@ def print_report(made: Report | NodeReport) -> None:
         _print_section(console, section, ROWS_MAX)
 
 
-def _print_section(console: Terminal, section: tables.Section, rows_max: int) -> None:
+def _print_section(console: Terminal, section: tables.ReportSection, rows_max: int) -> None:
     if not section.rows and not section.empty:
         return
     console.print(Text(f"\n{section.title}", style="bold"))

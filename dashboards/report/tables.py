@@ -4,14 +4,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from detectors.witness.history.node_log import NodeEntry
-from detectors.witness.history.report import Durations, NodeReport, Outage, Report, Share
+from detectors.witness.history.node_log import NodeLogEntry
+from detectors.witness.history.report import Durations, NodeDowntime, NodeReport, Share, SiteReport
 from outrider.cli.plurals import counted
 from outrider.explain.entries import REPAIRS
 
 
 @dataclass(frozen=True, slots=True)
-class Section:
+class ReportSection:
     """A table of texts. `empty`: the text shown instead if it has no rows; none: nothing."""
 
     title: str
@@ -20,13 +20,13 @@ class Section:
     empty: str = ""
 
 
-def title(report: Report | NodeReport) -> str:
+def title(report: SiteReport | NodeReport) -> str:
     """Return what a report is about."""
     what = f"Node {report.node} of site" if isinstance(report, NodeReport) else "Site"
     return f"{what} {report.site}, {when(report.since)} to {when(report.until)} UTC"
 
 
-def headline(report: Report) -> list[tuple[str, str]]:
+def headline(report: SiteReport) -> list[tuple[str, str]]:
     """Return the names and values of the main metrics."""
     total = report.total
     known = total.goodput is not None
@@ -47,7 +47,7 @@ def headline(report: Report) -> list[tuple[str, str]]:
     ]
 
 
-def _period_coverage(report: Report) -> str:
+def _period_coverage(report: SiteReport) -> str:
     watched = report.period_coverage
     if watched is None or not watched.recorded_seconds:
         return "unknown"
@@ -55,7 +55,7 @@ def _period_coverage(report: Report) -> str:
     return f"complete for {share} of {hours(watched.recorded_seconds / 3600)} recorded hours"
 
 
-def notes(report: Report) -> list[str]:
+def notes(report: SiteReport) -> list[str]:
     """Return what the metrics do not cover."""
     found = list(report.notes)
     if report.coverage is not None:
@@ -69,20 +69,22 @@ def notes(report: Report) -> list[str]:
     return found
 
 
-def sections(report: Report) -> list[Section]:
+def sections(report: SiteReport) -> list[ReportSection]:
     """Return the tables of a site's report."""
     metric_headers = ("goodput", "GPU-hours", "lost", "stops", "MTBF")
     return [
-        Section(
+        ReportSection(
             "GPU-hours lost by cause",
             ("cause", "GPU-hours", "times"),
             [(cause.cause, hours(cause.gpu_hours), str(cause.times)) for cause in report.causes],
         ),
-        Section(
+        ReportSection(
             "Teams", ("team", *metric_headers), [(team.name, *_row(team)) for team in report.teams]
         ),
-        Section("Jobs", ("job", *metric_headers), [(job.name, *_row(job)) for job in report.jobs]),
-        Section(
+        ReportSection(
+            "Jobs", ("job", *metric_headers), [(job.name, *_row(job)) for job in report.jobs]
+        ),
+        ReportSection(
             "Waiting for repair",
             ("node", "since", "fault", "repair"),
             [
@@ -96,7 +98,7 @@ def sections(report: Report) -> list[Section]:
             ],
             "No node waits for a repair.",
         ),
-        Section(
+        ReportSection(
             "Repeat offenders",
             ("node", "faults", "last"),
             [
@@ -109,7 +111,7 @@ def sections(report: Report) -> list[Section]:
             ],
             "No node had more than one incident.",
         ),
-        Section(
+        ReportSection(
             "False alarms",
             ("incident", "opened", "fault", "subject", "said by"),
             [
@@ -126,12 +128,12 @@ def sections(report: Report) -> list[Section]:
     ]
 
 
-def node_sections(report: NodeReport) -> list[Section]:
+def node_sections(report: NodeReport) -> list[ReportSection]:
     """Return the tables of a node's report."""
     identity = ("gpu", "serial", "model", "uuid", "pci", "vbios", "driver")
     caveat = "" if report.gpus else " It is not known whether anything reads this on the node."
     return [
-        Section(
+        ReportSection(
             "GPUs",
             (*identity, "last seen"),
             [
@@ -140,7 +142,7 @@ def node_sections(report: NodeReport) -> list[Section]:
             ],
             "The node has not reported its GPUs: that needs an agent that can read NVML.",
         ),
-        Section(
+        ReportSection(
             "Incidents",
             ("incident", "opened", "fault", "explanation"),
             [
@@ -149,7 +151,9 @@ def node_sections(report: NodeReport) -> list[Section]:
             ],
             "No confirmed incident.",
         ),
-        Section("Out of service", ("from", "to", "fault"), [*map(_outage_row, report.outages)]),
+        ReportSection(
+            "Out of service", ("from", "to", "fault"), [*map(_outage_row, report.outages)]
+        ),
         _entries("Xids", report.entries, ("xid", "sxid"), f"No Xid was reported.{caveat}"),
         _entries(
             "ECC errors", report.entries, ("ecc",), f"No count above zero was reported.{caveat}"
@@ -209,11 +213,13 @@ def _row(share: Share) -> tuple[str, ...]:
     )
 
 
-def _outage_row(outage: Outage) -> tuple[str, ...]:
+def _outage_row(outage: NodeDowntime) -> tuple[str, ...]:
     return when(outage.begin), when(outage.end) if outage.end else "now", outage.fault
 
 
-def _entries(name: str, entries: Iterable[NodeEntry], kinds: Sequence[str], empty: str) -> Section:
+def _entries(
+    name: str, entries: Iterable[NodeLogEntry], kinds: Sequence[str], empty: str
+) -> ReportSection:
     rows = [
         (
             datetime.fromtimestamp(entry.wall, UTC).strftime("%Y-%m-%d %H:%M:%S"),
@@ -224,4 +230,4 @@ def _entries(name: str, entries: Iterable[NodeEntry], kinds: Sequence[str], empt
         for entry in entries
         if entry.kind in kinds
     ]
-    return Section(name, ("when", "gpu", "values", "text"), rows, empty)
+    return ReportSection(name, ("when", "gpu", "values", "text"), rows, empty)

@@ -11,12 +11,12 @@ from typing import NotRequired, TypedDict
 
 from outrider.config.policy import Mode, Policy, matches_node
 from outrider.fleet import Fleet
-from outrider.incidents import NEEDS_APPROVAL, OBSERVED, Incident, taken_out
+from outrider.incidents import NEEDS_APPROVAL, OBSERVED, Incident, nodes_to_remove
 
 #: Modes, most careful first.
 MODES: tuple[Mode, ...] = ("observe", "advise", "act")
 #: Actions that touch a job or a node; the others only notify operators or copy memory.
-DRASTIC = frozenset({"quarantine", "drain", "restart", "repair"})
+DISRUPTIVE_ACTIONS = frozenset({"quarantine", "drain", "restart", "repair"})
 HOUR = 3600.0
 DAY = 86_400.0
 #: Times kept for one node or domain, unless its limit is higher.
@@ -69,8 +69,8 @@ class DomainLimits:
         return domains
 
 
-class GuardState(TypedDict):
-    """`Guard` as the ledger stores it; `hold_until` None: breaker closed."""
+class ActionLimiterState(TypedDict):
+    """`ActionLimiter` as the ledger stores it; `hold_until` None: breaker closed."""
 
     restarts: dict[str, list[float]]
     drastic: list[float]
@@ -84,12 +84,12 @@ class GuardState(TypedDict):
 
 
 @dataclass(slots=True)
-class Guard:
+class ActionLimiter:
     """Remembers what was done and decides what may be done next.
 
     Attributes:
         restarts: job -> when it was restarted, seconds on the leader's clock.
-        drastic: when incidents led to drastic actions, seconds on the leader's clock.
+        disruptive_times: when incidents led to drastic actions, seconds on the leader's clock.
         drains: those of them that only drained a node.
         node_lost_t: when a node last failed so that its jobs must leave it; None: never.
         maintenance: nodes and jobs -> whether maintenance is on.
@@ -101,7 +101,7 @@ class Guard:
 
     policy: Policy
     restarts: dict[str, list[float]] = field(default_factory=dict)
-    drastic: list[float] = field(default_factory=list)
+    disruptive_times: list[float] = field(default_factory=list)
     maintenance: dict[str, bool] = field(default_factory=dict)
     approved: set[str] = field(default_factory=set)
     paused: bool = False
@@ -168,7 +168,7 @@ class Guard:
         maintained = self.maintained(jobs, nodes)
         if maintained and action != "page":
             return f"maintenance of {', '.join(maintained)}"
-        if action not in DRASTIC or commanded:
+        if action not in DISRUPTIVE_ACTIONS or commanded:
             return None
         if self.blind:
             return "brake: so many nodes are silent at once that monitoring itself probably failed"
@@ -177,9 +177,9 @@ class Guard:
         is_further = action == "restart" and not is_amended
         if is_further and (refused := self._too_many_restarts(jobs, now)) is not None:
             return refused
-        for times in (self.drastic, self.drains):
+        for times in (self.disruptive_times, self.drains):
             del times[: bisect_right(times, now - HOUR)]
-        count = len(self.drastic) - (len(self.drains) if in_place else 0)
+        count = len(self.disruptive_times) - (len(self.drains) if in_place else 0)
         if 0 < self.policy.cluster_actions_per_hour <= count:
             return f"limit: {count} actions in the cluster within an hour"
         return self.domains.refuses(nodes, now) if self.domains is not None else None
@@ -190,7 +190,7 @@ class Guard:
 
     def count(self, jobs: list[str], nodes: list[str], now: float, *, drain: bool = False) -> None:
         """Count the drastic actions of one incident, together once. `jobs`: those restarted."""
-        self.drastic.append(now)
+        self.disruptive_times.append(now)
         if drain:
             self.drains.append(now)
         if self.domains is not None:
@@ -198,11 +198,11 @@ class Guard:
         for job in jobs:
             self.restarts.setdefault(job, []).append(now)
 
-    def snapshot(self) -> GuardState:
+    def snapshot(self) -> ActionLimiterState:
         """Return the state for the next leader."""
         return {
             "restarts": self.restarts,
-            "drastic": self.drastic,
+            "drastic": self.disruptive_times,
             "drains": self.drains,
             "node_lost_t": self.node_lost_t,
             "maintenance": self.maintenance,
@@ -212,10 +212,10 @@ class Guard:
             "hold_until": None if self.hold_until == float("-inf") else self.hold_until,
         }
 
-    def restore(self, state: GuardState) -> None:
+    def restore(self, state: ActionLimiterState) -> None:
         """Read what `snapshot` returned."""
         self.restarts = {job: list(times) for job, times in state["restarts"].items()}
-        self.drastic = list(state["drastic"])
+        self.disruptive_times = list(state["drastic"])
         self.drains = list(state.get("drains", ()))
         self.node_lost_t = state.get("node_lost_t", state["hold_until"])
         self.maintenance = dict(state["maintenance"])
@@ -349,7 +349,7 @@ class Safety:
 
 
 @dataclass(slots=True)
-class MassBrake:
+class MassFailureBreaker:
     """Holds actions back when many nodes are to be drained within seconds.
 
     Attributes:
@@ -370,7 +370,7 @@ class MassBrake:
             Until when actions must be held back; minus infinity: they need not.
         """
         takes_nodes = incident.response in ("restart", "drain") and (
-            taken_out(incident) or (incident.response == "drain" and incident.nodes)
+            nodes_to_remove(incident) or (incident.response == "drain" and incident.nodes)
         )
         if incident.id in self.counted or not takes_nodes:
             return float("-inf")

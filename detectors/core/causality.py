@@ -12,7 +12,7 @@ import msgspec
 
 from outrider.catalogue import FAULTS, RESPONSES, FaultClass
 from outrider.catalogue.faults import with_symptom
-from outrider.incidents import OF_A_MACHINE, Incident, State, Vote
+from outrider.incidents import MACHINE_CULPRITS, Incident, State, Vote
 
 #: From this depth on a fault can stop a job, whatever its response is.
 STOPS_JOB_DEPTH: Final = 5
@@ -29,7 +29,7 @@ PORT_FAULTS: Final = with_symptom("port")
 
 def is_exit(incident: Incident | Vote) -> bool:
     """Return whether an incident rests on a rank's exit, whatever class its error gave it."""
-    is_of_rank = incident.subject.rank is not None and incident.culprit not in OF_A_MACHINE
+    is_of_rank = incident.subject.rank is not None and incident.culprit not in MACHINE_CULPRITS
     return is_of_rank and incident.details.exit_code is not None
 
 
@@ -121,7 +121,9 @@ def _another_tool_reports_it(cause: Incident, effect: Incident) -> bool | None:
     if effect.fault != "node.reported":
         return None
     is_redundant_part = "sensor" in _entry(cause).witnesses
-    is_own = cause.culprit in OF_A_MACHINE and cause.fault != effect.fault and not is_redundant_part
+    is_own = (
+        cause.culprit in MACHINE_CULPRITS and cause.fault != effect.fault and not is_redundant_part
+    )
     return is_own and _share_a_node(cause, effect) and _severity(cause) >= _severity(effect)
 
 

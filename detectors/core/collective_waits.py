@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple
 
 from outrider.signals import CollectiveTimeoutPayload, GroupRecord
 
-#: `Wait.op` of sends and receives, whose numbers each rank counts for itself.
+#: `CollectiveWait.op` of sends and receives, whose numbers each rank counts for itself.
 TRANSFER = "send or receive"
 #: Collectives in which every rank must bring the same sizes.
 EQUAL_SIZES = frozenset(
@@ -33,14 +33,14 @@ EQUAL_SIZES = frozenset(
 )
 
 
-class Call(NamedTuple):
+class CollectiveCall(NamedTuple):
     """One collective call: operation, and sizes if they are known."""
 
     op: str
     sizes: str = ""
 
 
-class Progress(NamedTuple):
+class GroupProgress(NamedTuple):
     """How far a rank is in one group: numbers of its last collectives, -1 where it is not known.
 
     The host enqueues work far ahead of the device, which starts and completes it. `call` is the
@@ -52,27 +52,27 @@ class Progress(NamedTuple):
     enqueued: int
     started: int = -1
     completed: int = -1
-    call: Call | None = None
-    calls: Mapping[int, Call] = {}
+    call: CollectiveCall | None = None
+    calls: Mapping[int, CollectiveCall] = {}
     final: bool = False
     size: int | None = None
     peers: tuple[int, ...] | None = None
     transferring: bool | None = None
 
-    def call_at(self, number: int) -> Call | None:
+    def call_at(self, number: int) -> CollectiveCall | None:
         """Return the call of that number, if it is known."""
         return self.calls.get(number) or (self.call if number == self.enqueued else None)
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class CollectiveWait:
     """A collective that does not end.
 
     `waiting`: ranks that have joined it; `absent`: ranks that have not; `unknown`: members that
     reported nothing; `stuck`: the absent ones' devices do not come to it, because of what they have
     queued before; `unfinished`: that is a collective which others have completed;
     `running`: those of the waiting whose devices are in it; `mismatch`: how the calls differ, and
-    `odd` the ranks that differ from the others.
+    `outliers` the ranks that differ from the others.
     """
 
     group: str
@@ -85,7 +85,7 @@ class Wait:
     stuck: bool = False
     unfinished: bool = False
     mismatch: str = ""
-    odd: tuple[int, ...] = ()
+    outliers: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +111,7 @@ Records = Mapping[int, Mapping[str, GroupRecord]]
 Groups = Mapping[str, Sequence[Sequence[int]]]
 
 
-def head_of_chain(records: Records, groups: Groups, size: int) -> Head | None:
+def root_of_wait_chain(records: Records, groups: Groups, size: int) -> Head | None:
     """Return the ranks that a hung job waits for; None if the records do not show it.
 
     Args:
@@ -122,7 +122,7 @@ def head_of_chain(records: Records, groups: Groups, size: int) -> Head | None:
     return head_of(find_waits(read_records(records), groups, size))
 
 
-def read_records(records: Records) -> dict[int, dict[str, Progress]]:
+def read_records(records: Records) -> dict[int, dict[str, GroupProgress]]:
     """Return records in typed form. Groups that only share a name get names of their own."""
     firsts: dict[str, set[int]] = defaultdict(set)
     for rank_groups in records.values():
@@ -140,11 +140,11 @@ def read_records(records: Records) -> dict[int, dict[str, Progress]]:
 
 
 def find_waits(
-    progress: Mapping[int, Mapping[str, Progress]], groups: Groups, size: int
-) -> list[Wait]:
+    progress: Mapping[int, Mapping[str, GroupProgress]], groups: Groups, size: int
+) -> list[CollectiveWait]:
     """Return the operations that do not end: one collective for each group, and transfers.
 
-    Arguments: see `head_of_chain`.
+    Arguments: see `root_of_wait_chain`.
     """
     used = _operations(progress, groups)
     found = []
@@ -156,7 +156,9 @@ def find_waits(
     return found
 
 
-def _transfers(name: str, members: Sequence[int], here: Mapping[int, Progress]) -> list[Wait]:
+def _transfers(
+    name: str, members: Sequence[int], here: Mapping[int, GroupProgress]
+) -> list[CollectiveWait]:
     """Return who waits for whom in the sends and receives of one group."""
     waiting_for: dict[int | None, list[int]] = defaultdict(list)
     for rank, position in here.items():
@@ -170,7 +172,7 @@ def _transfers(name: str, members: Sequence[int], here: Mapping[int, Progress]) 
         absent = tuple(peer for peer in peers if peer in here)
         is_queued = peer in here and here[absent[0]].peers is not None
         found.append(
-            Wait(
+            CollectiveWait(
                 group=name,
                 number=-1,
                 op=TRANSFER,
@@ -184,7 +186,7 @@ def _transfers(name: str, members: Sequence[int], here: Mapping[int, Progress]) 
     return found
 
 
-def head_of(waits: Iterable[Wait]) -> Head | None:
+def head_of(waits: Iterable[CollectiveWait]) -> Head | None:
     """Return the ranks that do not wait while others wait for them; None if none."""
     waits = list(waits)
     # A rank that waits is not the cause. Where that leaves no rank, one may only seem to wait: its
@@ -195,9 +197,9 @@ def head_of(waits: Iterable[Wait]) -> Head | None:
         rank for wait in waits if wait.absent or wait.unknown for rank in wait.waiting
     )
     if bad := [wait for wait in waits if wait.mismatch]:
-        outliers = tuple(sorted({rank for wait in bad for rank in wait.odd}))
-        first = next((wait for wait in bad if wait.odd), bad[0])
-        who = f"rank {first.odd[0]} calls" if first.odd else "ranks call"
+        outliers = tuple(sorted({rank for wait in bad for rank in wait.outliers}))
+        first = next((wait for wait in bad if wait.outliers), bad[0])
+        who = f"rank {first.outliers[0]} calls" if first.outliers else "ranks call"
         text = (
             f"{who} another collective {first.number} of {first.group} than the others: "
             f"{first.mismatch}"
@@ -227,13 +229,13 @@ def head_of(waits: Iterable[Wait]) -> Head | None:
     return None
 
 
-def _name(wait: Wait) -> str:
+def _name(wait: CollectiveWait) -> str:
     return f"a {TRANSFER}" if wait.op == TRANSFER else f"collective {wait.number}"
 
 
 def _wait(
-    name: str, members: Sequence[int], here: Mapping[int, Progress], used: Counter[str]
-) -> Wait | None:
+    name: str, members: Sequence[int], here: Mapping[int, GroupProgress], used: Counter[str]
+) -> CollectiveWait | None:
     """Return what the members of one group wait for; None: nothing is under way."""
     if any(position.size for position in here.values()):
         # A rank's collectives may have left its recorder's buffer, behind sends and receives.
@@ -282,7 +284,7 @@ def _wait(
         stuck = bool(absent)
     mismatch, outliers = _mismatch({rank: here[rank] for rank in waiting}, number, used)
     call = next((call for rank in waiting if (call := here[rank].call_at(number))), None)
-    return Wait(
+    return CollectiveWait(
         group=name,
         number=number,
         op=call.op if call else "collective",
@@ -293,12 +295,12 @@ def _wait(
         stuck=stuck,
         unfinished=stuck and set(absent) <= set(stopped),
         mismatch=mismatch,
-        odd=outliers,
+        outliers=outliers,
     )
 
 
 def _mismatch(
-    waiting: Mapping[int, Progress], number: int, used: Counter[str]
+    waiting: Mapping[int, GroupProgress], number: int, used: Counter[str]
 ) -> tuple[str, tuple[int, ...]]:
     """Return how the calls of one number differ, and whose is the odd one.
 
@@ -360,14 +362,14 @@ def timeout_record(payload: CollectiveTimeoutPayload) -> dict[str, GroupRecord]:
     return {str(payload.group or "default"): record}
 
 
-def progress_of(record: GroupRecord) -> Progress:
+def progress_of(record: GroupRecord) -> GroupProgress:
     """Return the record of one group in typed form."""
     seq = record.seq
-    call = Call(record.op, str(record.shape or "")) if record.op else None
+    call = CollectiveCall(record.op, str(record.shape or "")) if record.op else None
     enqueued = _number(record.enqueued)
     completed = _number(record.completed)
     if seq is None or record.started is not None:
-        return Progress(
+        return GroupProgress(
             enqueued,
             _number(record.started),
             completed,
@@ -379,7 +381,7 @@ def progress_of(record: GroupRecord) -> Progress:
         )
     # It timed out in this collective: it had joined it, and finished the one before.
     calls = {seq: call} if call is not None else {}
-    return Progress(max(enqueued, seq), -1, max(completed, seq - 1), call, calls)
+    return GroupProgress(max(enqueued, seq), -1, max(completed, seq - 1), call, calls)
 
 
 def _number(value: float | None) -> int:
@@ -387,7 +389,7 @@ def _number(value: float | None) -> int:
 
 
 def _instances(
-    progress: Mapping[int, Mapping[str, Progress]], groups: Groups, size: int
+    progress: Mapping[int, Mapping[str, GroupProgress]], groups: Groups, size: int
 ) -> list[tuple[str, Sequence[int]]]:
     """Return each group that some rank reported, with its members."""
     found: list[tuple[str, Sequence[int]]] = []
@@ -418,7 +420,7 @@ def _instances(
 
 
 def _operations(
-    progress: Mapping[int, Mapping[str, Progress]], groups: Groups
+    progress: Mapping[int, Mapping[str, GroupProgress]], groups: Groups
 ) -> dict[str, Counter[str]]:
     """Return how many ranks name each operation, by kind of group."""
     used: dict[str, Counter[str]] = defaultdict(Counter)

@@ -38,7 +38,7 @@ OUTSIDE_MAX = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class Cause:
+class CommonCause:
     """A vertex that explains failing parts. `share` (0..1): how many parts below it fail."""
 
     level: str
@@ -67,7 +67,7 @@ class _Table:
 
 def common_causes(
     topology: Topology, failing: Iterable[Part], working: Iterable[Part] = ()
-) -> list[Cause]:
+) -> list[CommonCause]:
     """Return the common causes of failing parts.
 
     Each part has at most one; parts without one fail by themselves. Nodes, ports and clients of
@@ -87,7 +87,7 @@ def common_causes(
     if not topology.row:
         return []
     dead, alive = set(failing), set(working)
-    found: list[Cause] = []
+    found: list[CommonCause] = []
     for kind in ("node", "port", "client"):
         parts = sorted(part for part in dead if part[0] == kind)
         if len(parts) >= NODES_MIN:
@@ -144,11 +144,11 @@ def _client_table(topology: Topology, failing: list[Part], working: list[Part]) 
     return _Table(known, vertices, above, topology.node[nodes], count(above) + alive, alive)
 
 
-def _causes(table: _Table, kind: str) -> list[Cause]:
+def _causes(table: _Table, kind: str) -> list[CommonCause]:
     import numpy as np
 
     left = np.arange(len(table.parts))
-    found: list[Cause] = []
+    found: list[CommonCause] = []
     while len(left) >= NODES_MIN and len(found) < CAUSES_MAX:
         best = _best(table, left, kind)
         if best is None:
@@ -156,7 +156,7 @@ def _causes(table: _Table, kind: str) -> list[Cause]:
         is_member = (table.above[left] == best).any(axis=1)
         parts = tuple(table.parts[index] for index in left[is_member])
         level, name = table.vertices[best]
-        found.append(Cause(level, name, parts, len(parts) / int(table.size[best])))
+        found.append(CommonCause(level, name, parts, len(parts) / int(table.size[best])))
         left = left[~is_member]
     return found
 

@@ -14,7 +14,7 @@ from detectors.core.job_controller import JobController
 from detectors.core.node_checks import NodeChecks
 from detectors.core.node_service import NodeCheck
 from detectors.core.operator_commands import OperatorCommands
-from detectors.core.outages import STANDING, Outage
+from detectors.core.outages import OUTAGE_FAULT, Outage
 from detectors.core.quorum import Ballot, Quorum, VoteTable
 from detectors.core.recovery import Recovery, RecoveryState
 from detectors.core.repairs import Repairs, WantedRepair
@@ -229,7 +229,7 @@ class Council:
             self.cluster.count("vote of an unknown witness")
             return []
         self.quorum.add_view(view, now)
-        self.recovery.note_steps(view.jobs, now)
+        self.recovery.record_progress(view.jobs, now)
         decisions: list[Decision] = []
         for incident in list(self.open.values()):
             if incident.state is State.SUSPECTED:
@@ -282,8 +282,10 @@ class Council:
         incident.details.results = {**results, action.action: result.outcome}
         self.store.unsaved = True
         if action.action in ("quarantine", "drain") and result.outcome == "done":
-            self.repairs.taken_out(str(action.node), incident, action.fence)
-            self.recovery.nodes.note_taken_out(str(action.node), action.fence, result.detail, now)
+            self.repairs.on_out_of_service(str(action.node), incident, action.fence)
+            self.recovery.nodes.confirm_out_of_service(
+                str(action.node), action.fence, result.detail, now
+            )
         if incident.reason_code == "save" and incident.state in OPEN:
             reason = f"the snapshot is {result.outcome.replace('_', ' ')}"
             return self.store.close(incident, State.RESOLVED, reason, now)
@@ -373,7 +375,7 @@ class Council:
                 self.node_checks.note_result(signal, payload, now)
             case _ if signal.kind == "maintenance":
                 name = signal.node or signal.job or ""
-                self.recovery.guard.maintenance[name] = signal.value == "on"
+                self.recovery.limiter.maintenance[name] = signal.value == "on"
             case CommandPayload() if signal.source == "operator" and signal.kind in OPERATOR_KINDS:
                 event = OperatorEvent(
                     kind=signal.kind,  # type: ignore[arg-type]
@@ -400,7 +402,7 @@ class Council:
         decisions: list[Decision] = []
         if state is not None:
             if before is not None and before[0] and before[0] != state.launch:
-                self.recovery.guard.restarts.pop(state.name, None)
+                self.recovery.limiter.restarts.pop(state.name, None)
                 decisions += self.store.submitted_again(state, "submitted", now)
             elif before is not None and (
                 state.epoch > (epoch_before or 0) or (state.epoch and state.attempt < before[1])
@@ -416,7 +418,7 @@ class Council:
             # Without `slots`, the nodes are those of the attempt before.
             if payload.slots is not None and before != (state.launch, state.attempt):
                 decisions += self.jobs.started(state, nodes_before, now)
-                for node in self.recovery.given_back(state, now):
+                for node in self.recovery.returned_by_scheduler(state, now):
                     reason = f"{state.name} was started there"
                     decisions += self._release_for_scheduler(node, reason, now)
                 decisions += self.jobs.order_restart_if_needed(state.name, now)
@@ -452,7 +454,7 @@ class Council:
         self.vote_table.expire(now)
         unvoted: dict[str, float] = {}
         for incident in list(self.open.values()):
-            if incident.keys[0] in self.vote_table.ballots or incident.fault == STANDING:
+            if incident.keys[0] in self.vote_table.ballots or incident.fault == OUTAGE_FAULT:
                 continue
             since = unvoted[incident.id] = self._unvoted_since.get(incident.id, now)
             if incident.state is State.SUSPECTED:
@@ -478,7 +480,7 @@ class Council:
             return None
         ends = FAULTS[incident.fault].ends
         if "heartbeats" in ends and incident.nodes:
-            has_heartbeats = self.quorum.most_hear(incident.nodes, now)
+            has_heartbeats = self.quorum.majority_receives_heartbeats(incident.nodes, now)
             return "its nodes send heartbeats again" if has_heartbeats else None
         is_of_views = "views" in ends and incident.subject.witness is not None
         if "readings" in ends and not is_of_views and now - since >= UNVOTED_SECONDS:
@@ -517,7 +519,7 @@ class Council:
             "recovery": self.recovery.snapshot(),
             "doubted": self.vote_table.outlived(self.store.is_handled, self._checked_t),
             "shown": sorted(self._previous_witnesses | self.quorum.views.keys()),
-            "odd": self.quorum.odd,
+            "odd": self.quorum.dissenters,
             "repairs": msgspec.to_builtins(self.repairs.wanted),
             "standstills": msgspec.to_builtins(self.jobs.outages.jobs),
             "conditions": msgspec.to_builtins(self.jobs.conditions),
@@ -563,7 +565,7 @@ class Council:
             for name, (launch, attempt) in state.get("starts", {}).items()
         }
         self._previous_witnesses = set(state.get("shown", ()))
-        self.quorum.odd = dict(state.get("odd", {}))
+        self.quorum.dissenters = dict(state.get("odd", {}))
         self._sweep_due = RESTORED
 
 

@@ -42,10 +42,10 @@ class DevicePositions:
             if sighting.first_t >= progress_t
         }
 
-    def add(self, places: Iterable[DevicesAt], of: Collection[int], t: float) -> None:
+    def add(self, positions: Iterable[DevicesAt], of: Collection[int], t: float) -> None:
         """Add the answer of a node. `of`: the ranks that run there."""
         before = {rank: self._seen.pop(rank) for rank in of if rank in self._seen}
-        for at in places:
+        for at in positions:
             for rank in set(at.ranks).intersection(of):
                 known = before.get(rank)
                 is_same = known is not None and _position(known.at) == _position(at)

@@ -33,7 +33,9 @@ from outrider.signals import KINDS, JobPayload, Payload, Signal, validate
 #: asked for its own, when the deadline is next needed.
 HOT = frozenset({"heartbeat", "step"})
 #: Kinds that no rule gets if they are of an unknown job, or of an earlier attempt.
-OF_AN_ATTEMPT = frozenset({"collective_timeout", "collective_error", "flight_record", "stacks"})
+ATTEMPT_SCOPED_KINDS = frozenset(
+    {"collective_timeout", "collective_error", "flight_record", "stacks"}
+)
 
 
 class Engine:
@@ -121,23 +123,30 @@ class Engine:
             decisions += self._handle(handlers, replace(first, rank=rank), own, now)
         return decisions
 
-    def note_steps(self, steps: NodeSteps, now: float) -> bool:
+    def record_steps_fast_path(self, steps: NodeSteps, now: float) -> bool:
         """Take a node's steps at once if they decide nothing.
 
         Returns:
             False if nothing was done: the signal of each rank must be observed.
         """
         state = self.cluster.jobs.get(steps.first.job or "")
-        if state is None or self.suspicions.dirty or not self.rules.can_note_steps(state, steps):
+        if (
+            state is None
+            or self.suspicions.dirty
+            or not self.rules.can_record_steps_fast_path(state, steps)
+        ):
             return False
-        self.rules.note_steps(state, steps, now)
+        self.rules.record_steps_fast_path(state, steps, now)
         return True
 
     def _handle(
         self, handlers: list[Handler], signal: Signal, payload: Payload, now: float
     ) -> list[Decision]:
         kind = signal.kind
-        if kind not in OF_AN_ATTEMPT or self.cluster.job_of(signal, payload, now) is not None:
+        if (
+            kind not in ATTEMPT_SCOPED_KINDS
+            or self.cluster.job_of(signal, payload, now) is not None
+        ):
             self.suspicions.reporter = signal.node
             if payload.sampled_s is not None:
                 self.suspicions.note_sample(signal.node, kind, payload.sampled_s, now)

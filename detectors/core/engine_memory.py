@@ -34,7 +34,7 @@ class KnownJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class KnownLoss(msgspec.Struct, frozen=True, kw_only=True):
-    """The course of a job's loss; see `detectors.core.loss_course`.
+    """The course of a job's loss; see `detectors.core.loss_trend`.
 
     Attributes:
         first, best: levels of the loss.
@@ -55,8 +55,8 @@ class KnownLoss(msgspec.Struct, frozen=True, kw_only=True):
     is_around_zero: bool = False
 
 
-class KnownPace(msgspec.Struct, frozen=True, kw_only=True):
-    """Levels of a job's step time in seconds; see `detectors.core.job_pace`."""
+class KnownStepTime(msgspec.Struct, frozen=True, kw_only=True):
+    """Levels of a job's step time in seconds; see `detectors.core.job_step_time`."""
 
     launch: str
     ranks: int
@@ -71,4 +71,4 @@ class EngineMemory(msgspec.Struct, frozen=True, kw_only=True):
     nodes: dict[str, KnownNode] = {}
     jobs: dict[str, KnownJob] = {}
     losses: dict[str, KnownLoss] = {}
-    paces: dict[str, KnownPace] = {}
+    paces: dict[str, KnownStepTime] = {}

@@ -33,9 +33,9 @@ from outrider.incidents import (
     Verdict,
     Vote,
     confirmation,
+    nodes_to_remove,
     open_incident,
     short_hash,
-    taken_out,
     vote_key,
 )
 from outrider.signals import NO_SERIES, Subject
@@ -243,7 +243,7 @@ class IncidentStore:
 
     def jobs_on_faulty_gpu(self, incident: Incident) -> dict[str, int]:
         """Return the incident's jobs that still use the node of its GPU, with their attempts."""
-        nodes = taken_out(incident) if incident.fault.startswith("gpu.") else []
+        nodes = nodes_to_remove(incident) if incident.fault.startswith("gpu.") else []
         jobs = (job for node in nodes for job in self.cluster.jobs_on(node))
         return {job.name: job.attempt for job in jobs if job.name in incident.jobs}
 
@@ -398,7 +398,7 @@ class IncidentStore:
     def confirmed(self, incident: Incident, now: float) -> list[Decision]:
         """Publish a confirmed incident and order its actions."""
         if _is_blinding(incident):
-            self.recovery.guard.blind = True
+            self.recovery.limiter.blind = True
         self.jobs.note_incident(incident, now)
         suspected = self._suspected_nodes(incident)
         self.recovery.limit_to_spares(incident, suspected, now)
@@ -442,7 +442,7 @@ class IncidentStore:
 
     def retry_with_spares(self, now: float) -> list[Decision]:
         """Order actions that were refused because spares were missing, if enough are free now."""
-        if self.recovery.guard.paused:
+        if self.recovery.limiter.paused:
             return []
         self.spares_moved = False
         decisions: list[Decision] = []
@@ -551,7 +551,7 @@ class IncidentStore:
         self._index.remove(incident)
         self.spares_moved = True
         if _is_blinding(incident):
-            self.recovery.guard.blind = any(
+            self.recovery.limiter.blind = any(
                 _is_blinding(incident) for incident in self.open.values()
             )
         if reason:
@@ -566,7 +566,7 @@ class IncidentStore:
         """
         node = incident.details.replay.node if incident.details.replay else None
         recovery = self.recovery
-        if node is None or node in recovery.quarantined or recovery.guard.maintained((), [node]):
+        if node is None or node in recovery.quarantined or recovery.limiter.maintained((), [node]):
             return []
         restarts = [
             recovery.actions[action_id]
@@ -848,9 +848,9 @@ class IncidentLifecycle:
         )
         if not asks_for_more and not is_located and not _has_spread(incident, vote):
             return []
-        before = set(taken_out(incident))
+        before = set(nodes_to_remove(incident))
         self.store.refresh(incident, vote, tally)
-        takes_more = incident.response == "restart" and set(taken_out(incident)) - before
+        takes_more = incident.response == "restart" and set(nodes_to_remove(incident)) - before
         if asks_for_more or takes_more:
             return self._publish(incident, vote, now)
         return [incident.change(now, "confirmed")]

@@ -13,8 +13,8 @@ from detectors.core.causality import is_exit
 from detectors.core.incident_store import IncidentLifecycle
 from detectors.core.job_states import (
     CAUSE_SECONDS,
+    ControllerStep,
     JobFacts,
-    Step,
     WantedRestart,
     derive,
     is_outage,
@@ -35,8 +35,8 @@ from outrider.incidents import (
     JobStop,
     Lifecycle,
     State,
+    nodes_to_remove,
     still_faulty,
-    taken_out,
 )
 
 #: An order that has failed is repeated for another offer of the scheduler at most this often.
@@ -78,7 +78,7 @@ class JobController:
     def order_restart_if_needed(self, job: str, now: float) -> list[Decision]:
         """Order a job's restart now if it needs one, without waiting for the next turn."""
         state = self._store.cluster.jobs.get(job)
-        if state is None or derive(self._facts(state, now))[1] is not Step.RESTART:
+        if state is None or derive(self._facts(state, now))[1] is not ControllerStep.RESTART:
             return []
         return self._restart(state, now)
 
@@ -93,9 +93,9 @@ class JobController:
         if decisions or had_outage != self.outages.is_down(state):
             facts = self._facts(state, now)
         condition, step = derive(facts)
-        if step is Step.GIVE_UP:
+        if step is ControllerStep.GIVE_UP:
             decisions += self.give_up(state.name, f"{state.name} was cancelled", now)
-        elif step is Step.RESTART:
+        elif step is ControllerStep.RESTART:
             decisions += self._restart(state, now)
             condition, _ = derive(self._facts(state, now))
         self._publish(state, condition, facts)
@@ -168,13 +168,13 @@ class JobController:
         if state is None or not is_own or incident.jobs.get(state.name) != state.attempt:
             return
         if is_commanded(incident):
-            self.outages.want_back(state)
+            self.outages.request_restart(state)
         self.suspects.note_failure(incident, state, now)
         if is_exit(incident):  # also if only the job's launchers restart it
             self._recovery.count_failure(state, now)
         is_stop = incident.fault in STOP_FAULTS or is_exit(incident)
         # An incident that waits for an approval needs a page of its own.
-        if is_stop and self._recovery.guard.mode(incident.fault, [state.name], []) == "act":
+        if is_stop and self._recovery.limiter.mode(incident.fault, [state.name], []) == "act":
             first = self.outages.first_cause(state)
             incident.details.outage = first.id if first is not None else None
 
@@ -284,12 +284,12 @@ class JobController:
 
     def _holds(self, job: str) -> str:
         """Return what would refuse an operator's restart of a job; empty: nothing."""
-        guard = self._recovery.guard
-        if guard.mode("job.planned_stop", [job], []) == "observe":
+        limiter = self._recovery.limiter
+        if limiter.mode("job.planned_stop", [job], []) == "observe":
             return OBSERVED
-        if guard.paused:
+        if limiter.paused:
             return "paused"
-        return f"maintenance of {job}" if guard.maintained([job], []) else ""
+        return f"maintenance of {job}" if limiter.maintained([job], []) else ""
 
     def _asking_for_restart(self, state: JobState, now: float) -> Incident | None:
         """Return the open incident that wants a job's present attempt ended.
@@ -307,7 +307,7 @@ class JobController:
             for incident in candidates
             if incident.response == "restart"
             and incident.state in CONFIRMED
-            and (taken_out(incident) or incident.fault != "domain.lost")
+            and (nodes_to_remove(incident) or incident.fault != "domain.lost")
             and not self._may_have_left(state, incident, now)
             and (
                 incident.jobs.get(state.name, -1) >= state.attempt
@@ -350,7 +350,7 @@ class JobController:
             if (
                 "failed_start" in FAULTS[incident.fault].explains
                 and incident.state in CONFIRMED
-                and not taken_out(incident)
+                and not nodes_to_remove(incident)
                 and not is_exit(incident)
                 and now < incident.opened_t + self._policy.wait_seconds
                 and self._votes.is_suspected(incident.keys[0], now)
@@ -364,7 +364,7 @@ class JobController:
         Its launchers can have moved it while the site was down. The ranks of the new attempt are
         then often heard before its description, which names their nodes.
         """
-        if not (nodes := taken_out(incident)):
+        if not (nodes := nodes_to_remove(incident)):
             return False
         if state.job.attempt != state.attempt:
             return now < _description_due_t(state)

@@ -23,8 +23,8 @@ from outrider.incidents import (
     JobStop,
     Lifecycle,
 )
+from outrider.outage_text import refusal_kind, restart_advice
 from outrider.shell_commands import outrider_command
-from outrider.standstill_text import refusal_kind, restart_advice
 
 #: Views that arrive within this time of a decision may be older than it.
 VIEW_LAG_SECONDS: Final = 1.0
@@ -41,7 +41,7 @@ SLOW_START_SECONDS: Final = 180.0
 _FINAL_REFUSALS: Final = frozenset({"crash_loop", "approval"})
 
 
-class Step(Enum):
+class ControllerStep(Enum):
     """What the controller does next for a job."""
 
     NOTHING = auto()
@@ -195,7 +195,7 @@ def _was_stopped_for_a_fault(facts: JobFacts, stop: JobStop) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class JobAssessment:
     """The answer of a rule: a `JobCondition` without the facts, and the next step."""
 
     state: Lifecycle
@@ -203,71 +203,71 @@ class Finding:
     why: str = ""
     advice: str = ""
     until: float | None = None
-    step: Step = Step.NOTHING
+    step: ControllerStep = ControllerStep.NOTHING
 
 
 # --- people and schedulers win ---
 
 
-def _cancelled(facts: JobFacts) -> Finding | None:
+def _cancelled(facts: JobFacts) -> JobAssessment | None:
     if facts.is_given_up:
-        return Finding(Lifecycle.FINISHED, "cancelled", "It was cancelled or given up")
+        return JobAssessment(Lifecycle.FINISHED, "cancelled", "It was cancelled or given up")
     if facts.scheduler_state != "cancelled":
         return None
-    return Finding(
-        Lifecycle.FINISHED, "cancelled", "It was cancelled or given up", step=Step.GIVE_UP
+    return JobAssessment(
+        Lifecycle.FINISHED, "cancelled", "It was cancelled or given up", step=ControllerStep.GIVE_UP
     )
 
 
-def _suspended(facts: JobFacts) -> Finding | None:
+def _suspended(facts: JobFacts) -> JobAssessment | None:
     state = facts.scheduler_state
     order = facts.order
     is_held_for_order = order is not None and (order.outcome != "done" or _is_under_way(facts))
     if state != "suspended" and (state != "held" or is_held_for_order):
         return None
     why = f"It is {state} in its scheduler"
-    return Finding(Lifecycle.SUSPENDED, state, why, "resume it there", _queue_limit(facts))
+    return JobAssessment(Lifecycle.SUSPENDED, state, why, "resume it there", _queue_limit(facts))
 
 
 # --- a fault asks for a restart ---
 
 
-def _observed_only(facts: JobFacts) -> Finding | None:
+def _observed_only(facts: JobFacts) -> JobAssessment | None:
     if not facts.is_down or facts.order is not None or not facts.holds.startswith(OBSERVED):
         return None
-    return Finding(
+    return JobAssessment(
         Lifecycle.FAILED, "observe", "Outrider does not restart it (mode observe)", facts.advice
     )
 
 
-def _restart_under_way(facts: JobFacts) -> Finding | None:
+def _restart_under_way(facts: JobFacts) -> JobAssessment | None:
     wanted = facts.wanted
     if not _is_under_way(facts) or (wanted and wanted.has_lost_spare and not wanted.refusal):
         return None
     if facts.is_saving:
         why = "A restart is under way, and waits for the snapshot"
-        return Finding(Lifecycle.SAVING, RESTARTING, why, until=facts.effect_due_t)
-    return Finding(
+        return JobAssessment(Lifecycle.SAVING, RESTARTING, why, until=facts.effect_due_t)
+    return JobAssessment(
         Lifecycle.RECOVERING, RESTARTING, "A restart is under way", until=facts.effect_due_t
     )
 
 
-def _cannot_be_started(facts: JobFacts) -> Finding | None:
+def _cannot_be_started(facts: JobFacts) -> JobAssessment | None:
     if not facts.is_down or not facts.scheduler_failure:
         return None
     why = f"Its scheduler has ended it for good ({facts.scheduler_failure})"
-    return Finding(Lifecycle.FAILED, "job_failed", why, facts.advice)
+    return JobAssessment(Lifecycle.FAILED, "job_failed", why, facts.advice)
 
 
-def _storage_hangs(facts: JobFacts) -> Finding | None:
+def _storage_hangs(facts: JobFacts) -> JobAssessment | None:
     if not facts.storage or not (facts.is_down or facts.wanted):
         return None
     why = f"It keeps its nodes and waits for storage that hangs ({facts.storage})"
     advice = "repair the storage, and the job continues by itself"
-    return Finding(Lifecycle.WAITING, STORAGE_HANGS, why, advice, _wait_limit(facts))
+    return JobAssessment(Lifecycle.WAITING, STORAGE_HANGS, why, advice, _wait_limit(facts))
 
 
-def _needs_an_order(facts: JobFacts) -> Finding | None:
+def _needs_an_order(facts: JobFacts) -> JobAssessment | None:
     """Order a restart that nothing refuses, unless the same order has failed in the same world."""
     wanted = facts.wanted
     if wanted is None or (wanted.refusal is not None and facts.restart is not None):
@@ -277,10 +277,12 @@ def _needs_an_order(facts: JobFacts) -> Finding | None:
         differs = wanted.has_lost_spare if order.outcome == "done" else wanted.differs
         if not (differs or facts.offer_has_changed):
             return None
-    return Finding(Lifecycle.RECOVERING, RESTARTING, "A restart is under way", step=Step.RESTART)
+    return JobAssessment(
+        Lifecycle.RECOVERING, RESTARTING, "A restart is under way", step=ControllerStep.RESTART
+    )
 
 
-def _restart_refused(facts: JobFacts) -> Finding | None:
+def _restart_refused(facts: JobFacts) -> JobAssessment | None:
     restart = facts.restart
     if restart is None or (refused := restart.refused) is None or not facts.is_down:
         return None
@@ -290,11 +292,13 @@ def _restart_refused(facts: JobFacts) -> Finding | None:
         advice = restart_advice(facts.job, restart.incident, refused)
     why = f"Its restart was refused ({refused})"
     if kind in _FINAL_REFUSALS:
-        return Finding(Lifecycle.FAILED, kind, why, advice)
-    return Finding(Lifecycle.WAITING, kind, why, advice, facts.approval_t or _wait_limit(facts))
+        return JobAssessment(Lifecycle.FAILED, kind, why, advice)
+    return JobAssessment(
+        Lifecycle.WAITING, kind, why, advice, facts.approval_t or _wait_limit(facts)
+    )
 
 
-def _no_node_is_free(facts: JobFacts) -> Finding | None:
+def _no_node_is_free(facts: JobFacts) -> JobAssessment | None:
     order = facts.order
     if order is None or order.error_code not in ("no_spare", "pending"):
         return None
@@ -305,12 +309,12 @@ def _no_node_is_free(facts: JobFacts) -> Finding | None:
         advice = f"repair {lacking[0]} and run `{release}`, or free another node for it"
     if order.error_code == "pending":
         why = f"It waits in its scheduler's queue ({order.error})"
-        return Finding(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
+        return JobAssessment(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
     why = f"It keeps its other nodes, and waits for a free one ({order.error})"
-    return Finding(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
+    return JobAssessment(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
 
 
-def _order_has_failed(facts: JobFacts) -> Finding | None:
+def _order_has_failed(facts: JobFacts) -> JobAssessment | None:
     order = facts.order
     if order is None or not facts.is_down:
         return None
@@ -318,17 +322,17 @@ def _order_has_failed(facts: JobFacts) -> Finding | None:
     if order.outcome in ("failed", "timed_out"):
         error = order.error or order.outcome.replace("_", " ")
         why = f"Its restart was ordered and failed ({error})"
-        return Finding(Lifecycle.FAILED, "failed", why, advice)
+        return JobAssessment(Lifecycle.FAILED, "failed", why, advice)
     status = "accepted" if order.outcome == "done" else "ordered"
     why = f"Its restart was {status}, and no new attempt has started"
     advice = f"look for it in the scheduler's queue, or {advice}"
-    return Finding(Lifecycle.FAILED, "no_effect", why, advice)
+    return JobAssessment(Lifecycle.FAILED, "no_effect", why, advice)
 
 
 # --- no fault is known ---
 
 
-def _waits_in_scheduler(facts: JobFacts) -> Finding | None:
+def _waits_in_scheduler(facts: JobFacts) -> JobAssessment | None:
     job = facts.scheduled
     if job is None or job.state not in ("pending", "partial"):
         return None
@@ -336,23 +340,25 @@ def _waits_in_scheduler(facts: JobFacts) -> Finding | None:
     advice = "free a node for it, and it starts by itself"
     if job.state == "pending":
         why = f"It waits in its scheduler's queue{reason}"
-        return Finding(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
+        return JobAssessment(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
     why = f"It keeps its other nodes, and waits for a free one{reason}"
-    return Finding(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
+    return JobAssessment(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
 
 
-def _ends(facts: JobFacts) -> Finding | None:
+def _ends(facts: JobFacts) -> JobAssessment | None:
     stop = facts.stop
     if stop is None or stop.kind != "finished":
         return None
     if not stop.ranks_left:
-        return Finding(Lifecycle.FINISHED, "finished", "All of its ranks have ended well")
+        return JobAssessment(Lifecycle.FINISHED, "finished", "All of its ranks have ended well")
     why = "Its training is over, but not all of its ranks have exited"
     advice = "end it in its scheduler, unless its program still works"
-    return Finding(Lifecycle.FINISHING, "finishing", why, advice, facts.since + facts.phase_seconds)
+    return JobAssessment(
+        Lifecycle.FINISHING, "finishing", why, advice, facts.since + facts.phase_seconds
+    )
 
 
-def _is_down(facts: JobFacts) -> Finding | None:
+def _is_down(facts: JobFacts) -> JobAssessment | None:
     if not facts.is_down:
         return None
     if facts.stop is not None and facts.stop.kind in ("hang", "quiet"):
@@ -361,43 +367,47 @@ def _is_down(facts: JobFacts) -> Finding | None:
             why = "Outrider waits for the limit of its phase before a restart: it may only be slow"
             if facts.stop.kind == "quiet":
                 why = f"It takes much longer than its earlier starts. {why}"
-            return Finding(Lifecycle.STALLED, "waiting", why, facts.advice, limit_t)
+            return JobAssessment(Lifecycle.STALLED, "waiting", why, facts.advice, limit_t)
     elif not facts.fault and facts.now < facts.since + CAUSE_SECONDS:
         why = "Its witnesses are confirming the cause"
-        return Finding(Lifecycle.RECOVERING, RESTARTING, why, until=facts.since + CAUSE_SECONDS)
+        return JobAssessment(
+            Lifecycle.RECOVERING, RESTARTING, why, until=facts.since + CAUSE_SECONDS
+        )
     elif facts.now < facts.lacks_nodes_until:
         why = "Its witnesses are finding out on which nodes it ran"
-        return Finding(Lifecycle.RECOVERING, RESTARTING, why, until=facts.lacks_nodes_until)
+        return JobAssessment(Lifecycle.RECOVERING, RESTARTING, why, until=facts.lacks_nodes_until)
     why = f"No restart is ordered for {facts.fault}" if facts.fault else ""
-    return Finding(
+    return JobAssessment(
         Lifecycle.FAILED, "not_ordered", why or "No open incident asks for a restart", facts.advice
     )
 
 
-def _was_stopped(facts: JobFacts) -> Finding | None:
+def _was_stopped(facts: JobFacts) -> JobAssessment | None:
     if facts.stop is None or facts.stop.kind not in ("stopped", "cancelled"):
         return None
     if facts.stop.kind == "stopped" and facts.keeps_launchers:
         why = "Its ranks were stopped, and its scheduler still runs it"
-        return Finding(Lifecycle.WAITING, "stopped", why, until=facts.since + PARTIAL_SECONDS)
-    return Finding(Lifecycle.FINISHED, "stopped", "Its scheduler or a person has stopped it")
+        return JobAssessment(Lifecycle.WAITING, "stopped", why, until=facts.since + PARTIAL_SECONDS)
+    return JobAssessment(Lifecycle.FINISHED, "stopped", "Its scheduler or a person has stopped it")
 
 
-def _is_quiet(facts: JobFacts) -> Finding | None:
+def _is_quiet(facts: JobFacts) -> JobAssessment | None:
     """Note a pause within the limit of its phase, so that the scheduler is asked about it."""
     if facts.stop is None or facts.is_starting:
         return None
-    return Finding(Lifecycle.TRAINING, "quiet", "It has made no step for a while")
+    return JobAssessment(Lifecycle.TRAINING, "quiet", "It has made no step for a while")
 
 
-def _starts(facts: JobFacts) -> Finding | None:
+def _starts(facts: JobFacts) -> JobAssessment | None:
     limit_t = facts.since + facts.phase_seconds
     if not facts.is_starting or facts.now >= limit_t:
         return None
-    return Finding(Lifecycle.STARTING, "starting", "It has not finished a step yet", until=limit_t)
+    return JobAssessment(
+        Lifecycle.STARTING, "starting", "It has not finished a step yet", until=limit_t
+    )
 
 
-RULES: Final[tuple[Callable[[JobFacts], Finding | None], ...]] = (
+RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _cancelled,
     _suspended,
     _observed_only,
@@ -417,9 +427,9 @@ RULES: Final[tuple[Callable[[JobFacts], Finding | None], ...]] = (
 )
 
 
-def derive(facts: JobFacts) -> tuple[JobCondition, Step]:
+def derive(facts: JobFacts) -> tuple[JobCondition, ControllerStep]:
     """Return the state of a job and its next step. A state that outlasts its limit is `failed`."""
-    found = next(filter(None, (rule(facts) for rule in RULES)), Finding(Lifecycle.TRAINING))
+    found = next(filter(None, (rule(facts) for rule in RULES)), JobAssessment(Lifecycle.TRAINING))
     is_overdue = found.until is not None and facts.now > found.until + TEARDOWN_SECONDS
     condition = JobCondition(
         state=Lifecycle.FAILED if is_overdue else found.state,

@@ -1,7 +1,7 @@
 """Detect a flat loss: one that suddenly loses its batch-to-batch noise, or never had any.
 
 A smoothed or converging loss changes less and less. That does not count as flat here; its trend is
-evaluated in `loss_course.py`.
+evaluated in `loss_trend.py`.
 """
 
 from collections import deque
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
-from detectors.core.loss_course import FALL_MIN
+from detectors.core.loss_trend import FALL_MIN
 
 #: A loss is flat if its changes are this share of what they were, or if its spread is less than
 #: this share of the loss itself.

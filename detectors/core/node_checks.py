@@ -1,7 +1,8 @@
-"""Select the idle nodes to health-check now: waiting spares, and nodes of a crash-looping job.
+"""Schedule health checks of idle spares and of a crash-looping job's nodes, and record results.
 
 It is level-triggered. The council's state names the nodes whose test should be running, and the
 deliverer starts and stops tests to match. So a test ends when a restart takes its node.
+Once a node that failed its test is out of service, its job may be restarted again.
 """
 
 from collections.abc import Iterator
@@ -153,16 +154,16 @@ class NodeChecks:
         return bool(check.result) and outage is not None and check.result_t > outage.since
 
     def _acts_on(self, node: str) -> bool:
-        return bool(self._seconds) and self._recovery.guard.mode(FAULT, [], [node]) == "act"
+        return bool(self._seconds) and self._recovery.limiter.mode(FAULT, [], [node]) == "act"
 
     def _may_test(self, node: str, job: JobState | None, now: float) -> bool:
         """Return whether a node is fit, nothing but `job` is on it, and the policy allows it."""
-        cluster, guard = self._store.cluster, self._recovery.guard
+        cluster, limiter = self._store.cluster, self._recovery.limiter
         if not self._acts_on(node) or node not in cluster.row or self._nodes.unfit([node], now):
             return False
-        if guard.blind or now < guard.hold_until:
+        if limiter.blind or now < limiter.hold_until:
             return False
-        refusal = guard.refuses(
+        refusal = limiter.refuses(
             "check", incident="", fault=FAULT, jobs=[job.name] if job else [], nodes=[node], now=now
         )
         return refusal is None and all(other is job for other in cluster.jobs_on(node))

@@ -62,7 +62,7 @@ class Spares:
                 name: used[0] if spare == node else spare for name, spare in self.refilled.items()
             }
 
-    def give_back(self, node: str) -> None:
+    def end_claim(self, node: str) -> None:
         """End the claim on a spare. An unused node that stood in for it leaves the pool."""
         self.claimed.pop(node, None)
         self.refilled = {
@@ -127,7 +127,9 @@ class NodeService:
         """Return whether a node is still in the fleet, and no job runs on it."""
         return node in self._cluster.row and not self._cluster.jobs_on(node)
 
-    def note_taken_out(self, node: str, fence: int, answer: ResultDetail, now: float) -> None:
+    def confirm_out_of_service(
+        self, node: str, fence: int, answer: ResultDetail, now: float
+    ) -> None:
         """Note the answer to the order with this fence to quarantine or drain a node."""
         is_out = node in self.quarantined or node in self.drained
         is_newest = fence > self.released_fence.get(node, 0)

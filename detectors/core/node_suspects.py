@@ -119,7 +119,7 @@ class NodeSuspects:
                     decisions += self._name(job, moved, seconds, now)
         while self._slowed:
             job, fault = self._slowed.popitem()
-            if job in jobs and self._recovery.guard.mode(fault, [job], []) == "act":
+            if job in jobs and self._recovery.limiter.mode(fault, [job], []) == "act":
                 decisions += self._leave_slow_node(jobs[job], now)
         return decisions
 

@@ -11,8 +11,8 @@ from outrider.incidents import (
     Incident,
     OperatorEvent,
     State,
+    nodes_to_remove,
     not_released,
-    taken_out,
 )
 from outrider.signals import Subject
 
@@ -28,15 +28,15 @@ class OperatorCommands:
     def handle(self, event: OperatorEvent, now: float) -> list[Decision]:
         """Carry out one command."""
         incident = self.store.incidents.get(event.target)
-        guard = self.recovery.guard
+        limiter = self.recovery.limiter
         match event.kind:
             case "pause" | "resume":
-                guard.paused = event.kind == "pause"
+                limiter.paused = event.kind == "pause"
             case "maintenance_on" | "maintenance_off":
-                guard.maintenance[event.target] = event.kind == "maintenance_on"
+                limiter.maintenance[event.target] = event.kind == "maintenance_on"
             case "reset_brake":
-                guard.hold_until = float("-inf")
-                guard.blind = False
+                limiter.hold_until = float("-inf")
+                limiter.blind = False
             case "release":
                 self.store.spares_moved = True
                 released = self.recovery.release(event, self.store.incidents, now)
@@ -104,7 +104,7 @@ class OperatorCommands:
         subject = Subject(job=event.target)
         incident = self.store.open_confirmed("job.planned_stop", subject, response, reason, now)
         incident.reason_code = "save" if event.kind == "save" else "command"
-        self.recovery.guard.approved.add(incident.id)
+        self.recovery.limiter.approved.add(incident.id)
         return incident
 
     def _faulty_nodes(self, state: JobState) -> set[str]:
@@ -113,7 +113,9 @@ class OperatorCommands:
             node
             for incident in self.store.open_on_job(state.name)
             if incident.asked == "restart" and incident.confirmed_t is not None
-            for node in not_released(incident, incident.details.members or taken_out(incident))
+            for node in not_released(
+                incident, incident.details.members or nodes_to_remove(incident)
+            )
         }
 
     def _approve(self, incident: Incident, who: str, now: float) -> list[Decision]:
@@ -124,7 +126,7 @@ class OperatorCommands:
         if not incident.held_back:
             return []
         self.recovery.safety.approvals.answered(incident.id)
-        self.recovery.guard.approved.add(incident.id)
+        self.recovery.limiter.approved.add(incident.id)
         if incident.state is State.SUSPECTED:
             return []
         incident.jobs.update(self.store.jobs_on_faulty_gpu(incident))
@@ -163,7 +165,7 @@ class OperatorCommands:
                 continue
             incident.details.approval = f"no answer in time: {self.policy.approval_default}"
             if self.policy.approval_default == "act":
-                self.recovery.guard.approved.add(name)
+                self.recovery.limiter.approved.add(name)
                 incident.jobs.update(self.store.jobs_on_faulty_gpu(incident))
             decisions += self.store.act(incident, now)
         return decisions

@@ -24,14 +24,14 @@ from outrider.incidents import (
     Decision,
     Incident,
     JobCondition,
+    JobOutage,
     JobStop,
-    Standstill,
-    StandstillChange,
+    OutageChange,
     State,
 )
 from outrider.signals import Subject
 
-STANDING: Final = "job.standing"
+OUTAGE_FAULT: Final = "job.standing"
 #: Faults of a job that does not run.
 STOP_FAULTS: Final = with_symptom("stall", "exit", "stop")
 STALL_FAULTS: Final = with_symptom("stall")
@@ -64,7 +64,7 @@ class Outage(msgspec.Struct, kw_only=True):
     incarnation: str
     kind: str
     since: float
-    shown: Standstill | None = None
+    shown: JobOutage | None = None
     incident: str = ""
     uncovered_t: float | None = None
     given_up: bool = False
@@ -102,7 +102,7 @@ class Outages:
     def fault_of(self, state: JobState) -> str:
         """Return the class of the confirmed cause of this attempt's stop; empty: there is none."""
         own = (cause for cause in self._causes(state) if cause.jobs[state.name] >= state.attempt)
-        return next((cause.fault for cause in own if cause.fault != STANDING), "")
+        return next((cause.fault for cause in own if cause.fault != OUTAGE_FAULT), "")
 
     def job_over(self, job: str, now: float) -> list[Decision]:
         """Forget a job that the witnesses have forgotten."""
@@ -120,7 +120,7 @@ class Outages:
         self._store.unsaved = True
         return decisions
 
-    def want_back(self, state: JobState) -> None:
+    def request_restart(self, state: JobState) -> None:
         """Undo `give_up`: an operator has asked for a restart."""
         if self.is_given_up(state):
             del self.jobs[state.name]
@@ -131,7 +131,7 @@ class Outages:
         """Handle a false alarm: one of `job.standing` gives up a job that has no ranks left."""
         job = str(incident.subject.job)
         outage = self.jobs.get(job)
-        if incident.fault != STANDING or outage is None:
+        if incident.fault != OUTAGE_FAULT or outage is None:
             return []
         if outage.kind in ("dead", "stopped"):
             return self.give_up(job, "", now)
@@ -169,7 +169,11 @@ class Outages:
         stop = self._agreed_outage(state, is_outage, now)
         if outage is None:
             # While monitoring is blind, steps are as invisible as heartbeats.
-            if stop is None or state.ended or (stop.kind == "hang" and self._recovery.guard.blind):
+            if (
+                stop is None
+                or state.ended
+                or (stop.kind == "hang" and self._recovery.limiter.blind)
+            ):
                 return decisions
             outage = self.jobs[state.name] = Outage(
                 incarnation=state.incarnation, kind=stop.kind, since=now - stop.seconds
@@ -236,7 +240,7 @@ class Outages:
         self._store.unsaved = True
         decisions = _withdrawn(job, outage, now)
         incident = self._store.open.get(outage.incident)
-        if incident is not None and incident.fault == STANDING:
+        if incident is not None and incident.fault == OUTAGE_FAULT:
             end = State.REFUTED if incident.state is State.SUSPECTED else State.RESOLVED
             decisions += self._store.close(incident, end, reason, now)
         return decisions
@@ -256,12 +260,14 @@ class Outages:
             outage.uncovered_t = now
             self._store.unsaved = True
         stop = self._agreed_outage(state, is_outage, now, outage.uncovered_t + VIEW_LAG_SECONDS)
-        is_unseen = stop is not None and stop.kind == "hang" and self._recovery.guard.blind
+        is_unseen = stop is not None and stop.kind == "hang" and self._recovery.limiter.blind
         if stop is None or is_unseen or now < outage.quiet_until:
             return []
         if own is None:
             reason = f"{state.name} is down: {_WORDS[stop.kind]}"
-            own = self._store.open_suspected(STANDING, Subject(job=state.name), "page", reason, now)
+            own = self._store.open_suspected(
+                OUTAGE_FAULT, Subject(job=state.name), "page", reason, now
+            )
             own.votes = {
                 witness: "faulty"
                 for witness, received in sorted(self._quorum.views.items())
@@ -341,7 +347,7 @@ class Outages:
 
     def _response(self) -> str:
         """Return whether the site wants pages for outages: `page`, or `watch`."""
-        rule = self._policy.faults.get(STANDING)
+        rule = self._policy.faults.get(OUTAGE_FAULT)
         return "watch" if rule is not None and rule.response in ("ignore", "watch") else "page"
 
     # --- what operators see ---
@@ -352,7 +358,7 @@ class Outages:
         if outage is None or outage.given_up:
             return []
         incident = self._store.open.get(outage.incident)
-        shown = Standstill(
+        shown = JobOutage(
             job=state.name,
             attempt=state.attempt,
             gpus=state.size,
@@ -370,12 +376,12 @@ class Outages:
         self._store.unsaved = True
         if not shown.incident:
             return []
-        is_observed = self._recovery.guard.mode(STANDING, [state.name], []) == "observe"
+        is_observed = self._recovery.limiter.mode(OUTAGE_FAULT, [state.name], []) == "observe"
         should_page = (
             shown.reason_code != RESTARTING and self._response() == "page" and not is_observed
         )
         return [
-            StandstillChange(
+            OutageChange(
                 t=now, incident=shown.incident, job=state.name, standstill=shown, pages=should_page
             )
         ]
@@ -396,4 +402,4 @@ def _withdrawn(job: str, outage: Outage, now: float) -> list[Decision]:
     """Return the change by which an incident stops reporting that a job is down."""
     if outage.shown is None or not outage.shown.incident:
         return []
-    return [StandstillChange(t=now, incident=outage.shown.incident, job=job)]
+    return [OutageChange(t=now, incident=outage.shown.incident, job=job)]

@@ -120,7 +120,7 @@ class Quorum:
 
     Attributes:
         needed: number of witnesses that make a majority.
-        odd: witnesses that alone find many nodes late -> since when.
+        dissenters: witnesses that alone find many nodes late -> since when.
     """
 
     def __init__(self, witnesses: tuple[str, ...], thresholds: Thresholds = LIVE) -> None:
@@ -128,7 +128,7 @@ class Quorum:
         self.thresholds = thresholds
         self.needed = len(witnesses) // 2 + 1
         self.views: dict[str, ReceivedView] = {}
-        self.odd: dict[str, float] = {}
+        self.dissenters: dict[str, float] = {}
 
     def add_view(self, view: WitnessView, now: float) -> None:
         """Keep a witness's view."""
@@ -144,7 +144,7 @@ class Quorum:
                 now - VIEW_FRESH_SECONDS - 1.0, view, frozenset(), frozenset()
             )
 
-    def hears(self, witness: str, node: str, since: float) -> bool:
+    def receives_heartbeats(self, witness: str, node: str, since: float) -> bool:
         """Return whether the witness has received heartbeats of the node since `since`.
 
         A witness that has had no heartbeat from it since its own start cannot judge.
@@ -160,13 +160,14 @@ class Quorum:
         complete = view.quiet_count <= len(received.quiet)
         return complete and view.unheard_count <= len(received.unheard)
 
-    def most_hear(self, nodes: list[str], now: float) -> bool:
+    def majority_receives_heartbeats(self, nodes: list[str], now: float) -> bool:
         """Return whether most witnesses receive heartbeats of most nodes now."""
         since = now - VIEW_FRESH_SECONDS
         receiving = [
             witness
             for witness in self.witnesses
-            if 2 * sum(self.hears(witness, node, since) for node in nodes) > len(nodes)
+            if 2 * sum(self.receives_heartbeats(witness, node, since) for node in nodes)
+            > len(nodes)
         ]
         return len(receiving) >= self.needed
 
@@ -186,7 +187,7 @@ class Quorum:
         for witness, received in sorted(self.views.items()):
             others = [self.views[other].view for other in fresh if other != witness]
             if len(others) < self.needed:
-                if self.is_up(witness, now) and witness not in self.odd:
+                if self.is_up(witness, now) and witness not in self.dissenters:
                     found[witness] = None
                 continue
             found[witness] = None
@@ -210,9 +211,9 @@ class Quorum:
         many = view.late_count >= max(WITNESS_SIDE_MIN, WITNESS_SIDE_RATIO * view.known)
         few = all(other.late_count <= WITNESS_SIDE_OTHERS * max(other.known, 1) for other in others)
         if not (many and few and self.is_up(view.witness, now)):
-            self.odd.pop(view.witness, None)
+            self.dissenters.pop(view.witness, None)
             return now
-        return self.odd.setdefault(view.witness, now)
+        return self.dissenters.setdefault(view.witness, now)
 
     def tally(self, ballot: Ballot, now: float) -> Tally:
         """Count one ballot."""
@@ -285,7 +286,7 @@ class Quorum:
             if witness in live:
                 continue
             nodes_with_heartbeats = sum(
-                1 for node in nodes if self.hears(witness, node, ballot.opened)
+                1 for node in nodes if self.receives_heartbeats(witness, node, ballot.opened)
             )
             if 2 * nodes_with_heartbeats > len(nodes):
                 opinions[witness] = Verdict.CLEAR.value

@@ -10,9 +10,9 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from math import inf
 
-from detectors.core.collective_waits import Groups, Head, head_of_chain
+from detectors.core.collective_waits import Groups, Head, root_of_wait_chain
 from detectors.core.device_positions import STILL_SECONDS, DevicePositions
-from outrider.signals import GroupRecord, StackPlace
+from outrider.signals import GroupRecord, StackLocation
 
 #: Records come one by one; this long after the newest one no more are awaited.
 SETTLE_SECONDS = 3.0
@@ -20,7 +20,7 @@ SETTLE_SECONDS = 3.0
 #: missing, not the rank.
 ENOUGH = 0.5
 #: At most this part of a job's ranks can be the odd ones.
-ODD_PART = 0.25
+OUTLIER_PART = 0.25
 #: Activities in which a rank waits for others or for its device.
 WAITING = frozenset({"collective", "gpu", "backward"})
 #: Activities that may be work, or a wait for room in the device's queue.
@@ -52,7 +52,7 @@ class _Record:
 
 
 @dataclass(frozen=True, slots=True)
-class Behind:
+class LaggingRanks:
     """A process that RAS names. `rank`: None if it is not known; `waits`: it waits for another."""
 
     observed_t: float
@@ -66,8 +66,8 @@ class RankPositions:
 
     def __init__(self) -> None:
         self._records: dict[int, _Record] = {}
-        self._stacks: dict[int, tuple[float, StackPlace]] = {}
-        self._behind: dict[object, Behind] = {}
+        self._stacks: dict[int, tuple[float, StackLocation]] = {}
+        self._behind: dict[object, LaggingRanks] = {}
         self.devices = DevicePositions()
         self._since_t = -inf
         self._arrived_t = -inf
@@ -133,7 +133,7 @@ class RankPositions:
         """Return the ranks that all others wait for, by their records."""
         if not self._head:
             records = {rank: record.groups for rank, record in self._records.items()}
-            head = None if self.is_moving() else head_of_chain(records, groups, size)
+            head = None if self.is_moving() else root_of_wait_chain(records, groups, size)
             few = head is not None and head.missing and len(records) < ENOUGH * size
             self._head.append(None if few else head)
         head = self._head[0]
@@ -155,9 +155,9 @@ class RankPositions:
 
     # --- stacks ---
 
-    def add_stacks(self, places: Iterable[StackPlace], of: Collection[int], t: float) -> None:
+    def add_stacks(self, locations: Iterable[StackLocation], of: Collection[int], t: float) -> None:
         """Add the stack locations of a node's ranks. `of`: the ranks that run there."""
-        for stack in places:
+        for stack in locations:
             self._stacks.update((rank, (t, stack)) for rank in stack.ranks if rank in of)
 
     def activity(self, rank: int) -> str | None:
@@ -170,7 +170,7 @@ class RankPositions:
             rank for rank, (_, stack) in self._stacks.items() if stack.activity == activity
         )
 
-    def odd_ranks(self, size: int) -> list[int]:
+    def outlier_ranks(self, size: int) -> list[int]:
         """Return the few ranks whose stacks show work of their own while most others wait."""
         if self.is_moving():
             return []
@@ -181,10 +181,10 @@ class RankPositions:
         }
         clear = [rank for rank, activity in others.items() if activity not in UNCLEAR]
         outliers = clear or [rank for rank in others if not self.is_waiting(rank)]
-        is_few = len(outliers) <= max(1, ODD_PART * size)
+        is_few = len(outliers) <= max(1, OUTLIER_PART * size)
         return outliers if is_few and len(self._stacks) - len(outliers) >= ENOUGH * size else []
 
-    def places(self, first: Collection[int]) -> list[tuple[int, str]]:
+    def locations(self, first: Collection[int]) -> list[tuple[int, str]]:
         """Return stack locations as text, each with one of its ranks.
 
         Those of the ranks `first` lead, then come the rarest ones, and the commonest is last.
@@ -204,12 +204,12 @@ class RankPositions:
 
     # --- RAS ---
 
-    def add_behind(self, process: object, behind: Behind) -> None:
+    def add_behind(self, process: object, behind: LaggingRanks) -> None:
         """Add a process that has launched less than its peers, or that RAS cannot reach."""
         if process in self._behind or len(self._behind) < BEHIND_MAX:
             self._behind[process] = behind
 
-    def last_process(self) -> Behind | None:
+    def last_process(self) -> LaggingRanks | None:
         """Return the only process that RAS names and that waits for no other.
 
         RAS counts no sends and receives, so in a pipeline it names one for each stage.

@@ -11,10 +11,10 @@ from typing import Any, NotRequired, TypedDict
 import msgspec
 
 from detectors.core.action_limits import (
-    DRASTIC,
-    Guard,
-    GuardState,
-    MassBrake,
+    DISRUPTIVE_ACTIONS,
+    ActionLimiter,
+    ActionLimiterState,
+    MassFailureBreaker,
     Safety,
     SafetyState,
 )
@@ -42,10 +42,10 @@ from outrider.incidents import (
     RestartTarget,
     Resume,
     SnapshotTarget,
+    nodes_to_remove,
     not_released,
     short_hash,
     still_faulty,
-    taken_out,
 )
 from outrider.rank_environment import first_attempt_in, start_of_attempt
 from outrider.recovery.failure_record import FailureRecord
@@ -155,7 +155,7 @@ class RecoveryState(TypedDict):
     held: list[str]
     lost: list[float]
     counted: list[str]
-    guard: GuardState
+    guard: ActionLimiterState
     safety: SafetyState
     actions: NotRequired[list[list[Any]]]
     released: NotRequired[dict[str, int]]
@@ -171,7 +171,7 @@ def affected_jobs(incident: Incident, cluster: ClusterState) -> list[JobState]:
 
     A job that already runs in a later attempt, off the incident's machines, is left out.
     """
-    out = taken_out(incident)
+    out = nodes_to_remove(incident)
     return [
         state
         for name, attempt in sorted(incident.jobs.items())
@@ -200,7 +200,7 @@ def plan_actions(
     plan: list[PlannedAction] = []
     response = incident.response
     state_after = FAULTS[incident.fault].training_state
-    if incident.fault == "domain.lost" and response == "restart" and not taken_out(incident):
+    if incident.fault == "domain.lost" and response == "restart" and not nodes_to_remove(incident):
         response = "page"  # also where the site's policy asks for a restart: no job was lost
     match response:
         case "restart":
@@ -271,7 +271,7 @@ def _restart(state: JobState, plan: RestartPlan) -> PlannedAction:
         user=state.user,
         replace=plan.replace,
         resume=Resume(rule=plan.rule),
-        replay=plan.replay or msgspec.UNSET,
+        replay=plan.rerun or msgspec.UNSET,
         placement=plan.placement or msgspec.UNSET,
         checked=plan.checked or msgspec.UNSET,
     )
@@ -325,8 +325,8 @@ class Recovery:
         self.cluster = cluster
         self.fence = fence
         self.safety = Safety.from_policy(fleet, policy)
-        self.guard = Guard(policy, domains=self.safety.domains)
-        self.brake = MassBrake(policy, len(fleet.nodes))
+        self.limiter = ActionLimiter(policy, domains=self.safety.domains)
+        self.breaker = MassFailureBreaker(policy, len(fleet.nodes))
         self.nodes = NodeService(cluster, self.safety)
         self.spares = self.nodes.spares
         self.quarantined = self.nodes.quarantined
@@ -340,7 +340,7 @@ class Recovery:
         """Take other nodes and spares; claims, quarantines and what limits have counted stay."""
         self.safety.domains.set_fleet(fleet)
         self.spares.configured = fleet.spares
-        self.brake.size = len(fleet.nodes)
+        self.breaker.size = len(fleet.nodes)
 
     # --- orders ---
 
@@ -363,10 +363,10 @@ class Recovery:
             only: order the restart of this job alone, also if it was ordered before.
         """
         incidents = incidents or {}
-        is_new = incident.id not in self.brake.counted
-        self.guard.hold_until = max(self.guard.hold_until, self.brake.count(incident, now))
-        if is_new and incident.response == "restart" and taken_out(incident):
-            self.guard.node_lost_t = now
+        is_new = incident.id not in self.breaker.counted
+        self.limiter.hold_until = max(self.limiter.hold_until, self.breaker.count(incident, now))
+        if is_new and incident.response == "restart" and nodes_to_remove(incident):
+            self.limiter.node_lost_t = now
         jobs = [only] if only is not None else affected_jobs(incident, self.cluster)
         restarts: dict[str, RestartPlan] = {}
         if incident.response == "restart":
@@ -391,7 +391,7 @@ class Recovery:
         is_repeated = only is not None and not first_orders
         actions: list[Action] = []
         for item in plan:
-            if item.action in DRASTIC or item.action == "snapshot":
+            if item.action in DISRUPTIVE_ACTIONS or item.action == "snapshot":
                 # One number each: what a rank still writes under the snapshot's number must be
                 # outdated once the next attempt runs.
                 self.fence += 1
@@ -485,18 +485,18 @@ class Recovery:
         is_amended = isinstance(item.target, RestartTarget) and self._has_order(
             self.cluster.jobs[item.target.job]
         )
-        refused = self.guard.refuses(
+        refused = self.limiter.refuses(
             item.action,
             incident=incident.id,
             fault=incident.fault,
             jobs=item.jobs,
             nodes=[*incident.nodes, *item.nodes],
             now=now,
-            in_place=item.action == "restart" and not taken_out(incident),
+            in_place=item.action == "restart" and not nodes_to_remove(incident),
             commanded=is_commanded(incident),
             is_amended=is_amended,
         )
-        if refused is None and item.action in DRASTIC:
+        if refused is None and item.action in DISRUPTIVE_ACTIONS:
             refused = incident.details.short_of_spares
         if refused is None and item.action == "drain" and item.jobs and self._spares_used_up(now):
             refused = f"{NO_SPARE}, and {item.nodes[0]} still works"
@@ -610,10 +610,10 @@ class Recovery:
     ) -> None:
         """Count what was ordered towards the limits; all orders for one attempt are one restart."""
         ordered = [action for action in actions if action.refused is None]
-        if any(action.action in DRASTIC for action in ordered):
+        if any(action.action in DISRUPTIVE_ACTIONS for action in ordered):
             restarted = {action.job for action in ordered if action.action == "restart"}
             jobs = sorted(first_orders & restarted)
-            self.guard.count(jobs, incident.nodes, now, drain=incident.response == "drain")
+            self.limiter.count(jobs, incident.nodes, now, drain=incident.response == "drain")
 
     def _note_refusals(self, incident: Incident, actions: list[Action], now: float) -> None:
         """Note what waits for a spare, an approval or the end of a hold."""
@@ -776,7 +776,7 @@ class Recovery:
             return False
         return self.planner.failures.setdefault(job, FailureCount()).note_snapshot(step)
 
-    def note_steps(self, steps: Mapping[str, tuple[int, int]], now: float) -> None:
+    def record_progress(self, steps: Mapping[str, tuple[int, int]], now: float) -> None:
         """Note the attempt and the newest step of running jobs, as a witness sees them."""
         for job, (attempt, step) in steps.items():
             state = self.cluster.jobs.get(job)
@@ -806,14 +806,18 @@ class Recovery:
         )
         for known in incidents.values():
             vacated = (known.details.members or ()) if is_commanded(known) else ()
-            if not_released(known, [node]) and node in (*known.nodes, *taken_out(known), *vacated):
+            if not_released(known, [node]) and node in (
+                *known.nodes,
+                *nodes_to_remove(known),
+                *vacated,
+            ):
                 known.details.released = [*(known.details.released or ()), node]
         for record in self.planner.records.values():
             record.forget(node)
         if self.policy.refill_spares:
             self.spares.refill(node, incident)
         if not self.planner.moving_to(node):
-            self.spares.give_back(node)
+            self.spares.end_claim(node)
         removal_ids = [
             action.decision_id
             for action in self.actions.values()
@@ -831,7 +835,7 @@ class Recovery:
             reason=f"released by {event.who}" + (f": {event.reason}" if event.reason else ""),
         )
 
-    def given_back(self, state: JobState, now: float) -> list[str]:
+    def returned_by_scheduler(self, state: JobState, now: float) -> list[str]:
         """Return the nodes out of service on which a scheduler has started a job much later.
 
         It accepts work for them again: an administrator has returned them there. As long as they
@@ -855,10 +859,10 @@ class Recovery:
 
     def retry_t(self, incidents: dict[str, Incident]) -> float:
         """Return when actions that are held back can be tried again; infinity: it is not known."""
-        if self.guard.blind or self.guard.paused:
+        if self.limiter.blind or self.limiter.paused:
             return float("inf")
         waits = all(self._in_maintenance(incidents.get(incident_id)) for incident_id in self.held)
-        return float("inf") if waits else self.guard.hold_until
+        return float("inf") if waits else self.limiter.hold_until
 
     def no_longer_held(self, incidents: dict[str, Incident], now: float) -> list[Incident]:
         """Return the open incidents whose actions were held back until now.
@@ -882,7 +886,7 @@ class Recovery:
         """Return whether a node or job of an open incident is being maintained."""
         if incident is None or incident.state not in OPEN:
             return False
-        return bool(self.guard.maintained(incident.jobs, incident.nodes))
+        return bool(self.limiter.maintained(incident.jobs, incident.nodes))
 
     # --- the next leader ---
 
@@ -906,9 +910,9 @@ class Recovery:
             "held": list(self.held),
             "released": dict(self.nodes.released_fence),
             "released_t": dict(self.nodes.released_t),
-            "lost": list(self.brake.lost),
-            "counted": list(self.brake.counted),
-            "guard": self.guard.snapshot(),
+            "lost": list(self.breaker.lost),
+            "counted": list(self.breaker.counted),
+            "guard": self.limiter.snapshot(),
             "safety": self.safety.snapshot(),
             "actions": [action.to_json() for action in self.actions.values()],
         }
@@ -939,10 +943,10 @@ class Recovery:
         self.nodes.released_fence = dict(state.get("released", {}))
         self.nodes.released_t = dict(state.get("released_t", {}))
         self.held = dict.fromkeys(state["held"])
-        self.brake.lost = list(state["lost"])
-        self.brake.counted = dict.fromkeys(state["counted"])
+        self.breaker.lost = list(state["lost"])
+        self.breaker.counted = dict.fromkeys(state["counted"])
         self.safety.restore(state["safety"])
-        self.guard.restore(state["guard"])
+        self.limiter.restore(state["guard"])
         ordered = [OrderedAction.from_json(stored) for stored in state.get("actions", ())]
         self.actions = {action.decision_id: action for action in ordered}
 

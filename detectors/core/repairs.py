@@ -31,7 +31,7 @@ class Repairs:
         self._recovery = recovery
         self.wanted: dict[str, WantedRepair] = {}
 
-    def taken_out(self, node: str, incident: Incident, fence: int) -> None:
+    def on_out_of_service(self, node: str, incident: Incident, fence: int) -> None:
         """Note that the scheduler has carried out the order with this fence for a node."""
         recovery = self._recovery
         is_released = fence < recovery.nodes.released_fence.get(node, 0)
@@ -69,7 +69,7 @@ class Repairs:
             if refused is None:
                 repair.ordered = True
                 recovery.fence += 1
-                recovery.guard.count([], [node], now)
+                recovery.limiter.count([], [node], now)
                 # Also a node that was only drained: its reboot must open no incident.
                 recovery.quarantined.setdefault(node, repair.incident)
             elif (kind := refused.split()[0]) != repair.refused:
@@ -96,6 +96,6 @@ class Repairs:
         offenders = self._recovery.safety.offenders
         if 0 < offenders.count_max <= (times := offenders.count(node, now)):
             return f"limit: {node} was taken out {times} times recently, so repairs do not help"
-        return self._recovery.guard.refuses(
+        return self._recovery.limiter.refuses(
             "repair", incident=repair.incident, fault=repair.fault, jobs=[], nodes=[node], now=now
         )

@@ -14,7 +14,7 @@ from detectors.core.state import ClusterState, JobState
 from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
 from outrider.incidents import Incident, Replace, not_released, still_faulty
-from outrider.protocol.wire import Placement, ReplayPlan
+from outrider.protocol.wire import Placement, RerunPlan
 from outrider.recovery.failure_record import FailureRecord
 from outrider.recovery.placement import place
 
@@ -27,14 +27,14 @@ class RestartPlan:
         rule: `newest` (the emergency snapshot if it is committed in time), `last_good` (none from
             the time of the fault) or `previous` (one before the newest: the job failed again and
             again without a new one).
-        replay: the steps that it runs again, or skips.
+        rerun: the steps that it runs again, or skips.
         placement: None if the job has no launchers, and leaves only faulty nodes.
         checked: its spares that the site tests while they wait, and so not at the restart.
     """
 
     replace: tuple[Replace, ...]
     rule: str
-    replay: ReplayPlan | None = None
+    rerun: RerunPlan | None = None
     placement: Placement | None = None
     checked: tuple[str, ...] = ()
 

@@ -46,7 +46,7 @@ class RuleList(Events):
         self._for_summaries = tuple(
             rule for rule in rules if rule in self._for_steps or "step" in rule.reads()
         )
-        self._for_losses = _overriding("loss_is_spoiled", rules)
+        self._for_losses = _overriding("loss_is_corrupted", rules)
         self.handlers: dict[str, list[Handler]] = {}
         for rule in rules:
             for kind, handler in rule.reads().items():
@@ -105,22 +105,22 @@ class RuleList(Events):
         for rule in self._for_steps:
             rule.step_reported(state, signal, payload, now)
 
-    def can_note_steps(self, state: JobState, steps: NodeSteps) -> bool:
-        return all(rule.can_note_steps(state, steps) for rule in self._for_summaries)
+    def can_record_steps_fast_path(self, state: JobState, steps: NodeSteps) -> bool:
+        return all(rule.can_record_steps_fast_path(state, steps) for rule in self._for_summaries)
 
-    def note_steps(self, state: JobState, steps: NodeSteps, now: float) -> None:
+    def record_steps_fast_path(self, state: JobState, steps: NodeSteps, now: float) -> None:
         for rule in self._for_summaries:
-            rule.note_steps(state, steps, now)
+            rule.record_steps_fast_path(state, steps, now)
 
     def rank_is_slow(self, node: str, index: int | None, text: str, now: float) -> None:
         for rule in self._all:
             rule.rank_is_slow(node, index, text, now)
 
-    def loss_is_spoiled(
+    def loss_is_corrupted(
         self, state: JobState, fault: str, response: str | None, now: float
     ) -> str | None:
         for rule in self._for_losses:
-            if other := rule.loss_is_spoiled(state, fault, response, now):
+            if other := rule.loss_is_corrupted(state, fault, response, now):
                 return other
         return None
 

@@ -5,7 +5,7 @@ A new rule is a subclass of `Rule` in `detectors.core.rules`, and one entry in t
 
 from collections.abc import Callable
 
-from detectors.core.common_cause import Cause, common_causes
+from detectors.core.common_cause import CommonCause, common_causes
 from detectors.core.rule_list import RuleList
 from detectors.core.rules.base import RuleContext
 from detectors.core.rules.gpus.gpu_driver_hangs import GpuDriverRule
@@ -25,7 +25,7 @@ from detectors.core.rules.hosts.unstable_nodes import UnstableNodeRule
 from detectors.core.rules.jobs.exits import ExitRule
 from detectors.core.rules.jobs.hang import HangRule
 from detectors.core.rules.jobs.job_progress import JobProgressRule
-from detectors.core.rules.jobs.replays import ReplayRule
+from detectors.core.rules.jobs.reruns import RerunRule
 from detectors.core.rules.jobs.steps import StepRules
 from detectors.core.rules.lost_witnesses import LostWitnessRule
 from detectors.core.rules.metrics_stores import MetricsStoreRule
@@ -53,12 +53,12 @@ def add_rules(
     gpus = cluster.gpus
     arrivals = Arrivals(len(cluster.nodes), policy.heartbeat_timeout, policy.heartbeat_timeout_max)
 
-    def locate(failing: set[tuple[str, ...]], working: set[tuple[str, ...]]) -> list[Cause]:
+    def locate(failing: set[tuple[str, ...]], working: set[tuple[str, ...]]) -> list[CommonCause]:
         return common_causes(cluster.topology, failing, working)
 
     xids = GpuXidRule(context, gpus, codes)
     health = GpuHealthRule(context, gpus)
-    driver = GpuDriverRule(context, gpus, health.odd_one)
+    driver = GpuDriverRule(context, gpus, health.describe_idle_gpu)
     links = PortLinkRule(context, locate)
     storage = StorageRule(context, locate)
     host = HostRule(context, storage.blocked_task, driver.blocked_task, xids.has_killed)
@@ -66,7 +66,7 @@ def add_rules(
     silence = SilenceRule(context, arrivals, request)
     messages = KernelMessageRule(context, codes)
     exits = ExitRule(context, silence, codes.messages)
-    hangs = HangRule(context, silence.age, health.odd_of, request)
+    hangs = HangRule(context, silence.age, health.idle_gpu_of, request)
     domains = DomainRule(context, arrivals, silence, locate, hangs.is_hung)
     unstable = UnstableNodeRule(context, silence.age, domains.is_unexplained)
     views = WitnessViews(context, arrivals, silence, exits, hangs)
@@ -91,7 +91,7 @@ def add_rules(
             exits,
             hangs,
             StepRules(context),
-            ReplayRule(context),
+            RerunRule(context),
             heartbeats,
             unstable,  # before `silence`, which forgets a node that has returned
             silence,

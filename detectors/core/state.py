@@ -20,7 +20,7 @@ import msgspec
 from detectors.core.engine_memory import KnownJob
 from detectors.core.exit_keys import ExitKeys
 from detectors.core.job_starts import DescribedStart, follows_an_end, has_later_fence
-from detectors.core.table_shares import eviction_candidates
+from detectors.core.table_quotas import eviction_candidates
 from detectors.core.topology import Topology, topology_of
 from detectors.core.window import NEVER, Median
 from outrider.config.policy import Policy
@@ -47,7 +47,7 @@ from outrider.signals import (
 STEP_WINDOW = 64
 #: Steps after which a job has a usual step time; the first ones are slow (up to 5.6 times the
 #: median).
-PACE_STEPS = 5
+STEP_TIME_WINDOW = 5
 #: Larger attempt numbers are ignored as errors: all later ones would look old.
 ATTEMPT_MAX = 1_000_000
 #: Earlier submissions remembered of one job; signals that belong to them are ignored.
@@ -382,7 +382,7 @@ class JobState:
             and max(map(self.rank_step.__getitem__, ranks)) <= steps.step <= self.step
         )
 
-    def note_steps(self, steps: NodeSteps, now: float) -> None:
+    def record_steps_fast_path(self, steps: NodeSteps, now: float) -> None:
         """Apply steps for which `has_reached` holds, as `ClusterState.step` applies each."""
         reported = observed_t(steps.first, steps.shared, now)
         per_rank = steps.each
@@ -463,7 +463,7 @@ class JobState:
             self.ended_t = now
         self.stepping = known.step >= 0
         if known.step_seconds is not None:
-            for _ in range(PACE_STEPS):
+            for _ in range(STEP_TIME_WINDOW):
                 self.steps.add(known.step_seconds)
             self.steps_seen = 1
 

@@ -6,7 +6,7 @@ from math import ceil, inf
 
 import msgspec
 
-from detectors.core.table_shares import TableReserve
+from detectors.core.table_quotas import TableReserve
 from detectors.core.thresholds import LIVE, Thresholds
 from outrider.catalogue.faults import FAULTS
 from outrider.incidents import (
@@ -251,7 +251,7 @@ class SuspicionTable:
             known.reason_code = reason_code
             self.dirty[key] = None
 
-    def make_sure(self, key: str) -> None:
+    def mark_certain(self, key: str) -> None:
         """End the wait of an open suspicion: this witness would act on it now."""
         known = self.by_key.get(key)
         if known is not None and known.verdict is Verdict.FAULTY and not known.sure:

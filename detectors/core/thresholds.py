@@ -33,7 +33,7 @@ class Thresholds:
     #: Evidence that is not decisive needs a second layer before a node or job is touched.
     needs_second_layer: bool = True
     #: Response to a sign that often passes, or that a second layer confirms within seconds.
-    weak_sign_response: Response = "watch"
+    weak_symptom_response: Response = "watch"
 
     # --- GPUs ---
     #: Lines about one GPU with less than this between them are one case. Live, the council has
@@ -83,7 +83,7 @@ class Thresholds:
     #: Response to slow steps whose cause is unknown.
     slow_steps_response: Response = "page"
 
-    def on_one_layer(self, response: Response) -> Response:
+    def response_for_single_layer(self, response: Response) -> Response:
         """Return the response to evidence that asks for `response`, and is not decisive."""
         return "page" if self.needs_second_layer else response
 
@@ -96,7 +96,7 @@ HINDSIGHT: Final = Thresholds(
     sees_jobs=False,
     counts_parts=True,
     needs_second_layer=False,
-    weak_sign_response="page",
+    weak_symptom_response="page",
     xid_case_seconds=3600.0,  # a GPU that hangs is reported each time that something asks it
     outlive_a_boot=frozenset({"gpu.fallen_off_bus", "gpu.row_remap_failed"}),
     uncorrected_ecc_fault="gpu.ecc_uncontained",

@@ -4,14 +4,14 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from detectors.inspect.findings import Finding, strongest_first
-from detectors.inspect.input.kinds import doubt, program_report
+from detectors.inspect.input.kinds import program_report, reason_for_uncertainty
 from detectors.inspect.input.sources import Source
 from detectors.inspect.kernel.program_xids import is_open_gpu_error
 from outrider.errors import InputError
 
 
 @dataclass(slots=True)
-class Batch:
+class FileBatch:
     """Files of one kind that were analyzed together.
 
     `failures` has a message for each file that could not be analyzed.
@@ -23,7 +23,7 @@ class Batch:
     failures: list[str] = field(default_factory=list)
 
 
-class Verdict(NamedTuple):
+class FilesVerdict(NamedTuple):
     """The findings of some files, or else why they cannot be called healthy."""
 
     findings: list[Finding]
@@ -35,9 +35,9 @@ class JobOutcome:
     """What one job's logs show. `batches` has one entry for each attempt."""
 
     name: str
-    verdict: Verdict
+    verdict: FilesVerdict
     has_finished: bool
-    batches: list[Batch]
+    batches: list[FileBatch]
 
     @property
     def failed_nodes(self) -> list[str]:
@@ -61,7 +61,7 @@ class Answer:
     findings: list[Finding]
     jobs: list[JobOutcome]
     kinds: list[str]
-    batches: list[Batch]
+    batches: list[FileBatch]
     abstentions: list[InputError]
     file_count: int
     is_complete: bool
@@ -93,7 +93,7 @@ class Answer:
         """Return the findings to print, the most important first."""
         return strongest_first(found for found in self.findings if show_all or found.severity)
 
-    def doubts(self) -> list[str]:
+    def caveats(self) -> list[str]:
         """Return why the answer may be wrong.
 
         Either nothing was found in a file that may be of another kind, or a finding rests on lines
@@ -111,7 +111,9 @@ class Answer:
                 if batch.kind == "kmsg" and not has_findings:
                     caveats.append(program_report(source))
                 else:
-                    caveats.append(doubt(source, batch.kind, guessed=self.is_kind_guessed))
+                    caveats.append(
+                        reason_for_uncertainty(source, batch.kind, guessed=self.is_kind_guessed)
+                    )
         return list(dict.fromkeys(filter(None, caveats)))
 
 

@@ -8,12 +8,12 @@ from typing import Any, Final
 import click
 
 from detectors.inspect.answer import Answer
-from detectors.inspect.bugs import describe_bug
 from detectors.inspect.context import Context, load_context
 from detectors.inspect.history.options import HistoryOptions, history_options
 from detectors.inspect.input.kinds import KINDS
 from detectors.inspect.input.opening import Inputs, open_inputs
-from detectors.inspect.input.spool import Spool
+from detectors.inspect.input.spool import InputSpool
+from detectors.inspect.internal_errors import describe_bug
 from detectors.inspect.output.progress import reading_progress, track_opening
 from detectors.inspect.output.terminal_text import print_answer
 from detectors.inspect.pipeline import answer_for
@@ -75,14 +75,14 @@ def inspect(
     names = [str(file) for file in files] or ["the store"]
     try:
         context = _load_context(context_file, config, verbose=verbose)
-        spool = click.get_current_context().with_resource(Spool())
+        spool = click.get_current_context().with_resource(InputSpool())
         inputs = open_inputs(files, kind, context, spool, track_opening)
         _print_skipped(inputs)
         is_history = inputs.by_kind.keys() <= {"query_range"}
         if share and (as_json or is_history):
             raise InputError("--share is for logs and reports, and cannot be combined with --json")
         if is_history:
-            from detectors.inspect.history.trial import inspect_history
+            from detectors.inspect.history.command import inspect_history
 
             return inspect_history(
                 inputs.sources,

@@ -64,7 +64,7 @@ def pci_function(text: str) -> str | None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Part:
+class InventoryPart:
     """One entry of the inventory.
 
     A GPU has `index` and `uuid`, a network device `nic`, `netdev`, `gid` and `role`.
@@ -92,7 +92,7 @@ class Context:
 
     node: str | None = None
     job: str | None = UNKNOWN
-    inventory: tuple[Part, ...] = ()
+    inventory: tuple[InventoryPart, ...] = ()
     #: node -> {nic: leaf switch}
     nics: dict[str, dict[str, str]] = field(default_factory=dict)
     #: rank -> (node, gpu)
@@ -161,7 +161,7 @@ class Context:
         pci: str | None = None,
         uuid: str | None = None,
         index: int | None = None,
-    ) -> Part | None:
+    ) -> InventoryPart | None:
         """Return the only GPU with this UUID, else with this PCI address, else with this index."""
         fits = [
             part
@@ -189,7 +189,7 @@ class Context:
         index: int | None = None,
     ) -> Subject:
         """Return all known names of a GPU: node, gpu, pci, uuid, and the job and rank on it."""
-        part = self.gpu(node=node, pci=pci, uuid=uuid, index=index) or Part()
+        part = self.gpu(node=node, pci=pci, uuid=uuid, index=index) or InventoryPart()
         node = part.node or node
         gpu = part.index if index is None else index
         return Subject(
@@ -208,7 +208,7 @@ class Context:
         nic: str | None = None,
         netdev: str | None = None,
         pci: str | None = None,
-    ) -> Part | None:
+    ) -> InventoryPart | None:
         """Return the network device with this RDMA name, interface or PCI address and function."""
         for part in self.inventory:
             if part.is_gpu or (node and part.node and part.node != node):
@@ -332,11 +332,11 @@ def make_context(raw: JsonObject, file: str = "context") -> Context:
     def table(key: str) -> JsonObject:
         return _table(raw, key, key, file)
 
-    def number(where: JsonObject, key: str, place: str) -> float | None:
-        return _number(where.get(key), f"{place}.{key}", file)
+    def number(where: JsonObject, key: str, location: str) -> float | None:
+        return _number(where.get(key), f"{location}.{key}", file)
 
-    def whole(where: JsonObject, key: str, place: str) -> int | None:
-        value = number(where, key, place)
+    def whole(where: JsonObject, key: str, location: str) -> int | None:
+        value = number(where, key, location)
         return None if value is None else int(value)
 
     for key in ("node", "job"):
@@ -383,7 +383,7 @@ def _number(value: Any, key: str, file: str) -> float | None:
     raise InputError("must be a number", file=file, key=key)
 
 
-def _parts(rows: Any, file: str) -> list[Part]:
+def _parts(rows: Any, file: str) -> list[InventoryPart]:
     if not isinstance(rows, list) or not all(isinstance(row, dict) for row in rows):
         raise InputError("must be a list of objects", file=file, key="inventory")
     known = ("node", "index", "uuid", "nic", "netdev", "gid", "role")
@@ -396,7 +396,7 @@ def _parts(rows: Any, file: str) -> list[Part]:
         pci = str(row.get("pci") or "")
         shown = {key: row[key] for key in known if row.get(key) is not None}
         parts.append(
-            Part(
+            InventoryPart(
                 **shown,
                 pci=normal_pci(pci) if pci else None,
                 function=pci_function(pci) if pci else None,

@@ -9,7 +9,7 @@ import msgspec
 
 from detectors.inspect.context import Context
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Repair, Response
-from outrider.catalogue.message_book import Message
+from outrider.catalogue.message_book import KnownMessage
 from outrider.protocol.wire import JsonObject
 from outrider.signals import Subject
 
@@ -39,7 +39,7 @@ class EvidenceLine:
     file: str | None = None
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """Its file and line, for a reader."""
         return f"{self.file}:{self.line}" if self.file else f"line {self.line}"
 
@@ -50,7 +50,7 @@ class EvidenceLine:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class XidMark:
+class XidOccurrence:
     """One Xid (or SXid) of an incident; `root` marks the cause among those that followed it."""
 
     xid: int
@@ -120,7 +120,7 @@ class Finding:
     repair: Repair
     explanation: str
     evidence: tuple[EvidenceLine, ...] = ()
-    xids: tuple[XidMark, ...] = ()
+    xids: tuple[XidOccurrence, ...] = ()
     state: State = "open"
     next_steps: tuple[str, ...] = ()
     data: FindingData = FindingData()  # noqa: RUF009 - immutable
@@ -181,7 +181,7 @@ def finding(
     explanation: str,
     *,
     evidence: Iterable[EvidenceLine] = (),
-    xids: Iterable[XidMark] = (),
+    xids: Iterable[XidOccurrence] = (),
     culprit: Culprit | None = None,
     response: Response | None = None,
     repair: Repair | None = None,
@@ -218,7 +218,7 @@ def finding(
     )
 
 
-def with_message(found: Finding, entry: Message, more: str = "") -> Finding:
+def with_message(found: Finding, entry: KnownMessage, more: str = "") -> Finding:
     """Return a finding with the meaning and the advice of a message, and `more` explanation."""
     advice = entry.advice_for(found.subject)
     return replace(
@@ -231,7 +231,7 @@ def with_message(found: Finding, entry: Message, more: str = "") -> Finding:
 
 
 def message_finding(
-    entry: Message, subject: Subject, evidence: Iterable[EvidenceLine], more: str = ""
+    entry: KnownMessage, subject: Subject, evidence: Iterable[EvidenceLine], more: str = ""
 ) -> Finding:
     """Return the finding that a message of the catalogue stands for."""
     found = finding(

@@ -1,26 +1,26 @@
 """Run opened files through the stages of `inspect`, which `docs/architecture.md` describes."""
 
-from detectors.inspect.answer import Answer, Batch, JobOutcome, Verdict
-from detectors.inspect.bugs import analyze_despite_bugs
+from detectors.inspect.answer import Answer, FileBatch, FilesVerdict, JobOutcome
 from detectors.inspect.context import Context
 from detectors.inspect.input.kinds import KINDS, analyzer_of
 from detectors.inspect.input.mixed_kinds import OtherLines
 from detectors.inspect.input.opening import Inputs
 from detectors.inspect.input.sources import Progress
-from detectors.inspect.input.spool import Spool
+from detectors.inspect.input.spool import InputSpool
 from detectors.inspect.input.unread import LineSample
+from detectors.inspect.internal_errors import analyze_despite_bugs
 from detectors.inspect.verdict import judge
 from outrider.errors import InputError
 
 
-def answer_for(inputs: Inputs, context: Context, spool: Spool, progress: Progress) -> Answer:
+def answer_for(inputs: Inputs, context: Context, spool: InputSpool, progress: Progress) -> Answer:
     """Analyze all files, and return the answer about them.
 
     The files of machines are taken to be of the time of a single job's newest attempt. Among
     several jobs, each is judged by its own logs alone.
     """
     guessed = inputs.is_kind_guessed
-    batches = {kind: Batch(kind, list(sources)) for kind, sources in inputs.by_kind.items()}
+    batches = {kind: FileBatch(kind, list(sources)) for kind, sources in inputs.by_kind.items()}
     _analyze_machines(batches, context, progress, is_kind_guessed=guessed)
     of_machines = [batch for batch in batches.values() if batch.kind != "train_log"]
     jobs: list[JobOutcome] = []
@@ -52,7 +52,7 @@ def answer_for(inputs: Inputs, context: Context, spool: Spool, progress: Progres
 
 
 def _analyze_machines(
-    batches: dict[str, Batch], context: Context, progress: Progress, *, is_kind_guessed: bool
+    batches: dict[str, FileBatch], context: Context, progress: Progress, *, is_kind_guessed: bool
 ) -> None:
     """Analyze all kinds but training logs. Lines of another kind in a file join that kind."""
     for kind in dict.fromkeys(("metrics", "dump", "kmsg", *KINDS)):  # each may add to later ones
@@ -74,10 +74,10 @@ def _analyze_machines(
         for source, lines in other_lines.items():
             if (found := lines.excerpt()) is not None:
                 other_kind, excerpt = found
-                batches.setdefault(other_kind, Batch(other_kind, [])).sources.append(excerpt)
+                batches.setdefault(other_kind, FileBatch(other_kind, [])).sources.append(excerpt)
                 source.unread.job = LineSample()  # they are read now
 
 
-def _with_job_name(job: JobOutcome) -> Verdict:
+def _with_job_name(job: JobOutcome) -> FilesVerdict:
     findings = [found.with_data(job=job.name) for found in job.verdict.findings]
     return job.verdict._replace(findings=findings)

@@ -12,7 +12,7 @@ Condition = Callable[[Finding], bool]
 
 def report(found: Finding, decision: str, reason: str, context: Context) -> None:
     """Report what has become of a finding, and why."""
-    location = f" ({found.evidence[0].place})" if found.evidence else ""
+    location = f" ({found.evidence[0].location})" if found.evidence else ""
     context.explain(f"{found.fault}{location} {decision}: {reason}")
 
 
@@ -41,7 +41,7 @@ def is_program_error(found: Finding) -> bool:
     return found.fault in ("job.app_error", "job.oom") and found.response == "page"
 
 
-def as_fixed_since(found: Finding, context: Context) -> Finding:
+def as_already_fixed(found: Finding, context: Context) -> Finding:
     """Return a program's error that a later run has not met: it pages nobody."""
     return replace(
         lower(found, "watch", "a later run trains without it", context),

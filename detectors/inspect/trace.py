@@ -6,10 +6,10 @@ from typing import cast
 
 import msgspec
 
-from detectors.inspect.context import Context, Part
-from detectors.inspect.findings import EvidenceLine, Finding, FindingData, XidMark, finding
+from detectors.inspect.context import Context, InventoryPart
+from detectors.inspect.findings import EvidenceLine, Finding, FindingData, XidOccurrence, finding
 from detectors.inspect.input.sources import Source
-from detectors.inspect.replayed import is_finding
+from detectors.inspect.signal_replay import is_finding
 from detectors.replay.runner import Replay
 from detectors.replay.trace import TraceSignal, read_header, read_signals
 from outrider.catalogue import Culprit, Repair, Response
@@ -82,7 +82,7 @@ def known_fleet(fleet: Fleet, context: Context) -> Fleet:
             if part.is_gpu and part.node == node.node and part.index is not None
         }
         size = max([node.gpus, *(index + 1 for index in cards)]) if cards else 0
-        known = [cards.get(index, Part()) for index in range(size)]
+        known = [cards.get(index, InventoryPart()) for index in range(size)]
         nodes.append(
             msgspec.structs.replace(
                 node,
@@ -177,7 +177,7 @@ def _finding(change: IncidentChange, lines: _EvidenceLines) -> Finding:
     root = change.details.root
     pci = change.subject.pci
     xids = [
-        XidMark(xid=code, pci=pci, root=code == root, sxid=code > 9999)
+        XidOccurrence(xid=code, pci=pci, root=code == root, sxid=code > 9999)
         for code in change.details.codes or ()
     ]
     return finding(

@@ -3,22 +3,22 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from detectors.inspect.answer import Batch, Verdict, is_unhealthy
+from detectors.inspect.answer import FileBatch, FilesVerdict, is_unhealthy
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
-from detectors.inspect.input.result_lines import goes_on_after, is_only_a_result
+from detectors.inspect.input.result_lines import continues_after, is_only_a_result
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unknown_lines import failures_before, is_fatal, unknown_of_job
 from detectors.inspect.input.unread import last_cut_traceback, unread_finding
 from detectors.inspect.joining import join_findings
 from detectors.inspect.kernel.unknown_lines import fatal_lines_of_tools, unknown_of_kernel
 from outrider.errors import InputError
-from outrider.parsers.text.shell_reports import says_bad_exit
+from outrider.parsers.text.shell_reports import reports_bad_exit
 from outrider.parsers.training.trailing_errors import is_only_a_notice
 from outrider.signals import Subject
 
 
-def judge(batches: Sequence[Batch], context: Context, *, is_kind_guessed: bool) -> Verdict:
+def judge(batches: Sequence[FileBatch], context: Context, *, is_kind_guessed: bool) -> FilesVerdict:
     """Join the findings of files of one time, and account for the lines that none explains."""
     sources = [source for batch in batches for source in batch.sources]
     has_failures = any(batch.failures for batch in batches)
@@ -35,19 +35,19 @@ def judge(batches: Sequence[Batch], context: Context, *, is_kind_guessed: bool) 
     if not any(map(is_unhealthy, findings)):
         findings += _failed_commands(_sources_of("kmsg", batches), context)
     if has_failures or any(map(is_unhealthy, findings)):
-        return Verdict(findings, None)
+        return FilesVerdict(findings, None)
     for source in _sources_of("kmsg", batches):
         unknown += [(source, line) for line in unknown_of_kernel(source, context.messages)]
     if unknown:
         source, line = unknown[0]
         why = f"line {line.line} reports a failure that Outrider does not know: {line.text[:200]!r}"
-        return Verdict(findings, InputError(why, file=source.name))
+        return FilesVerdict(findings, InputError(why, file=source.name))
     has_only_notes = all(found.data.message and not found.severity for found in findings)
     if is_understood or not has_only_notes or any(source.is_cut_off for source in sources):
-        return Verdict(findings, None)
+        return FilesVerdict(findings, None)
     why = "has no line that Outrider knows, so nothing can be said about it"
     why = "does not show whether its job ran or failed" if findings else why
-    return Verdict(findings, InputError(why, file=sources[0].name))
+    return FilesVerdict(findings, InputError(why, file=sources[0].name))
 
 
 def _failed_commands(kernel_logs: Sequence[Source], context: Context) -> list[Finding]:
@@ -68,11 +68,11 @@ def _failed_commands(kernel_logs: Sequence[Source], context: Context) -> list[Fi
     return [replace(unknown, headline=headline)]
 
 
-def _sources_of(kind: str, batches: Sequence[Batch]) -> list[Source]:
+def _sources_of(kind: str, batches: Sequence[FileBatch]) -> list[Source]:
     return [source for batch in batches if batch.kind == kind for source in batch.sources]
 
 
-def _is_understood(batches: Sequence[Batch], *, is_kind_guessed: bool) -> bool:
+def _is_understood(batches: Sequence[FileBatch], *, is_kind_guessed: bool) -> bool:
     """Return whether any line has a known form. The guess of most kinds rests on such lines."""
     uncertain_kinds = (
         {"train_log", "metrics"} if is_kind_guessed else {"train_log", "metrics", "kmsg"}
@@ -84,7 +84,7 @@ def _is_understood(batches: Sequence[Batch], *, is_kind_guessed: bool) -> bool:
 
 
 def _unknown_failures_of_job(
-    batches: Sequence[Batch], context: Context
+    batches: Sequence[FileBatch], context: Context
 ) -> list[tuple[Source, EvidenceLine]]:
     """Return failures that nothing explains. Those that end a job are added to its unread lines."""
     failures = []
@@ -93,7 +93,7 @@ def _unknown_failures_of_job(
         lines = unknown_of_job(source, context.messages)
         lines = [line for line in lines if not is_only_a_result(line.text)]
         lines = [line for line in lines if not _is_notice_after_the_end(line, source)]
-        if lines and not any(map(is_fatal, lines)) and goes_on_after(source, lines[-1].line):
+        if lines and not any(map(is_fatal, lines)) and continues_after(source, lines[-1].line):
             lines = []
         failures += [(source, line) for line in lines]
         is_quoted = source.unread.job.count or source.unread.machine.count
@@ -108,6 +108,6 @@ def _unknown_failures_of_job(
 
 def _is_notice_after_the_end(line: EvidenceLine, source: Source) -> bool:
     """Return whether a finished run has printed a mild complaint, and then continued."""
-    if not source.has_finished or says_bad_exit(line.text) or not is_only_a_notice(line.text):
+    if not source.has_finished or reports_bad_exit(line.text) or not is_only_a_notice(line.text):
         return False
     return any(number > line.line and text.strip() for number, text in source.last_lines())

@@ -1,4 +1,4 @@
-"""The ledger that the witnesses share: one interface, and implementations on SQLite and etcd."""
+"""The ledger, the database that the witnesses share: its interface, on SQLite and on etcd."""
 
 from typing import TYPE_CHECKING
 

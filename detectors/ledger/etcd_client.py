@@ -27,7 +27,7 @@ LOGIN_NEEDED = ("invalid auth token", "revision of auth store is old", "user nam
 #: Witnesses write several times a second.
 WATCH_IDLE_SECONDS = 2.0
 #: Keys read at once.
-PAGE = 500
+RANGE_LIMIT = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,7 +152,7 @@ class Etcd:
             body = {
                 "key": code(start),
                 "range_end": code(end),
-                "limit": PAGE,
+                "limit": RANGE_LIMIT,
                 "keys_only": keys_only,
                 "revision": revision,
             }

@@ -19,7 +19,7 @@ from outrider.incidents import (
     ChangeDetails,
     Evidence,
     IncidentChange,
-    Standstill,
+    JobOutage,
     State,
 )
 from outrider.signals import Signal, Subject
@@ -78,7 +78,7 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     notice: str | None = msgspec.field(name="told", default=None)
     waits: PendingApproval | None = None
     restarts: dict[str, int] = {}
-    standstills: dict[str, Standstill] = {}
+    standstills: dict[str, JobOutage] = {}
     stood: str | None = None
     out_of_service: tuple[str, ...] = ()
     detection: dict[str, float] | None = None
@@ -209,7 +209,7 @@ def _with_total(parts: Seconds) -> Seconds:
     return rounded | {"total": round(sum(parts.values()), 4)}
 
 
-def recovery_mark(record: IncidentRecord, signal: Signal) -> str | None:
+def recovery_milestone(record: IncidentRecord, signal: Signal) -> str | None:
     """Return what a signal of the incident's new attempt shows: `restored` or `first_step`."""
     ended_attempt = record.restarts.get(signal.job or "")
     attempt = signal.data.get("attempt")
@@ -222,7 +222,7 @@ def recovery_mark(record: IncidentRecord, signal: Signal) -> str | None:
     return None
 
 
-class RecoveryMarks:
+class RecoveryMilestones:
     """Times of recoveries under way, collected until the leader writes them."""
 
     def __init__(self) -> None:
@@ -246,13 +246,13 @@ class RecoveryMarks:
         if signal.kind not in ("snapshot", "step") or signal.job is None:
             return
         for incident in self._incidents_of_job.get(signal.job, ()):
-            if (name := recovery_mark(records[incident], signal)) is not None:
+            if (name := recovery_milestone(records[incident], signal)) is not None:
                 self._times.setdefault((incident, name), signal.t)
                 if name == "restored":
                     self._times[incident, name] = signal.t
 
     def pop_all(self) -> dict[tuple[str, str], float]:
         """Return (incident, name) -> time, and forget them."""
-        marks = self._times
+        times = self._times
         self._times = {}
-        return marks
+        return times

@@ -309,7 +309,7 @@ class LeaderState:
     claims: dict[str, str]
 
 
-class Origin(msgspec.Struct, frozen=True, kw_only=True):
+class CommandOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """Body of a command: who gave it, and why.
 
     Attributes:
@@ -335,7 +335,7 @@ class Control:
     Attributes:
         kind: `maintenance`, `pause`, `ack`, `approve`, `job` and so on.
         key: the node, job or incident that it concerns; `*`: everything.
-        body: JSON, of a `job` a `Signal`, of all others an `Origin`.
+        body: JSON, of a `job` a `Signal`, of all others a `CommandOrigin`.
         seconds_left: how long it is kept; None: until it is deleted.
         number: given by the ledger, growing.
     """
@@ -347,9 +347,9 @@ class Control:
     number: int = 0
 
     @property
-    def origin(self) -> Origin:
+    def origin(self) -> CommandOrigin:
         """Who gave a command, and why; empty texts if that is unknown."""
-        return read_view(Origin, self.body)
+        return read_view(CommandOrigin, self.body)
 
     @property
     def job(self) -> Signal:
@@ -357,7 +357,7 @@ class Control:
         return msgspec.json.decode(self.body, type=Signal)
 
 
-def encode_body(body: Origin | Signal) -> msgspec.Raw:
+def encode_body(body: CommandOrigin | Signal) -> msgspec.Raw:
     """Return the body of a `Control`."""
     return msgspec.Raw(msgspec.json.encode(body))
 

@@ -266,9 +266,9 @@ class SqliteLedger:
             lambda database: statements.mark_dead(database, row_id, error, detail), audit
         )
 
-    async def _mark(self, mark: Callable[[sqlite3.Connection], None], audit: Audit) -> None:
+    async def _mark(self, update: Callable[[sqlite3.Connection], None], audit: Audit) -> None:
         def write(database: sqlite3.Connection) -> None:
-            mark(database)
+            update(database)
             statements.put_audit(database, list(audit))
 
         await self._deliveries.write(write)

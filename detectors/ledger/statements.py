@@ -35,7 +35,7 @@ log = structlog.get_logger()
 HISTORY_MAX = 500
 
 #: Votes that one statement writes.
-VOTES_A_STATEMENT: Final = 100
+VOTES_PER_STATEMENT: Final = 100
 #: Longest error text that is kept, characters.
 ERROR_MAX: Final = 500
 
@@ -236,8 +236,8 @@ def put_votes(
 ) -> None:
     """Write votes in place of earlier ones with the same key and witness; delete expired ones."""
     # Not `executemany`: after each row it waits for Python's lock, while it holds that of the file.
-    for start in range(0, len(votes), VOTES_A_STATEMENT):
-        some = votes[start : start + VOTES_A_STATEMENT]
+    for start in range(0, len(votes), VOTES_PER_STATEMENT):
+        some = votes[start : start + VOTES_PER_STATEMENT]
         rows = [
             (vote.key, vote.witness, encode_vote(vote), now + vote.expires_seconds) for vote in some
         ]

@@ -16,11 +16,11 @@ from outrider.coverage import Coverage
 from outrider.incidents import (
     CrashLoop,
     JobCondition,
+    JobOutage,
     Lifecycle,
     Replace,
-    ReplayVerdict,
+    RerunVerdict,
     ResultDetail,
-    Standstill,
     shifted,
 )
 from outrider.protocol.wire import UNREADABLE
@@ -96,7 +96,7 @@ class DetailsView(msgspec.Struct, frozen=True, kw_only=True):
     approval: str | None = None
     false_alarm: str | None = None
     merged_into: str | None = None
-    verdict: ReplayVerdict | None = None
+    verdict: RerunVerdict | None = None
 
 
 class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details": "extra"}):
@@ -118,7 +118,7 @@ class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details":
     detection: dict[str, float] | None = None
     recovery: dict[str, float] | None = None
     approval: ApprovalView | None = None
-    standstills: dict[str, Standstill] = {}
+    standstills: dict[str, JobOutage] = {}
     stood: str | None = None
     out_of_service: tuple[str, ...] = ()
     acknowledged: str | None = None
@@ -169,13 +169,13 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     heard_s: float | None = None
     spares: tuple[str, ...] = ()
     condition: JobCondition | UnsetType = UNSET
-    standstill: Standstill | UnsetType = UNSET
+    standstill: JobOutage | UnsetType = UNSET
     began: float | None = None
     goodput: float | None = None
     saving: SavingCosts | UnsetType = UNSET
 
 
-class Training(msgspec.Struct, frozen=True, kw_only=True):
+class TrainingTotals(msgspec.Struct, frozen=True, kw_only=True):
     """Whether training runs: jobs and their GPUs. `idle`: in jobs that are down or restart."""
 
     jobs_running: int = 0
@@ -185,7 +185,7 @@ class Training(msgspec.Struct, frozen=True, kw_only=True):
     gpus_idle: int = 0
 
     @staticmethod
-    def of(jobs: Iterable[JobStatus]) -> "Training":
+    def of(jobs: Iterable[JobStatus]) -> "TrainingTotals":
         """Count jobs. One that has failed is idle while it waits to be started again."""
         running, idle, unknown = [], [], 0
         for job in jobs:
@@ -195,7 +195,7 @@ class Training(msgspec.Struct, frozen=True, kw_only=True):
                 idle.append(job.ranks or 0)
             else:
                 unknown += job.state == "unknown"
-        return Training(
+        return TrainingTotals(
             jobs_running=len(running),
             jobs_idle=len(idle),
             jobs_unknown=unknown,
@@ -299,7 +299,7 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
     coverage: Coverage | None = None
     spares: list[str] = []
     jobs: dict[str, JobStatus] = {}
-    training: Training = Training()
+    training: TrainingTotals = TrainingTotals()
     incidents: dict[str, int] = {}
     open: list[msgspec.Raw] | UnsetType = UNSET
     paused: bool = False
@@ -350,7 +350,7 @@ class _Recovery(msgspec.Struct):
 
 
 class _JobOutage(msgspec.Struct):
-    shown: Standstill | None = None
+    shown: JobOutage | None = None
     quiet_until: float = 0.0
 
 
@@ -382,7 +382,7 @@ class CouncilView(msgspec.Struct):
         condition = self.conditions.get(job)
         return condition is None or condition.state is Lifecycle.TRAINING
 
-    def standing(self, now: float, wall: float) -> dict[str, Standstill]:
+    def down_jobs(self, now: float, wall: float) -> dict[str, JobOutage]:
         """Return the jobs that are down. `now`: the ledger's clock; `wall`: seconds since 1970."""
         return {
             job: shifted(outage.shown, wall - now)

@@ -80,7 +80,7 @@ WITNESS_SECONDS_MAX: Final = 0.5
 #: Later wake-ups mean that the machine is too busy for one heartbeat a second, seconds.
 LAG_SECONDS_MAX: Final = 0.1
 #: Receive buffer that a witness needs for each node, bytes.
-RECEIVE_BYTES_A_NODE: Final = 1024
+RECEIVE_BYTES_PER_NODE: Final = 1024
 #: Timeout of a TLS handshake, seconds; it takes milliseconds.
 HANDSHAKE_SECONDS: Final = 3.0
 #: Free space that a snapshot folder needs: less is too little for any real model.
@@ -165,7 +165,7 @@ def run_checks(config: Config, name: str | None) -> Iterator[CheckResult]:
     for check in (
         check_mode,
         check_targets,
-        check_pages,
+        check_paging,
         check_senders,
         check_timeouts,
         check_node,
@@ -255,7 +255,7 @@ def check_targets(checked: CheckedNode) -> Iterator[CheckResult]:
         yield CheckResult("targets", "warn", text)
 
 
-def check_pages(checked: CheckedNode) -> Iterator[CheckResult]:
+def check_paging(checked: CheckedNode) -> Iterator[CheckResult]:
     """Check that confirmed incidents are sent somewhere, unless the mode is `observe`."""
     mode = checked.config.get(SiteSection).mode
     if mode == "observe":
@@ -976,7 +976,7 @@ def check_receive_buffer(checked: CheckedNode) -> Iterator[CheckResult]:
         return
     nodes = len(checked.config.get(FleetSection).nodes)
     limit = int(Path("/proc/sys/net/core/rmem_max").read_text(encoding="ascii"))
-    needed = nodes * RECEIVE_BYTES_A_NODE
+    needed = nodes * RECEIVE_BYTES_PER_NODE
     state: CheckState = "ok" if limit >= needed else "warn"
     need = counted(nodes, "node needs", "nodes need")
     text = f"net.core.rmem_max is {limit}, {need} {needed} ({', '.join(local)})"

@@ -14,7 +14,7 @@ POLL_SECONDS: Final = 0.5
 OUTCOME_SECONDS: Final = 1800.0
 
 
-class WitnessClient(Protocol):
+class OperatorClient(Protocol):
     """What is needed of the witnesses' client."""
 
     def get(self, path: str) -> Any: ...
@@ -23,7 +23,7 @@ class WitnessClient(Protocol):
 
 
 def request_restart(
-    client: WitnessClient,
+    client: OperatorClient,
     job: str,
     who: str,
     reason: str,
@@ -45,7 +45,7 @@ def request_restart(
 
 
 def request_snapshot(
-    client: WitnessClient,
+    client: OperatorClient,
     job: str,
     who: str,
     reason: str,
@@ -73,7 +73,7 @@ def request_snapshot(
 
 
 def _order(
-    client: WitnessClient,
+    client: OperatorClient,
     command: str,
     body: dict[str, str],
     verb: str,
@@ -92,7 +92,7 @@ def _order(
 
 
 def _follow(
-    client: WitnessClient, incident: str, sleep: Callable[[float], None]
+    client: OperatorClient, incident: str, sleep: Callable[[float], None]
 ) -> Iterator[IncidentView]:
     """Yield an incident at intervals, for as long as the outcome of an order is awaited."""
     for _ in range(round(OUTCOME_SECONDS / POLL_SECONDS)):
@@ -100,7 +100,7 @@ def _follow(
         sleep(POLL_SECONDS)
 
 
-def _commanded(client: WitnessClient, job: str) -> set[str]:
+def _commanded(client: OperatorClient, job: str) -> set[str]:
     """Return the recent incidents that record operators' commands about a job."""
     return {
         incident.incident

@@ -17,16 +17,16 @@ from detectors.ledger.views import (
     OutOfService,
     SavingCosts,
     StatusView,
-    Training,
+    TrainingTotals,
 )
 from outrider.cli.plurals import counted
 from outrider.cli.terminal import Terminal
 from outrider.coverage import Coverage
 from outrider.explain.entries import REPAIRS
 from outrider.incidents import ResultDetail
-from outrider.parsers.hostlist import compress
+from outrider.outage_text import condition_text, full_text
+from outrider.parsers.text.hostlist import compress
 from outrider.shell_commands import outrider_command
-from outrider.standstill_text import condition_text, full_text
 
 #: Style of each state of an incident.
 STATE_STYLES = {
@@ -62,7 +62,7 @@ def print_status(status: StatusView) -> None:
         why = f": {pause.reason}" if pause.reason else ""
         console.print(Text(plain(f"paused by {pause.who or 'an operator'}{since}{why}")))
     if status.jobs:
-        console.print(_training_text(Training.of(status.jobs.values())))
+        console.print(_training_text(TrainingTotals.of(status.jobs.values())))
     witnesses = Table("witness", "up", "leader", box=None)
     for name, seen in status.witnesses.items():
         up = {True: "yes", False: "no", None: "unknown"}[seen.up]
@@ -130,7 +130,7 @@ def _print_whole(line: Text) -> None:
     Terminal().print(line, soft_wrap=True)
 
 
-def _training_text(training: Training) -> Text:
+def _training_text(training: TrainingTotals) -> Text:
     text = "training: " + (
         f"{counted(training.jobs_running, 'job')} on {counted(training.gpus_running, 'GPU')}"
         if training.jobs_running

@@ -8,14 +8,14 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from outrider.parsers.exposition import known_value
+from outrider.parsers.scrapes.exposition import known_value
 
 T = TypeVar("T")
 #: Unix time, and the value; None: the exporter has no value.
 Point = tuple[float, float | None]
 
 
-class Series(msgspec.Struct, gc=False):
+class ResultSeries(msgspec.Struct, gc=False):
     """One series of a result: `values` in a matrix, `value` in a vector. Numbers are text."""
 
     metric: dict[str, str] = {}
@@ -29,13 +29,13 @@ class Series(msgspec.Struct, gc=False):
         return [(t, numbers[text]) for t, text in samples]
 
 
-class Result(msgspec.Struct):
+class QueryResult(msgspec.Struct):
     """The data of a query's answer."""
 
-    result: list[Series] | None = None
+    result: list[ResultSeries] | None = None
 
 
-class Answer(msgspec.Struct, Generic[T]):
+class QueryResponse(msgspec.Struct, Generic[T]):
     """The envelope of every answer. `warnings`: the data may be incomplete."""
 
     status: str

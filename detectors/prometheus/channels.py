@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from detectors.prometheus.measures import GPU_COUNTERS, GPU_STATE, PORT_COUNTERS, REASON_SERIES
 from detectors.prometheus.network_devices import PROPERTIES
 from outrider.config.targets import FAILURE_CONDITIONS
-from outrider.parsers import dcgm, ports
+from outrider.parsers.scrapes import dcgm, ports
 
 #: Of kube-state-metrics. `Ready` is not read: a node that does not answer is silence, no report.
 CONDITION: Final = "kube_node_status_condition"
@@ -37,10 +37,10 @@ class Form(Enum):
     NAME = auto()
 
 
-OF_GPUS: Final = frozenset({Form.XID, Form.GPU_COUNTER, Form.GPU_GAUGE, Form.GPU_WIDTH})
+GPU_FORMS: Final = frozenset({Form.XID, Form.GPU_COUNTER, Form.GPU_GAUGE, Form.GPU_WIDTH})
 #: Form -> the kind of signal that it shows, for coverage.
 KIND_OF: Final = {
-    **dict.fromkeys(OF_GPUS, "gpus"),
+    **dict.fromkeys(GPU_FORMS, "gpus"),
     **dict.fromkeys((Form.PORT_COUNTER, Form.PORT_STATE), "network"),
     Form.MOUNT: "disks",
 }
@@ -63,7 +63,7 @@ _HOST_FORMS: Final = {
 }
 
 
-class Channel(NamedTuple):
+class MeasureChannel(NamedTuple):
     """One measure of one part of a node. Series whose other labels differ continue each other.
 
     Attributes:
@@ -83,32 +83,32 @@ class Channel(NamedTuple):
         """`gpus` or `host`, which are scraped apart; empty for Kubernetes and the BMC."""
         if self.form in (Form.CONDITION, Form.SENSOR):
             return ""
-        return "gpus" if self.form in OF_GPUS else "host"
+        return "gpus" if self.form in GPU_FORMS else "host"
 
 
 def gpu_channel(
     device: tuple[str, ...], measure: str, part: str, factor: float = 1.0
-) -> Channel | None:
+) -> MeasureChannel | None:
     """Return the channel of a GPU's measure; None if no rule reads it. `device`: exporter, GPU."""
     form = _GPU_FORMS.get(measure)
-    return form and Channel(form, device, measure, part, factor)
+    return form and MeasureChannel(form, device, measure, part, factor)
 
 
-def port_channel(device: tuple[str, ...], measure: str, part: str) -> Channel | None:
+def port_channel(device: tuple[str, ...], measure: str, part: str) -> MeasureChannel | None:
     """Return the channel of a port's measure. `device`: the card or interface, and the port."""
     form = _PORT_FORMS.get(measure)
-    return form and Channel(form, device, measure, part)
+    return form and MeasureChannel(form, device, measure, part)
 
 
-def host_channel(metric: str, measure: str, part: str) -> Channel | None:
+def host_channel(metric: str, measure: str, part: str) -> MeasureChannel | None:
     """Return the channel of a measure of the machine. `part`: a mount or a memory controller."""
     form = _HOST_FORMS.get(measure)
     if form is Form.MOUNT:
-        return None if part.startswith("/boot") else Channel(form, (part,), measure)
-    return form and Channel(form, (metric,), measure, part)
+        return None if part.startswith("/boot") else MeasureChannel(form, (part,), measure)
+    return form and MeasureChannel(form, (metric,), measure, part)
 
 
-def channel_of(name: str, labels: dict[str, str]) -> Channel | None:
+def channel_of(name: str, labels: dict[str, str]) -> MeasureChannel | None:
     """Return the channel of a series with `normalized` labels; None if no rule reads it."""
     if gpu := dcgm.gpu_measure(name, labels):
         measure, part, factor = gpu
@@ -118,7 +118,7 @@ def channel_of(name: str, labels: dict[str, str]) -> Channel | None:
         # The instances of a GPU with MIG repeat its last Xid.
         return gpu_channel(device, measure, name if measure == "xid_last" else part, factor)
     if name == "node_uname_info":
-        return Channel(Form.NAME, (), "name")
+        return MeasureChannel(Form.NAME, (), "name")
     device = (labels.get("device") or labels.get("nic") or "?", labels.get("port") or "1")
     if port := PROPERTIES.get(name) or ports.port_measure(name, labels):
         return port_channel(device, port, ports.port_part(name, labels))
@@ -127,17 +127,17 @@ def channel_of(name: str, labels: dict[str, str]) -> Channel | None:
     if name in (IPMI_FAN, IPMI_SENSOR):
         kind = "fan" if name == IPMI_FAN else _IPMI_PARTS.get(labels.get("type", "").lower())
         sensor = (labels.get("name", ""), labels.get("id", ""))
-        return Channel(Form.SENSOR, sensor, kind) if kind else None
+        return MeasureChannel(Form.SENSOR, sensor, kind) if kind else None
     condition = labels.get("condition", "")
     is_failure = any(
         fnmatchcase(condition.lower(), pattern.lower()) for pattern in FAILURE_CONDITIONS
     )
     if name == CONDITION and is_failure and labels.get("status") == "true":
-        return Channel(Form.CONDITION, (), "condition", condition)
+        return MeasureChannel(Form.CONDITION, (), "condition", condition)
     return None
 
 
-def is_for_pages_only(name: str) -> bool:
+def is_for_scrapes_only(name: str) -> bool:
     """Return whether `inspect` judges a metric on a saved scrape, but not over time."""
     gpu = dcgm.gpu_measure(name, {})
     is_field = gpu is not None and gpu[0] == "field"

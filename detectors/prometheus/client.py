@@ -17,7 +17,7 @@ from urllib.parse import unquote, urlencode, urlsplit
 import aiohttp
 import msgspec
 
-from detectors.prometheus.answers import Answer, Result, Series
+from detectors.prometheus.answers import QueryResponse, QueryResult, ResultSeries
 from outrider import __version__
 from outrider.config.prometheus import PrometheusSection
 from outrider.errors import InputError, OutriderError
@@ -88,30 +88,32 @@ class Store:
         """Return the values of a label. `match`: a selector of the series; empty: all."""
         parameters = {"start": f"{start:.3f}", "end": f"{end:.3f}"}
         parameters |= {"match[]": match} if match else {}
-        return await self._ask(f"label/{label}/values", parameters, Answer[list[str]]) or []
+        return await self._ask(f"label/{label}/values", parameters, QueryResponse[list[str]]) or []
 
     async def label_names(self, match: str, start: float, end: float) -> list[str]:
         """Return the names of the labels of the series that a selector matches."""
         parameters = {"match[]": match, "start": f"{start:.3f}", "end": f"{end:.3f}"}
-        return await self._ask("labels", parameters, Answer[list[str]]) or []
+        return await self._ask("labels", parameters, QueryResponse[list[str]]) or []
 
-    async def query(self, expression: str, t: float) -> list[Series]:
+    async def query(self, expression: str, t: float) -> list[ResultSeries]:
         """Return the result of an expression at one time."""
         return await self._result("query", {"query": expression, "time": f"{t:.3f}"})
 
-    async def query_range(self, expression: str, start: int, end: int, step: int) -> list[Series]:
+    async def query_range(
+        self, expression: str, start: int, end: int, step: int
+    ) -> list[ResultSeries]:
         """Return the results of an expression from `start` to `end`, both included."""
         times = {"start": str(start), "end": str(end), "step": str(step)}
         return await self._result("query_range", {"query": expression, **times})
 
-    async def _result(self, path: str, parameters: dict[str, str]) -> list[Series]:
+    async def _result(self, path: str, parameters: dict[str, str]) -> list[ResultSeries]:
         # With `timeout` the store stops to work on what nobody waits for.
         limit = {"timeout": f"{self.section.timeout_seconds:.0f}s"}
-        data = await self._ask(path, parameters | limit, Answer[Result])
+        data = await self._ask(path, parameters | limit, QueryResponse[QueryResult])
         return (data.result or []) if data is not None else []
 
     async def _ask(
-        self, path: str, parameters: Mapping[str, str], form: type[Answer[T]]
+        self, path: str, parameters: Mapping[str, str], form: type[QueryResponse[T]]
     ) -> T | None:
         for pause in self.pauses_seconds:
             try:
@@ -123,7 +125,7 @@ class Store:
         return await self._ask_once(path, parameters, form)
 
     async def _ask_once(
-        self, path: str, parameters: Mapping[str, str], form: type[Answer[T]]
+        self, path: str, parameters: Mapping[str, str], form: type[QueryResponse[T]]
     ) -> T | None:
         self.requests += 1
         seconds = self.section.timeout_seconds
@@ -186,7 +188,7 @@ class Store:
 
     def _failure(self, status: int, headers: Mapping[str, str], body: bytearray) -> StoreError:
         try:
-            error_text = msgspec.json.decode(body, type=Answer[msgspec.Raw]).error
+            error_text = msgspec.json.decode(body, type=QueryResponse[msgspec.Raw]).error
         except UNREADABLE:
             error_text = "" if b"<" in body[:20] else body[:200].decode(errors="replace")
         text = f"status {status}: {error_text}" if error_text.strip() else f"status {status}"

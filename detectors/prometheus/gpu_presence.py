@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from outrider.parsers.dcgm import GpuLabels
+from outrider.parsers.scrapes.dcgm import GpuLabels
 
 #: A GPU is absent if the others were scraped so often, and for so long, without it.
 MISSING_SCRAPES: Final = 3

@@ -6,7 +6,7 @@ from statistics import median
 from typing import Final
 
 from detectors.prometheus.blank_gauges import BLANK_REASON, BlankGauges
-from detectors.prometheus.channels import Channel, Form
+from detectors.prometheus.channels import Form, MeasureChannel
 from detectors.prometheus.frozen_gauges import FROZEN_REASON, FrozenGauges
 from detectors.prometheus.gpu_presence import GpuPresence
 from detectors.prometheus.measures import (
@@ -16,14 +16,14 @@ from detectors.prometheus.measures import (
     REASON_SERIES,
     THROTTLED_SHARE,
 )
-from detectors.prometheus.screens import PRESENCE
+from detectors.prometheus.screening_queries import PRESENCE
 from detectors.prometheus.tracks import (
     SAME_SCRAPE_SECONDS,
-    Reading,
+    SampledSignal,
     Track,
     last_before,
 )
-from outrider.parsers.dcgm import GpuLabels
+from outrider.parsers.scrapes.dcgm import GpuLabels
 from outrider.signals import STORE, Signal, SignalData
 
 SOURCE: Final = STORE
@@ -36,7 +36,7 @@ _FLAGS: Final = frozenset({"remap_pending", "remap_failed"})
 
 
 @dataclass(slots=True, eq=False)
-class Gpu:
+class ExporterGpu:
     """One GPU.
 
     Attributes:
@@ -93,10 +93,10 @@ class GpuSignals:
 
     def __init__(self, node: str, expected: int) -> None:
         self.node = node
-        self.gpus: dict[str, Gpu] = {}
+        self.gpus: dict[str, ExporterGpu] = {}
         self.old_xids: list[tuple[GpuLabels, int]] = []
-        self.undated_xids: dict[Channel, int] = {}
-        self._last_xids: dict[Channel, _LastSample] = {}
+        self.undated_xids: dict[MeasureChannel, int] = {}
+        self._last_xids: dict[MeasureChannel, _LastSample] = {}
         #: Times in the present piece at which a series of Xids begins with 0: no event did that.
         self._zero_begins: set[float] = set()
         self._presence = GpuPresence(expected)
@@ -125,7 +125,9 @@ class GpuSignals:
         blank = [(*span, BLANK_REASON) for span in self._blank.spans]
         return blank + [(*span, FROZEN_REASON) for span in self._frozen.spans]
 
-    def read(self, boots: list[float], *, with_gauges: bool, is_partial: bool) -> Iterator[Reading]:
+    def read(
+        self, boots: list[float], *, with_gauges: bool, is_partial: bool
+    ) -> Iterator[SampledSignal]:
         """Yield the signals of the present piece.
 
         Args:
@@ -185,8 +187,8 @@ class GpuSignals:
         )
 
     def _xids(
-        self, gpu: Gpu, track: Track, times: list[float], boots: list[float]
-    ) -> Iterator[Reading]:
+        self, gpu: ExporterGpu, track: Track, times: list[float], boots: list[float]
+    ) -> Iterator[SampledSignal]:
         """Yield an event for each new last code, and for each growth of a code's count.
 
         The gauge keeps its code for ever. Neither has a series until the exporter has seen an Xid,
@@ -234,24 +236,28 @@ class GpuSignals:
                     is_new = value != last.value or last_before(boots, t) > last.t
                 data: SignalData = {} if is_new else {"may_be_old": True}
                 signal = self._signal(gpu.labels, t, "xid", data, code)
-                yield Reading(signal, track.quote(value, before), channel=track.channel)
+                yield SampledSignal(signal, track.quote(value, before), channel=track.channel)
 
-    def _begins_with_event(self, gpu: Gpu, t: float, code: int) -> bool:
+    def _begins_with_event(self, gpu: ExporterGpu, t: float, code: int) -> bool:
         """Return whether a series begins because of an Xid, and not because it is collected now."""
         was_shown = any(self.undated_xids.get(track.channel) == code for track in gpu.tracks)
         is_collected_now = t in self._zero_begins
         return _is_after(gpu.first_complete_scrapes, t) and not (was_shown or is_collected_now)
 
-    def _flag(self, gpu: Gpu, track: Track) -> Iterator[Reading]:
+    def _flag(self, gpu: ExporterGpu, track: Track) -> Iterator[SampledSignal]:
         kind, name, _ = GPU_COUNTERS[track.channel.measure]
         for t, value in track.points:
             if value is not None and value != track.value:
                 text = track.quote(value, track.value)
                 track.value = value
                 signal = self._signal(gpu.labels, t, kind, {name: int(value)})
-                yield Reading(signal, text, track.channel, lasts=value > 0, channel=track.channel)
+                yield SampledSignal(
+                    signal, text, track.channel, lasts=value > 0, channel=track.channel
+                )
 
-    def _counter(self, gpu: Gpu, track: Track, boots: list[float]) -> Iterator[Reading]:
+    def _counter(
+        self, gpu: ExporterGpu, track: Track, boots: list[float]
+    ) -> Iterator[SampledSignal]:
         channel = track.channel
         kind, name, more = GPU_COUNTERS[channel.measure]
         part_fields = {"ecc": {"where": channel.part}, "nvlink": {"link": channel.part}}.get(
@@ -263,9 +269,9 @@ class GpuSignals:
             if grown and pending and (waits := dict(pending.points).get(t)) is not None:
                 data["pending"] = waits  # a collector reads both at once
             signal = self._signal(gpu.labels, t, kind, data)
-            yield Reading(signal, text, channel, is_count=True, channel=channel)
+            yield SampledSignal(signal, text, channel, is_count=True, channel=channel)
 
-    def _states(self, gpu: Gpu, required: frozenset[str]) -> Iterator[Reading]:
+    def _states(self, gpu: ExporterGpu, required: frozenset[str]) -> Iterator[SampledSignal]:
         """Yield the GPU's state at each scrape.
 
         Args:
@@ -313,9 +319,9 @@ class GpuSignals:
                 data["throttle"] = reasons
             text = ", ".join(f"{text} {values[name]:g}" for name, text in quoted if name in values)
             signal = self._signal(gpu.labels, t, "gpu_state", data)
-            yield Reading(signal, text, (gpu, "state"), channel=channel)
+            yield SampledSignal(signal, text, (gpu, "state"), channel=channel)
 
-    def _width(self, gpu: Gpu, gpus: list[Gpu]) -> Iterator[Reading]:
+    def _width(self, gpu: ExporterGpu, gpus: list[ExporterGpu]) -> Iterator[SampledSignal]:
         """Yield the GPU's PCIe lanes, beside those that it could have or that its peers have."""
         track = gpu.one("pcie_width")
         if track is None:
@@ -329,11 +335,11 @@ class GpuSignals:
                 track.value = value
                 data = {"width": int(value), "width_max": int(gpu.widest)}
                 signal = self._signal(gpu.labels, t, "pcie", data)
-                yield Reading(
+                yield SampledSignal(
                     signal, text, track.channel, lasts=value < gpu.widest, channel=track.channel
                 )
 
-    def _count(self, gpus: list[Gpu], is_partial: bool) -> Iterator[Reading]:
+    def _count(self, gpus: list[ExporterGpu], is_partial: bool) -> Iterator[SampledSignal]:
         """Yield the number of GPUs when it falls below what the node has, and when it is back.
 
         Only scrapes with some GPU count: a silent exporter says nothing about them.
@@ -355,7 +361,9 @@ class GpuSignals:
                     t=t, kind="gpu_count", value=present, node=self.node, data=data, source=SOURCE
                 )
             text = f"the exporter has series of {present} of {expected} GPUs"
-            yield Reading(signal, text, (self, "count"), lasts=present < expected, since=since)
+            yield SampledSignal(
+                signal, text, (self, "count"), lasts=present < expected, since=since
+            )
 
 
 def _is_after(first_scrapes: tuple[float, ...], t: float) -> bool:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from outrider.parsers.dcgm import canonical_name
+from outrider.parsers.scrapes.dcgm import canonical_name
 
 #: What relabelling rules and exporters call the machine of a series, the most reliable first.
 NODE_LABELS: Final = (
@@ -74,20 +74,22 @@ def _is_of_target(label: str, node_label: str) -> bool:
     return name in ("instance", node_label.lower(), *NODE_LABELS) or "cluster" in name
 
 
-class Target(NamedTuple):
+class ScrapeTarget(NamedTuple):
     """The labels that identify a series' source, as the store spells them."""
 
     labels: tuple[tuple[str, str], ...]
 
     @staticmethod
-    def of(labels: Mapping[str, str], node_label: str = "") -> "Target":
+    def of(labels: Mapping[str, str], node_label: str = "") -> "ScrapeTarget":
         """Return the target of a series. `node_label`: a further label that names its node."""
         own = (pair for pair in labels.items() if pair[1] and _is_of_target(pair[0], node_label))
-        return Target(tuple(sorted(own)))
+        return ScrapeTarget(tuple(sorted(own)))
 
-    def folded(self) -> "Target":
+    def folded(self) -> "ScrapeTarget":
         """Return the target in lower case."""
-        return Target(tuple(sorted((name.lower(), value.lower()) for name, value in self.labels)))
+        return ScrapeTarget(
+            tuple(sorted((name.lower(), value.lower()) for name, value in self.labels))
+        )
 
     def get(self, label: str) -> str:
         """Return the value of a label, which is given in lower case; empty: it has none."""

@@ -3,7 +3,7 @@
 from typing import Final
 
 from detectors.core.rules.network.port_counters import ERROR_RATES, RETRAINS
-from outrider.parsers.dcgm import HARDWARE_THERMAL_BIT, POWER_BRAKE_BIT, SLOWDOWN_BIT
+from outrider.parsers.scrapes.dcgm import HARDWARE_THERMAL_BIT, POWER_BRAKE_BIT, SLOWDOWN_BIT
 
 #: Counters of ports that the core's rules read.
 PORT_COUNTERS: Final = frozenset(

@@ -9,13 +9,13 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final
 
-from detectors.prometheus.answers import Series
-from detectors.prometheus.labels import UUID_LABELS, Target, label_value, quoted
+from detectors.prometheus.answers import ResultSeries
+from detectors.prometheus.labels import UUID_LABELS, ScrapeTarget, label_value, quoted
 from detectors.prometheus.measures import BOOT_SECONDS
 
 #: Values take turns if they change so often in a row, with at most so many seconds between.
-TURNS: Final = 3
-TURN_SECONDS: Final = 600.0
+ALTERNATIONS: Final = 3
+ALTERNATION_SECONDS: Final = 600.0
 #: A range query repeats the last sample of a series for so long, beside those of its successor.
 LOOKBACK_SECONDS: Final = 300.0
 #: Labels that differ between machines, but cannot select a group of them.
@@ -27,20 +27,22 @@ def is_interleaved(samples: Sequence[tuple[float, Hashable]], seconds_min: float
     changes = [t for (_, before), (t, value) in pairwise(samples) if value != before]
     first = 0
     for at, t in enumerate(changes):
-        if at and t - changes[at - 1] > TURN_SECONDS:
+        if at and t - changes[at - 1] > ALTERNATION_SECONDS:
             first = at
-        if at - first + 1 >= TURNS and t - changes[first] >= seconds_min:
+        if at - first + 1 >= ALTERNATIONS and t - changes[first] >= seconds_min:
             return True
     return False
 
 
-def name_conflict(piece: Iterable[Series], *, is_raw: bool = True) -> str:
+def name_conflict(piece: Iterable[ResultSeries], *, is_raw: bool = True) -> str:
     """Return why the series of one node are those of several machines; empty: they are not.
 
     Args:
         is_raw: the samples are as they were scraped, and not the steps of a range query.
     """
-    by_device: dict[Hashable, dict[Hashable, list[Series]]] = defaultdict(lambda: defaultdict(list))
+    by_device: dict[Hashable, dict[Hashable, list[ResultSeries]]] = defaultdict(
+        lambda: defaultdict(list)
+    )
     boots = []
     for series in piece:
         if series.metric.get("__name__", "").lower() == "node_boot_time_seconds":
@@ -61,7 +63,7 @@ def name_conflict(piece: Iterable[Series], *, is_raw: bool = True) -> str:
     return ""
 
 
-def _identities(series: Series) -> Iterator[tuple[Hashable, Hashable]]:
+def _identities(series: ResultSeries) -> Iterator[tuple[Hashable, Hashable]]:
     """Yield the slots that a series describes, each with the identity it reports there."""
     labels = {name.lower(): value.lower() for name, value in series.metric.items()}
     name = labels.get("__name__", "")
@@ -75,12 +77,12 @@ def _identities(series: Series) -> Iterator[tuple[Hashable, Hashable]]:
         or (uuid and "gpu" not in labels)
         or ("gpu" in labels and not uuid)
     ):
-        yield name, Target.of(labels).cluster
+        yield name, ScrapeTarget.of(labels).cluster
 
 
-def _by_boot_time(boots: list[Series]) -> dict[Hashable, list[Series]]:
+def _by_boot_time(boots: list[ResultSeries]) -> dict[Hashable, list[ResultSeries]]:
     """Group samples by their boot time, which moves a little when the clock is set."""
-    groups: dict[Hashable, list[Series]] = defaultdict(list)
+    groups: dict[Hashable, list[ResultSeries]] = defaultdict(list)
     known: list[float] = []
     for series in boots:
         for text in {text for _, text in series.values}:
@@ -89,11 +91,11 @@ def _by_boot_time(boots: list[Series]) -> dict[Hashable, list[Series]]:
             )
             known += [float(text)] if boot is None else []
             samples = [sample for sample in series.values if sample[1] == text]
-            groups[known[-1] if boot is None else boot].append(Series(series.metric, samples))
+            groups[known[-1] if boot is None else boot].append(ResultSeries(series.metric, samples))
     return groups
 
 
-def _explained(groups: list[list[Series]]) -> str:
+def _explained(groups: list[list[ResultSeries]]) -> str:
     """Return the label by which the two longest of some groups differ, and the option to use."""
     groups = sorted(groups, key=lambda own: -max(len(series.values) for series in own))[:2]
     first, second = ({pair for series in own for pair in series.metric.items()} for own in groups)

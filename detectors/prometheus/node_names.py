@@ -19,12 +19,12 @@ from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Final, NamedTuple
 
-from detectors.prometheus.answers import Series
+from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.labels import (
     EXPORTER_LABELS,
     NODE_LABELS,
     UUID_LABELS,
-    Target,
+    ScrapeTarget,
     is_loopback,
     is_numeric,
     label_value,
@@ -48,7 +48,7 @@ CONCURRENT_PROBES: Final = 2
 class _Source:
     """One exporter: a target, with one `nodename`. `probes`: some times at which it had samples."""
 
-    target: Target
+    target: ScrapeTarget
     nodename: str = ""
     has_gpus: bool = False
     uuids: set[str] = field(default_factory=set)
@@ -100,12 +100,12 @@ class NodeNames:
     def __init__(self, fleet: Iterable[Node] = (), node_label: str = "") -> None:
         self.fleet = {node.node: node for node in fleet}
         self.node_label = node_label
-        self._sources: dict[Target, dict[str, _Source]] = {}
+        self._sources: dict[ScrapeTarget, dict[str, _Source]] = {}
         self._resolution: _Resolution | None = None
 
-    def target(self, labels: Mapping[str, str]) -> Target:
+    def target(self, labels: Mapping[str, str]) -> ScrapeTarget:
         """Return the target of a series."""
-        return Target.of(labels, self.node_label)
+        return ScrapeTarget.of(labels, self.node_label)
 
     def learn(
         self, labels: Mapping[str, str], *, has_gpus: bool = False, probes: Iterable[float] = ()
@@ -126,20 +126,20 @@ class NodeNames:
             source.uuids.add(_plain_uuid(uuid))
         self._resolution = None
 
-    def nodes_of(self, target: Target) -> list[str]:
+    def nodes_of(self, target: ScrapeTarget) -> list[str]:
         """Return the nodes of a target: several, if machines have followed each other there."""
         return list(dict.fromkeys(self._resolved().nodes_of(target).values()))
 
-    def of(self, target: Target) -> str:
+    def of(self, target: ScrapeTarget) -> str:
         """Return the first node of a target."""
         return self.nodes_of(target)[0]
 
-    def split(self, result: Iterable[Series]) -> dict[str, list[Series]]:
+    def split(self, result: Iterable[ResultSeries]) -> dict[str, list[ResultSeries]]:
         """Return series by their nodes."""
-        by_target: dict[Target, list[Series]] = defaultdict(list)
+        by_target: dict[ScrapeTarget, list[ResultSeries]] = defaultdict(list)
         for series in result:
             by_target[self.target(series.metric)].append(series)
-        found: dict[str, list[Series]] = defaultdict(list)
+        found: dict[str, list[ResultSeries]] = defaultdict(list)
         for target, own in by_target.items():
             nodes = self._resolved().nodes_of(target)
             if len(names := set(nodes.values())) == 1:
@@ -163,14 +163,14 @@ class NodeNames:
         found = [f"Named: {', '.join(ways)}."] * bool(ways)
         if ways and self.node_label and f"the label {self.node_label}" not in counts:
             found.append(f"The label {self.node_label} was chosen, but has named no node.")
-        return found + self.doubts(chosen)
+        return found + self.caveats(chosen)
 
-    def doubts(self, nodes: set[str]) -> list[str]:
+    def caveats(self, nodes: set[str]) -> list[str]:
         """Return where the labels of some nodes disagree, and what settles it."""
         return [
             f"Labels disagree on {host_list(own)}: {conflict}. If the names are wrong, choose a"
             " label with --node-label or node_label, or one cluster with --selector or selector."
-            for conflict, names in sorted(self._resolved().doubts.items())
+            for conflict, names in sorted(self._resolved().caveats.items())
             if (own := sorted(names & nodes))
         ]
 
@@ -185,12 +185,15 @@ class _Resolution:
 
     Attributes:
         evidence: node -> what has named it.
-        doubts: a warning about the labels of some nodes -> those nodes.
+        caveats: a warning about the labels of some nodes -> those nodes.
         named_after_exporter: nodes whose name is probably that of a pod or container.
     """
 
     def __init__(
-        self, sources: Mapping[Target, dict[str, _Source]], fleet: Mapping[str, Node], chosen: str
+        self,
+        sources: Mapping[ScrapeTarget, dict[str, _Source]],
+        fleet: Mapping[str, Node],
+        chosen: str,
     ) -> None:
         self._sources = sources
         self._chosen = chosen
@@ -213,10 +216,10 @@ class _Resolution:
         for source in everything:
             if source.target.address and not is_loopback(source.target.address):
                 self._at_address[source.target.address.lower()].append(source)
-        self.doubts: dict[str, set[str]] = defaultdict(set)
+        self.caveats: dict[str, set[str]] = defaultdict(set)
         self.evidence: dict[str, str] = {}
         self.named_after_exporter: set[str] = set()
-        self._by_target: dict[Target, dict[str, str]] = {}
+        self._by_target: dict[ScrapeTarget, dict[str, str]] = {}
         self._nodes: dict[_Source, str] = {}
         #: Other names of the machines with GPUs.
         self._aliases: dict[str, str] = {}
@@ -225,7 +228,7 @@ class _Resolution:
         for source in hosts:
             self._name_host(source)
 
-    def nodes_of(self, target: Target) -> dict[str, str]:
+    def nodes_of(self, target: ScrapeTarget) -> dict[str, str]:
         """Return the node of each `nodename` of a target, which is in lower case."""
         if target not in self._by_target:
             sources = self._sources.get(target.folded()) or {"": _Source(target)}
@@ -292,7 +295,7 @@ class _Resolution:
             node = self._assign_name(source, taken[source])
             if self._canonical_name(best[source].name) != node and not best[source].is_missing:
                 conflict = "the same GPU UUIDs have several names, and count as one machine"
-                self.doubts[conflict].add(node)
+                self.caveats[conflict].add(node)
         self._note_exporters_names(taken)
         self._aliases = _unique(
             (name.lower(), self._nodes[source])
@@ -335,7 +338,7 @@ class _Resolution:
         if not are_several:
             return dict.fromkeys(group, min(best[source] for source in group))
         if len(nodes := {self._canonical_name(best[source].name) for source in group}) > 1:
-            self.doubts["the same GPU UUIDs are seen on several of these nodes"] |= nodes
+            self.caveats["the same GPU UUIDs are seen on several of these nodes"] |= nodes
         return {source: best[source] for source in group}
 
     def _name_host(self, source: _Source) -> str:
@@ -361,7 +364,7 @@ class _Resolution:
         node = self._assign_name(source, best._replace(name=near.pop()))
         is_other = source.nodename and self._canonical_name(source.nodename) != node
         if is_other and not self._is_shared("nodename", source.nodename):
-            self.doubts["its nodename is another, and the address decided"].add(node)
+            self.caveats["its nodename is another, and the address decided"].add(node)
         return node
 
     def _canonical_name(self, name: str) -> str:
@@ -373,7 +376,7 @@ class _Resolution:
         self.evidence.setdefault(node, name.evidence)
         for label, claimed in source.claims():
             if label != "instance" and self._is_shared(label, claimed):
-                self.doubts[f"several machines have the same {label}"].add(node)
+                self.caveats[f"several machines have the same {label}"].add(node)
         return node
 
 
@@ -427,7 +430,9 @@ def _with_same_gpus(sources: Iterable[_Source]) -> list[list[_Source]]:
     return groups
 
 
-def _by_nodename(own: list[Series], nodes: Mapping[str, str]) -> Iterator[tuple[str, Series]]:
+def _by_nodename(
+    own: list[ResultSeries], nodes: Mapping[str, str]
+) -> Iterator[tuple[str, ResultSeries]]:
     """Divide the samples of a target among the machines that had its address, by `UNAME`."""
     timeline = sorted(
         (t, node)
@@ -450,4 +455,4 @@ def _by_nodename(own: list[Series], nodes: Mapping[str, str]) -> Iterator[tuple[
         parts: dict[str, list[tuple[float, str]]] = defaultdict(list)
         for sample in series.values:
             parts[node_at(sample[0])].append(sample)
-        yield from ((node, Series(series.metric, values)) for node, values in parts.items())
+        yield from ((node, ResultSeries(series.metric, values)) for node, values in parts.items())

@@ -13,10 +13,10 @@ from itertools import pairwise
 from typing import Final
 
 from detectors.core.rules.network.port_links import BOOT_SECONDS as LINKS_UP_SECONDS
-from detectors.prometheus.answers import Point, Series
-from detectors.prometheus.channels import KIND_OF, OF_GPUS, Channel, Form, channel_of
+from detectors.prometheus.answers import Point, ResultSeries
+from detectors.prometheus.channels import GPU_FORMS, KIND_OF, Form, MeasureChannel, channel_of
 from detectors.prometheus.exporter_gaps import HOLE_SECONDS
-from detectors.prometheus.gpu_signals import SOURCE, Gpu, GpuSignals
+from detectors.prometheus.gpu_signals import SOURCE, ExporterGpu, GpuSignals
 from detectors.prometheus.labels import normalized
 from detectors.prometheus.measures import (
     BOOT_SECONDS,
@@ -27,9 +27,9 @@ from detectors.prometheus.measures import (
     counter_name,
 )
 from detectors.prometheus.network_devices import is_hardware, is_ipoib
-from detectors.prometheus.tracks import GAP_SECONDS, Reading, Track, last_before, series_text
+from detectors.prometheus.tracks import GAP_SECONDS, SampledSignal, Track, last_before, series_text
 from outrider.fleet import Node
-from outrider.parsers.dcgm import XIDS_IN_WINDOW, GpuLabels, gpu_labels
+from outrider.parsers.scrapes.dcgm import XIDS_IN_WINDOW, GpuLabels, gpu_labels
 from outrider.signals import Signal, SignalData
 
 #: Boots that are remembered.
@@ -79,7 +79,7 @@ class NodeSignals:
     virtual_interfaces: set[tuple[str, ...]] = field(default_factory=set)
     scrapes: dict[str, set[float]] = field(default_factory=dict)
     unknown_interfaces: set[str] = field(default_factory=set)
-    _tracks: dict[Channel, Track] = field(default_factory=dict)
+    _tracks: dict[MeasureChannel, Track] = field(default_factory=dict)
     _exporters: dict[str, GpuSignals] = field(default_factory=dict)
     _ports: dict[tuple[str, ...], _Port] = field(default_factory=dict)
     #: Interfaces that have turned out to be another name of an RDMA port.
@@ -87,7 +87,7 @@ class NodeSignals:
     _images: set[tuple[str, ...]] = field(default_factory=set)
     _boots: list[float] = field(default_factory=list)
     #: Mount and measure -> whether it is bad; for `disk_readonly` only once it was writable.
-    _mounts: dict[Channel, bool] = field(default_factory=dict)
+    _mounts: dict[MeasureChannel, bool] = field(default_factory=dict)
 
     @property
     def gpus(self) -> int:
@@ -124,14 +124,14 @@ class NodeSignals:
         """Return the GPUs that showed an Xid from their first sample on: its age is unknown."""
         return [xid for exporter in self._exporters.values() for xid in exporter.old_xids]
 
-    def undated_xids(self) -> dict[Channel, int]:
+    def undated_xids(self) -> dict[MeasureChannel, int]:
         """Return the codes of `old_xids` that are still shown, by the channel of their gauge."""
         exporters = self._exporters.values()
         return {channel: code for own in exporters for channel, code in own.undated_xids.items()}
 
     def read(
-        self, piece: Iterable[Series], *, with_gauges: bool = True, is_partial: bool = False
-    ) -> list[Reading]:
+        self, piece: Iterable[ResultSeries], *, with_gauges: bool = True, is_partial: bool = False
+    ) -> list[SampledSignal]:
         """Return the signals of the next piece, in order of time.
 
         Args:
@@ -141,15 +141,15 @@ class NodeSignals:
         self._load(piece)
         return self.convert(with_gauges=with_gauges, is_partial=is_partial)
 
-    def add(self, channel: Channel, labels: dict[str, str], points: list[Point]) -> None:
+    def add(self, channel: MeasureChannel, labels: dict[str, str], points: list[Point]) -> None:
         """Add the samples of a channel to the next piece, for `convert`."""
-        self._track(channel, labels).take([points])
+        self._track(channel, labels).add([points])
 
     def expect_port(self, device: tuple[str, ...], *, is_cabled: bool, rate_bytes: float) -> None:
         """Note what other evidence shows of a port: that it has a cable, and its usual rate."""
         self._ports[device] = _Port(is_cabled, fastest=rate_bytes)
 
-    def convert(self, *, with_gauges: bool = True, is_partial: bool = False) -> list[Reading]:
+    def convert(self, *, with_gauges: bool = True, is_partial: bool = False) -> list[SampledSignal]:
         """Return the signals of the samples that were added. The arguments are those of `read`."""
         by_form: dict[Form, list[Track]] = {form: [] for form in Form}
         for track in self._tracks.values():
@@ -169,9 +169,9 @@ class NodeSignals:
             track.end_piece()
         return sorted(found, key=lambda reading: reading.signal.t)
 
-    def _load(self, piece: Iterable[Series]) -> None:
+    def _load(self, piece: Iterable[ResultSeries]) -> None:
         """Give each track its new samples."""
-        parts: dict[Channel, list[list[Point]]] = {}
+        parts: dict[MeasureChannel, list[list[Point]]] = {}
         for series in piece:
             labels = normalized(series.metric)
             channel = channel_of(labels["__name__"], labels)
@@ -181,11 +181,11 @@ class NodeSignals:
         self.scrapes = {}
         for channel, lists in parts.items():
             track = self._tracks[channel]
-            track.take(lists)
+            track.add(lists)
             self.samples += len(track.points)
             self.scrapes.setdefault(channel.exporter, set()).update(t for t, _ in track.points)
 
-    def _track(self, channel: Channel, labels: dict[str, str]) -> Track:
+    def _track(self, channel: MeasureChannel, labels: dict[str, str]) -> Track:
         """Return the track of a channel; a new one begins with a series that has these labels."""
         if channel in self._tracks:
             return self._tracks[channel]
@@ -194,11 +194,11 @@ class NodeSignals:
         self._tracks[channel] = track
         if channel.form is Form.MOUNT and labels.get("fstype") in _IMAGE_TYPES:
             self._images.add(channel.device)
-        if channel.form in OF_GPUS:
+        if channel.form in GPU_FORMS:
             exporter, name = channel.device
             expected = self.site.gpus if self.site else 0
             gpus = self._exporters.setdefault(exporter, GpuSignals(self.node, expected)).gpus
-            gpus.setdefault(name, Gpu(gpu_labels(labels))).tracks.append(track)
+            gpus.setdefault(name, ExporterGpu(gpu_labels(labels))).tracks.append(track)
         return track
 
     def _signal(
@@ -216,7 +216,7 @@ class NodeSignals:
 
     # --- ports ---
 
-    def _all_ports(self, by_form: dict[Form, list[Track]]) -> list[Reading]:
+    def _all_ports(self, by_form: dict[Form, list[Track]]) -> list[SampledSignal]:
         """Return the signals of the ports that have a cable, each under one name."""
         states = _by_device(by_form[Form.PORT_STATE])
         rdma = {device for device, tracks in states.items() if "state" in tracks}
@@ -250,7 +250,7 @@ class NodeSignals:
             for t, grown, text in track.growth(self._boots):
                 drops += [(t, channel.device)] if grown and channel.measure == "downed" else []
                 signal = self._port_signal(channel.device, t, "port_counters", {name: track.total})
-                found.append(Reading(signal, text, channel, is_count=True, channel=channel))
+                found.append(SampledSignal(signal, text, channel, is_count=True, channel=channel))
         self._learn_aliases(drops, rdma, interfaces)
         return [
             report
@@ -301,7 +301,7 @@ class NodeSignals:
             unpaired = len(together & rdma) - len(together & self._aliases)
             self._aliases.update(sorted(together & interfaces - self._aliases)[: max(unpaired, 0)])
 
-    def _links(self, device: tuple[str, ...], tracks: dict[str, Track]) -> Iterator[Reading]:
+    def _links(self, device: tuple[str, ...], tracks: dict[str, Track]) -> Iterator[SampledSignal]:
         """Yield each change of a port's state or rate.
 
         One that was never up has no cable, unless the fleet states that it has.
@@ -348,14 +348,16 @@ class NodeSignals:
                 text = speed.quote(rate, usual) if is_slow else text
             signal = self._port_signal(device, t, "link", data)
             shown = (speed if is_slow and speed else state).channel
-            yield Reading(signal, text, device, lasts=is_slow or not up, channel=shown)
+            yield SampledSignal(signal, text, device, lasts=is_slow or not up, channel=shown)
             if not up and ups[at + 1 : at + 2] == [True] and not self.is_excerpt:
                 # One sample does not show that it was down for a whole scrape interval.
-                yield Reading(self._port_signal(device, t, "link", {"state": "up"}), text, device)
+                yield SampledSignal(
+                    self._port_signal(device, t, "link", {"state": "up"}), text, device
+                )
 
     # --- the machine ---
 
-    def _booted(self, track: Track) -> Iterator[Reading]:
+    def _booted(self, track: Track) -> Iterator[SampledSignal]:
         for t, value in track.points:
             if value is None:
                 continue
@@ -365,11 +367,11 @@ class NodeSignals:
                 self._boots = [*self._boots[-BOOTS_MAX:], seen_t]
                 data = {"event": "boot", "boot": f"{value:.0f}"}
                 signal = self._signal(t, "kernel", data, "the boot time moved")
-                yield Reading(signal, track.quote(value, track.value), channel=track.channel)
+                yield SampledSignal(signal, track.quote(value, track.value), channel=track.channel)
             track.value = value
             track.t = t
 
-    def _host_counter(self, track: Track) -> Iterator[Reading]:
+    def _host_counter(self, track: Track) -> Iterator[SampledSignal]:
         measure = track.channel.measure
         event = "oom" if measure == "oom_kills" else measure
         what = "processes killed" if event == "oom" else measure.replace("_", " errors ")
@@ -377,9 +379,9 @@ class NodeSignals:
             if grown:
                 data = {"event": event, "count": math.ceil(grown), "controller": track.channel.part}
                 signal = self._signal(t, "kernel", data, f"{grown:.0f} {what}")
-                yield Reading(signal, text, channel=track.channel)
+                yield SampledSignal(signal, text, channel=track.channel)
 
-    def _mount(self, tracks: dict[str, Track], *, is_partial: bool) -> Iterator[Reading]:
+    def _mount(self, tracks: dict[str, Track], *, is_partial: bool) -> Iterator[SampledSignal]:
         """Yield when a file system becomes full, read-only or silent, and when that ends."""
         flag = tracks.get("disk_readonly")
         if flag is not None:
@@ -410,11 +412,11 @@ class NodeSignals:
                     data = data if is_bad else data | {"ok": True, "error": None, "gone": None}
                     text = f"{mount} {words}" if is_bad else None
                     signal = self._signal(t, "storage", data, text, mount)
-                    yield Reading(
+                    yield SampledSignal(
                         signal, track.quote(value), channel, lasts=is_bad, channel=channel
                     )
 
-    def _sensor(self, track: Track) -> Iterator[Reading]:
+    def _sensor(self, track: Track) -> Iterator[SampledSignal]:
         """Yield when a fan or a power supply fails, and when it is nominal again."""
         channel = track.channel
         name, number = channel.device
@@ -432,9 +434,11 @@ class NodeSignals:
                 text={0: None, 1: "state warning"}.get(int(value), "state critical"),
                 source=SOURCE,
             )
-            yield Reading(signal, track.quote(value), channel, lasts=bool(value), channel=channel)
+            yield SampledSignal(
+                signal, track.quote(value), channel, lasts=bool(value), channel=channel
+            )
 
-    def _conditions(self, tracks: list[Track]) -> Iterator[Reading]:
+    def _conditions(self, tracks: list[Track]) -> Iterator[SampledSignal]:
         """Yield all failure conditions of a Kubernetes node whenever one of them changes."""
         samples = [(t, value, track) for track in tracks for t, value in track.points]
         for t, value, track in sorted(samples, key=lambda sample: sample[0]):
@@ -450,7 +454,7 @@ class NodeSignals:
                 text=f"condition {failed}" if failed else None,
                 source=SOURCE,
             )
-            yield Reading(signal, track.quote(value), Form.CONDITION, lasts=bool(failed))
+            yield SampledSignal(signal, track.quote(value), Form.CONDITION, lasts=bool(failed))
 
 
 def _by_device(tracks: list[Track]) -> dict[tuple[str, ...], dict[str, Track]]:
@@ -465,11 +469,11 @@ def _is_of_interface(track: Track) -> bool:
     return track.channel.part.startswith("node_network_")
 
 
-def _device_of(reading: Reading) -> tuple[str, ...]:
+def _device_of(reading: SampledSignal) -> tuple[str, ...]:
     return str(reading.signal.nic), str(reading.signal.port)
 
 
-def _is_drop(reading: Reading) -> bool:
+def _is_drop(reading: SampledSignal) -> bool:
     """Return whether a port's signal is about its link going down and up."""
     return reading.signal.kind == "link" or counter_name("downed", "") in reading.signal.data
 

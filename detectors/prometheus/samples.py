@@ -4,10 +4,10 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 
-from detectors.prometheus.answers import Series
+from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.client import Store, StoreError
-from detectors.prometheus.labels import StoreLabels, Target, one_of
-from detectors.prometheus.screens import Metric, device_matchers
+from detectors.prometheus.labels import ScrapeTarget, StoreLabels, one_of
+from detectors.prometheus.screening_queries import StoreMetric, device_matchers
 
 
 class SampleReader:
@@ -24,12 +24,12 @@ class SampleReader:
 
     async def read(
         self,
-        metrics: Collection[Metric],
+        metrics: Collection[StoreMetric],
         labels: StoreLabels,
-        targets: Collection[Target],
+        targets: Collection[ScrapeTarget],
         start: float,
         end: float,
-    ) -> list[Series]:
+    ) -> list[ResultSeries]:
         """Return the samples as they were scraped. Series of other targets may be among them."""
         span = f"[{math.ceil(end - start)}s]"
         names = sorted({metric.name for metric in metrics})
@@ -57,7 +57,7 @@ class SampleReader:
             self._takes_patterns = False
         return found
 
-    async def _ask(self, selectors: Iterable[str], span: str, end: float) -> list[Series]:
+    async def _ask(self, selectors: Iterable[str], span: str, end: float) -> list[ResultSeries]:
         return [
             series
             for selector in selectors
@@ -65,9 +65,9 @@ class SampleReader:
         ]
 
 
-def _target_matchers(targets: Iterable[Target]) -> Iterator[list[str]]:
+def _target_matchers(targets: Iterable[ScrapeTarget]) -> Iterator[list[str]]:
     """Yield matchers that select the targets, one list for those that have the same labels."""
-    alike: dict[tuple[str, ...], list[Target]] = defaultdict(list)
+    alike: dict[tuple[str, ...], list[ScrapeTarget]] = defaultdict(list)
     for target in targets:
         alike[tuple(name for name, _ in target.labels)].append(target)
     for names, own in alike.items():

@@ -9,14 +9,14 @@ from detectors.prometheus.channels import (
     IPMI_SENSOR,
     Form,
     channel_of,
-    is_for_pages_only,
+    is_for_scrapes_only,
 )
 from detectors.prometheus.client import Store, StoreError
 from detectors.prometheus.exporter_gaps import KINDS_OF
 from detectors.prometheus.labels import UUID_LABELS, StoreLabels, label_value, matchers, quoted
 from detectors.prometheus.node_names import UNAME, NodeNames
-from detectors.prometheus.screens import Metric, presence_metrics
-from outrider.parsers.dcgm import canonical_name
+from detectors.prometheus.screening_queries import StoreMetric, presence_metrics
+from outrider.parsers.scrapes.dcgm import canonical_name
 
 #: Metric -> the label that identifies what it measures.
 _MEASURE_LABELS: Final = {
@@ -43,7 +43,7 @@ PROBES_MAX: Final = 12
 class Survey:
     """The metrics and labels of a store. `pages_only`: names that are not judged over time."""
 
-    metrics: list[Metric] = field(default_factory=list)
+    metrics: list[StoreMetric] = field(default_factory=list)
     pages_only: list[str] = field(default_factory=list)
     labels: StoreLabels = field(default_factory=StoreLabels)
 
@@ -65,8 +65,8 @@ async def survey(store: Store, start: float, end: float) -> Survey:
             variants = [((label, value), *more) for value in values]
         for labels in variants:
             if channel := channel_of(usual, dict(labels)):
-                found.metrics.append(Metric(name, labels, channel))
-        found.pages_only += [name] if is_for_pages_only(usual) else []
+                found.metrics.append(StoreMetric(name, labels, channel))
+        found.pages_only += [name] if is_for_scrapes_only(usual) else []
     return found
 
 
@@ -86,7 +86,7 @@ async def _label_names(
 ) -> set[str]:
     """Return the labels of each exporter. Without a selector, VictoriaMetrics 1.79 omits some."""
     channels = ((name, channel_of(canonical_name(name), {})) for name in names)
-    metrics = [Metric(name, (), channel) for name, channel in channels if channel]
+    metrics = [StoreMetric(name, (), channel) for name, channel in channels if channel]
     asked = [metric.name for exporter in KINDS_OF for metric in presence_metrics(metrics, exporter)]
     found: set[str] = set()
     for name in dict.fromkeys(

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 
 from detectors.core.rules.network.port_links import BOOT_SECONDS as LINKS_UP_SECONDS
 from detectors.prometheus.answers import Point
-from detectors.prometheus.channels import Channel, Form
-from detectors.prometheus.screens import FLOORS
+from detectors.prometheus.channels import Form, MeasureChannel
+from detectors.prometheus.screening_queries import FLOORS
 from outrider.signals import Signal
 
 #: Behind a store that deduplicates replicas, the series of one scrape have different times. A
@@ -29,7 +29,7 @@ _SHOWN_LABELS: Final = (
 )
 
 
-class Reading(NamedTuple):
+class SampledSignal(NamedTuple):
     """A signal at the Unix time of its sample, and that sample as evidence.
 
     Attributes:
@@ -45,7 +45,7 @@ class Reading(NamedTuple):
     level: object = None
     lasts: bool = False
     is_count: bool = False
-    channel: Channel | None = None
+    channel: MeasureChannel | None = None
     since: float | None = None
 
 
@@ -71,7 +71,7 @@ class Track:
         total: a counter's first value and its growth since; resets do not lower it.
     """
 
-    channel: Channel
+    channel: MeasureChannel
     text: str
     is_recent: bool = False
     gap_seconds: float = GAP_SECONDS
@@ -91,7 +91,7 @@ class Track:
         sample = self.points[at - 1] if at else self.earlier
         return sample if 0 <= t - sample[0] <= SAME_SCRAPE_SECONDS else (t, None)
 
-    def take(self, series: list[list[Point]]) -> None:
+    def add(self, series: list[list[Point]]) -> None:
         """Begin a piece with the samples of its series that are new. None of them is empty."""
         # A range query repeats a series that has ended for five minutes: its successor counts.
         series = sorted(series, key=lambda points: points[0][0])

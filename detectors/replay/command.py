@@ -36,7 +36,7 @@ from outrider.incidents import (
     Resume,
     SnapshotTarget,
 )
-from outrider.parsers.hostlist import ranges
+from outrider.parsers.text.hostlist import ranges
 from outrider.signals import Subject
 from outrider.user_text import on_one_line
 
@@ -76,7 +76,7 @@ class OtherOutcome(msgspec.Struct, frozen=True, kw_only=True):
     outcome: str
 
 
-class Explanation(msgspec.Struct, frozen=True, kw_only=True, rename={"confirming": "for"}):
+class IncidentExplanation(msgspec.Struct, frozen=True, kw_only=True, rename={"confirming": "for"}):
     """What `outrider explain-incident` shows of one incident."""
 
     incident: str
@@ -113,10 +113,10 @@ class IncidentHistory:
         confirmed = (line.t for line in self.lines if line.event == "confirmed")
         return next(confirmed, None)
 
-    def explanation(self) -> Explanation:
+    def explanation(self) -> IncidentExplanation:
         """Return what is shown of the incident."""
         head = self.head
-        return Explanation(
+        return IncidentExplanation(
             incident=self.incident,
             fault=head.fault,
             culprit=head.culprit,
@@ -466,7 +466,7 @@ def _print_summary(run: Replay) -> None:
         click.echo(f"not used: {number} x {reason}")
 
 
-def _print_history(shown: Explanation) -> None:
+def _print_history(shown: IncidentExplanation) -> None:
     click.secho(on_one_line(f"{shown.fault} {_subject_text(shown.subject)}"), bold=True)
     _echo(f"  incident {shown.incident}, culprit {shown.culprit}, response {shown.response}")
     _echo(f"  {shown.explanation}")

@@ -24,7 +24,7 @@ from outrider.user_text import TOO_DEEP
 #: Longer lines are refused: a dump inside a trace must not fill the memory.
 LINE_BYTES_MAX = 4 * 1024 * 1024
 #: A shorter interval of automatic signals is a mistake, and its replay would never end.
-PACE_MIN_SECONDS = 0.001
+STEP_MIN_SECONDS = 0.001
 #: A trace with automatic signals may last this long.
 AUTOMATIC_SECONDS_MAX: Final = 31 * 86_400.0
 AUTOMATIC_HEARTBEATS_MAX: Final = 1e9
@@ -137,13 +137,13 @@ def check_header(fleet: Fleet, file: str, line: int) -> None:
     for name, seconds in fleet.auto.step_s.items():
         if name not in names:
             raise wrong("auto.step_s", f"unknown job {name!r}")
-        if not PACE_MIN_SECONDS <= seconds < math.inf:
-            raise wrong(f"auto.step_s.{name}", f"must be at least {PACE_MIN_SECONDS}")
+        if not STEP_MIN_SECONDS <= seconds < math.inf:
+            raise wrong(f"auto.step_s.{name}", f"must be at least {STEP_MIN_SECONDS}")
     if (
         fleet.auto.heartbeat_s is not None
-        and not PACE_MIN_SECONDS <= fleet.auto.heartbeat_s < math.inf
+        and not STEP_MIN_SECONDS <= fleet.auto.heartbeat_s < math.inf
     ):
-        raise wrong("auto.heartbeat_s", f"must be at least {PACE_MIN_SECONDS}")
+        raise wrong("auto.heartbeat_s", f"must be at least {STEP_MIN_SECONDS}")
     if fleet.until is not None and (fleet.until < 0 or not math.isfinite(fleet.until)):
         raise wrong("until", "must be 0 or more")
     if fleet.until is not None and fleet.until > _last_second(fleet):

@@ -126,7 +126,7 @@ class HighestCosts:
             if values := getattr(steps.each, name):
                 self._raise_to(name, max(values))
 
-    def highest(self) -> SavingCosts | None:
+    def maximum(self) -> SavingCosts | None:
         """Return the costs; None: no rank has reported any."""
         found = self._before | {
             name: max(value, self._before.get(name, 0.0)) for name, value in self._current.items()

@@ -13,7 +13,7 @@ from typing import Protocol
 import msgspec
 import structlog
 
-from detectors.core.table_shares import eviction_candidates
+from detectors.core.table_quotas import eviction_candidates
 from detectors.ledger.protocol import (
     Control,
     Ledger,
@@ -69,7 +69,7 @@ class EngineLike(Protocol):
 
     def observe_ranks(self, ranks: NodeRanks, now: float) -> list[Decision]: ...
 
-    def note_steps(self, steps: NodeSteps, now: float) -> bool: ...
+    def record_steps_fast_path(self, steps: NodeSteps, now: float) -> bool: ...
 
     def advance(self, now: float) -> list[Decision]: ...
 
@@ -89,7 +89,8 @@ class EngineRunner:
     Attributes:
         jobs: where the ranks of each job are.
         listeners: called with each signal other than heartbeats, after the engine. Of a summary
-            that `observe_ranks` takes they get the first rank's, of `note_steps` nothing.
+            that `observe_ranks` takes they get the first rank's, of `record_steps_fast_path`
+            nothing.
         on_silent: called with each node that the engine wants to be probed.
         signals: number of signals by kind.
         verdicts: number of votes by verdict, views included.
@@ -268,7 +269,7 @@ class EngineRunner:
         self._notify(ranks.first)
         return ranks
 
-    def note_steps(self, summary: Signal) -> NodeSteps | None:
+    def record_steps_fast_path(self, summary: Signal) -> NodeSteps | None:
         """Handle a summary of steps that decide nothing, and return them.
 
         Returns:
@@ -276,7 +277,9 @@ class EngineRunner:
         """
         try:
             steps = as_node_steps(summary)
-            if steps is None or not self._engine.note_steps(steps, self._clock.monotonic()):
+            if steps is None or not self._engine.record_steps_fast_path(
+                steps, self._clock.monotonic()
+            ):
                 return None
             self._journal.steps(summary)
         except Exception:  # as in `_observe`

@@ -19,7 +19,7 @@ from outrider.protocol.wire import (
 from outrider.system.clock import Clock, next_multiple
 
 #: Datagrams read before the event loop continues with other work (about 2 ms).
-TURN_MAX = 256
+DATAGRAMS_PER_ITERATION = 256
 #: Waking for a datagram costs more than handling it. So while they follow each other within the
 #: shortest of these pauses, reads are the longest pause apart in which at most so many arrive.
 READ_TOGETHER = 160
@@ -93,7 +93,10 @@ class HeartbeatReceiver:
     def _on_readable(self, loop: asyncio.AbstractEventLoop) -> None:
         before, self._read_t = self._read_t, loop.time()
         shortest = READ_PAUSE_SECONDS[0]
-        if self.read(TURN_MAX) < TURN_MAX and self._read_t - before < shortest:
+        if (
+            self.read(DATAGRAMS_PER_ITERATION) < DATAGRAMS_PER_ITERATION
+            and self._read_t - before < shortest
+        ):
             loop.remove_reader(self._socket.fileno())
             self._pause_until(loop, loop.time() + shortest)
 
@@ -103,7 +106,7 @@ class HeartbeatReceiver:
 
     def _after_pause(self, loop: asyncio.AbstractEventLoop, seconds: float) -> None:
         shortest = READ_PAUSE_SECONDS[0]
-        has_more = self.read(TURN_MAX) == TURN_MAX
+        has_more = self.read(DATAGRAMS_PER_ITERATION) == DATAGRAMS_PER_ITERATION
         rate = self._paused_count / max(seconds, shortest)
         if has_more or rate * shortest <= 1:
             self.start(loop)

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from detectors.core.table_shares import eviction_candidates
+from detectors.core.table_quotas import eviction_candidates
 from detectors.witness.job_descriptions import MEMBERS_MAX, WORLD_MAX, Slots
 from outrider.fleet import Job
 from outrider.rank_environment import is_earlier_start, is_later_start
@@ -25,7 +25,7 @@ ATTEMPT_MAX = 1 << 30
 REFRESH_SECONDS = 300.0
 #: Pause after a large job was published, seconds for each rank above the first 500. Publishing
 #: 10,000 ranks costs a witness about 15 ms, and a restart can be a thousand changes within seconds.
-PAUSE_SECONDS_A_RANK = 2e-4
+PAUSE_SECONDS_PER_RANK = 2e-4
 PAUSE_RANKS_FREE = 500
 #: Sources that report a job by its ranks.
 RANK_SOURCES = frozenset({"processes", "agent"})
@@ -50,8 +50,8 @@ class _Membership:
         launch: the submission that it belongs to; empty: unknown.
         floor: lowest possible attempt: above that of the start before.
         reporter: the node that reported this start first.
-        places: rank -> (node, index among the node's GPUs).
-        nodes: node -> its ranks, as in `places`.
+        locations: rank -> (node, index among the node's GPUs).
+        nodes: node -> its ranks, as in `locations`.
         attempts: node -> restarts counted there since `start`; `total`: their sum.
         pending: the newest change, published after the pause.
     """
@@ -61,7 +61,7 @@ class _Membership:
     launch: str = ""
     floor: int = 0
     reporter: str | None = None
-    places: dict[int, tuple[str, int]] = field(default_factory=dict)
+    locations: dict[int, tuple[str, int]] = field(default_factory=dict)
     nodes: dict[str, dict[int, int]] = field(default_factory=dict)
     attempts: dict[str, int] = field(default_factory=dict)
     total: int = 0
@@ -75,13 +75,13 @@ class _Membership:
         if before != members:
             self.changed = True
             for rank in before.keys() - members.keys():
-                del self.places[rank]
+                del self.locations[rank]
             for rank, gpu in members.items():
-                other = self.places.get(rank)
+                other = self.locations.get(rank)
                 if other is not None and other[0] != node:
                     # The rank moved here. The other node's restarts still count.
                     del self.nodes[other[0]][rank]
-                self.places[rank] = (node, gpu)
+                self.locations[rank] = (node, gpu)
             self.nodes[node] = dict(members)
         if self.attempts.get(node) != attempt:
             self.changed = True
@@ -100,12 +100,12 @@ class _Membership:
     @property
     def is_complete(self) -> bool:
         """Whether the placement of every rank is known."""
-        return len(self.places) == self.world
+        return len(self.locations) == self.world
 
     @property
     def pause_ends(self) -> float:
         """When the job may be published again, seconds."""
-        return self.published_t + max(0, self.world - PAUSE_RANKS_FREE) * PAUSE_SECONDS_A_RANK
+        return self.published_t + max(0, self.world - PAUSE_RANKS_FREE) * PAUSE_SECONDS_PER_RANK
 
     def publish(self, signal: Signal) -> Signal:
         """Return the signal of the whole job, made from one node's report."""
@@ -117,7 +117,7 @@ class _Membership:
             for key, value in signal.data.items()
             if key not in ("members", "world", "base")
         }
-        data["slots"] = [list(self.places[rank]) for rank in range(self.world)]
+        data["slots"] = [list(self.locations[rank]) for rank in range(self.world)]
         data["attempt"] = self.attempt
         return msgspec.structs.replace(signal, value=self.attempt, data=data)
 

@@ -18,8 +18,8 @@ from detectors.core.council import CouncilState
 from detectors.core.incident_store import PAST_MAX
 from detectors.core.recovery import FENCE_LEAD_MAX
 from detectors.core.scheduler_view import SchedulerView, SchedulerViews
-from detectors.core.table_shares import eviction_candidates
-from detectors.ledger.incident_record import IncidentRecord, RecoveryMarks, read_records
+from detectors.core.table_quotas import eviction_candidates
+from detectors.ledger.incident_record import IncidentRecord, RecoveryMilestones, read_records
 from detectors.ledger.protocol import (
     SCHEDULER_VIEW,
     SNAPSHOT_TYPE,
@@ -36,7 +36,7 @@ from detectors.witness.engine_runner import EngineRunner, urgency
 from detectors.witness.ledger_writes import LedgerWrites
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.metrics import DecisionCounts
-from detectors.witness.operator_input import Command, InForce, read_commands
+from detectors.witness.operator_input import CouncilCommand, InForce, read_commands
 from detectors.witness.snapshot_waits import SnapshotWaits, WaitChanges, apply_changes, job_of_row
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
@@ -59,19 +59,19 @@ log = structlog.get_logger()
 _IN_MEMORY = "the restart does not wait for the disk: every rank's state is in its node's memory"
 
 #: Longest time between two looks at the ledger, for actions past their deadline, seconds.
-LOOK_SECONDS = 0.25
+POLL_SECONDS = 0.25
 #: A turn takes no further votes after this time, so that what is most urgent is committed soon, and
 #: the lease is renewed in time however many faults there are. Seconds. It is longer where a commit
 #: takes long, because each one writes the whole state of the council: at most a sixth of the lease.
-TURN_SECONDS = 0.2
+ROUND_SECONDS = 0.2
 #: With a larger state, results of deliveries alone cause a commit only this often, seconds.
 LARGE_STATE_BYTES = 1 << 20
 RESULTS_SECONDS = 1.0
 #: Times of a recovery alone cause a commit only this often, seconds: each rank moves the time at
 #: which the last one was restored.
-MARKS_SECONDS = 1.0
+MILESTONES_SECONDS = 1.0
 #: Faults that a turn can surely handle.
-FAULTS_A_TURN = 100
+FAULTS_PER_ROUND = 100
 #: Faults after which other tasks run: renewing a lease in etcd takes many rounds of the event loop.
 FAULTS_AT_ONCE = 20
 #: Longest time without the periodic work of the council while votes wait, seconds.
@@ -202,7 +202,7 @@ class VoteBacklog:
         waiting = self._waiting
         for vote in votes:
             waiting[vote.key] = [*waiting.pop(vote.key, []), vote]
-        if len(waiting) > FAULTS_A_TURN:
+        if len(waiting) > FAULTS_PER_ROUND:
             by_urgency = sorted(waiting.items(), key=lambda item: urgency(item[1][-1]))
             self._waiting = dict(by_urgency)
 
@@ -212,7 +212,7 @@ class VoteBacklog:
 
 
 @dataclass(slots=True)
-class Turn:
+class LeaderRound:
     """What the council got and decided in one turn.
 
     Attributes:
@@ -220,7 +220,7 @@ class Turn:
         waits: for which snapshots the restarts wait longer, or no longer.
     """
 
-    commands: list[Command]
+    commands: list[CouncilCommand]
     results: list[ActionResult]
     effects: dict[str, ResultDetail]
     decisions: list[Decision]
@@ -289,11 +289,11 @@ class Leader:
         self._signals: dict[str, Signal] = {}
         self._recent = RecentSignals()
         self._waits = SnapshotWaits(policy or Policy())
-        self._recovery_times = RecoveryMarks()
+        self._recovery_times = RecoveryMilestones()
         self._filter = EventFilter()
         #: How far a job's fence may be ahead of the clock; more if the ledger's already was.
         self._fence_lead_max = FENCE_LEAD_MAX
-        self._turn_seconds = TURN_SECONDS
+        self._turn_seconds = ROUND_SECONDS
         self._results_due = float("-inf")
         self._recovery_times_due = float("-inf")
         self.backlog = VoteBacklog()
@@ -343,11 +343,11 @@ class Leader:
                     self.conflicts += 1
                     log.warning("commit_refused", reason_code=error.reason_code, reason=str(error))
                     self._step_down()
-                    await asyncio.sleep(LOOK_SECONDS)  # it may be refused again and again
+                    await asyncio.sleep(POLL_SECONDS)  # it may be refused again and again
                 except LedgerError as error:
                     log.warning("ledger_unreachable", error=str(error))
                     self._step_down()
-                    await asyncio.sleep(LOOK_SECONDS)
+                    await asyncio.sleep(POLL_SECONDS)
                 except LaterFormatError as error:
                     self.refusal = str(error)
                     log.error("cannot_lead", error=self.refusal)
@@ -416,7 +416,7 @@ class Leader:
         if self.backlog:
             return now
         deadline = self._council.next_deadline() if self._council is not None else None
-        next_check_t = now + LOOK_SECONDS
+        next_check_t = now + POLL_SECONDS
         return next_check_t if deadline is None else max(now + 0.005, min(deadline, next_check_t))
 
     def _step_down(self) -> None:
@@ -492,46 +492,53 @@ class Leader:
         # job that it restarts.
         self._votes_read, votes = await self._ledger.read_votes(self._votes_read)
         controls = await self._ledger.controls(self._jobs_read)
-        turn = Turn([], [], {}, [])
+        this_round = LeaderRound([], [], {}, [])
         signals = [*self._new_jobs(controls, now), *self._signals.values()]
         self._signals = {}
         for signal in signals:
-            turn.decisions += self._filter.observe(council, signal, now)
-            turn.effects |= snapshot_effects(signal, self._actions.values())
+            this_round.decisions += self._filter.observe(council, signal, now)
+            this_round.effects |= snapshot_effects(signal, self._actions.values())
         for decision in self._waits.needless(self._actions.values(), self._engine.spares_of, now):
-            turn.effects.setdefault(decision, ResultDetail(note=_IN_MEMORY))
+            this_round.effects.setdefault(decision, ResultDetail(note=_IN_MEMORY))
         if (views := self._new_scheduler_views(controls)) is not None:
-            turn.decisions += self._filter.observe(council, views, now)
-        turn.commands, self._in_force = read_commands(controls, self._in_force)
-        for command in turn.commands:
-            turn.decisions += self._filter.observe(council, command.event, now)
+            this_round.decisions += self._filter.observe(council, views, now)
+        this_round.commands, self._in_force = read_commands(controls, self._in_force)
+        for command in this_round.commands:
+            this_round.decisions += self._filter.observe(council, command.event, now)
         self.backlog.add(votes)
-        await self._count_votes(council, turn, now)
-        if turn.decisions or turn.commands or turn.effects or now >= self._results_due:
-            turn.results = await self._read_results(turn.effects)
-        for result in turn.results:
-            turn.decisions += self._filter.observe(council, result, now)
+        await self._count_votes(council, this_round, now)
+        if (
+            this_round.decisions
+            or this_round.commands
+            or this_round.effects
+            or now >= self._results_due
+        ):
+            this_round.results = await self._read_results(this_round.effects)
+        for result in this_round.results:
+            this_round.decisions += self._filter.observe(council, result, now)
         if not self.backlog or self._is_advance_due(now):
             self._advanced_t = now
-            turn.decisions += council.advance(self._clock.monotonic())
-        finished = {result.decision_id for result in turn.results}
-        turn.waits = self._waits.changes(self._actions.values(), finished, now)
-        has_news = turn.decisions or turn.results or turn.commands or turn.waits
+            this_round.decisions += council.advance(self._clock.monotonic())
+        finished = {result.decision_id for result in this_round.results}
+        this_round.waits = self._waits.changes(self._actions.values(), finished, now)
+        has_news = (
+            this_round.decisions or this_round.results or this_round.commands or this_round.waits
+        )
         if (
             has_news
             or council.unsaved
             or (self._recovery_times and now >= self._recovery_times_due)
         ):
-            await self._commit(council, turn)
+            await self._commit(council, this_round)
 
-    async def _count_votes(self, council: CouncilLike, turn: Turn, now: float) -> None:
+    async def _count_votes(self, council: CouncilLike, this_round: LeaderRound, now: float) -> None:
         """Give waiting votes to the council for one turn; few of them while a job waits."""
         began = self._clock.monotonic()
         is_urgent = any(row.awaits_effect for row in self._actions.values())
         counted = 0
-        while self.backlog and not (is_urgent and counted >= FAULTS_A_TURN):
+        while self.backlog and not (is_urgent and counted >= FAULTS_PER_ROUND):
             decisions = self._filter.observe(council, self.backlog.pop(), now)
-            turn.decisions += decisions
+            this_round.decisions += decisions
             counted += 1
             is_urgent = is_urgent or any(map(_restarts, decisions))
             if counted % FAULTS_AT_ONCE == 0:
@@ -581,7 +588,7 @@ class Leader:
             for decision, detail in effects.items()
         ]
 
-    async def _commit(self, council: CouncilLike, turn: Turn) -> None:
+    async def _commit(self, council: CouncilLike, this_round: LeaderRound) -> None:
         """Write a turn in one transaction, then count and log it."""
         now = self._clock.monotonic()
         writes = LedgerWrites(
@@ -593,13 +600,13 @@ class Leader:
             self._heartbeat_seconds,
         )
         for (incident, name), t in self._recovery_times.pop_all().items():
-            writes.add_mark(incident, name, t)
-            self._recovery_times_due = now + MARKS_SECONDS
-        for result in turn.results:
+            writes.add_milestone(incident, name, t)
+            self._recovery_times_due = now + MILESTONES_SECONDS
+        for result in this_round.results:
             writes.add_result(result, self._actions.get(result.decision_id))
-        for command in turn.commands:
+        for command in this_round.commands:
             writes.add_command(command.event)
-        for decision in turn.decisions:
+        for decision in this_round.decisions:
             writes.add_decision(decision)
         writes.notify()
         council_state = state_to_store(council.snapshot(encoded=True), self._in_force)
@@ -620,25 +627,25 @@ class Leader:
             ),
             controls=tuple(writes.controls),
             controls_done=tuple(
-                command.entry.number for command in turn.commands if command.entry is not None
+                command.entry.number for command in this_round.commands if command.entry is not None
             ),
-            results_read=tuple(result.decision_id for result in turn.results),
-            effects=tuple(turn.effects.items()),
-            waits_extended=turn.waits.extended,
-            waits_ended=turn.waits.ended,
+            results_read=tuple(result.decision_id for result in this_round.results),
+            effects=tuple(this_round.effects.items()),
+            waits_extended=this_round.waits.extended,
+            waits_ended=this_round.waits.ended,
             council=msgspec.json.encode(council_state),
         )
         await self._ledger.commit(commit, self.holder)
         took = self._clock.monotonic() - now
-        self._turn_seconds = min(max(TURN_SECONDS, 2 * took), self._lease_seconds / 6)
+        self._turn_seconds = min(max(ROUND_SECONDS, 2 * took), self._lease_seconds / 6)
         if len(commit.council or b"") > LARGE_STATE_BYTES:
             self._results_due = now + took + RESULTS_SECONDS
         self.commits += 1
         council.saved()
         self._council_state = council_state
-        self._after_commit(writes, turn)
+        self._after_commit(writes, this_round)
 
-    def _after_commit(self, writes: LedgerWrites, turn: Turn) -> None:
+    def _after_commit(self, writes: LedgerWrites, this_round: LeaderRound) -> None:
         """Take over what was committed, count it and log it."""
         verdicts = self._state.verdicts | {
             (verdict.subject, verdict.incarnation): verdict.version_before + 1
@@ -654,18 +661,18 @@ class Leader:
         self._records = writes.records
         self._drop_old_records()
         self._recovery_times.watch(self._records)
-        apply_changes(self._actions, turn.waits)
+        apply_changes(self._actions, this_round.waits)
         self._actions |= {row.decision_id: row for row in writes.outbox}
-        for result in turn.results:
+        for result in this_round.results:
             row = self._actions.pop(result.decision_id, None)
             if row is not None:
                 self.counts.add_result(row.action, result.outcome)
-        for decision in turn.decisions:
+        for decision in this_round.decisions:
             self._journal.decision(writes.now, decision)
             self.counts.add_decision(decision, self._records)
             if (line := log_line(decision)) is not None:
                 log.info("decision", **line)
-        for command in turn.commands:
+        for command in this_round.commands:
             record = self._records.get(command.event.target)
             if command.event.kind == "false_alarm" and record is not None:
                 self.counts.add_false_alarm(record.fault)

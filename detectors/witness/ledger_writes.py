@@ -1,4 +1,8 @@
-"""Collect the ledger writes of one iteration of the leader, to commit them in one transaction."""
+"""Turn the decisions of one iteration of the leader into one transaction of the ledger.
+
+It has incident updates, audit records, webhooks for the outbox, orders for agents and claims on
+spares. This module also decides when operators are paged, and holds launchers while storage hangs.
+"""
 
 from collections.abc import Mapping
 
@@ -14,11 +18,11 @@ from detectors.ledger.incident_record import (
 )
 from detectors.ledger.protocol import (
     AuditRecord,
+    CommandOrigin,
     Control,
     IncidentWrite,
     LeaderState,
     OrderTo,
-    Origin,
     OutboxRow,
     VerdictWrite,
     encode_body,
@@ -34,15 +38,15 @@ from outrider.incidents import (
     ActionResult,
     Decision,
     IncidentChange,
+    JobOutage,
     OperatorEvent,
+    OutageChange,
     Progress,
     RestartTarget,
-    Standstill,
-    StandstillChange,
     shifted,
 )
+from outrider.outage_text import full_text
 from outrider.signals import Subject
-from outrider.standstill_text import full_text
 
 #: Responses of which operators are notified, also where the actions were refused.
 NOTIFY = ("page", "drain", "restart")
@@ -104,8 +108,8 @@ class LedgerWrites:
                 self._action(decision)
             case Progress():
                 self._progress(decision)
-            case StandstillChange():
-                self._standstill(decision)
+            case OutageChange():
+                self._outage(decision)
             case _:
                 raise TypeError(f"a council must not decide {type(decision).__name__}")
 
@@ -152,7 +156,7 @@ class LedgerWrites:
                 pass
         self._write(record, event.kind, {"who": event.who, "reason": event.reason})
 
-    def add_mark(self, incident: str, name: str, t: float) -> None:
+    def add_milestone(self, incident: str, name: str, t: float) -> None:
         """Add how far a recovery has come (see `incident_record`)."""
         self._write(self.records[incident].with_time(name, t), name, {}, t=t)
 
@@ -172,9 +176,9 @@ class LedgerWrites:
             if incident in self._to_notify or not record.standstills:
                 continue
             if (index := self._paged.get(incident)) is not None:
-                self.outbox[index] = webhook_bodies.with_standstills(self.outbox[index], record)
+                self.outbox[index] = webhook_bodies.with_outages(self.outbox[index], record)
                 continue
-            row = webhook_bodies.standstill_row(record, self.now, self.fence, self._wall)
+            row = webhook_bodies.outage_row(record, self.now, self.fence, self._wall)
             record = record.with_time("page", record.times.get("page", self.now))
             self._write(msgspec.structs.replace(record, notice=row.id), "told", {})
             self.outbox.append(row)
@@ -239,7 +243,7 @@ class LedgerWrites:
         if action.dry_run:
             return
         if spares := sorted({item.to for item in action.replace if item.to}):
-            body = encode_body(Origin(who="council", nodes=tuple(spares)))
+            body = encode_body(CommandOrigin(who="council", nodes=tuple(spares)))
             key = f"{action.job}/{action.decision_id}"
             self.controls.append(
                 Control(kind=MOVED, key=key, body=body, seconds_left=MOVED_SECONDS)
@@ -280,7 +284,7 @@ class LedgerWrites:
             line["gpus"] = len(self._jobs[action.job].slots)
         self._write(record, "refused" if action.refused else "action", line, t=action.t)
 
-    def _standstill(self, change: StandstillChange) -> None:
+    def _outage(self, change: OutageChange) -> None:
         """Write what an incident records of a job. A restart that goes well adds nothing to it."""
         record = self.records.get(change.incident)
         if record is None or record.state not in OPEN:
@@ -302,7 +306,7 @@ class LedgerWrites:
             self._outage_pages_due[change.incident] = None
         self._write(record, "standstill", {"reason": full_text(found)}, t=change.t)
 
-    def _hold_launchers(self, change: StandstillChange, before: Standstill | None) -> None:
+    def _hold_launchers(self, change: OutageChange, before: JobOutage | None) -> None:
         """Keep launchers from restarting a job for as long as it waits for its storage."""
         found = change.standstill
         waits = found is not None and found.reason_code == STORAGE_HANGS

@@ -14,7 +14,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import Metric as Family
 
 from detectors.ledger.incident_record import IncidentRecord
-from detectors.ledger.views import CouncilView, JobStatus, Training
+from detectors.ledger.views import CouncilView, JobStatus, TrainingTotals
 from detectors.witness.node_states import STATES, NodeStates
 from detectors.witness.recent_state import RecentState
 from outrider import __version__
@@ -93,7 +93,7 @@ class Metrics:
             families[name].add_metric(labels, value)
         return [*families.values(), *self._histograms.families()]
 
-    def page(self) -> tuple[bytes, str]:
+    def render(self) -> tuple[bytes, str]:
         """Return the scrape and its content type."""
         encoder, kind = choose_encoder("")
         return encoder(self._registry), kind
@@ -204,10 +204,10 @@ def fleet_state(
     results = Counter("running" if check.order else check.result or "due" for check in checks)
     for result in ("due", "running", "passed", "failed", "unknown"):
         yield "outrider_checked_nodes", (result,), float(results[result])
-    guard = council.recovery.guard
-    yield "outrider_brake", ("mass",), float((guard.hold_until or 0.0) > now)
-    yield "outrider_brake", ("blind",), float(guard.blind)
-    yield "outrider_brake", ("paused",), float(guard.paused)
+    limiter = council.recovery.guard
+    yield "outrider_brake", ("mass",), float((limiter.hold_until or 0.0) > now)
+    yield "outrider_brake", ("blind",), float(limiter.blind)
+    yield "outrider_brake", ("paused",), float(limiter.paused)
 
 
 def coverage_readings(coverage: Coverage) -> Iterable[Reading]:
@@ -227,7 +227,7 @@ def job_state(
     jobs: Mapping[str, JobStatus], recent: RecentState, records: Records
 ) -> Iterable[Reading]:
     """Yield whether training runs, and each job's goodput, time-outs and loader stalls."""
-    training = Training.of(jobs.values())
+    training = TrainingTotals.of(jobs.values())
     yield "outrider_training_gpus", ("running",), float(training.gpus_running)
     yield "outrider_training_gpus", ("idle",), float(training.gpus_idle)
     stalls = Counter(

@@ -36,9 +36,9 @@ NOT_FROM_AGENTS: Final = frozenset(
     {"heartbeat", "power", "maintenance", "witness", "node_report", "metrics_store", "suspension"}
 )
 #: Sources that only witnesses, operators and the configuration have.
-NOT_OF_AGENTS: Final = frozenset({"operator", "witness", "site"})
+RESERVED_SOURCES: Final = frozenset({"operator", "witness", "site"})
 #: Sources whose signals come from the processes of a node's users.
-OF_USERS: Final = frozenset({"launcher", "sdk", "page", "agent", "processes"})
+USER_SOURCES: Final = frozenset({"launcher", "sdk", "page", "agent", "processes"})
 #: Kinds that are read in a log, which may be that of all ranks of a job.
 READ_IN_LOGS: Final = frozenset({"step", "collective_timeout", "collective_error", "rank_error"})
 #: How long a signal waits for the members of its job, seconds. Agents report membership at once.
@@ -215,7 +215,7 @@ class NodeRights:
     def _is_of_other_user(self, signal: Signal) -> bool:
         """Return whether a signal comes from another user than its job's, on another node."""
         name, node = signal.job, signal.node
-        if name is None or node is None or signal.source not in OF_USERS:
+        if name is None or node is None or signal.source not in USER_SOURCES:
             return False
         if not (members := self._members(name)) or node in members:
             return False
@@ -471,7 +471,7 @@ def of_node(signal: Signal, node: str) -> Signal | None:
 
     It speaks about its own node; only an answer to a probe is about another one.
     """
-    if signal.kind in NOT_FROM_AGENTS or signal.source in NOT_OF_AGENTS:
+    if signal.kind in NOT_FROM_AGENTS or signal.source in RESERVED_SOURCES:
         return None
     if signal.witness is not None or signal.job == "":
         return None

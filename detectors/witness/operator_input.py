@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from typing import Any, Final, cast
 
-from detectors.ledger.protocol import Control, Ledger, Origin, encode_body
+from detectors.ledger.protocol import CommandOrigin, Control, Ledger, encode_body
 from outrider.incidents import OperatorEvent
 
 
@@ -38,21 +38,21 @@ RELEASED_SECONDS: Final = 60.0
 MOVED: Final = "moved"
 MOVED_SECONDS: Final = 3600.0
 #: Who ends a maintenance window that ends by itself.
-EXPIRED: Final = Origin(who="council", reason="its time is over")
+EXPIRED: Final = CommandOrigin(who="council", reason="its time is over")
 
 #: Lasting commands in force, by kind and key.
 InForce = dict[tuple[str, str], Control]
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class CouncilCommand:
     """A command for the council. `entry`: the ledger's entry to delete when it is carried out."""
 
     event: OperatorEvent
     entry: Control | None = None
 
 
-async def put_command(ledger: Ledger, kind: str, target: str, origin: Origin) -> None:
+async def put_command(ledger: Ledger, kind: str, target: str, origin: CommandOrigin) -> None:
     """Write a command that is carried out once."""
     seconds = RESTART_SECONDS if kind in JOB_COMMANDS else ONCE_SECONDS
     command = Control(kind=kind, key=target, body=encode_body(origin), seconds_left=seconds)
@@ -61,14 +61,14 @@ async def put_command(ledger: Ledger, kind: str, target: str, origin: Origin) ->
         await ledger.put_control(replace(command, kind=RELEASED, seconds_left=RELEASED_SECONDS))
 
 
-def read_commands(controls: list[Control], before: InForce) -> tuple[list[Command], InForce]:
+def read_commands(controls: list[Control], before: InForce) -> tuple[list[CouncilCommand], InForce]:
     """Return the commands given since the last call, and the lasting ones in force now.
 
     These are single commands, and lasting ones that began, ended, or were given again by someone
     else or for another reason.
     """
     commands = [
-        Command(_event(control.kind, control), control)
+        CouncilCommand(_event(control.kind, control), control)
         for control in controls
         if control.kind in ONCE
     ]
@@ -81,12 +81,12 @@ def read_commands(controls: list[Control], before: InForce) -> tuple[list[Comman
     for control_key, end in ends.items():
         # Otherwise the end was written and the command itself is about to be deleted.
         if control_key not in in_force or in_force[control_key].number > end.number:
-            commands.append(Command(_event(end.kind, end), end))
+            commands.append(CouncilCommand(_event(end.kind, end), end))
     for control_key, control in before.items():
         if control_key not in in_force and control_key not in ends:
-            origin = EXPIRED if control.kind == "maintenance" else Origin()
+            origin = EXPIRED if control.kind == "maintenance" else CommandOrigin()
             expired = replace(control, body=encode_body(origin))
-            commands.append(Command(_event(LASTING[control.kind].end, expired)))
+            commands.append(CouncilCommand(_event(LASTING[control.kind].end, expired)))
     for control_key, control in in_force.items():
         known = before.get(control_key)
         if (
@@ -94,7 +94,7 @@ def read_commands(controls: list[Control], before: InForce) -> tuple[list[Comman
             or known.body != control.body
             or (control_key in ends and control.number > ends[control_key].number)
         ):
-            commands.append(Command(_event(LASTING[control.kind].begin, control)))
+            commands.append(CouncilCommand(_event(LASTING[control.kind].begin, control)))
     return commands, in_force
 
 

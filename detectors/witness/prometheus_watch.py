@@ -15,7 +15,7 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from detectors.prometheus.answers import Series
+from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.client import Store, StoreError
 from detectors.prometheus.exporter_gaps import (
     KINDS_OF,
@@ -26,14 +26,14 @@ from detectors.prometheus.exporter_gaps import (
     unseen_faults,
 )
 from detectors.prometheus.gpu_signals import SOURCE
-from detectors.prometheus.labels import Target
+from detectors.prometheus.labels import ScrapeTarget
 from detectors.prometheus.name_conflicts import name_conflict
 from detectors.prometheus.node_names import NodeNames
 from detectors.prometheus.node_signals import NodeSignals
 from detectors.prometheus.samples import SampleReader
-from detectors.prometheus.screens import GpuLimits, Screen, screens
+from detectors.prometheus.screening_queries import GpuLimits, ScreeningQuery, screens
 from detectors.prometheus.survey import Survey, learn_machines, probe_machines, probe_times, survey
-from detectors.prometheus.tracks import Reading
+from detectors.prometheus.tracks import SampledSignal
 from outrider.catalogue.codes import CodeBook
 from outrider.cli.plurals import counted
 from outrider.config.detection import ReadingLimits
@@ -74,7 +74,7 @@ class _Node:
     """
 
     signals: NodeSignals
-    targets: set[Target] = field(default_factory=set)
+    targets: set[ScrapeTarget] = field(default_factory=set)
     lasting: dict[object, Signal] = field(default_factory=dict)
     expected: dict[str, set[str]] = field(default_factory=dict)
     trouble: str = ""
@@ -117,7 +117,7 @@ class PrometheusWatch:
         self._samples = SampleReader(self._store)
         self._names = NodeNames(fleet.nodes, section.node_label)
         #: The targets that `_names` contains, and when it has to be made again, seconds since 1970.
-        self._named: set[Target] = set()
+        self._named: set[ScrapeTarget] = set()
         self._names_due = -math.inf
         self._limits = GpuLimits(slow_ratio, hot_celsius)
         self._clock = clock
@@ -126,7 +126,7 @@ class PrometheusWatch:
         self._codes = codes or CodeBook()
         self._nodes = {entry.node: _Node(NodeSignals(entry.node, entry)) for entry in fleet.nodes}
         #: The last number of each screen for each target; None before the first reading.
-        self._numbers: dict[str, dict[Target, float]] | None = None
+        self._numbers: dict[str, dict[ScrapeTarget, float]] | None = None
         #: Nodes that a screen has marked, and those that were never read.
         self._marked: dict[str, None] = {}
         self._unread: dict[str, None] = {}
@@ -235,8 +235,8 @@ class PrometheusWatch:
         """Note the nodes that have series, and those with news. Return why a screen failed."""
         error = ""
         before = self._numbers or {}
-        numbers: dict[str, dict[Target, float]] = {}
-        answered: list[Screen] = []
+        numbers: dict[str, dict[ScrapeTarget, float]] = {}
+        answered: list[ScreeningQuery] = []
         for screen in screens(found.metrics, found.labels, WINDOW_SECONDS, self._limits):
             try:
                 result = await self._store.query(screen.expression, wall)
@@ -255,7 +255,7 @@ class PrometheusWatch:
             {target for own in numbers.values() for target in own}, found, wall
         )
         marked = self._unread if self._numbers is None else self._marked
-        targets: dict[str, set[Target]] = defaultdict(set)
+        targets: dict[str, set[ScrapeTarget]] = defaultdict(set)
         expected: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
         for screen in answered:
             last, own = before.get(screen.expression, {}), numbers[screen.expression]
@@ -280,7 +280,7 @@ class PrometheusWatch:
         self._seen = with_gpus or {name for name, own in expected.items() if "host" in own}
         return error
 
-    async def _name_targets(self, targets: set[Target], found: Survey, wall: float) -> None:
+    async def _name_targets(self, targets: set[ScrapeTarget], found: Survey, wall: float) -> None:
         """Find out which node each target is of, if one is new or the names are old."""
         folded = {target.folded() for target in targets}
         if folded <= self._named and wall < self._names_due:
@@ -305,7 +305,7 @@ class PrometheusWatch:
         for name in sorted(names):
             self._judge(self._nodes[name], pieces.get(name, []), wall, seconds)
 
-    def _judge(self, node: _Node, piece: list[Series], wall: float, seconds: int) -> None:
+    def _judge(self, node: _Node, piece: list[ResultSeries], wall: float, seconds: int) -> None:
         """Give the engine the signals of a node's samples of the last `seconds` before `wall`."""
         if conflict := name_conflict(piece):
             node.trouble = conflict
@@ -401,13 +401,13 @@ class PrometheusWatch:
                 found.append(f"state unknown, no agent and no recent series: {_listed(missing)}")
             if waiting := watched & self._seen - seen:
                 found.append(f"state unknown, not read of Prometheus yet: {_listed(waiting)}")
-        found += self._names.doubts(watched)
+        found += self._names.caveats(watched)
         if others := self._seen - self._fleet:
             found.append(f"in Prometheus, but not in [fleet] and not watched: {_listed(others)}")
         return found + [f"Prometheus's answers are incomplete: {x}" for x in self._store.warnings]
 
 
-def _newest(readings: list[Reading]) -> list[Reading]:
+def _newest(readings: list[SampledSignal]) -> list[SampledSignal]:
     """Keep all events and changes, but only the last value of each counter and gauge.
 
     The rules take rates from the times at which signals arrive.

@@ -13,18 +13,18 @@ from typing import Any, Final
 
 import msgspec
 
-from detectors.core.table_shares import eviction_candidates
+from detectors.core.table_quotas import eviction_candidates
 from detectors.ledger.views import JobStatus
 from detectors.witness.chart_data import ErrorSeries, GaugeSeries, HighestCosts, RankWork, finite
 from detectors.witness.job_descriptions import Slots
 from detectors.witness.job_membership import RANK_SOURCES
 from outrider.fleet import Fleet
-from outrider.incidents import RESTARTING, Standstill
+from outrider.incidents import RESTARTING, JobOutage
 from outrider.protocol.restart_summaries import NodeRanks
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.protocol.wire import Heartbeat
 from outrider.rank_environment import is_earlier_start, is_later_start
-from outrider.signals import Signal, as_figure, is_writing
+from outrider.signals import Signal, as_metric_value, is_writing
 from outrider.system.clock import Clock
 
 #: Steps kept of one job: enough for a plot as wide as a screen; older ones are thinned out.
@@ -42,7 +42,7 @@ WATCHED_READINGS_MAX = 256
 CHARTED_NODES_MAX = 256
 CHARTED_GPUS_MAX = 16
 #: Starts, snapshots and exits kept of one job.
-MARKS_MAX = 200
+JOB_EVENTS_MAX = 200
 #: How long a job that is not running is shown, by state, seconds: a failed one may be started
 #: again, and the nodes of one that is not heard may come back.
 KEPT_SECONDS = {"ended": 600.0, "failed": 3600.0, "unknown": 3600.0}
@@ -81,7 +81,7 @@ class StepPoint:
     step_s: float | None
 
 
-class JobMark(msgspec.Struct, kw_only=True):
+class JobEvent(msgspec.Struct, kw_only=True):
     """A start, snapshot or exit in a job's history; `count`: reports of the same."""
 
     wall: float
@@ -123,7 +123,7 @@ class JobHistory:
     shed: int = 0
     work: RankWork = field(default_factory=RankWork)
     costs: HighestCosts = field(default_factory=HighestCosts)
-    marks: deque[JobMark] = field(default_factory=lambda: deque(maxlen=MARKS_MAX))
+    events: deque[JobEvent] = field(default_factory=lambda: deque(maxlen=JOB_EVENTS_MAX))
     exits: dict[int, Any] = field(default_factory=dict)
     timeouts: Counter[str] = field(default_factory=Counter)
     ended_t: float | None = None
@@ -144,13 +144,13 @@ class JobHistory:
         """`running`, `ended`, `failed` or `unknown`: silent without having ended."""
         return self.ended or ("running" if self.unheard_since is None else "unknown")
 
-    def shown_state(self, standstill: Standstill | None) -> str:
+    def shown_state(self, outage: JobOutage | None) -> str:
         """Return `state`, or `standing` or `restarting` if the leader has found that it is down."""
-        if standstill is None or self.ended is not None:
+        if outage is None or self.ended is not None:
             return self.state
-        return "restarting" if standstill.reason_code == RESTARTING else "standing"
+        return "restarting" if outage.reason_code == RESTARTING else "standing"
 
-    def standstill(self, standing: Mapping[str, Standstill]) -> Standstill | None:
+    def outage(self, standing: Mapping[str, JobOutage]) -> JobOutage | None:
         """Return the outage of the job's present attempt, if it is among `standing`."""
         found = standing.get(self.job)
         return found if found is not None and found.attempt == self.attempt else None
@@ -327,7 +327,7 @@ class RecentState:
         self._update_silent_nodes()
         return [history for history in reversed(self.jobs.values()) if history.slots]
 
-    def job_states(self, standing: Mapping[str, Standstill] | None = None) -> dict[str, JobStatus]:
+    def job_states(self, standing: Mapping[str, JobOutage] | None = None) -> dict[str, JobStatus]:
         """Return the state of each listed job. `standing`: the jobs that are down."""
         standing = standing or {}
         now = self._clock.monotonic()
@@ -337,9 +337,9 @@ class RecentState:
                 ranks=len(history.slots),
                 ended=history.ended,
                 spares=history.spares,
-                state=history.shown_state(history.standstill(standing)),
-                standstill=history.standstill(standing) or msgspec.UNSET,
-                saving=(history.ended is None and history.costs.highest()) or msgspec.UNSET,
+                state=history.shown_state(history.outage(standing)),
+                standstill=history.outage(standing) or msgspec.UNSET,
+                saving=(history.ended is None and history.costs.maximum()) or msgspec.UNSET,
                 heard_s=(
                     round(now - history.heard_t, 1) if math.isfinite(history.heard_t) else None
                 ),
@@ -498,7 +498,7 @@ class RecentState:
             history.costs = HighestCosts()
             history.ended_t = None
             history.forgotten = False
-            history.marks.append(self._add_job_event("attempt", None, str(attempt)))
+            history.events.append(self._add_job_event("attempt", None, str(attempt)))
         return True
 
     @staticmethod
@@ -527,7 +527,7 @@ class RecentState:
         if signal.rank is not None:
             history.work.add(signal.rank, len(history.slots), step, wall, signal.data)
         history.costs.add(wall, signal.data)
-        loss = as_figure(signal.data.get("loss"))
+        loss = as_metric_value(signal.data.get("loss"))
         if step < history.step and history.phase == "end":
             history.step = -1
         if step <= history.step:
@@ -552,19 +552,19 @@ class RecentState:
             text = str(signal.data.get("state", ""))
         else:
             text = str(signal.data.get("reason") or signal.value)
-        for mark in islice(reversed(history.marks), 4):
-            if (mark.kind, mark.text, mark.step) == (signal.kind, text, signal.value):
-                mark.count += count
+        for event in islice(reversed(history.events), 4):
+            if (event.kind, event.text, event.step) == (signal.kind, text, signal.value):
+                event.count += count
                 return
         cause = str(signal.data.get("cause", ""))
-        history.marks.append(
+        history.events.append(
             self._add_job_event(signal.kind, signal.value, text, cause, signal.rank)
         )
 
     def _add_job_event(
         self, kind: str, step: Any, text: str, cause: str = "", rank: int | None = None
-    ) -> JobMark:
-        return JobMark(
+    ) -> JobEvent:
+        return JobEvent(
             wall=self._clock.wall(), kind=kind, step=step, text=text, cause=cause, rank=rank
         )
 

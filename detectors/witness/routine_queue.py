@@ -22,7 +22,7 @@ from outrider.signals import NUMBER, Signal
 TIME_SHARE: Final = 0.5
 BURST_SECONDS: Final = 0.1
 #: Signals of one node that wait, nodes of which any wait, and jobs whose step is known.
-OF_NODE_MAX: Final = 256
+PER_NODE_MAX: Final = 256
 NODES_MAX: Final = 65_536
 JOBS_MAX: Final = 10_000
 #: How long `status` warns after a signal was shed, seconds.
@@ -86,7 +86,7 @@ class RoutineQueue:
             self.shed += len(about)
             self._shed_t = signal.t
         waiting[key] = signal
-        if len(waiting) > OF_NODE_MAX or len(self._waiting) > NODES_MAX:
+        if len(waiting) > PER_NODE_MAX or len(self._waiting) > NODES_MAX:
             self._release(origin)
 
     def advance(self) -> None:

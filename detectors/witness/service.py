@@ -35,7 +35,7 @@ from detectors.ledger.views import (
     CouncilView,
     OutOfService,
     SiteStatus,
-    Training,
+    TrainingTotals,
     WitnessStatus,
     read_leader_state,
     read_view,
@@ -50,11 +50,11 @@ from detectors.witness.api import (
     trial_heartbeats,
 )
 from detectors.witness.api.agent_protocol import AgentConnections
-from detectors.witness.api.server import Access, Pages, serve
+from detectors.witness.api.server import Access, HttpRoutes, serve
 from detectors.witness.bmc_sensors import BmcSensors
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.fleet_follower import FleetFollower
-from detectors.witness.heartbeat_receiver import TURN_MAX, HeartbeatReceiver
+from detectors.witness.heartbeat_receiver import DATAGRAMS_PER_ITERATION, HeartbeatReceiver
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.leader import Leader
 from detectors.witness.local_state.acknowledged import AcknowledgedStore
@@ -122,7 +122,7 @@ FORGED_SECONDS = 60.0
 #: How long the ledger records that a job is over, seconds.
 OVER_SECONDS = 3600.0
 #: How often the jobs that are down are read, seconds; jobs are forgotten after an hour.
-STANDING_SECONDS = 20.0
+OUTAGE_REFRESH_SECONDS = 20.0
 #: Open incidents in `status`.
 STATUS_INCIDENTS_MAX = 50
 
@@ -229,7 +229,7 @@ class Witness:
         access = Access.from_section(security, self.node_keys)
         access.node_certificates = bool(self.member.tls_node_ca)
         self._clusters = _clusters_of_teams(config)
-        self.pages = Pages(
+        self.routes = HttpRoutes(
             access,
             config,
             self.ledger,
@@ -238,7 +238,7 @@ class Witness:
             self.history,
             name,
         )
-        self.coverage = self.pages.coverage
+        self.coverage = self.routes.coverage
         self.coverage.store_gaps = self.prometheus.gaps if self.prometheus else None
         self.order_board = OrderBoard(self.ledger)
         self.receiver: HeartbeatReceiver | None = None
@@ -273,7 +273,7 @@ class Witness:
             stack.push_async_callback(self.power.close)
             stack.push_async_callback(self.sensors.close)
             stack.push_async_callback(self.history.close)
-            stack.push_async_callback(self.pages.leader_history.close)
+            stack.push_async_callback(self.routes.leader_history.close)
             await self._recall()
             await self._listen(stack)
             self.recent_state.started_t = self.clock.monotonic()
@@ -300,7 +300,7 @@ class Witness:
                     group.create_task(self._keep_running(self.follower.run))
                 if self._clusters:
                     group.create_task(
-                        teams.follow_namespaces(self.pages.namespaces, self._clusters)
+                        teams.follow_namespaces(self.routes.namespaces, self._clusters)
                     )
 
     async def _keep_running(self, part: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -349,7 +349,7 @@ class Witness:
             self.member.bind_address,
             self.member.http_port,
             self.tls,
-            self.pages.connections,
+            self.routes.connections,
             self.agent_connections.protocol,
         )
         stack.callback(self.agent_connections.close)
@@ -368,7 +368,7 @@ class Witness:
     def _application(self) -> web.Application:
         metrics = Metrics(self._readings, self.leader.counts.histograms)
         routes = agents.add_routes(
-            self.pages,
+            self.routes,
             self.intake,
             self._on_signal,
             self.order_board,
@@ -378,16 +378,16 @@ class Witness:
             self.engine.when_stored,
             self.routine,
         )
-        self.agent_connections = AgentConnections(self.pages, routes, self.section.batch_bytes_max)
-        operators.add_routes(self.pages, metrics, lambda: self._fleet, self._policy)
-        reports.add_routes(self.pages)
-        coverage.add_route(self.pages)
-        trial_heartbeats.add_route(self.pages, self._trial_outcome)
+        self.agent_connections = AgentConnections(self.routes, routes, self.section.batch_bytes_max)
+        operators.add_routes(self.routes, metrics, lambda: self._fleet, self._policy)
+        reports.add_routes(self.routes)
+        coverage.add_route(self.routes)
+        trial_heartbeats.add_route(self.routes, self._trial_outcome)
         account = self.config.get(SecuritySection).enroll_account
         if account and self.node_keys is not None:
-            enrollment.add_route(self.pages, self.node_keys, account)
-        self.pages.add_extensions()
-        return self.pages.application(self.section.batch_bytes_max)
+            enrollment.add_route(self.routes, self.node_keys, account)
+        self.routes.add_extensions()
+        return self.routes.application(self.section.batch_bytes_max)
 
     def _on_heartbeats(self, beats: list[Heartbeat]) -> None:
         self.recent_state.on_heartbeats(beats)
@@ -397,7 +397,7 @@ class Witness:
         """Handle what an agent has sent; a summary as a whole, where that changes nothing."""
         is_whole = signal.kind in (STEPS, RANKS) and self.rights.admits_whole(sender, signal)
         whole = signal.kind if is_whole else None
-        if whole == STEPS and (steps := self.engine.note_steps(signal)) is not None:
+        if whole == STEPS and (steps := self.engine.record_steps_fast_path(signal)) is not None:
             self.store.add_signal(steps.first)
             self.recent_state.on_node_steps(steps)
         elif whole == RANKS and (ranks := self.engine.observe_ranks(signal)) is not None:
@@ -440,7 +440,9 @@ class Witness:
                 self.engine.note_stall(self.lag_seconds)
                 log.warning("own_stall", seconds=round(self.lag_seconds, 3), drained=drained)
             elif self.receiver is not None and deadline is not None and deadline <= now:
-                self.receiver.read(TURN_MAX)  # no node is late for a pause of the reader
+                self.receiver.read(
+                    DATAGRAMS_PER_ITERATION
+                )  # no node is late for a pause of the reader
             for signal in self.rights.advance(now):
                 self._on_signal(signal)
             self.routine.advance()
@@ -460,7 +462,7 @@ class Witness:
         """Wake everything that waits for changes of the ledger."""
         while True:
             if await self.ledger.changed(1.0):
-                self.pages.news.set()
+                self.routes.news.set()
             self.leader.wake.set()
             try:
                 await self.order_board.refresh()
@@ -473,8 +475,8 @@ class Witness:
         now = self.clock.monotonic()
         if now >= self._down_jobs_due:
             council = read_leader_state((await self.ledger.leader_state()).council)
-            self._down_jobs = self.history.standing = council.awaited(now)
-            self._down_jobs_due = now + STANDING_SECONDS
+            self._down_jobs = self.history.down_jobs = council.awaited(now)
+            self._down_jobs_due = now + OUTAGE_REFRESH_SECONDS
             self.history.coverage.add(self.coverage.summary(council), self.clock.wall())
         for job in self.recent_state.pop_ended(self._down_jobs):
             over = self.engine.forget_job(job)
@@ -569,9 +571,9 @@ class Witness:
         still_open = [incident for incident in incidents if incident.state in OPEN]
         leader = await self.ledger.holder("leader")
         council = read_leader_state((await self.ledger.leader_state()).council)
-        jobs = await self.pages.leader_history.job_statuses(council)
+        jobs = await self.routes.leader_history.job_statuses(council)
         states = self._node_states((incident.view() for incident in still_open), council)
-        refused = self.pages.refused
+        refused = self.routes.refused
         if self.receiver is not None:
             refused = self.receiver.refused + refused + self.rights.refused
         return SiteStatus(
@@ -588,7 +590,7 @@ class Witness:
             coverage=self.coverage.summary(council),
             spares=states.free_spares(),
             jobs=jobs,
-            training=Training.of(jobs.values()),
+            training=TrainingTotals.of(jobs.values()),
             incidents=dict(Counter(incident.state for incident in incidents)),
             open=[
                 operators.with_approval(incident, self._policy)
@@ -691,7 +693,7 @@ class Witness:
             return
         council, records = known
         now = self.clock.monotonic()
-        jobs = self.history.job_states(council.standing(now, self.clock.wall()))
+        jobs = self.history.job_states(council.down_jobs(now, self.clock.wall()))
         yield from open_incidents(records, self._fleet)
         yield from fleet_state(
             self._fleet, self._node_states(records.values(), council), council, now

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from detectors.core.table_shares import eviction_candidates
+from detectors.core.table_quotas import eviction_candidates
 from detectors.ledger.protocol import OutboxRow
 from outrider.config.policy import Policy
 from outrider.incidents import Replace

@@ -19,9 +19,9 @@ from outrider.incidents import (
     RestartTarget,
     SnapshotTarget,
 )
+from outrider.outage_text import full_text
 from outrider.protocol.wire import JsonObject, Order, rank_ranges
 from outrider.signals import Subject
-from outrider.standstill_text import full_text
 
 #: Action -> webhook type (docs/reference/contracts.md).
 TYPES: Final[dict[ActionName, str]] = {
@@ -91,7 +91,7 @@ def confirmed_row(
     return _notice(record, fence, wall, notice_id(change.incident), "page", TYPES["page"])
 
 
-def standstill_row(record: IncidentRecord, now: float, fence: int, wall: float) -> OutboxRow:
+def outage_row(record: IncidentRecord, now: float, fence: int, wall: float) -> OutboxRow:
     """Return a further notice of an incident whose job is down. `now`: the ledger's clock."""
     name = f"{record.incident}.stands.{round(now * 1000)}"
     return _notice(record, fence, wall, name, "page", TYPES["page"])
@@ -106,7 +106,7 @@ def resolved_row(
     return _notice(record, fence, wall, name, "resolved", "incident.resolved", after=after)
 
 
-def with_standstills(page: OutboxRow, record: IncidentRecord) -> OutboxRow:
+def with_outages(page: OutboxRow, record: IncidentRecord) -> OutboxRow:
     """Return the webhook of a page with a reason that begins with the jobs that are down."""
     message = json.loads(page.body)
     message["data"]["reason"] = _page_reason(record)

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from drills.accelerator import memory
-from drills.accelerator.engine import Command, CommandQueue, Mark
+from drills.accelerator.engine import CommandQueue, QueueCommand, QueuePosition
 from drills.accelerator.errors import ErrorCode
 from drills.accelerator.runtime import RUNTIME
 
@@ -52,7 +52,7 @@ class Communicator:
         self.is_aborted = False
         self.transport = transport
         self._queues: dict[Hashable, CommandQueue] = {}
-        self._last: dict[Hashable, Mark] = {}
+        self._last: dict[Hashable, QueuePosition] = {}
 
     def launch(self, collective: Collective, *, is_async: bool) -> CommandQueue:
         """Queue a collective behind the current stream's work, and return the queue that has it.
@@ -74,8 +74,8 @@ class Communicator:
         # All ranks must begin the collectives of a group in one order, on whichever streams.
         before = self._last.get(collective.peer)
         commands = [
-            Command(f"{collective.name} begins", kernel.begin, after=before),
-            Command(collective.name, kernel.end, until=kernel.is_over, needs_peers=True),
+            QueueCommand(f"{collective.name} begins", kernel.begin, after=before),
+            QueueCommand(collective.name, kernel.end, until=kernel.is_over, needs_peers=True),
         ]
         event = RUNTIME.launch(queue, commands)
         if not RUNTIME.capture_of(queue):

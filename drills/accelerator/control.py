@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from drills.accelerator import memory
-from drills.accelerator.engine import Command
+from drills.accelerator.engine import QueueCommand
 from drills.accelerator.errors import ErrorCode
 from drills.accelerator.pinned import PINNED
 from drills.accelerator.runtime import RUNTIME, HostWait
@@ -22,7 +22,7 @@ class Hold:
     def __init__(self, stream: Stream | None = None) -> None:
         self._is_released = False
         queue = RUNTIME.current_queue() if stream is None else stream.queue
-        RUNTIME.engine.submit(queue, Command("hold", until=lambda: self._is_released))
+        RUNTIME.engine.submit(queue, QueueCommand("hold", until=lambda: self._is_released))
 
     def release(self) -> None:
         """Let the stream continue. For any thread."""
@@ -48,7 +48,7 @@ def peek(tensor: Any) -> Any:
 
 def fail(code: ErrorCode = ErrorCode.ILLEGAL_ADDRESS) -> None:
     """Queue a kernel that leaves a sticky error when the current stream comes to it."""
-    command = Command("fault", lambda: RUNTIME.engine.fail(code))
+    command = QueueCommand("fault", lambda: RUNTIME.engine.fail(code))
     RUNTIME.engine.submit(RUNTIME.current_queue(), command)
 
 

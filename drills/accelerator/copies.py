@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from drills.accelerator import memory
-from drills.accelerator.engine import Command
+from drills.accelerator.engine import QueueCommand
 from drills.accelerator.pinned import PINNED
 from drills.accelerator.runtime import RUNTIME
 
@@ -74,4 +74,4 @@ def _between_devices(source: Any, target: Any) -> None:
 
 
 def _launch(queue: Any, target: Any, source: Any) -> None:
-    RUNTIME.launch(queue, [Command("copy", lambda: target.copy_(source))])
+    RUNTIME.launch(queue, [QueueCommand("copy", lambda: target.copy_(source))])

@@ -18,7 +18,7 @@ import torch
 from drills.accelerator.errors import ErrorCode, device_error
 
 
-class Mark(NamedTuple):
+class QueuePosition(NamedTuple):
     """The first `position` commands of a queue."""
 
     queue: "CommandQueue"
@@ -29,20 +29,20 @@ class Mark(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class QueueCommand:
     """An entry of a queue.
 
     Attributes:
         run: called on the engine's thread.
         after: work of another queue that must be finished first.
-        until: the command is not run before this returns true; see `Engine.changing`.
+        until: the command is not run before this returns true; see `DeviceEngine.changing`.
         needs_peers: `until` depends on other processes.
         on_launch: called on the host at each launch, also at each replay of a graph.
     """
 
     name: str
     run: Callable[[], object] | None = None
-    after: Mark | None = None
+    after: QueuePosition | None = None
     until: Callable[[], bool] | None = None
     needs_peers: bool = False
     on_launch: Callable[[], object] | None = None
@@ -64,23 +64,23 @@ class CommandQueue:
     launched: int = 0
     finished: int = 0
     limit: int = sys.maxsize
-    pending: deque[Command] = field(default_factory=deque, repr=False)
+    pending: deque[QueueCommand] = field(default_factory=deque, repr=False)
 
-    def end(self) -> Mark:
+    def end(self) -> QueuePosition:
         """Return an event that follows all that was launched until now."""
-        return Mark(self, self.launched)
+        return QueuePosition(self, self.launched)
 
 
 class _Request(NamedTuple):
     """A sleeping thread. A patient request keeps sleeping while its events cannot be reached."""
 
-    marks: tuple[Mark, ...]
+    positions: tuple[QueuePosition, ...]
     is_patient: bool
     is_bounded: bool
     answer: Any
 
 
-class Engine:
+class DeviceEngine:
     """Executes the queues of all devices of this process.
 
     Attributes:
@@ -89,7 +89,7 @@ class Engine:
 
     def __init__(self) -> None:
         self.queues: list[CommandQueue] = []
-        self.trace: Callable[[CommandQueue, Command], object] | None = None
+        self.trace: Callable[[CommandQueue, QueueCommand], object] | None = None
         self._changed = threading.Condition()
         self._requests: list[_Request] = []
         self._failure: tuple[ErrorCode, str] | None = None
@@ -105,7 +105,7 @@ class Engine:
             self.queues.append(CommandQueue(device, number, communicates))
             return self.queues[-1]
 
-    def submit(self, queue: CommandQueue, command: Command) -> Mark:
+    def submit(self, queue: CommandQueue, command: QueueCommand) -> QueuePosition:
         """Append a command, and return the event behind it."""
         with self._changed:
             queue.pending.append(command)
@@ -126,13 +126,13 @@ class Engine:
         with self.changing():
             self._is_paused = is_paused
 
-    def wait(self, *marks: Mark) -> None:
+    def wait(self, *positions: QueuePosition) -> None:
         """Sleep until the events have passed or the device has failed."""
-        self._request(marks, is_patient=True, is_bounded=False)
+        self._request(positions, is_patient=True, is_bounded=False)
 
-    def advance(self, *marks: Mark, is_bounded: bool = False) -> None:
+    def advance(self, *positions: QueuePosition, is_bounded: bool = False) -> None:
         """Run towards the events, and return when they have passed or nothing more can be run."""
-        self._request(marks, is_patient=False, is_bounded=is_bounded)
+        self._request(positions, is_patient=False, is_bounded=is_bounded)
 
     def fail(self, code: ErrorCode, detail: str = "") -> None:
         """Run nothing more, and let every later `check` raise.
@@ -151,8 +151,10 @@ class Engine:
         if self._failure:
             raise device_error(*self._failure)
 
-    def _request(self, events: tuple[Mark, ...], *, is_patient: bool, is_bounded: bool) -> None:
-        if all(map(Mark.has_passed, events)):
+    def _request(
+        self, events: tuple[QueuePosition, ...], *, is_patient: bool, is_bounded: bool
+    ) -> None:
+        if all(map(QueuePosition.has_passed, events)):
             return
         # A thread that waits for a GPU is inside C++, where Python runs no signal handler. A wait
         # for a torch future has the same property; a wait for a lock of Python has not.
@@ -202,7 +204,7 @@ class Engine:
                 candidates = [] if self._is_paused or self._failure else self._ready_queues()
                 for request in list(self._requests):
                     needed = None if self._failure else self._needed(request)
-                    is_over = self._failure or all(map(Mark.has_passed, request.marks))
+                    is_over = self._failure or all(map(QueuePosition.has_passed, request.positions))
                     if is_over or (needed is None and not request.is_patient):
                         self._requests.remove(request)
                         request.answer.set_result(None)
@@ -219,7 +221,9 @@ class Engine:
 
     def _needed(self, request: _Request) -> CommandQueue | None:
         """Return a queue whose first command is ready, and brings a request nearer to its end."""
-        first = [_first_needed(event.queue) for event in request.marks if not event.has_passed()]
+        first = [
+            _first_needed(event.queue) for event in request.positions if not event.has_passed()
+        ]
         if request.is_patient and any(queue.pending[0].needs_peers for queue in first):
             # The peers may in turn be waiting for something that this process has queued.
             first += [
@@ -240,6 +244,6 @@ def _first_needed(queue: CommandQueue) -> CommandQueue:
     return queue
 
 
-def _is_ready(command: Command) -> bool:
+def _is_ready(command: QueueCommand) -> bool:
     is_next = command.after is None or command.after.has_passed()
     return is_next and (command.until is None or command.until())

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import torch
 
-from drills.accelerator.engine import Command
+from drills.accelerator.engine import QueueCommand
 from drills.accelerator.runtime import DEVICE_COUNT
 
 GENERATORS: Final = tuple(torch.Generator() for _ in range(DEVICE_COUNT))
@@ -20,7 +20,7 @@ GENERATORS: Final = tuple(torch.Generator() for _ in range(DEVICE_COUNT))
 
 def random_command(
     name: str, generator: Any, run: Callable[[Any], object], draw: Callable[[Any], object]
-) -> Command:
+) -> QueueCommand:
     """Return the command of a kernel that takes a generator.
 
     Args:
@@ -33,7 +33,7 @@ def random_command(
         states.append(generator.get_state())
         draw(generator)
 
-    return Command(
+    return QueueCommand(
         name, lambda: run(torch.Generator().set_state(states.popleft())), on_launch=reserve
     )
 

@@ -6,9 +6,9 @@ Sources: `torch.accelerator.Graph`; `cudaGraphLaunch` and `cudaThreadExchangeStr
 
 import torch
 
-from drills.accelerator.engine import Command
+from drills.accelerator.engine import QueueCommand
 from drills.accelerator.errors import ErrorCode, device_error
-from drills.accelerator.runtime import RUNTIME, Capture
+from drills.accelerator.runtime import RUNTIME, GraphCapture
 
 _MODES = ("default", "global", "thread_local", "relaxed")
 
@@ -26,8 +26,8 @@ class Graph:
         if capture_error_mode not in _MODES:
             raise ValueError(f"capture_error_mode is one of {', '.join(_MODES)}")
         self._mode = "global" if capture_error_mode == "default" else capture_error_mode
-        self._capture: Capture | None = None
-        self._commands: list[Command] | None = None
+        self._capture: GraphCapture | None = None
+        self._commands: list[QueueCommand] | None = None
         self._device = 0
 
     def capture_begin(self) -> None:
@@ -38,7 +38,7 @@ class Graph:
         if self._capture or self._commands is not None or RUNTIME.capture_of(queue):
             raise RuntimeError("this graph or this stream has a capture already")
         self._device = queue.device
-        self._capture = Capture(self._mode, {queue})
+        self._capture = GraphCapture(self._mode, {queue})
         RUNTIME.captures.append(self._capture)
 
     def capture_end(self) -> None:

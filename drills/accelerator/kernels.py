@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import torch
 
 from drills.accelerator import memory
-from drills.accelerator.engine import Command, CommandQueue
+from drills.accelerator.engine import CommandQueue, QueueCommand
 from drills.accelerator.generators import GENERATORS, random_command
 from drills.accelerator.runtime import RUNTIME
 
@@ -144,7 +144,7 @@ class Kernel:
 
     def _command(
         self, given: dict[str, object], new: list[Any], generator: Any, queue: CommandQueue
-    ) -> Command:
+    ) -> QueueCommand:
         arguments = {name: _map(value, _on_host) for name, value in given.items()}
         targets = [memory.host_view(tensor) for tensor in new]
 
@@ -154,7 +154,7 @@ class Kernel:
                 target.copy_(result)
 
         if "generator" not in self._parameters:
-            return Command(self._name, run)
+            return QueueCommand(self._name, run)
         return random_command(
             self._name,
             generator or GENERATORS[queue.device],

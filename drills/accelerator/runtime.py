@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from drills.accelerator.engine import Command, CommandQueue, Engine, Mark
+from drills.accelerator.engine import CommandQueue, DeviceEngine, QueueCommand, QueuePosition
 from drills.accelerator.errors import ErrorCode, device_error
 
 DEVICE_COUNT: Final = 8
@@ -37,13 +37,13 @@ class HostWait(NamedTuple):
 
 
 @dataclass(eq=False)
-class Capture:
+class GraphCapture:
     """A graph that is being recorded; `mode` is `global`, `thread_local` or `relaxed`."""
 
     mode: str
     queues: set[CommandQueue]
     thread: int = field(default_factory=threading.get_ident)
-    commands: list[Command] = field(default_factory=list)
+    commands: list[QueueCommand] = field(default_factory=list)
     is_valid: bool = True
 
     def invalidate(self, code: ErrorCode) -> RuntimeError:
@@ -59,7 +59,7 @@ class _ThreadState(threading.local):
         self.device = 0
         self.queues: dict[int, CommandQueue] = {}
         self.last_error = ErrorCode.SUCCESS
-        self.polled: Mark | None = None
+        self.polled: QueuePosition | None = None
         self.polls = 0
 
 
@@ -73,12 +73,12 @@ class Runtime:
     """
 
     def __init__(self) -> None:
-        self.engine = Engine()
+        self.engine = DeviceEngine()
         self.thread = _ThreadState()
         self.queue_depth = QUEUE_DEPTH
         self.contexts: set[int] = set()
         self.waits: Counter[HostWait] = Counter()
-        self.captures: list[Capture] = []
+        self.captures: list[GraphCapture] = []
         self.on_call: Callable[[], object] | None = None
         self._counting = threading.RLock()
         self.default_queues = [self.engine.add_queue(device) for device in range(DEVICE_COUNT)]
@@ -105,11 +105,11 @@ class Runtime:
         index = self.index(device)
         return self.thread.queues.get(index) or self.default_queues[index]
 
-    def capture_of(self, queue: CommandQueue) -> Capture | None:
+    def capture_of(self, queue: CommandQueue) -> GraphCapture | None:
         """Return the capture that records this stream's work."""
         return next((capture for capture in self.captures if queue in capture.queues), None)
 
-    def launch_kernel(self, queue: CommandQueue, command: Command) -> Mark:
+    def launch_kernel(self, queue: CommandQueue, command: QueueCommand) -> QueuePosition:
         """Launch a kernel; raise and clear the error of an earlier call (`cudaGetLastError`)."""
         code = self.thread.last_error
         if code:
@@ -117,7 +117,7 @@ class Runtime:
             raise device_error(code)
         return self.launch(queue, [command])
 
-    def launch(self, queue: CommandQueue, commands: Sequence[Command]) -> Mark:
+    def launch(self, queue: CommandQueue, commands: Sequence[QueueCommand]) -> QueuePosition:
         """Queue commands without waiting for them, unless the queue is full."""
         self.engine.check()
         self.contexts.add(queue.device)
@@ -128,7 +128,7 @@ class Runtime:
             capture.commands += commands
             return queue.end()
         if len(queue.pending) >= self.queue_depth:
-            self._wait("full queue", Mark(queue, queue.launched - self.queue_depth + 1))
+            self._wait("full queue", QueuePosition(queue, queue.launched - self.queue_depth + 1))
         event = queue.end()
         for command in commands:
             if command.on_launch is not None:
@@ -138,11 +138,11 @@ class Runtime:
             self.on_call()
         return event
 
-    def order(self, queue: CommandQueue, after: Mark) -> None:
+    def order(self, queue: CommandQueue, after: QueuePosition) -> None:
         """Make a stream wait for an event, without blocking the host (`cudaStreamWaitEvent`)."""
         if (capture := self.capture_of(queue)) is not None:
             raise capture.invalidate(ErrorCode.STREAM_CAPTURE_ISOLATION)
-        self.launch(queue, [Command("wait", after=after)])
+        self.launch(queue, [QueueCommand("wait", after=after)])
 
     def follow(self, queue: CommandQueue, other: CommandQueue) -> None:
         """Let a stream's later work wait for all that another one has now."""
@@ -151,40 +151,40 @@ class Runtime:
         else:
             self.order(queue, other.end())
 
-    def synchronize(self, cause: str, *marks: Mark) -> None:
+    def synchronize(self, cause: str, *positions: QueuePosition) -> None:
         """Wait for events."""
-        self._refuse_in_capture(marks)
+        self._refuse_in_capture(positions)
         self.engine.check()
-        self._wait(cause, *marks)
+        self._wait(cause, *positions)
 
-    def query(self, mark: Mark) -> bool:
+    def query(self, position: QueuePosition) -> bool:
         """Return whether an event has passed, without waiting (`cudaEventQuery`)."""
-        self._refuse_in_capture([mark])
+        self._refuse_in_capture([position])
         if self.on_call is not None:
             self.on_call()
         thread = self.thread
-        if not mark.has_passed():
-            thread.polls = thread.polls + 1 if thread.polled == mark else 1
-            thread.polled = mark
+        if not position.has_passed():
+            thread.polls = thread.polls + 1 if thread.polled == position else 1
+            thread.polled = position
             if thread.polls == _POLLS:
-                self._count("polling", mark)
+                self._count("polling", position)
             if thread.polls >= _POLLS and self.on_call is not None:
-                self.engine.advance(mark)
+                self.engine.advance(position)
         self.engine.check()
-        return mark.has_passed()
+        return position.has_passed()
 
-    def _wait(self, cause: str, *events: Mark) -> None:
+    def _wait(self, cause: str, *events: QueuePosition) -> None:
         for event in events:
             self._count(cause, event)
         self.engine.wait(*events)
         self.engine.check()
 
-    def _count(self, cause: str, event: Mark) -> None:
+    def _count(self, cause: str, event: QueuePosition) -> None:
         name = threading.current_thread().name
         with self._counting:
             self.waits[HostWait(name, cause, event.queue.device, event.queue.number)] += 1
 
-    def _refuse_in_capture(self, events: Sequence[Mark]) -> None:
+    def _refuse_in_capture(self, events: Sequence[QueuePosition]) -> None:
         """Follow `cudaThreadExchangeStreamCaptureMode`; waits and queries count as unsafe."""
         for capture in self.captures:
             is_own = capture.thread == threading.get_ident()

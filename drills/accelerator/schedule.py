@@ -6,7 +6,7 @@ from collections import deque
 from typing import Final, Self
 
 from drills.accelerator import control
-from drills.accelerator.engine import Mark
+from drills.accelerator.engine import QueuePosition
 from drills.accelerator.runtime import RUNTIME
 
 #: How many commands one stream may run at a call of the host; mostly none, so that work piles up.
@@ -31,7 +31,7 @@ class Schedule:
         self._random = None if seed is None else random.Random(seed)  # noqa: S311
         self._steps_ahead = steps_ahead
         self._queue = RUNTIME.current_queue()
-        self._ends: deque[Mark] = deque()
+        self._ends: deque[QueuePosition] = deque()
 
     def __enter__(self) -> Self:
         if RUNTIME.on_call is not None:
@@ -68,5 +68,5 @@ class Schedule:
             return
         if busy := [queue for queue in RUNTIME.engine.queues if queue.pending]:
             queue = self._random.choice(busy)
-            goal = Mark(queue, min(queue.launched, queue.finished + burst))
+            goal = QueuePosition(queue, min(queue.launched, queue.finished + burst))
             RUNTIME.engine.advance(goal, is_bounded=True)

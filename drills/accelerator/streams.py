@@ -6,9 +6,9 @@ from typing import Any, Final
 import torch
 
 from drills.accelerator import DEVICE_TYPE
-from drills.accelerator.engine import Command, CommandQueue, Mark
+from drills.accelerator.engine import CommandQueue, QueueCommand, QueuePosition
 from drills.accelerator.errors import ErrorCode
-from drills.accelerator.runtime import RUNTIME, Capture
+from drills.accelerator.runtime import RUNTIME, GraphCapture
 
 _TYPE_NUMBER: Final = int(torch._C._autograd.DeviceType.PrivateUse1)
 
@@ -114,8 +114,8 @@ class Event:
         if interprocess:
             raise NotImplementedError("events of the simulated device belong to one process")
         self._has_timing = enable_timing
-        self._event: Mark | None = None
-        self._capture: Capture | None = None
+        self._event: QueuePosition | None = None
+        self._capture: GraphCapture | None = None
         self._passed_seconds = 0.0
 
     @property
@@ -131,7 +131,7 @@ class Event:
                 f"an event of device {self._event.queue.device} cannot be recorded "
                 f"in a stream of device {queue.device}"
             )
-        self._event = RUNTIME.launch(queue, [Command("event", self._note_time)])
+        self._event = RUNTIME.launch(queue, [QueueCommand("event", self._note_time)])
         self._capture = RUNTIME.capture_of(queue)
 
     def wait(self, stream: Stream | None = None) -> None:
@@ -161,7 +161,7 @@ class Event:
     def _note_time(self) -> None:
         self._passed_seconds = time.monotonic()
 
-    def _recorded(self) -> Mark | None:
+    def _recorded(self) -> QueuePosition | None:
         if self._capture is not None:
             raise self._capture.invalidate(ErrorCode.CAPTURED_EVENT)
         return self._event

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from drills.accelerator import control
-from drills.accelerator.engine import Mark
+from drills.accelerator.engine import QueuePosition
 
 _PERIOD_SECONDS: Final = 0.1
 
@@ -35,7 +35,7 @@ class ErrorHandling(enum.IntEnum):
 class _Watched(NamedTuple):
     name: str
     sequence: int
-    mark: Mark
+    position: QueuePosition
     launched_seconds: float
 
 
@@ -62,15 +62,15 @@ class Watchdog:
         self._closed = threading.Event()
         threading.Thread(target=self._run, name="simulated-watchdog", daemon=True).start()
 
-    def watch(self, name: str, mark: Mark) -> None:
+    def watch(self, name: str, position: QueuePosition) -> None:
         """Watch a collective that was launched just now."""
         self._count += 1
-        self._watched.append(_Watched(name, self._count, mark, time.monotonic()))
+        self._watched.append(_Watched(name, self._count, position, time.monotonic()))
 
     def check(self, now_seconds: float) -> None:
         """Act if the oldest unfinished collective is overdue at this monotonic time."""
         with self._checking:
-            while self._watched and self._watched[0].mark.has_passed():
+            while self._watched and self._watched[0].position.has_passed():
                 self._watched.popleft()
             if not self._watched:
                 return

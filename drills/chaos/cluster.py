@@ -16,8 +16,8 @@ from drills.chaos.plan import (
     JOBS,
     NODES,
     SPARES,
+    ChaosFaultKind,
     FailureKind,
-    FaultKind,
     Obstacle,
     PlannedFault,
 )
@@ -135,19 +135,19 @@ class ChaosCluster:
         self.note(f"fault: {fault.kind} on {node}, {job.name} attempt {job.attempt}")
         xid = Signal(t=0.0, kind="xid", gpu=0, value=79)
         match fault.kind:
-            case FaultKind.RANK_KILLED:
+            case ChaosFaultKind.RANK_KILLED:
                 self._end_rank(job, fault.rank, -9)
-            case FaultKind.GPU_LOST:
+            case ChaosFaultKind.GPU_LOST:
                 self._agents.report(node, xid)
                 self._break_node(node)
-            case FaultKind.LATE_XID:
+            case ChaosFaultKind.LATE_XID:
                 self._break_node(node)
                 await asyncio.sleep(2.0)
                 self._agents.report(node, xid)
-            case FaultKind.NODE_LOST:
+            case ChaosFaultKind.NODE_LOST:
                 self._agents.dead.add(node)
                 self._break_node(node)
-            case FaultKind.JITTER:
+            case ChaosFaultKind.JITTER:
                 self._agents.muted.add(node)
                 await asyncio.sleep(6.0)
                 self._agents.muted.discard(node)

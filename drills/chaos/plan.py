@@ -19,10 +19,10 @@ FAILURE_SECONDS: Final = (0.3, 1.0, 2.5, 4.0, 7.0, 13.0)
 #: Restarts of one job that the site allows: more than the faults of a run need.
 RESTARTS_MAX: Final = 8
 #: Share of the runs that end with a job that is down.
-STANDSTILL_SHARE: Final = 0.4
+OUTAGE_SHARE: Final = 0.4
 
 
-class FaultKind(StrEnum):
+class ChaosFaultKind(StrEnum):
     """What happens to a rank, or to its node."""
 
     RANK_KILLED = "rank_killed"
@@ -84,7 +84,7 @@ class PlannedFault:
     """A fault of the cluster. `t`: seconds after the site is ready."""
 
     t: float
-    kind: FaultKind
+    kind: ChaosFaultKind
     job: str
     rank: int
 
@@ -100,7 +100,7 @@ class PlannedFailure:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PlannedStandstill:
+class PlannedOutage:
     """A job that is not restarted.
 
     Attributes:
@@ -119,12 +119,12 @@ class PlannedStandstill:
 
 @dataclass(frozen=True, slots=True)
 class ChaosPlan:
-    """One run. `standstill`: follows when all is well again."""
+    """One run. `outage`: follows when all is well again."""
 
     seed: int
     faults: tuple[PlannedFault, ...]
     failures: tuple[PlannedFailure, ...]
-    standstill: PlannedStandstill | None = None
+    outage: PlannedOutage | None = None
 
 
 def make_plan(seed: int) -> ChaosPlan:
@@ -134,7 +134,7 @@ def make_plan(seed: int) -> ChaosPlan:
         PlannedFault(
             chance.uniform(0.0, FAULTS_SECONDS), kind, chance.choice([*JOBS]), chance.randrange(2)
         )
-        for kind in chance.sample([*FaultKind], chance.randint(1, len(SPARES)))
+        for kind in chance.sample([*ChaosFaultKind], chance.randint(1, len(SPARES)))
     ]
     weights = [_WEIGHTS.get(kind, 1.0) for kind in FailureKind]
     failures = []
@@ -148,8 +148,8 @@ def make_plan(seed: int) -> ChaosPlan:
     return ChaosPlan(seed, (*faults,), (*failures,), _draw_outage(chance))
 
 
-def _draw_outage(chance: random.Random) -> PlannedStandstill | None:
-    if chance.random() >= STANDSTILL_SHARE:
+def _draw_outage(chance: random.Random) -> PlannedOutage | None:
+    if chance.random() >= OUTAGE_SHARE:
         return None
     hangs = chance.random() < 0.5
     failures = [
@@ -161,7 +161,7 @@ def _draw_outage(chance: random.Random) -> PlannedStandstill | None:
         )
         for _ in range(chance.randint(0, 2))
     ]
-    return PlannedStandstill(
+    return PlannedOutage(
         job=chance.choice([*JOBS]),
         obstacle=chance.choice([*Obstacle]),
         hangs=hangs,

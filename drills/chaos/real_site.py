@@ -47,7 +47,7 @@ PRELOADED: Final = [
     "alerts.deliverer",
     "alerts.schedulers.base",
     "alerts.targets.webhook",
-    "dashboards.console.pages",
+    "dashboards.console.routes",
     "detectors.ledger.etcd",
     "detectors.ledger.sqlite",
     "detectors.witness.service",

@@ -8,9 +8,9 @@ from typing import Final
 from detectors.ledger.protocol import LedgerError
 from drills.chaos.cluster import ChaosCluster
 from drills.chaos.invariants import LedgerContents, Violation, unfinished, unrecovered, unsafe
-from drills.chaos.plan import ChaosPlan, FailureKind, FaultKind, PlannedFailure, PlannedFault
+from drills.chaos.outage import OutageRun
+from drills.chaos.plan import ChaosFaultKind, ChaosPlan, FailureKind, PlannedFailure, PlannedFault
 from drills.chaos.site import ChaosSite
-from drills.chaos.standstill import StandstillRun
 
 #: Until witnesses have received enough heartbeats of every node to judge it, and have stored that,
 #: seconds.
@@ -73,12 +73,12 @@ class _ChaosRun:
         found = await self._recovery()
         since = time.monotonic() if self._replaced else float("-inf")
         if not found:  # a site that only looks well would miss the next fault
-            await self._inject(PlannedFault(0.0, FaultKind.RANK_KILLED, "j1", 0))
+            await self._inject(PlannedFault(0.0, ChaosFaultKind.RANK_KILLED, "j1", 0))
             found = await self._recovery()
         if self._ledger is not None:
             found += unsafe(self._cluster, self._ledger, since)
-        if not found and plan.standstill is not None:
-            run = StandstillRun(plan.standstill, self._site, self._cluster, self._fail)
+        if not found and plan.outage is not None:
+            run = OutageRun(plan.outage, self._site, self._cluster, self._fail)
             found = await run.carry_out()
         return found
 

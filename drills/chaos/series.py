@@ -43,7 +43,7 @@ class ChaosTotals:
     webhooks: int = 0
     faults: Counter[str] = field(default_factory=Counter)
     failures: Counter[str] = field(default_factory=Counter)
-    standstills: Counter[str] = field(default_factory=Counter)
+    outages: Counter[str] = field(default_factory=Counter)
     failed: dict[int, list[Violation]] = field(default_factory=dict)
 
     def add(self, result: ChaosResult) -> None:
@@ -54,8 +54,8 @@ class ChaosTotals:
         self.webhooks += result.webhooks
         self.faults.update(fault.kind.value for fault in result.plan.faults)
         self.failures.update(failure.kind.value for failure in result.plan.failures)
-        if result.plan.standstill is not None:
-            self.standstills[result.plan.standstill.obstacle.value] += 1
+        if result.plan.outage is not None:
+            self.outages[result.plan.outage.obstacle.value] += 1
         if result.violations:
             self.failed[result.plan.seed] = result.violations
 
@@ -133,8 +133,8 @@ def _report(totals: ChaosTotals, real: str | None) -> str:
         *((f"  {kind}", count) for kind, count in totals.faults.most_common()),
         ("failures of Outrider", totals.failures.total()),
         *((f"  {kind}", count) for kind, count in totals.failures.most_common()),
-        ("jobs left down", totals.standstills.total()),
-        *((f"  {kind}", count) for kind, count in totals.standstills.most_common()),
+        ("jobs left down", totals.outages.total()),
+        *((f"  {kind}", count) for kind, count in totals.outages.most_common()),
         ("webhooks received", totals.webhooks),
         ("jobs restarted", totals.restarts),
         ("runs with a violation", len(totals.failed)),

@@ -14,7 +14,13 @@ import msgspec
 from collectors.nvml import GpuLostError, NoDriverError, NvmlReader
 from drills.accelerator import DEVICE_TYPE
 from drills.harness.processes import JOB_UP_SECONDS, OUTRIDER, DrillError, end, start, until
-from drills.job.findings import ASSUMPTIONS, PROBE_SECONDS, Finding, read_finding, write_finding
+from drills.job.findings import (
+    ASSUMPTIONS,
+    PROBE_SECONDS,
+    ProbeFinding,
+    read_finding,
+    write_finding,
+)
 from outrider.system.site_commands import run_command
 
 
@@ -23,7 +29,7 @@ class Assumption(msgspec.Struct, frozen=True):
 
     name: str
     device: str
-    finding: Finding
+    finding: ProbeFinding
 
     @property
     def ok(self) -> bool:
@@ -55,15 +61,15 @@ async def check_assumptions(
     write_finding(folder, "check-nodes", await check_node(device))
     found = {name: read_finding(folder, name) for name in ASSUMPTIONS}
     if device == DEVICE_TYPE:
-        found["one-connection"] = Finding("does not apply", "its streams never share a queue")
-        found["pin-time"] = Finding("does not apply", "its times mean nothing")
-        found["uuid"] = found["nvlink"] = Finding("does not apply", "it has no NVML")
+        found["one-connection"] = ProbeFinding("does not apply", "its streams never share a queue")
+        found["pin-time"] = ProbeFinding("does not apply", "its times mean nothing")
+        found["uuid"] = found["nvlink"] = ProbeFinding("does not apply", "it has no NVML")
     elif found["uuid"].verdict == "holds":
         found["uuid"], found["nvlink"] = ask_nvml(found["uuid"].text)
     return [Assumption(name, device, finding) for name, finding in found.items()]
 
 
-async def check_node(device: str) -> Finding:
+async def check_node(device: str) -> ProbeFinding:
     """Run `outrider check-nodes` on two devices. The times of simulated ones are not judged."""
     words = [*OUTRIDER, "check-nodes"]
     if device == DEVICE_TYPE:
@@ -72,27 +78,29 @@ async def check_node(device: str) -> Finding:
     seconds = JOB_UP_SECONDS + PROBE_SECONDS
     done = await run_command([*words, "--gpus=2", "--nnodes=1"], seconds)
     if done.status == 1:  # the last line is only the list to exclude
-        return Finding("fails", "run `outrider check-nodes --gpus 2` to see what is wrong")
-    return Finding("unknown" if done.failure else "holds", done.failure or done.output)
+        return ProbeFinding("fails", "run `outrider check-nodes --gpus 2` to see what is wrong")
+    return ProbeFinding("unknown" if done.failure else "holds", done.failure or done.output)
 
 
-def ask_nvml(uuid: str, library: str = "") -> tuple[Finding, Finding]:
+def ask_nvml(uuid: str, library: str = "") -> tuple[ProbeFinding, ProbeFinding]:
     """Return whether NVML has a GPU with this UUID, and whether its NVLink errors can be read."""
     try:
         with contextlib.closing(NvmlReader(library)) as reader:
             uuids = [reader.identify(index).uuid for index in range(reader.count())]
             if uuid not in uuids:
                 return (
-                    Finding("fails", f"the SDK sends {uuid}, NVML has {uuids}"),
-                    Finding("unknown", "NVML does not know the GPU"),
+                    ProbeFinding("fails", f"the SDK sends {uuid}, NVML has {uuids}"),
+                    ProbeFinding("unknown", "NVML does not know the GPU"),
                 )
             reading = reader.read(uuids.index(uuid))
     except (NoDriverError, GpuLostError) as error:
-        unknown = Finding("unknown", f"NVML cannot be read: {error}")
+        unknown = ProbeFinding("unknown", f"NVML cannot be read: {error}")
         return unknown, unknown
-    links = Finding("fails", f"NVML gives no error counter for {reading.links} links")
+    links = ProbeFinding("fails", f"NVML gives no error counter for {reading.links} links")
     if not reading.links:
-        links = Finding("does not apply", "this GPU has no NVLink")
+        links = ProbeFinding("does not apply", "this GPU has no NVLink")
     elif reading.totals:
-        links = Finding("holds", f"{reading.links} links count {', '.join(sorted(reading.totals))}")
-    return Finding("holds", f"both say {uuid}"), links
+        links = ProbeFinding(
+            "holds", f"{reading.links} links count {', '.join(sorted(reading.totals))}"
+        )
+    return ProbeFinding("holds", f"both say {uuid}"), links

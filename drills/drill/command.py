@@ -27,7 +27,7 @@ from drills.drill.campaign.command import (
     run_campaign,
 )
 from drills.drill.report import (
-    FIGURES,
+    MEASUREMENTS,
     CommittedSnapshot,
     DrillResult,
     Observations,
@@ -63,7 +63,7 @@ PAIR = 2
 #: Faults that consist of several runs, each with its own expectation.
 PARTS = {"jitter": ("jitter", "jitter-all")}
 #: Longest time in which a run makes no new step; a recovery takes about 40 s at most.
-STANDSTILL_SECONDS = 150.0
+STALL_SECONDS = 150.0
 #: How long an incident and its webhooks may come after the end of the job, seconds.
 SETTLE_SECONDS = 8.0
 Log = Callable[[str], None]
@@ -453,12 +453,12 @@ def _table(results: list[DrillResult]) -> None:
     console = Console(width=None if sys.stdout.isatty() else 150)
     table = Table(title="Outrider drill (seconds after the fault)")
     table.add_column("fault")
-    for title in FIGURES.values():
+    for title in MEASUREMENTS.values():
         table.add_column(title, justify="right")
     table.add_column("result")
     for result in results:
         verdict = "[green]passed[/]" if result.ok else "[bold red]FAILED[/]"
-        table.add_row(result.kind, *(result.cell(key) for key in FIGURES), verdict)
+        table.add_row(result.kind, *(result.cell(key) for key in MEASUREMENTS), verdict)
     console.print(table)
     for result in results:
         for failure in result.failures:
@@ -472,9 +472,9 @@ def _spread(names: list[str], results: list[DrillResult]) -> Table:
     """Return the table of medians and worst cases."""
     table = Table(title="Median and worst of all runs")
     table.add_column("fault")
-    keys = [key for key in FIGURES if key.endswith("_s") or key == "lost_steps"]
+    keys = [key for key in MEASUREMENTS if key.endswith("_s") or key == "lost_steps"]
     for key in keys:
-        table.add_column(FIGURES[key], justify="right")
+        table.add_column(MEASUREMENTS[key], justify="right")
     table.add_column("passed", justify="right")
     for name in names:
         runs = [result for result in results if result.kind == name]
@@ -576,7 +576,7 @@ async def _play(
 
 async def _wait_for_end(cluster: DrillCluster, log: Log, name: str) -> None:
     """Wait until every rank of the newest attempt has ended successfully."""
-    deadline = time.monotonic() + STANDSTILL_SECONDS
+    deadline = time.monotonic() + STALL_SECONDS
     logged = 0.0
     newest = -1
     while True:
@@ -588,14 +588,14 @@ async def _wait_for_end(cluster: DrillCluster, log: Log, name: str) -> None:
             raise DrillError(f"the job ended with status {status}; see {cluster.site.folder}")
         if time.monotonic() > deadline:
             raise DrillError(
-                f"the job made no new step for {STANDSTILL_SECONDS:g} s (attempt {attempt}); "
+                f"the job made no new step for {STALL_SECONDS:g} s (attempt {attempt}); "
                 f"see {cluster.site.folder}"
             )
         if time.monotonic() - logged > 5.0:
             logged = time.monotonic()
             if (step := newest_step(cluster.site.records(), cluster.site.world)) > newest:
                 newest = step
-                deadline = logged + STANDSTILL_SECONDS
+                deadline = logged + STALL_SECONDS
             log(f"{name}: attempt {attempt}, step {max(step, 0)} of {cluster.steps}")
         await asyncio.sleep(0.05)
 

@@ -27,7 +27,7 @@ from outrider.incidents import Replace
 from outrider.system.atomic_files import replace_file
 
 #: Columns of the table: key -> heading.
-FIGURES: Final[dict[str, str]] = {
+MEASUREMENTS: Final[dict[str, str]] = {
     "detect_s": "detect",
     "confirm_s": "confirm",
     "snapshot_s": "snapshot",
@@ -131,7 +131,7 @@ class DrillResult:
             "kind",
             "ok",
             "incident",
-            *list(FIGURES)[:6],
+            *list(MEASUREMENTS)[:6],
             "lost_steps",
             "steps_compared",
             "loss_equal",
@@ -486,10 +486,10 @@ def _html_document(
 
 
 def _table(results: list[DrillResult]) -> str:
-    heads = "".join(f"<th>{html.escape(title)}</th>" for title in FIGURES.values())
+    heads = "".join(f"<th>{html.escape(title)}</th>" for title in MEASUREMENTS.values())
     rows = "".join(
         f"<tr><td>{html.escape(result.kind)} {_verdict(result)}</td>"
-        + "".join(f"<td>{result.cell(key)}</td>" for key in FIGURES)
+        + "".join(f"<td>{result.cell(key)}</td>" for key in MEASUREMENTS)
         + "</tr>"
         for result in results
     )

@@ -20,7 +20,7 @@ from drills.harness.processes import DrillError, send_signal, until
 from drills.harness.training.cluster import DrillCluster
 from drills.harness.training.records import newest_step
 from drills.harness.training.site import HARD_LIMIT_SECONDS, JOB, WITNESSES, Site
-from outrider.protocol.progress_page import CommandWriter, open_page
+from outrider.protocol.progress_page import CommandWriter, open_progress_page
 
 #: The fault comes after this many steps and up to ten more; the detector needs a history of steps.
 FAULT_STEP = 35
@@ -197,8 +197,8 @@ def _manifest_fence(path: Path) -> int | None:
 def _order_to_publish(cluster: DrillCluster) -> int:
     """Write a publish order into the frozen ranks' progress pages, as an outdated agent would."""
     ordered = 0
-    for path in cluster.frozen_pages:
+    for path in cluster.frozen_progress_pages:
         with contextlib.suppress(OSError, ValueError):
-            CommandWriter(open_page(path)).write("publish", fence=0, incident="stale")
+            CommandWriter(open_progress_page(path)).write("publish", fence=0, incident="stale")
             ordered += 1
     return ordered

@@ -94,5 +94,5 @@ async def loader_stalled(c: CampaignCluster, chance: random.Random) -> float:
 
 @kind("script", "one rank takes three times as long for 20 steps")
 async def slow_rank(c: CampaignCluster, chance: random.Random) -> float:
-    fault = ScriptFault(kind="slow", attempt=c.attempt, seconds=2 * c.pace_seconds, steps=20)
+    fault = ScriptFault(kind="slow", attempt=c.attempt, seconds=2 * c.step_seconds, steps=20)
     return await _script(c, chance, fault)

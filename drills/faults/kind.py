@@ -33,7 +33,7 @@ class FaultKind:
         needs_links: each node must have a link of its own.
         needs_disk: the snapshots must be on a file system of their own.
         needs_early_loss: the script must report its loss before the optimizer's step.
-        needs_replays: the site's policy must allow a verdict by rerun.
+        needs_reruns: the site's policy must allow a verdict by rerun.
         needs_node_checks: the site must test its waiting spares.
         lost_steps_max: finished steps that may run again; None: all of a spike, however long it
             seemed to heal.
@@ -52,7 +52,7 @@ class FaultKind:
     needs_links: bool = False
     needs_disk: bool = False
     needs_early_loss: bool = False
-    needs_replays: bool = False
+    needs_reruns: bool = False
     needs_node_checks: bool = False
     lost_steps_max: int | None = 1
     by_transport_error: bool = False
@@ -61,7 +61,7 @@ class FaultKind:
     @property
     def needs_own_site(self) -> bool:
         """Whether it changes the site's policy, so that it is played only if it is asked for."""
-        return self.needs_replays or self.needs_node_checks
+        return self.needs_reruns or self.needs_node_checks
 
 
 #: In the order of imports; `drills.faults.KINDS` has a fixed one.
@@ -80,7 +80,7 @@ def kind(
     needs_links: bool = False,
     needs_disk: bool = False,
     needs_early_loss: bool = False,
-    needs_replays: bool = False,
+    needs_reruns: bool = False,
     needs_node_checks: bool = False,
     lost_steps_max: int | None = 1,
     by_transport_error: bool = False,
@@ -103,7 +103,7 @@ def kind(
             needs_disk=needs_disk,
             by_transport_error=by_transport_error,
             needs_early_loss=needs_early_loss,
-            needs_replays=needs_replays,
+            needs_reruns=needs_reruns,
             needs_node_checks=needs_node_checks,
             lost_steps_max=lost_steps_max,
             needs=needs,
@@ -116,7 +116,7 @@ def kind(
 
 async def mid_step(c: DrillCluster, chance: random.Random) -> None:
     """Wait for a random part of a step."""
-    await asyncio.sleep(chance.uniform(0, c.pace_seconds))
+    await asyncio.sleep(chance.uniform(0, c.step_seconds))
 
 
 def kill(pid: int, number: signal.Signals = signal.SIGKILL) -> float:

@@ -52,7 +52,7 @@ async def _freeze(c: DrillCluster, node: DrillNode, chance: random.Random) -> fl
     c.frozen = node.pids()
     ranks = {rank.pid for rank in c.ranks}
     c.frozen_service = [pid for pid in c.frozen if pid not in ranks]
-    c.frozen_pages = sorted((c.site.run_dir / node.name / "slots").glob("*.progress"))
+    c.frozen_progress_pages = sorted((c.site.run_dir / node.name / "slots").glob("*.progress"))
     await mid_step(c, chance)
     now = time.monotonic()
     send_signal(c.frozen, signal.SIGSTOP)

@@ -13,8 +13,8 @@ from drills.faults.kind import any_rank, kind
 from drills.harness.processes import DrillError, until
 from drills.harness.training.campaign_cluster import SAVE_EVERY_STEPS, CampaignCluster
 from drills.harness.training.records import StepRecord
-from drills.job.control import SpoiledStep, spoil
-from outrider.incidents import ReplayVerdict
+from drills.job.control import CorruptedStep, corrupt
+from outrider.incidents import RerunVerdict
 
 #: Steps until the corrupted one: a jump can only be detected against the steps before it.
 _STEPS_AHEAD: Final = 15
@@ -43,7 +43,7 @@ def skipped_steps(records: Path) -> list[int]:
     return sorted(steps)
 
 
-async def spoil_step(c: CampaignCluster, rank: int, factor: str, *, by_gpu: bool) -> float:
+async def corrupt_step(c: CampaignCluster, rank: int, factor: str, *, by_gpu: bool) -> float:
     """Corrupt a step, wait until the job is past it, and return when it was first run.
 
     Raises:
@@ -55,8 +55,8 @@ async def spoil_step(c: CampaignCluster, rank: int, factor: str, *, by_gpu: bool
     events = len(c.scheduler.events)
     skipped = set(skipped_steps(c.site.records()))
     known = {incident.incident for incident in await c.list_incidents()}
-    corruption = SpoiledStep(step=step, rank=rank, factor=factor, node=node if by_gpu else "")
-    spoil(c.site.control(), corruption)
+    corruption = CorruptedStep(step=step, rank=rank, factor=factor, node=node if by_gpu else "")
+    corrupt(c.site.control(), corruption)
     await until(lambda: _newest_step(c, attempt) >= step - 1, "the job makes no steps", 60.0)
     began = time.monotonic()
     verdicts: list[IncidentView] = []
@@ -82,7 +82,7 @@ async def spoil_step(c: CampaignCluster, rank: int, factor: str, *, by_gpu: bool
 
     await until(has_verdict, "no verdict was given", _VERDICT_SECONDS)
     found = verdicts[0]
-    right = ReplayVerdict(cause="hardware" if by_gpu else "data", sure=True, step=step)
+    right = RerunVerdict(cause="hardware" if by_gpu else "data", sure=True, step=step)
     if len(verdicts) > 1 or found.details.verdict != right:
         raise DrillError(f"the verdict is not {right}: {found.explanation}")
     await until(is_past, "the job does not get past the spoiled step", _VERDICT_SECONDS)
@@ -112,7 +112,7 @@ def _newest_step(c: CampaignCluster, attempt: int) -> int:
     return -1 if last is None else last.step
 
 
-def _samples(c: CampaignCluster, attempt: int, corruption: SpoiledStep) -> str:
+def _samples(c: CampaignCluster, attempt: int, corruption: CorruptedStep) -> str:
     """Return the samples of the corrupted step, as the script itself has recorded them."""
     path = c.site.records() / f"rank-{corruption.rank}.attempt-{attempt}.jsonl"
     for line in path.read_bytes().splitlines():
@@ -130,10 +130,10 @@ def _samples(c: CampaignCluster, attempt: int, corruption: SpoiledStep) -> str:
     also=("job.loss_nan",),
     restarts=(1, 1),
     needs_early_loss=True,
-    needs_replays=True,
+    needs_reruns=True,
 )
 async def corrupted_step(c: CampaignCluster, chance: random.Random) -> float:
-    return await spoil_step(c, any_rank(c, chance), chance.choice(_NOT_FINITE), by_gpu=True)
+    return await corrupt_step(c, any_rank(c, chance), chance.choice(_NOT_FINITE), by_gpu=True)
 
 
 @kind(
@@ -144,11 +144,11 @@ async def corrupted_step(c: CampaignCluster, chance: random.Random) -> float:
     restarts=(1, 1),
     limit_seconds=60.0,
     needs_early_loss=True,
-    needs_replays=True,
+    needs_reruns=True,
     lost_steps_max=None,
 )
 async def corrupted_spike(c: CampaignCluster, chance: random.Random) -> float:
-    return await spoil_step(c, any_rank(c, chance), chance.choice(_FAR_TOO_HIGH), by_gpu=True)
+    return await corrupt_step(c, any_rank(c, chance), chance.choice(_FAR_TOO_HIGH), by_gpu=True)
 
 
 @kind(
@@ -158,11 +158,11 @@ async def corrupted_spike(c: CampaignCluster, chance: random.Random) -> float:
     also=("job.loss_nan",),
     restarts=(2, 2),
     needs_early_loss=True,
-    needs_replays=True,
+    needs_reruns=True,
     lost_steps_max=2,
 )
 async def bad_batch(c: CampaignCluster, chance: random.Random) -> float:
-    return await spoil_step(c, any_rank(c, chance), chance.choice(_NOT_FINITE), by_gpu=False)
+    return await corrupt_step(c, any_rank(c, chance), chance.choice(_NOT_FINITE), by_gpu=False)
 
 
 @kind(
@@ -173,8 +173,8 @@ async def bad_batch(c: CampaignCluster, chance: random.Random) -> float:
     restarts=(2, 2),
     limit_seconds=60.0,
     needs_early_loss=True,
-    needs_replays=True,
+    needs_reruns=True,
     lost_steps_max=None,
 )
 async def bad_batch_spike(c: CampaignCluster, chance: random.Random) -> float:
-    return await spoil_step(c, any_rank(c, chance), chance.choice(_FAR_TOO_HIGH), by_gpu=False)
+    return await corrupt_step(c, any_rank(c, chance), chance.choice(_FAR_TOO_HIGH), by_gpu=False)

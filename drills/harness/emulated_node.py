@@ -264,7 +264,7 @@ HW_COUNTERS = (
 )
 
 
-class KernelLog:
+class EmulatedKernelLog:
     """A file in the form of /dev/kmsg. The numbers of its records continue if it exists."""
 
     def __init__(self, path: Path) -> None:
@@ -304,7 +304,7 @@ class EmulatedNode:
         self.gpus = FakeGpus(folder / "gpus", gpus, number)
         self.sysfs = folder / "sys"
         self.kmsg = folder / "kmsg"
-        self._kernel_log = KernelLog(self.kmsg)
+        self._kernel_log = EmulatedKernelLog(self.kmsg)
         #: Cards by RDMA device.
         self.cards: dict[str, EmulatedCard] = {}
         for port in range(ports):

@@ -47,7 +47,7 @@ class FakeDcgmExporter:
         """Return the address of the metrics endpoint."""
         return f"http://127.0.0.1:{self._server.server_address[1]}/metrics"
 
-    def page(self) -> str:
+    def render(self) -> str:
         """Return the current scrape."""
         lines = []
         for (name, gpu), value in self.values.items():
@@ -68,7 +68,7 @@ class FakeDcgmExporter:
 
     def answer(self, handler: Any) -> None:
         """Answer one request according to `behaviour`."""
-        body = self.page().encode()
+        body = self.render().encode()
         if self.behaviour == "stuck":
             self._release.wait(60)
             return

@@ -125,7 +125,7 @@ def answers(url: str) -> bool:
     return False
 
 
-class Processes:
+class ChildProcesses:
     """Children by name, each with its output in `logs/NAME.log`. Use `with`, or call `close`.
 
     Attributes:

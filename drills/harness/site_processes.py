@@ -8,14 +8,14 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from drills.harness.processes import OUTRIDER, DrillError, Processes, child_pids, command_line
+from drills.harness.processes import OUTRIDER, ChildProcesses, DrillError, child_pids, command_line
 from outrider.config.agent import AgentSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import Config, read_config
 from outrider.config.witness import WitnessSection
 
 
-class SiteProcesses(Processes):
+class SiteProcesses(ChildProcesses):
     """Outrider's services beside any other programs. Questions block; `SiteClient`'s do not.
 
     Args:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from drills.harness.ports import free_ports
-from drills.harness.processes import DrillError, Processes, read_process_file, send_signal
+from drills.harness.processes import ChildProcesses, DrillError, read_process_file, send_signal
 
 PROGRAMS: Final = ("munged", "slurmctld", "slurmd", "sbatch", "srun", "scontrol", "scancel")
 #: Longest time of one command, seconds.
@@ -119,7 +119,7 @@ class Slurm:
 
     def __init__(self, folder: Path, logs: Path) -> None:
         self.folder = folder
-        self.daemons = Processes(logs)
+        self.daemons = ChildProcesses(logs)
         self.daemons.environment["SLURM_CONF"] = str(folder / "slurm.conf")
 
     @property

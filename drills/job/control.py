@@ -2,7 +2,7 @@
 
 A campaign writes files into a folder that all ranks read before each step: `last-step` has the
 number of the job's last step, `rank-R` one `ScriptFault` for rank R, which takes it once.
-`spoiled-step` has one `SpoiledStep`, which holds for every attempt.
+`spoiled-step` has one `CorruptedStep`, which holds for every attempt.
 """
 
 import time
@@ -15,8 +15,8 @@ from outrider.system.atomic_files import replace_file
 
 #: File with the number of the job's last step.
 LAST_STEP: Final = "last-step"
-#: File with the `SpoiledStep`.
-SPOILED_STEP: Final = "spoiled-step"
+#: File with the `CorruptedStep`.
+CORRUPTED_STEP: Final = "spoiled-step"
 #: File among the records with one `StartedRank` a line.
 STARTS: Final = "starts.jsonl"
 #: The starts of each submission are numbered from a multiple of this.
@@ -49,7 +49,7 @@ class ScriptFault(msgspec.Struct, frozen=True, kw_only=True):
     steps: int = 1
 
 
-class SpoiledStep(msgspec.Struct, frozen=True, kw_only=True):
+class CorruptedStep(msgspec.Struct, frozen=True, kw_only=True):
     """A step in which one rank computes wrong scores, each time that it runs.
 
     Attributes:
@@ -79,7 +79,7 @@ class ScriptControl:
     def __init__(self, folder: str, rank: int, attempt: int, steps: int) -> None:
         self._last_step = Path(folder) / LAST_STEP if folder else None
         self._fault_file = Path(folder) / f"rank-{rank}" if folder else None
-        self._spoiled_file = Path(folder) / SPOILED_STEP if folder else None
+        self._spoiled_file = Path(folder) / CORRUPTED_STEP if folder else None
         self._attempt = attempt
         self._steps = steps
         self._slow: ScriptFault | None = None
@@ -114,11 +114,11 @@ class ScriptControl:
             self._slow_left = fault.steps
         return fault
 
-    def spoiled(self, step: int) -> SpoiledStep | None:
+    def corrupted(self, step: int) -> CorruptedStep | None:
         """Return the order to corrupt this step, for whichever rank it is."""
         if self._spoiled_file is None or not self._spoiled_file.exists():
             return None
-        corruption = msgspec.json.decode(self._spoiled_file.read_bytes(), type=SpoiledStep)
+        corruption = msgspec.json.decode(self._spoiled_file.read_bytes(), type=CorruptedStep)
         return corruption if corruption.step == step else None
 
     def during_step(self) -> None:
@@ -133,9 +133,9 @@ def order(folder: Path, rank: int, fault: ScriptFault) -> None:
     replace_file(folder / f"rank-{rank}", msgspec.json.encode(fault))
 
 
-def spoil(folder: Path, spoiled: SpoiledStep) -> None:
+def corrupt(folder: Path, spoiled: CorruptedStep) -> None:
     """Corrupt a step that no rank has reached yet, replacing the previous order."""
-    replace_file(folder / SPOILED_STEP, msgspec.json.encode(spoiled))
+    replace_file(folder / CORRUPTED_STEP, msgspec.json.encode(spoiled))
 
 
 def end_after(folder: Path, step: int) -> None:

@@ -26,21 +26,21 @@ ASSUMPTIONS: Final = {
 PROBE_SECONDS: Final = 120.0
 
 
-class Finding(msgspec.Struct, frozen=True):
+class ProbeFinding(msgspec.Struct, frozen=True):
     """What a probe has found, with its evidence in `text`."""
 
     verdict: Literal["holds", "fails", "unknown", "does not apply"]
     text: str
 
 
-def write_finding(folder: Path, name: str, finding: Finding) -> None:
+def write_finding(folder: Path, name: str, finding: ProbeFinding) -> None:
     """Replace the finding of a probe, whose process may end at any moment."""
     replace_file(folder / f"{name}.json", msgspec.json.encode(finding))
 
 
-def read_finding(folder: Path, name: str) -> Finding:
+def read_finding(folder: Path, name: str) -> ProbeFinding:
     """Return the last finding of a probe."""
     try:
-        return msgspec.json.decode((folder / f"{name}.json").read_bytes(), type=Finding)
+        return msgspec.json.decode((folder / f"{name}.json").read_bytes(), type=ProbeFinding)
     except OSError:
-        return Finding("unknown", "the probe gave no result; see probes.log")
+        return ProbeFinding("unknown", "the probe gave no result; see probes.log")

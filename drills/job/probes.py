@@ -1,8 +1,10 @@
-"""Try the SDK's assumptions on two devices: `python -m drills.job.probes DEVICE FOLDER`.
+"""Test the behaviour of CUDA and NCCL that snapshots rely on, with two ranks for each probe.
 
-Each probe has two new processes. Rank 0 takes part in the first steps and then stays away, so that
-the next collective of rank 1 hangs. Rank 1 leaves a finding (`drills.job.findings`), and is killed
-if it does not end: most probes leave its device hanging.
+The probes cover copies to the host during a hung collective, pinned memory, NCCL's watchdog, graph
+capture, contexts and UUIDs. Usage: `python -m drills.job.probes DEVICE FOLDER`.
+
+In most probes rank 0 takes part in the first steps and then stays away, so that the next collective
+of rank 1 hangs. Rank 1 leaves a finding (`drills.job.findings`), and is killed if it does not end.
 """
 
 import contextlib
@@ -25,7 +27,7 @@ import torch.distributed as dist
 import outrider
 from drills.accelerator import BACKEND, DEVICE_TYPE
 from drills.job import devices, preload
-from drills.job.findings import PROBE_SECONDS, Finding, read_finding, write_finding
+from drills.job.findings import PROBE_SECONDS, ProbeFinding, read_finding, write_finding
 from outrider.protocol.area import CopyArea
 from outrider.sdk.devices.pinning import Pinning
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
@@ -99,7 +101,7 @@ class Rank:
 
     def note(self, holds: bool, text: str) -> None:
         """Leave a finding, in place of the one before."""
-        write_finding(self._folder, self._name, Finding("holds" if holds else "fails", text))
+        write_finding(self._folder, self._name, ProbeFinding("holds" if holds else "fails", text))
 
     def copy_beside(self, work: Callable[[], object], wait: Callable[[], str] = str) -> None:
         """Do the training thread's work in a hanging step, and copy the step before meanwhile.
@@ -213,7 +215,7 @@ def _capture(rank: Rank) -> None:
     graph = (getattr(rank.module, "CUDAGraph", None) or torch.accelerator.Graph)()
     target, source = (torch.tensor([value]).to(rank.device) for value in (1.0, 2.0))
     rank.module.synchronize()
-    unseen = rank.run.copier.steps.device.mark()
+    unseen = rank.run.copier.steps.device.record_events()
     rank.note(False, "the capture was spoiled; see probes.log")
     with rank.module.stream(rank.module.Stream()):
         graph.capture_begin()
@@ -291,7 +293,7 @@ def _fork(kind: str, rank: int, folder: Path, name: str) -> int:
         except Exception as error:
             if rank and read_finding(folder, name).verdict != "fails":
                 text = " ".join(repr(error).split())[:300]
-                write_finding(folder, name, Finding("unknown", text))
+                write_finding(folder, name, ProbeFinding("unknown", text))
             raise
 
     _and_exit(run)

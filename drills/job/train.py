@@ -52,9 +52,9 @@ from drills.job import devices, parallel
 from drills.job.control import (
     STARTS,
     STARTS_IN_SUBMISSION,
+    CorruptedStep,
     ScriptControl,
     ScriptFault,
-    SpoiledStep,
     StartedRank,
 )
 from drills.job.options import READS
@@ -483,7 +483,7 @@ def _train(
             control.during_step()
             if fault is not None and fault.kind in ("nan", "error"):
                 _corrupt(fault, job.module)
-            corruption = control.spoiled(step.number)
+            corruption = control.corrupted(step.number)
             with _wrong_scores(corruption, job.module, env):
                 loss = job.compute_gradients(inputs, targets)
             norm = parallel.clip(job.module, CLIP)
@@ -515,7 +515,7 @@ def _corrupt(fault: ScriptFault, module: torch.nn.Module) -> None:
 
 
 def _wrong_scores(
-    corruption: SpoiledStep | None, module: torch.nn.Module, env: Mapping[str, str]
+    corruption: CorruptedStep | None, module: torch.nn.Module, env: Mapping[str, str]
 ) -> contextlib.AbstractContextManager[object]:
     """Return a context in which this rank's scores are wrong, if the step is corrupted here."""
     if (

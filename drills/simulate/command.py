@@ -11,7 +11,7 @@ from rich.table import Table
 
 from drills.simulate.mix import mix_names
 from drills.simulate.options import Options, PauseKind
-from drills.simulate.report import DetectorFigures
+from drills.simulate.report import DetectorResults
 from drills.simulate.runner import Simulation, play_again, prepare, run
 from outrider.cli.options import config_option
 from outrider.cli.terminal import Terminal, progress_bar
@@ -202,7 +202,7 @@ def simulate(
     if plot is not None:
         write_picture(simulation, plot)
     if as_json:
-        click.echo(json.dumps(figures(simulation)))
+        click.echo(json.dumps(json_results(simulation)))
     else:
         print_tables(simulation)
     return 0
@@ -221,11 +221,11 @@ def _check_chaos_options(chaos: bool) -> None:
             )
 
 
-def figures(simulation: Simulation) -> dict[str, object]:
+def json_results(simulation: Simulation) -> dict[str, object]:
     """Return the JSON output: metrics of Outrider and of the baselines, and the assumptions."""
     options = simulation.options
     timeline = simulation.timeline
-    detectors = {name: totals.figures() for name, totals in simulation.totals.items()}
+    detectors = {name: totals.results() for name, totals in simulation.totals.items()}
     outrider = detectors.pop("outrider")
     return {
         "seed": options.seed,
@@ -320,14 +320,14 @@ def _print_episode(simulation: Simulation, number: int) -> None:
     for event in events:
         line: dict[str, object] = {
             "event": event.kind,
-            "what": event.what,
+            "what": event.fault,
             "t": event.t,
             "node": event.node,
             "seconds": event.seconds,
         }
         click.echo(json.dumps(line))
     for fault in record.faults:
-        location = {key: str(value) for key, value in fault.place.items()}
+        location = {key: str(value) for key, value in fault.location.items()}
         click.echo(json.dumps({"truth": fault.fault, "t": fault.t, "place": location}))
     for change in record.changes:
         line = {
@@ -355,7 +355,7 @@ def _print_episode(simulation: Simulation, number: int) -> None:
 def print_tables(simulation: Simulation) -> None:
     """Print fault classes, detectors, failures and assumptions."""
     console = Terminal()
-    metrics_of = {name: totals.figures() for name, totals in simulation.totals.items()}
+    metrics_of = {name: totals.results() for name, totals in simulation.totals.items()}
     console.print(_class_table(simulation.options, metrics_of["outrider"]))
     console.print(_detector_table(metrics_of))
     failures = simulation.totals["outrider"].failures
@@ -382,7 +382,7 @@ def _table(title: str, columns: tuple[str, ...]) -> Table:
     return table
 
 
-def _class_table(options: Options, outrider: DetectorFigures) -> Table:
+def _class_table(options: Options, outrider: DetectorResults) -> Table:
     title = (
         f"{options.nodes:,} nodes x {options.gpus_per_node} GPUs, {options.days:g} days, "
         f"seed {options.seed}: seconds from fault to incident, precision and recall"
@@ -400,7 +400,7 @@ def _class_table(options: Options, outrider: DetectorFigures) -> Table:
     return table
 
 
-def _detector_table(detectors: dict[str, DetectorFigures]) -> Table:
+def _detector_table(detectors: dict[str, DetectorResults]) -> Table:
     table = _table(
         "Detectors on the same events; false restarts and pages per 1000 node-days (95 % bound)",
         ("detector", "false restarts", "false pages", "lost steps", "save interval", "ETTR"),

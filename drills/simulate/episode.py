@@ -21,8 +21,8 @@ from drills.simulate.heartbeats import (
     Heartbeat,
     Heartbeats,
     NodeOutage,
+    NodeOutages,
     OutageKind,
-    Outages,
 )
 from drills.simulate.jitter import Jitter
 from drills.simulate.options import Options
@@ -117,7 +117,7 @@ class VirtualJob:
         cell: Cell,
         options: Options,
         queue: EventQueue,
-        outages: Outages,
+        outages: NodeOutages,
         record: EpisodeRecord,
         rng: np.random.Generator,
         start: float,
@@ -290,7 +290,7 @@ class Episode:
         #: Next deadline of each machine, and the machines whose deadline may have changed.
         self._deadlines = [inf] * len(self._machines)
         self._changed = set(range(len(self._machines)))
-        self.outages = Outages()
+        self.outages = NodeOutages()
         self.record = EpisodeRecord()
         start = T0 - LEAD_SECONDS
         self._queue = EventQueue(start, end=T0)

@@ -28,7 +28,7 @@ STEPS_BEFORE = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class ParallelLayout:
     """Parallel layout of the ranks: tensor fastest, then pipeline, then data."""
 
     tensor: int = 8
@@ -67,7 +67,7 @@ class HangModel:
         op: `op[rank, i]` numbers the i-th operation, -1 past the end; one collective, one number.
     """
 
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: ParallelLayout) -> None:
         self.layout = layout
         self.members = layout.groups()
         self.programs: list[list[tuple[str, int]]] = [

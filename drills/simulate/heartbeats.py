@@ -64,7 +64,7 @@ class NodeOutage:
     witnesses: frozenset[int] | None = None
 
 
-class Outages:
+class NodeOutages:
     """All outages of an episode, by node."""
 
     def __init__(self) -> None:
@@ -110,7 +110,7 @@ class Heartbeats:
         names: tuple[str, ...],
         witnesses: int,
         jitter: Jitter,
-        outages: Outages,
+        outages: NodeOutages,
         rng: np.random.Generator,
         start: float,
     ) -> None:

@@ -12,7 +12,7 @@ class InjectedFault:
     Attributes:
         t: when it happened, in the episode's time.
         accept: fault classes that are right for it.
-        place: subject keys of which an incident must name at least one rightly.
+        location: subject keys of which an incident must name at least one rightly.
         stops: the job cannot continue.
         shard_lost: the state of a node or GPU is lost with it.
         poisoned: the newest state is not worth saving.
@@ -22,7 +22,7 @@ class InjectedFault:
     fault: str
     t: float
     accept: frozenset[str]
-    place: dict[str, object]
+    location: dict[str, object]
     stops: bool
     shard_lost: bool = False
     poisoned: bool = False

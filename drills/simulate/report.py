@@ -23,7 +23,7 @@ OPERATOR_SECONDS = 1_800.0
 
 
 @dataclass(frozen=True, slots=True)
-class JobStop:
+class SimulatedStop:
     """The job stops at `t`, seconds from the start of the simulation.
 
     `acted`: seconds until its restart is ordered; `emergency`: the last step is saved then.
@@ -35,7 +35,7 @@ class JobStop:
 
 
 @dataclass(slots=True)
-class JobTime:
+class SimulatedJobTime:
     """How one job spends its time.
 
     Attributes:
@@ -45,7 +45,7 @@ class JobTime:
 
     options: Options
     young: float
-    stops: list[JobStop] = field(default_factory=list)
+    stops: list[SimulatedStop] = field(default_factory=list)
     stalled: float = 0.0
 
     def total(self) -> tuple[float, int, float]:
@@ -87,7 +87,7 @@ def young_for(options: Options, failures_per_day: float) -> float:
     return max(options.step, young_interval(options.save, DAY_SECONDS / failures_per_day))
 
 
-class ClassFigures(msgspec.Struct, frozen=True, kw_only=True):
+class ClassResults(msgspec.Struct, frozen=True, kw_only=True):
     """How one detector found the faults of one class; None where there is nothing to count.
 
     Attributes:
@@ -106,10 +106,10 @@ class ClassFigures(msgspec.Struct, frozen=True, kw_only=True):
     local_recall: float | None
 
 
-class DetectorFigures(msgspec.Struct, frozen=True, kw_only=True):
+class DetectorResults(msgspec.Struct, frozen=True, kw_only=True):
     """All metrics of one detector. `upper_95`: upper end of the 95 % confidence interval."""
 
-    classes: dict[str, ClassFigures]
+    classes: dict[str, ClassResults]
     false_restarts: int
     false_restarts_per_1000_node_days: float
     false_restarts_per_1000_node_days_upper_95: float
@@ -148,10 +148,10 @@ class ClassTotals:
     right: int = 0
     right_located: int = 0
 
-    def figures(self) -> ClassFigures:
+    def results(self) -> ClassResults:
         """Return the metrics of the class."""
         ordered = sorted(self.seconds)
-        return ClassFigures(
+        return ClassResults(
             n=self.n,
             p50_s=quantile(ordered, 0.5),
             p95_s=quantile(ordered, 0.95),
@@ -174,7 +174,7 @@ class DetectorTotals:
     def __init__(self, options: Options, young: float, *, emergency: bool) -> None:
         self.options = options
         self.emergency = emergency
-        self.job_time = JobTime(options, young)
+        self.job_time = SimulatedJobTime(options, young)
         self.classes: dict[str, ClassTotals] = {}
         self.false_restarts = 0
         self.false_pages = 0
@@ -199,7 +199,7 @@ class DetectorTotals:
             if found.seconds is not None:
                 totals.seconds.append(found.seconds)
             else:
-                self._list(number, "missed", f"{fault.fault} {fault.place}")
+                self._list(number, "missed", f"{fault.fault} {fault.location}")
             if fault.stops:
                 self.job_time.stops.append(self._stop(start, found, late))
         for name, right, located in score.verdicts:
@@ -211,7 +211,7 @@ class DetectorTotals:
                 self._list(number, "wrong verdict", name)
         self._add_false(number, start, score)
 
-    def _stop(self, start: float, found: FaultScore, late: float | None) -> JobStop:
+    def _stop(self, start: float, found: FaultScore, late: float | None) -> SimulatedStop:
         fault = found.fault
         acted = found.acted
         emergency = (
@@ -222,7 +222,7 @@ class DetectorTotals:
         )
         if acted is None:
             acted = OPERATOR_SECONDS if late is None else late
-        return JobStop(start + fault.t, acted, emergency)
+        return SimulatedStop(start + fault.t, acted, emergency)
 
     def _add_false(self, number: int, start: float, score: EpisodeScore) -> None:
         self.false_restarts += len(score.false_restarts)
@@ -233,18 +233,18 @@ class DetectorTotals:
         for text in score.false_pages:
             self._list(number, "false page", text)
         if score.false_restarts:
-            self.job_time.stops.append(JobStop(start + 1_000.0, 0.0, self.emergency))
+            self.job_time.stops.append(SimulatedStop(start + 1_000.0, 0.0, self.emergency))
 
     def _list(self, number: int, what: str, text: str) -> None:
         if len(self.failures) < LISTED_MAX:
             self.failures.append(ListedFailure(episode=number, what=what, text=text))
 
-    def figures(self) -> DetectorFigures:
+    def results(self) -> DetectorResults:
         """Return the metrics of the detector."""
         days = self.options.node_days / 1_000
         ettr, lost_steps, interval = self.job_time.total()
-        return DetectorFigures(
-            classes={fault: self.classes[fault].figures() for fault in sorted(self.classes)},
+        return DetectorResults(
+            classes={fault: self.classes[fault].results() for fault in sorted(self.classes)},
             false_restarts=self.false_restarts,
             false_restarts_per_1000_node_days=self.false_restarts / days,
             false_restarts_per_1000_node_days_upper_95=poisson_upper(self.false_restarts) / days,

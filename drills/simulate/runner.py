@@ -50,13 +50,13 @@ class FleetEvent:
 
     Attributes:
         t: seconds from the start of the simulation.
-        what: the fault class, else the same as `kind`.
+        fault: the fault class, else the same as `kind`.
         node: index of the node.
     """
 
     t: float
     kind: Literal["fault", "freeze", "loss", "pause"]
-    what: str
+    fault: str
     node: int
     seconds: float = 0.0
     witness: int = 0
@@ -287,7 +287,7 @@ def _play(
 
 def _affected(options: Options, event: FleetEvent) -> tuple[int, ...]:
     """Return the nodes that an event affects: one, or the whole rack."""
-    if event.what != "domain.lost":
+    if event.fault != "domain.lost":
         return (event.node,)
     first = event.node // options.rack * options.rack
     return tuple(range(first, min(first + options.rack, options.nodes)))
@@ -302,7 +302,7 @@ def _inject(episode: Episode, event: FleetEvent, t: float) -> None:
             rack = tuple(node_name(index) for index in _affected(options, event))
             gpu = int(episode.rng.integers(options.gpus_per_node))
             victim = faults.Victim(node, gpu, int(episode.rng.integers(64)), rack)
-            episode.inject(t, _play_fault, episode, event.what, victim, t)
+            episode.inject(t, _play_fault, episode, event.fault, victim, t)
         case "freeze":
             episode.outage(node, "host_frozen", t, event.seconds)
         case "loss":

@@ -106,7 +106,7 @@ def score_baseline(
         fault = found.fault
         seconds = detection.t - fault.t
         right = fault.fault in SILENT if by_silence else True
-        located = detection.node in fault.nodes and "node" in fault.place
+        located = detection.node in fault.nodes and "node" in fault.location
         score.verdicts.append((fault.fault if right else name, right, located))
         found.located = found.located or located
         if found.seconds is None and right:
@@ -196,7 +196,7 @@ def _names_location(change: IncidentChange, fault: InjectedFault) -> bool:
     One right key is enough, unless the incident also names a node that is not affected.
     """
     names = change.subject.names()
-    for key, expected in fault.place.items():
+    for key, expected in fault.location.items():
         if key == "nodes":
             nodes = set(change.details.nodes or ())
             if nodes and nodes == expected:

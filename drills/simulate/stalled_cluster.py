@@ -9,22 +9,26 @@ from typing import Any
 import msgspec
 
 from drills.harness.core_cluster import Cluster, small_fleet
-from drills.simulate.hangs import Layout
+from drills.simulate.hangs import ParallelLayout
 from drills.simulate.stalled_jobs import DeviceStop, StalledJob, Style
 from outrider.config.policy import Policy, ScopeRule
 from outrider.incidents import NodeTarget
 from outrider.parsers.dumps.flight import make_dump
 from outrider.parsers.dumps.flight_progress import summarize
-from outrider.parsers.dumps.stack_places import stacks_data
+from outrider.parsers.dumps.stack_locations import stacks_data
 from outrider.signals import Signal, encode_batch
 
 STYLES = ("ddp", "fsdp2", "pipeline")
 HANGS = ("host", "loader", "device")
 PAUSES = ("rank 0 saves", "rank 0 evaluates", "a rank compiles", "a slow batch", "all evaluate")
 LAYOUTS = {
-    "ddp": [Layout(1, 1, 32, layers=4)],
-    "fsdp2": [Layout(1, 1, 32, layers=3), Layout(4, 1, 8, layers=3)],
-    "pipeline": [Layout(1, 4, 8, 6), Layout(2, 4, 4, 4), Layout(1, 8, 4, 8)],
+    "ddp": [ParallelLayout(1, 1, 32, layers=4)],
+    "fsdp2": [ParallelLayout(1, 1, 32, layers=3), ParallelLayout(4, 1, 8, layers=3)],
+    "pipeline": [
+        ParallelLayout(1, 4, 8, 6),
+        ParallelLayout(2, 4, 4, 4),
+        ParallelLayout(1, 8, 4, 8),
+    ],
 }
 #: The job's limit for a restart, and the length of a healthy pause.
 LIMIT_SECONDS, PAUSE_SECONDS = 70.0, 60.0
@@ -32,13 +36,13 @@ LIMIT_SECONDS, PAUSE_SECONDS = 70.0, 60.0
 
 @dataclass
 class Stall:
-    """`place`: the victim's stack; `has_lock`: it holds the GIL, and so writes no dump."""
+    """`location`: the victim's stack; `has_lock`: it holds the GIL, and so writes no dump."""
 
     kind: str
     job: StalledJob
     victim: int
     stop: int
-    place: str = ""
+    location: str = ""
     device: DeviceStop | None = None
     has_lock: bool = False
     is_pause: bool = False
@@ -50,7 +54,7 @@ class Stall:
 
 
 @dataclass
-class Outcome:
+class StallOutcome:
     """`fault` and `rank` are of the newest report before the job's limit."""
 
     fault: str | None = None
@@ -82,15 +86,20 @@ def draw_hang(rng: random.Random, style: Style, kind: str) -> Stall:
     victim = rng.randrange(len(job.programs))
     if kind == "loader":
         return Stall(
-            kind, job, victim, in_step(job, victim, lambda operation: operation.place == "load")[0]
+            kind,
+            job,
+            victim,
+            in_step(job, victim, lambda operation: operation.location == "load")[0],
         )
     if kind == "host":
-        stop = rng.choice(in_step(job, victim, lambda operation: operation.place != "load"))
+        stop = rng.choice(in_step(job, victim, lambda operation: operation.location != "load"))
         location = rng.choice(("sleep", "lock", "loop"))
         has_lock = location == "loop" and rng.random() < 0.5
         return Stall(kind, job, victim, stop, location, has_lock=has_lock)
     if rng.random() < 0.8:
-        kernels = in_step(job, victim, lambda op: not op.group and op.place not in ("load", "read"))
+        kernels = in_step(
+            job, victim, lambda op: not op.group and op.location not in ("load", "read")
+        )
         return Stall("device in a kernel", job, victim, rng.choice(kernels), device="stuck")
     stop = rng.choice(in_step(job, victim, lambda operation: operation.group))
     if rng.random() < 0.5:
@@ -103,7 +112,7 @@ def draw_pause(rng: random.Random, style: Style, kind: str) -> Stall:
     victim = 0 if kind.startswith("rank 0") else rng.randrange(len(job.programs))
     location = dict(zip(PAUSES, ("save", "evaluate", "compile", "load", ""), strict=True))[kind]
     at = "forward" if location == "compile" else "load"
-    stop = in_step(job, victim, lambda operation: operation.place == at)[0]
+    stop = in_step(job, victim, lambda operation: operation.location == at)[0]
     has_lock = location == "save" and rng.random() < 0.3
     return Stall(kind, job, victim, stop, location, has_lock=has_lock, is_pause=True)
 
@@ -120,7 +129,7 @@ def answers(
             job.run(stall.victim, rng.randrange(len(job.programs[stall.victim])), "finished")
         ranks = range(first, first + stall.gpus)
         lines = {
-            rank: job.stack(rank, stall.place if rank == stall.victim else "") for rank in ranks
+            rank: job.stack(rank, stall.location if rank == stall.victim else "") for rank in ranks
         }
         for rank in ranks:
             if (at := job.device_place(rank)) and not (stall.has_lock and rank == stall.victim):
@@ -134,10 +143,10 @@ def answers(
     return found
 
 
-def report_standstill(cluster: Cluster, stall: Stall) -> None:
+def report_stall(cluster: Cluster, stall: Stall) -> None:
     """Send what SDK and NVML report by themselves."""
     for rank, (node, gpu) in enumerate(cluster.fleet.jobs[0].slots):
-        is_between = stall.job.place(rank).place in ("load", "read")
+        is_between = stall.job.location(rank).location in ("load", "read")
         data = {"situation": "stalled", "open_step": None if is_between else cluster.step}
         cluster.signal("phase", job="j1", value="train", rank=rank, data=data)
         if stall.kind != "all evaluate":
@@ -154,7 +163,7 @@ def play(
     stacks: bool = True,
     lost: float = 0.01,
     seconds: float = LIMIT_SECONDS + 15,
-) -> Outcome:
+) -> StallOutcome:
     stall.job.run(stall.victim, stall.stop, stall.device)
     fleet = small_fleet(nodes=len(stall.job.programs) // stall.gpus + 1, gpus=stall.gpus)
     cluster = Cluster(fleet, Policy(mode="act", jobs={"j1": ScopeRule(hang_seconds=LIMIT_SECONDS)}))
@@ -162,8 +171,8 @@ def play(
     cluster.stepping = False
     began = cluster.now
     cluster.run(3)
-    report_standstill(cluster, stall)
-    outcome = Outcome()
+    report_stall(cluster, stall)
+    outcome = StallOutcome()
     asked: set[str] = set()
     while cluster.now < began + (PAUSE_SECONDS if stall.is_pause else seconds):
         cluster.run(1)

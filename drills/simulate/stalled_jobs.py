@@ -8,7 +8,7 @@ After one rank is stopped, everything else runs until nothing moves.
 Sources: ProcessGroupNCCL.cpp (`collective`, `pointToPoint`, `endCoalescing`, `workEnqueue`) and
 FlightRecorderDetail.hpp of PyTorch 2.13, and dumps of 2.14, for the dumps; `Schedule1F1B` and
 `_batch_p2p` for pipelines; `FSDPParamGroup` for the order of gathers and reductions. The CUDA
-events are where `outrider.sdk.watch.own_work` puts them. No rule is consulted.
+events are where `outrider.sdk.watch.compute_timer` puts them. No rule is consulted.
 """
 
 import contextlib
@@ -17,8 +17,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
-from drills.simulate.hangs import Layout
-from outrider.protocol.device_place import DevicePlace
+from drills.simulate.hangs import ParallelLayout
+from outrider.protocol.device_position import DevicePosition
 
 Style = Literal["ddp", "fsdp2", "pipeline"]
 #: How a device stops in an operation: `finished` if the other members still complete it.
@@ -58,30 +58,30 @@ class Operation:
     """One thing that a host does.
 
     Attributes:
-        place: a key of `STACKS`. `load` and `read` queue nothing.
+        location: a key of `STACKS`. `load` and `read` queue nothing.
         group: of a collective or transfer; empty: a kernel.
         name: as the recorder writes it.
         transfers: `send` or `recv`, each with the other rank.
         awaits: index of an operation for whose end the kernels' stream waits here.
         keys: shared with the operations of other ranks that must start before this one ends.
-        marks: of the SDK, each with whether the rank's compute follows it.
+        events: of the SDK, each with whether the rank's compute follows it.
     """
 
     step: int
-    place: str
+    location: str
     group: str = ""
     name: str = ""
     transfers: tuple[tuple[str, int], ...] = ()
     awaits: int | None = None
     seq: int = 0
     keys: list[tuple[object, ...]] = field(default_factory=list)
-    marks: list[tuple[_Moment, bool]] = field(default_factory=list)
+    events: list[tuple[_Moment, bool]] = field(default_factory=list)
 
 
 class _Program:
     """Builds the operations of one rank."""
 
-    def __init__(self, rank: int, groups: dict[str, list[int]], layout: Layout) -> None:
+    def __init__(self, rank: int, groups: dict[str, list[int]], layout: ParallelLayout) -> None:
         self.operations: list[Operation] = []
         self.step = 0
         self._rank = rank
@@ -89,29 +89,29 @@ class _Program:
         self._layout = layout
         self._counts: Counter[object] = Counter()
 
-    def add(self, place: str, awaits: int | None = None) -> None:
-        self.operations.append(Operation(self.step, place, awaits=awaits))
+    def add(self, location: str, awaits: int | None = None) -> None:
+        self.operations.append(Operation(self.step, location, awaits=awaits))
         if awaits is not None and self.operations[awaits].transfers:
-            self.operations[-1].marks += [("reached", False), ("started", True)]
+            self.operations[-1].events += [("reached", False), ("started", True)]
 
     @contextlib.contextmanager
-    def own_work(self, *, goes_on: bool = False) -> Iterator[None]:
+    def compute(self, *, goes_on: bool = False) -> Iterator[None]:
         first = len(self.operations)
         yield
         kernels = [operation for operation in self.operations[first:] if not operation.group]
-        kernels[0].marks.append(("started", True))
-        kernels[-1].marks.append(("completed", goes_on))
+        kernels[0].events.append(("started", True))
+        kernels[-1].events.append(("completed", goes_on))
 
     def _next(self, *key: object) -> int:
         self._counts[key] += 1
         return self._counts[key]
 
-    def collective(self, group: str, name: str, place: str = "communicate") -> int | None:
+    def collective(self, group: str, name: str, location: str = "communicate") -> int | None:
         if len(self._groups[group]) == 1:
             return None
         seq = self._next(group)
         keys: list[tuple[object, ...]] = [(group, self._groups[group][0], seq)]
-        self.operations.append(Operation(self.step, place, group, name, seq=seq, keys=keys))
+        self.operations.append(Operation(self.step, location, group, name, seq=seq, keys=keys))
         return len(self.operations) - 1
 
     def transfer(self, *wanted: tuple[str, int]) -> int | None:
@@ -130,11 +130,11 @@ class _Program:
         return len(self.operations) - 1
 
     def ddp(self) -> None:
-        with self.own_work():
+        with self.compute():
             for _ in range(self._layout.layers):
                 self.add("forward")
         bucket = None
-        with self.own_work():
+        with self.compute():
             for _ in range(self._layout.layers):
                 self.add("backward")
                 bucket = self.collective("dp", "all_reduce", "backward")
@@ -145,7 +145,7 @@ class _Program:
         for location in ("forward", "backward"):
             gathered = self.collective("dp", "_all_gather_base", location)
             if location == "forward" and gathered is not None:  # the root's work before its gather
-                self.operations[gathered].marks += [("reached", True), ("reached", False)]
+                self.operations[gathered].events += [("reached", True), ("reached", False)]
             for layer in range(self._layout.layers):
                 self.add(location, gathered)
                 if layer + 1 < self._layout.layers:
@@ -173,18 +173,18 @@ class _Program:
             self.add("backward", sent)
         self.add("backward", self.transfer(("send", -1)))
         self.add("backward", self._peer_all_reduce("dp", "communicate"))
-        self.operations[-1].marks.append(("completed", False))
+        self.operations[-1].events.append(("completed", False))
         # The norm of the gradients is summed over the stages, in the group of the transfers.
         self.add("optimizer", self.collective("pp", "all_reduce"))
 
     def _compute(self, location: str, awaits: int | None = None) -> None:
-        with self.own_work(goes_on=self._layout.pipeline > 1):
+        with self.compute(goes_on=self._layout.pipeline > 1):
             self.add(location, awaits)
             self.add(location, self._peer_all_reduce("tp", location))
 
     def _peer_all_reduce(self, group: str, location: str) -> int | None:
         if (at := self.collective(group, "all_reduce", location)) is not None:
-            self.operations[at].marks.append(("reached", True))
+            self.operations[at].events.append(("reached", True))
         return at
 
 
@@ -199,7 +199,7 @@ class StalledJob:
         is_marked: the SDK supports the job's framework, and so records events around its compute.
     """
 
-    def __init__(self, style: Style, layout: Layout, readers: range, queue: int) -> None:
+    def __init__(self, style: Style, layout: ParallelLayout, readers: range, queue: int) -> None:
         self.style = style
         self.is_marked = True
         self._queue = queue
@@ -220,7 +220,7 @@ class StalledJob:
             for program.step in range(STEPS):
                 program.add("load")
                 getattr(program, style)()
-                with program.own_work() if style == "pipeline" else contextlib.nullcontext():
+                with program.compute() if style == "pipeline" else contextlib.nullcontext():
                     program.add("optimizer")
                 if rank in readers:
                     program.add("read")
@@ -250,7 +250,7 @@ class StalledJob:
         before = self.host[rank]
         while (at := self.host[rank]) < limit:
             queued = at - len(self._completed[rank])
-            location = self.programs[rank][at].place
+            location = self.programs[rank][at].location
             if location != "load" and queued >= (1 if location == "read" else self._queue):
                 break
             self.host[rank] += 1
@@ -282,21 +282,21 @@ class StalledJob:
         """Return whether a rank's device has nothing to do."""
         return len(self._completed[rank]) == self.host[rank]
 
-    def place(self, rank: int) -> Operation:
+    def location(self, rank: int) -> Operation:
         """Return the operation at which a rank's host is blocked."""
         return self.programs[rank][min(self.host[rank], len(self.programs[rank]) - 1)]
 
-    def stack(self, rank: int, place: str = "") -> list[str]:
-        """Return a host's stack as faulthandler writes it; at `place`, if one is given."""
-        place = place or self.place(rank).place
-        in_model = place in ("forward", "backward", "communicate", "sleep", "loop", "compile")
+    def stack(self, rank: int, location: str = "") -> list[str]:
+        """Return a host's stack as faulthandler writes it; at `location`, if one is given."""
+        location = location or self.location(rank).location
+        in_model = location in ("forward", "backward", "communicate", "sleep", "loop", "compile")
         outer = _SCHEDULE if in_model and self.style == "pipeline" else ()
-        frames = (*STACKS[place], *outer, _MAIN)
+        frames = (*STACKS[location], *outer, _MAIN)
         return [f'  File "{file}", line {10 + len(name)} in {name}' for file, name in frames]
 
-    def device_place(self, rank: int) -> DevicePlace | None:
+    def device_place(self, rank: int) -> DevicePosition | None:
         """Return the last of the SDK's events that a rank's device has passed."""
-        marks = []
+        events = []
         is_reached = True
         for at, operation in enumerate(self.programs[rank]):
             is_queued = at < self.host[rank]
@@ -305,19 +305,19 @@ class StalledJob:
                 "started": at in self._started[rank],
                 "completed": at in self._completed[rank],
             }
-            marks += [
+            events += [
                 (operation.step, is_own, is_queued, moments[when])
-                for when, is_own in operation.marks
+                for when, is_own in operation.events
             ]
             is_reached = is_reached if operation.group else moments["completed"]
-        passed = sum(has_passed for *_, has_passed in marks)
-        queued = sum(is_queued for _, _, is_queued, _ in marks)
+        passed = sum(has_passed for *_, has_passed in events)
+        queued = sum(is_queued for _, _, is_queued, _ in events)
         if not (passed and self.is_marked):
             return None
-        step, is_own, _, _ = marks[passed - 1]
-        count = len(marks) // STEPS
+        step, is_own, _, _ = events[passed - 1]
+        count = len(events) // STEPS
         stage = self.groups[rank]["pp"].index(rank)
-        return DevicePlace(stage, count, step, passed - step * count, is_own, queued > passed)
+        return DevicePosition(stage, count, step, passed - step * count, is_own, queued > passed)
 
     def dump(self, rank: int, *, timing: bool) -> dict[str, Any]:
         """Return a rank's dump. `timing`: TORCH_NCCL_ENABLE_TIMING is set."""

@@ -207,7 +207,7 @@ def _overridden(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Reading:
+class CodeMeaning:
     """The meaning of a line.
 
     Attributes:
@@ -238,7 +238,7 @@ class Reading:
         return RESPONSES.index(self.response), self.outlasts_reset
 
 
-def read_code(signal: Signal, codes: CodeBook) -> Reading:
+def read_code(signal: Signal, codes: CodeBook) -> CodeMeaning:
     """Return the meaning of a signal of kind `xid` or `sxid`."""
     number = signal.value if isinstance(signal.value, int) else -1
     payload = validate(signal)[1]
@@ -281,11 +281,11 @@ def read_code(signal: Signal, codes: CodeBook) -> Reading:
     return _plain(code)
 
 
-def _plain(code: Code, **changed: Any) -> Reading:
+def _plain(code: Code, **changed: Any) -> CodeMeaning:
     fields = {
         name: getattr(code, name) for name in ("role", "fault", "response", "repair", "decisive")
     }
-    return Reading(code=code, **(fields | changed))
+    return CodeMeaning(code=code, **(fields | changed))
 
 
 def _is_pending(text: str) -> bool:
@@ -313,7 +313,7 @@ def _any_bit_set(table: dict[int, set[int]], registers: tuple[int, ...]) -> bool
     )
 
 
-def _read_registers(code: Code, registers: tuple[int, ...] | None) -> Reading:
+def _read_registers(code: Code, registers: tuple[int, ...] | None) -> CodeMeaning:
     if not registers or not any(registers):
         return _plain(code, note="the line has no registers, so the kind of error is unknown")
     if _any_bit_set(_HARDWARE, registers):
@@ -356,7 +356,7 @@ def _read_registers(code: Code, registers: tuple[int, ...] | None) -> Reading:
     )
 
 
-def read_repeated(reading: Reading, repair: Repair) -> Reading:
+def read_repeated(reading: CodeMeaning, repair: Repair) -> CodeMeaning:
     """Return the meaning of a line whose error one link has reported often."""
     response = max(reading.response, "page", key=RESPONSES.index)
     note = "the same link reports such errors again and again"
@@ -378,11 +378,11 @@ _REASON_SOFTWARE: Final = frozenset({15, 16, 17, 18, 22})
 _REASON_NO_ACTION: Final = frozenset({38, 40})
 
 
-def _nonfatal(code: Code, note: str) -> Reading:
+def _nonfatal(code: Code, note: str) -> CodeMeaning:
     return _plain(code, role="info", response="ignore", repair="none", decisive=False, note=note)
 
 
-def _read_nvlink5(code: Code, severity: str | None, reason: int | None) -> Reading:
+def _read_nvlink5(code: Code, severity: str | None, reason: int | None) -> CodeMeaning:
     if severity in ("nonfatal", "correctable"):
         return _nonfatal(code, "the line says Nonfatal")
     if code.code == 149 and reason in _REASON_NO_ACTION:
@@ -433,7 +433,7 @@ def recovery_wanted(action: int) -> tuple[Response, Repair]:
     return _RECOVERY.get(action, ("page", "investigate"))
 
 
-def _read_recovery(code: Code, recovery: RecoveryAction | None) -> Reading:
+def _read_recovery(code: Code, recovery: RecoveryAction | None) -> CodeMeaning:
     if recovery is None:
         return _plain(code, role="verdict", note="the line does not name the recovery action")
     if recovery.to == 0:
@@ -451,7 +451,7 @@ def _read_recovery(code: Code, recovery: RecoveryAction | None) -> Reading:
 
 
 # --- SXid ---
-def _read_sxid(code: Code, severity: str | None) -> Reading:
+def _read_sxid(code: Code, severity: str | None) -> CodeMeaning:
     if severity in ("nonfatal", "correctable"):
         return _nonfatal(code, f"the line says {severity}")
     if severity == "fatal" and code.response in ("ignore", "watch"):

@@ -91,7 +91,7 @@ class MessageEntry(
     not_examples: tuple[str, ...] | None = None
 
 
-class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class KnownMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One entry. `MessageEntry` describes the fields that a site can set.
 
     Attributes:
@@ -152,7 +152,7 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         """Whether it reports an error of a device's memory, or a lost one: no program causes it."""
         return self.fault in ("gpu.ecc_contained", "gpu.ecc_uncontained", "gpu.fallen_off_bus")
 
-    def outweighs(self, earlier: "Message", line: str) -> bool:
+    def outweighs(self, earlier: "KnownMessage", line: str) -> bool:
         """Return whether its line counts in place of an earlier exception of the rank's program."""
         # A write to a terminal that was closed fails with EIO too, but names no file.
         is_of_terminal = "Input/output error" in line and "Input/output error: " not in line
@@ -196,15 +196,15 @@ class Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 class MessageMatch(NamedTuple):
     """The entry of a line, and the parts that the line names (`PART_NAMES`)."""
 
-    message: Message
+    message: KnownMessage
     parts: dict[str, str]
 
 
 @cache
-def _load(log: Log) -> dict[str, Message]:
+def _load(log: Log) -> dict[str, KnownMessage]:
     folder = Path(__file__).with_name("messages")
     return {
-        name: msgspec.convert({"name": name, "log": log, "file": file, **entry}, Message)
+        name: msgspec.convert({"name": name, "log": log, "file": file, **entry}, KnownMessage)
         for file in _FILES[log]
         for name, entry in read_tables((folder / f"{file}.toml").read_text("utf-8")).items()
     }
@@ -215,7 +215,7 @@ def _compiled(pattern: str) -> re.Pattern[str]:
     return re.compile(pattern)
 
 
-def _match(message: Message, line: str) -> MessageMatch | None:
+def _match(message: KnownMessage, line: str) -> MessageMatch | None:
     if message.literals and not any(map(line.__contains__, message.literals)):
         return None
     if not message.pattern:
@@ -230,7 +230,7 @@ def _match(message: Message, line: str) -> MessageMatch | None:
     return MessageMatch(message, parts)
 
 
-def _specificity(message: Message, line: str) -> tuple[object, ...]:
+def _specificity(message: KnownMessage, line: str) -> tuple[object, ...]:
     """Return a key by which the most specific entry for a line is the highest."""
     literal_chars = max((len(text) for text in message.literals if text in line), default=0)
     return (
@@ -255,11 +255,11 @@ class MessageBook:
 
     def __init__(self, site: Mapping[str, MessageEntry] | None = None) -> None:
         self._site = {name: _site_message(name, entry) for name, entry in (site or {}).items()}
-        self._logs: dict[Log, tuple[Message, ...]] = {}
+        self._logs: dict[Log, tuple[KnownMessage, ...]] = {}
         self._bare: dict[tuple[Log, str], tuple[tuple[str, int], ...]] = {}
         self._remembered = lru_cache(_SHAPES_MAX)(self._candidates)
 
-    def of(self, log: Log) -> tuple[Message, ...]:
+    def of(self, log: Log) -> tuple[KnownMessage, ...]:
         """Return the entries of one log: the site's new ones, then those of each file."""
         if log not in self._logs:
             known = _load(log)
@@ -274,16 +274,16 @@ class MessageBook:
             )
         return self._logs[log]
 
-    def entries(self) -> list[Message]:
+    def entries(self) -> list[KnownMessage]:
         """Return the entries of all logs."""
         return [entry for log in _FILES for entry in self.of(log)]
 
-    def named(self, name: str) -> Message | None:
+    def named(self, name: str) -> KnownMessage | None:
         """Return the entry of a name, or None."""
         known = (_load(log).get(name) for log in reversed(_FILES))  # the small files first
         return self._site.get(name) or next(filter(None, known), None)
 
-    def outcome(self, name: str) -> Message:
+    def outcome(self, name: str) -> KnownMessage:
         """Return an entry of `messages/outcomes.toml`, with the site's changes."""
         return self._site.get(name) or _load("outcome")[name]
 
@@ -319,7 +319,7 @@ class MessageBook:
             ),
         )
 
-    def _candidates(self, log: Log, shape: str, form: str) -> tuple[Message, ...]:
+    def _candidates(self, log: Log, shape: str, form: str) -> tuple[KnownMessage, ...]:
         """Return the entries that may fit a line, given without its digits."""
         entries = self.of(log)
         if (log, form) not in self._bare:
@@ -338,12 +338,14 @@ def _has_any(text: str, literals: tuple[str, ...]) -> bool:
     return any(map(text.__contains__, literals))
 
 
-def _site_message(name: str, entry: MessageEntry) -> Message:
+def _site_message(name: str, entry: MessageEntry) -> KnownMessage:
     known = next(filter(None, (_load(log).get(name) for log in _FILES)), None)
     changes = {
         key: value for key, value in msgspec.structs.asdict(entry).items() if value is not None
     }
-    message = msgspec.structs.replace(known or Message(name=name, source="the site"), **changes)
+    message = msgspec.structs.replace(
+        known or KnownMessage(name=name, source="the site"), **changes
+    )
     if known is not None and message.log != known.log:
         raise InputError(f"catalogue.message.{name}: the log of a known entry is {known.log}")
     if known is None and message.log == "outcome":
@@ -353,7 +355,7 @@ def _site_message(name: str, entry: MessageEntry) -> Message:
     return message
 
 
-def _problem(message: Message) -> str | None:
+def _problem(message: KnownMessage) -> str | None:
     """Return what makes an entry unusable, or None."""
     if not message.literals and not message.forms and message.log != "outcome":
         return "is not in the catalogue, so it needs `literals`"
@@ -371,7 +373,7 @@ def _problem(message: Message) -> str | None:
     return None
 
 
-def _failed_example(message: Message, entry: MessageEntry) -> str | None:
+def _failed_example(message: KnownMessage, entry: MessageEntry) -> str | None:
     for line in entry.examples or ():
         if _match(message, line) is None:
             return f"does not match its example {line!r}"

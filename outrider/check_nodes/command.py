@@ -15,10 +15,10 @@ import click
 import msgspec
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
 
-from outrider.check_nodes.messages import RAILS_MAX, End
+from outrider.check_nodes.messages import RAILS_MAX, CheckEnd
 from outrider.check_nodes.output import as_json, as_text, node_results
 from outrider.check_nodes.procedure import Criteria
-from outrider.check_nodes.records import Verdict
+from outrider.check_nodes.records import CheckVerdict
 from outrider.check_nodes.settings import CheckSettings
 from outrider.cli.options import config_option
 from outrider.cli.terminal import progress_bar
@@ -29,7 +29,7 @@ from outrider.errors import InputError, OutriderError
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE, JobSecrets, default_sources
 from outrider.launcher.launch_plan import PORT, allocated_nodes, parse_endpoint, slurm_address
 from outrider.launcher.preflight import PORT_OFFSET, NodeResult
-from outrider.parsers.hostlist import expand
+from outrider.parsers.text.hostlist import expand
 from outrider.rank_environment import number_of
 
 #: First of the 1,000 ports that Slurm jobs take by their number.
@@ -179,10 +179,10 @@ def check_nodes(
     try:
         result = _run(settings, secrets, ends_with_caller=for_site)
     except OutriderError as error:
-        result = End(2, str(error))
+        result = CheckEnd(2, str(error))
     if for_site:
         return _report_for_site(result, node)
-    if isinstance(result, End):
+    if isinstance(result, CheckEnd):
         status = result.status
         # srun joins the output of all nodes, and the coordinator has printed the verdict.
         if status == 2 or (result.text and "SLURM_STEP_ID" not in environment):
@@ -195,13 +195,13 @@ def check_nodes(
     return status
 
 
-def _own_result(result: Verdict | End, node: str) -> NodeResult:
-    if isinstance(result, End):
+def _own_result(result: CheckVerdict | CheckEnd, node: str) -> NodeResult:
+    if isinstance(result, CheckEnd):
         return msgspec.structs.replace(result.own, reason=result.own.reason or result.text)
     return node_results(result).get(node, NodeResult("unknown"))
 
 
-def _report_for_site(result: Verdict | End, node: str) -> int:
+def _report_for_site(result: CheckVerdict | CheckEnd, node: str) -> int:
     own = _own_result(result, node)
     with contextlib.suppress(BrokenPipeError):
         os.write(1, f"{own.reason}\n".encode())
@@ -210,7 +210,7 @@ def _report_for_site(result: Verdict | End, node: str) -> int:
 
 def _run(
     settings: CheckSettings, secrets: JobSecrets | None, *, ends_with_caller: bool
-) -> Verdict | End:
+) -> CheckVerdict | CheckEnd:
     from outrider.check_nodes.idle import fail_when_caller_leaves
     from outrider.check_nodes.roles import run_check
 
@@ -221,7 +221,7 @@ def _run(
         def show(title: str, done: int, total: int) -> None:
             bar.update(task, description=title, completed=done, total=total)
 
-        async def check() -> Verdict | End:
+        async def check() -> CheckVerdict | CheckEnd:
             work = [asyncio.create_task(run_check(settings, secrets, show))]
             if ends_with_caller:
                 work.append(asyncio.create_task(fail_when_caller_leaves()))

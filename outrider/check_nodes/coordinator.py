@@ -13,17 +13,17 @@ from outrider.check_nodes.messages import (
     GRACE_SECONDS,
     LINK_ERRORS,
     RAILS_MAX,
-    Done,
-    End,
-    Join,
+    CheckEnd,
+    CheckJoin,
     Task,
+    TaskDone,
     send,
 )
-from outrider.check_nodes.procedure import Answers, Procedure, Step
-from outrider.check_nodes.records import Outcome, Reduce, Verdict, Work
+from outrider.check_nodes.procedure import Answers, CheckStep, Procedure
+from outrider.check_nodes.records import CheckVerdict, Reduce, Work, WorkOutcome
 from outrider.check_nodes.settings import CheckSettings
 from outrider.errors import OutriderError
-from outrider.launcher.channel import Channel
+from outrider.launcher.channel import AuthenticatedChannel
 from outrider.launcher.job_secrets import JobSecrets
 from outrider.system.addresses import is_loopback
 
@@ -32,11 +32,11 @@ OnProgress = Callable[[str, int, int], None]
 
 
 class _Member(NamedTuple):
-    channel: Channel
+    channel: AuthenticatedChannel
     ports: tuple[int, ...]
 
 
-class Coordinator:
+class CheckCoordinator:
     """Conducts one check. Its own node joins like any other."""
 
     def __init__(
@@ -62,7 +62,7 @@ class Coordinator:
         backlog = max(self._settings.count, 100)
         return await asyncio.start_server(self._accept, address, port, backlog=backlog)
 
-    async def conduct(self) -> Verdict:
+    async def conduct(self) -> CheckVerdict:
         """Wait for the nodes, and test those that came.
 
         Raises:
@@ -83,10 +83,10 @@ class Coordinator:
                 self._require_majority(f"still answer {settings.node}")
                 step = steps.send(answers)
         except StopIteration as end:
-            verdict: Verdict = end.value
+            verdict: CheckVerdict = end.value
         return msgspec.structs.replace(verdict, unnamed_absent=settings.count - len(verdict.nodes))
 
-    async def dismiss(self, end_of: Callable[[str], End]) -> None:
+    async def dismiss(self, end_of: Callable[[str], CheckEnd]) -> None:
         """Send each node its result, and disconnect."""
         channels = [member.channel for member in self._members.values()]
         for node, member in self._members.items():
@@ -102,16 +102,16 @@ class Coordinator:
             )
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        channel = Channel(reader, writer, self._secrets)
+        channel = AuthenticatedChannel(reader, writer, self._secrets)
         try:
             async with asyncio.timeout(self._settings.join_seconds):
                 await channel.accept()
-                join = msgspec.json.decode(await channel.receive(), type=Join)
+                join = msgspec.json.decode(await channel.receive(), type=CheckJoin)
         except (*LINK_ERRORS, asyncio.CancelledError):
             channel.close()
             return
         if refusal := self._refusal(join):
-            send(channel, End(2, f"{join.node} cannot join the check: {refusal}"))
+            send(channel, CheckEnd(2, f"{join.node} cannot join the check: {refusal}"))
             channel.close()
             return
         if not is_loopback(address := writer.get_extra_info("sockname")[0]):
@@ -121,7 +121,7 @@ class Coordinator:
         if len(self._members) == self._settings.count:
             self._joining_over.set()
 
-    def _refusal(self, join: Join) -> str:
+    def _refusal(self, join: CheckJoin) -> str:
         if join.node in self._members:
             return "another node has that name; give each its own with --node"
         if self._expected and join.node not in self._expected:
@@ -130,23 +130,25 @@ class Coordinator:
             return "it runs another release"
         return "it has begun" if self._joining_over.is_set() else ""
 
-    async def _carry_out(self, step: Step) -> Answers:
+    async def _carry_out(self, step: CheckStep) -> Answers:
         timeout_seconds = self._settings.timeout_seconds
         for node, member in self._members.items():
             work = tuple((task, self._meeting(node, task)) for task in step.work.get(node, ()))
             send(member.channel, Task(work, timeout_seconds))
-        answers: dict[str, Sequence[Outcome]] = {}
+        answers: dict[str, Sequence[WorkOutcome]] = {}
 
         async def collect(node: str) -> None:
             channel = self._members[node].channel
             with contextlib.suppress(*LINK_ERRORS):
                 line = await asyncio.wait_for(channel.receive(), timeout_seconds + GRACE_SECONDS)
-                outcomes = msgspec.json.decode(line, type=Done).outcomes
+                outcomes = msgspec.json.decode(line, type=TaskDone).outcomes
                 if len(outcomes) == len(step.work[node]):
                     answers[node] = outcomes
                     self._on_progress(step.title, len(answers), len(step.work))
                     return
-            send(channel, End(1, f"{node} did not answer in time and was left out of the check"))
+            send(
+                channel, CheckEnd(1, f"{node} did not answer in time and was left out of the check")
+            )
             del self._members[node]
             channel.close()
 

@@ -4,7 +4,7 @@ import asyncio
 import select
 from typing import Final, NoReturn
 
-from outrider.check_nodes.records import Outcome
+from outrider.check_nodes.records import WorkOutcome
 from outrider.check_nodes.workers import run_in_worker
 from outrider.errors import OutriderError
 
@@ -23,15 +23,15 @@ async def require_idle_gpus() -> None:
         raise OutriderError(f"the GPUs are not known to be idle: {failure}")
 
 
-def _find_gpu_users() -> Outcome:
+def _find_gpu_users() -> WorkOutcome:
     import pynvml
 
     pynvml.nvmlInit()
     for gpu in range(pynvml.nvmlDeviceGetCount()):
         handle = pynvml.nvmlDeviceGetHandleByIndex(gpu)
         if processes := pynvml.nvmlDeviceGetComputeRunningProcesses(handle):
-            return Outcome(failure=f"process {processes[0].pid} uses GPU {gpu}")
-    return Outcome()
+            return WorkOutcome(failure=f"process {processes[0].pid} uses GPU {gpu}")
+    return WorkOutcome()
 
 
 async def fail_when_caller_leaves(output: int = 1) -> NoReturn:

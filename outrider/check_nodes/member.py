@@ -15,21 +15,21 @@ from outrider.check_nodes.messages import (
     GRACE_SECONDS,
     LINK_ERRORS,
     RAILS_MAX,
-    Done,
-    End,
-    Join,
+    CheckEnd,
+    CheckJoin,
     Task,
+    TaskDone,
     send,
 )
-from outrider.check_nodes.records import Describe, Multiply, Outcome, Work
+from outrider.check_nodes.records import Describe, Multiply, Work, WorkOutcome
 from outrider.check_nodes.settings import CheckSettings
 from outrider.check_nodes.workers import run_in_worker
-from outrider.launcher.channel import Channel
+from outrider.launcher.channel import AuthenticatedChannel
 from outrider.launcher.handshake import AuthenticationError
 from outrider.launcher.job_secrets import JobSecrets
 
 RETRY_SECONDS: Final = 0.25
-_DECODER: Final = msgspec.json.Decoder(Task | End)
+_DECODER: Final = msgspec.json.Decoder(Task | CheckEnd)
 
 
 class CoordinatorLostError(Exception):
@@ -38,7 +38,7 @@ class CoordinatorLostError(Exception):
 
 async def take_part(
     endpoint: tuple[str, int], settings: CheckSettings, secrets: JobSecrets | None
-) -> End:
+) -> CheckEnd:
     """Work for a coordinator until it ends the check.
 
     Raises:
@@ -48,12 +48,12 @@ async def take_part(
     channel = await _connect(endpoint, settings.join_seconds, secrets)
     try:
         with _reserved_ports() as ports:
-            send(channel, Join(settings.node, ports))
+            send(channel, CheckJoin(settings.node, ports))
             wait_seconds = settings.join_seconds
             while True:
                 line = await asyncio.wait_for(channel.receive(), wait_seconds + 2 * GRACE_SECONDS)
-                message: Task | End = _DECODER.decode(line)
-                if isinstance(message, End):
+                message: Task | CheckEnd = _DECODER.decode(line)
+                if isinstance(message, CheckEnd):
                     return message
                 wait_seconds = message.timeout_seconds
                 tests = [_test(*piece, settings, wait_seconds) for piece in message.work]
@@ -61,7 +61,7 @@ async def take_part(
                     await require_idle_gpus()
                 if tests:
                     running = (run_in_worker(test, wait_seconds) for test in tests)
-                    send(channel, Done(tuple(await asyncio.gather(*running))))
+                    send(channel, TaskDone(tuple(await asyncio.gather(*running))))
     except LINK_ERRORS:
         raise CoordinatorLostError("it stopped answering") from None
     finally:
@@ -70,13 +70,15 @@ async def take_part(
 
 async def _connect(
     endpoint: tuple[str, int], seconds: float, secrets: JobSecrets | None
-) -> Channel:
+) -> AuthenticatedChannel:
     problem = f"no answer within {seconds:g} s"
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             while True:
                 with contextlib.suppress(OSError), contextlib.ExitStack() as cleanup:
-                    channel = Channel(*await asyncio.open_connection(*endpoint), secrets)
+                    channel = AuthenticatedChannel(
+                        *await asyncio.open_connection(*endpoint), secrets
+                    )
                     cleanup.callback(channel.close)
                     try:
                         await channel.authenticate()
@@ -102,7 +104,7 @@ def _reserved_ports() -> Iterator[tuple[int, ...]]:
 
 def _test(
     work: Work, meeting: tuple[str, int] | None, settings: CheckSettings, timeout_seconds: float
-) -> Callable[[], Outcome]:
+) -> Callable[[], WorkOutcome]:
     if isinstance(work, Describe):
         criteria = settings.criteria
         return partial(workloads.describe, settings.on_cpu, criteria.gpus or 1, criteria.nics)

@@ -5,8 +5,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from outrider.check_nodes.records import Outcome, Work
-from outrider.launcher.channel import Channel
+from outrider.check_nodes.records import Work, WorkOutcome
+from outrider.launcher.channel import AuthenticatedChannel
 from outrider.launcher.handshake import AuthenticationError
 from outrider.launcher.preflight import NodeResult
 
@@ -18,7 +18,7 @@ GRACE_SECONDS: Final = 5.0
 RAILS_MAX: Final = 32
 
 
-class Join(Struct, frozen=True, tag=True):
+class CheckJoin(Struct, frozen=True, tag="Join"):
     """A node's first line, with the ports at which the ranks of its collectives meet."""
 
     node: str
@@ -35,13 +35,13 @@ class Task(Struct, frozen=True, tag=True):
     timeout_seconds: float
 
 
-class Done(Struct, frozen=True, tag=True):
+class TaskDone(Struct, frozen=True, tag="Done"):
     """The outcomes of a task, in its order."""
 
-    outcomes: tuple[Outcome, ...]
+    outcomes: tuple[WorkOutcome, ...]
 
 
-class End(Struct, frozen=True, tag=True):
+class CheckEnd(Struct, frozen=True, tag="End"):
     """The exit status of the check, a line for the node's log, and the node's own result."""
 
     status: int
@@ -49,6 +49,6 @@ class End(Struct, frozen=True, tag=True):
     own: NodeResult = NodeResult("unknown")
 
 
-def send(channel: Channel, message: Join | Task | Done | End) -> None:
+def send(channel: AuthenticatedChannel, message: CheckJoin | Task | TaskDone | CheckEnd) -> None:
     """Send a message."""
     channel.send(msgspec.json.encode(message) + b"\n")

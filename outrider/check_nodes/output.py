@@ -5,18 +5,18 @@ from typing import Final
 
 import msgspec
 
-from outrider.check_nodes.records import Finding, Verdict
+from outrider.check_nodes.records import CheckFinding, CheckVerdict
 from outrider.cli.plurals import counted
 from outrider.launcher.messages import Preflight
 from outrider.launcher.preflight import NodeResult
-from outrider.parsers.hostlist import compress
+from outrider.parsers.text.hostlist import compress
 
 JSON_FORMAT: Final = 1
 #: Reasons in the line of one node. JSON has all.
 REASONS_MAX: Final = 3
 
 
-def summary(verdict: Verdict) -> str:
+def summary(verdict: CheckVerdict) -> str:
     """Return the result in one sentence."""
     total = counted(len(verdict.nodes) + verdict.unnamed_absent, "node")
     rounds = counted(verdict.rounds, "round")
@@ -29,7 +29,7 @@ def summary(verdict: Verdict) -> str:
     return f"FAILED: {parts} of {total}, {rounds}."
 
 
-def as_text(verdict: Verdict) -> str:
+def as_text(verdict: CheckVerdict) -> str:
     """Return a line for each bad node or switch, the summary, and the list to exclude."""
     reasons: dict[str, list[str]] = defaultdict(list)
     for finding in verdict.findings:
@@ -44,7 +44,7 @@ def as_text(verdict: Verdict) -> str:
     return "\n".join(lines)
 
 
-def as_json(verdict: Verdict) -> str:
+def as_json(verdict: CheckVerdict) -> str:
     """Return the verdict as one JSON object."""
     head = {
         "format": JSON_FORMAT,
@@ -54,7 +54,7 @@ def as_json(verdict: Verdict) -> str:
     return msgspec.json.encode(head | msgspec.structs.asdict(verdict)).decode()
 
 
-def node_results(verdict: Verdict) -> dict[str, NodeResult]:
+def node_results(verdict: CheckVerdict) -> dict[str, NodeResult]:
     """Return the result of each node for itself. A node that was only late has not failed."""
     results: dict[str, Preflight] = dict.fromkeys(verdict.nodes, "passed")
     failed: set[str] = set()
@@ -80,7 +80,7 @@ def _joined(reasons: list[str]) -> str:
     return "; ".join(reasons[:REASONS_MAX] + more)
 
 
-def _subject(finding: Finding) -> str:
+def _subject(finding: CheckFinding) -> str:
     nodes = compress(finding.nodes)
     if finding.culprit == "undecided":
         return f"cannot decide {'between' if len(finding.nodes) > 1 else 'about'} {nodes}"

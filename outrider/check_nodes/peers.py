@@ -5,12 +5,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from outrider.check_nodes.records import Finding, Inventory
+from outrider.check_nodes.records import CheckFinding, Inventory
 
 _PREFIXES: Final = ((1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k"))
 
 
-class Part(NamedTuple):
+class CheckedPart(NamedTuple):
     """A GPU, or with `gpu` None the links between a node's GPUs. Peers have the same `model`."""
 
     node: str
@@ -40,15 +40,15 @@ class SlowParts:
 
     def __init__(self, share_min: float) -> None:
         self._share_min = share_min
-        self._best: dict[Part, float] | None = None
-        self.speeds: dict[Part, tuple[float, float]] = {}
+        self._best: dict[CheckedPart, float] | None = None
+        self.speeds: dict[CheckedPart, tuple[float, float]] = {}
 
     @property
     def needs_round(self) -> bool:
         """Whether there was no round yet, or a part has yet to be cleared."""
         return self._best is None or bool(self.speeds)
 
-    def add_round(self, speeds: Mapping[Part, float]) -> None:
+    def add_round(self, speeds: Mapping[CheckedPart, float]) -> None:
         """Record the speeds of all parts that still take part."""
         before = self._best or {}
         self._best = {part: max(speed, before.get(part, 0.0)) for part, speed in speeds.items()}
@@ -63,7 +63,7 @@ class SlowParts:
         }
 
 
-def differing_facts(inventories: Mapping[str, Inventory]) -> Iterator[Finding]:
+def differing_facts(inventories: Mapping[str, Inventory]) -> Iterator[CheckFinding]:
     """Yield where a node differs from most nodes with its type of GPU."""
     groups: dict[str, dict[str, dict[str, str]]] = defaultdict(dict)
     for node, inventory in inventories.items():
@@ -75,11 +75,13 @@ def differing_facts(inventories: Mapping[str, Inventory]) -> Iterator[Finding]:
             usual, count = counts.most_common(1)[0]
             if 2 * count <= len(group):
                 reason = f"{name}: no majority among {' and '.join(sorted(counts))}"
-                yield Finding(
+                yield CheckFinding(
                     culprit="undecided", nodes=tuple(group), test="inventory", reason=reason
                 )
                 continue
             for node, value in values.items():
                 if value != usual:
                     reason = f"{name}: {value}, peers {usual}"
-                    yield Finding(culprit="node", nodes=(node,), test="inventory", reason=reason)
+                    yield CheckFinding(
+                        culprit="node", nodes=(node,), test="inventory", reason=reason
+                    )

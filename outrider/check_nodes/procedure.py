@@ -11,18 +11,18 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from outrider.check_nodes.peers import Part, SlowParts, beside_peers, differing_facts
+from outrider.check_nodes.peers import CheckedPart, SlowParts, beside_peers, differing_facts
 from outrider.check_nodes.rail import Rail
 from outrider.check_nodes.records import (
+    CheckFinding,
+    CheckVerdict,
     Describe,
-    Finding,
     Inventory,
     Multiply,
-    Outcome,
     Reduce,
     Test,
-    Verdict,
     Work,
+    WorkOutcome,
 )
 from outrider.errors import OutriderError
 from outrider.fleet import Node, leaf_of
@@ -48,7 +48,7 @@ class Criteria:
     topology: Mapping[str, Node] = field(default_factory=dict)
 
 
-class Step(NamedTuple):
+class CheckStep(NamedTuple):
     """Work that nodes do at the same time."""
 
     title: str
@@ -56,8 +56,8 @@ class Step(NamedTuple):
 
 
 #: An outcome for each piece of a node's work. A node that did not answer is missing.
-Answers = Mapping[str, Sequence[Outcome]]
-_Steps = Generator[Step, Answers, None]
+Answers = Mapping[str, Sequence[WorkOutcome]]
+_Steps = Generator[CheckStep, Answers, None]
 
 
 class Procedure:
@@ -75,11 +75,11 @@ class Procedure:
         self._active = dict.fromkeys(present, Inventory())
         self._round = 0
         self._rounds_used = 0
-        self._findings: list[Finding] = []
+        self._findings: list[CheckFinding] = []
         self._slow_gpus = SlowParts(criteria.gpu_share_min)
         self._slow_collectives = SlowParts(criteria.link_share_min)
 
-    def steps(self) -> Generator[Step, Answers, Verdict]:
+    def steps(self) -> Generator[CheckStep, Answers, CheckVerdict]:
         """Yield each step, take its answers, and return the verdict.
 
         Raises:
@@ -96,19 +96,19 @@ class Procedure:
 
     def _ask(
         self, title: str, work: Mapping[str, Sequence[Work]]
-    ) -> Generator[Step, Answers, Answers]:
+    ) -> Generator[CheckStep, Answers, Answers]:
         """Have work done, if there is any. A node that does not answer takes no further part."""
         if not work:
             return {}
         self._rounds_used = self._round
-        answers = yield Step(f"round {self._round}: {title}" if self._round else title, work)
+        answers = yield CheckStep(f"round {self._round}: {title}" if self._round else title, work)
         for node in work:
             if node not in answers:
                 self._drop(node, "presence", f"stopped answering in the test of {title}")
         return answers
 
     def _drop(self, node: str, test: Test, reason: str) -> None:
-        self._findings.append(Finding(culprit="node", nodes=(node,), test=test, reason=reason))
+        self._findings.append(CheckFinding(culprit="node", nodes=(node,), test=test, reason=reason))
         self._active.pop(node, None)
 
     def _drop_all(self, test: Test, failures: Sequence[tuple[str, str]]) -> None:
@@ -160,7 +160,7 @@ class Procedure:
                 if outcome.failure:
                     failures.append((node, f"matrix product on GPU {gpu}: {outcome.failure}"))
                 else:
-                    speeds[Part(node, gpu, due[node].gpus[gpu])] = outcome.speed
+                    speeds[CheckedPart(node, gpu, due[node].gpus[gpu])] = outcome.speed
         self._slow_gpus.add_round(speeds)
         self._drop_all("gpu", failures)
 
@@ -177,7 +177,7 @@ class Procedure:
             if (outcome := _worst(outcomes)).failure:
                 failures.append((node, f"all-reduce within the node: {outcome.failure}"))
             else:
-                speeds[Part(node, None, " ".join(due[node].gpus))] = outcome.speed
+                speeds[CheckedPart(node, None, " ".join(due[node].gpus))] = outcome.speed
         self._slow_collectives.add_round(speeds)
         self._drop_all("collective", failures)
 
@@ -203,7 +203,7 @@ class Procedure:
                 }
             )
 
-    def _verdict(self, rails: Sequence[tuple[str, Rail]]) -> Verdict:
+    def _verdict(self, rails: Sequence[tuple[str, Rail]]) -> CheckVerdict:
         active = list(self._active)
         links = [finding for _, rail in rails for finding in rail.findings(active, self._absent)]
         notes = []
@@ -211,14 +211,14 @@ class Procedure:
             notes.append("The network was not tested: that takes two nodes.")
         elif active and any(rail.peer_speed is None for _, rail in rails):
             notes.append("Bandwidth between nodes was not judged: that takes two pairs that work.")
-        return Verdict(
+        return CheckVerdict(
             nodes=self._nodes,
             rounds=self._rounds_used,
             findings=(*self._absences(), *self._findings, *self._slow_findings(), *links),
             notes=tuple(notes),
         )
 
-    def _absences(self) -> Iterator[Finding]:
+    def _absences(self) -> Iterator[CheckFinding]:
         """Yield the absent nodes, or their switch if all of its several nodes are absent."""
         members: dict[str, list[str]] = defaultdict(list)
         for name in self._nodes:
@@ -226,7 +226,7 @@ class Procedure:
             members[leaf_of(node) if node else ""].append(name)
         for switch, nodes in members.items():
             if switch and len(nodes) > 1 and self._absent.issuperset(nodes):
-                yield Finding(
+                yield CheckFinding(
                     culprit="switch",
                     switch=switch,
                     nodes=tuple(nodes),
@@ -235,15 +235,17 @@ class Procedure:
                 )
                 continue
             for name in filter(self._absent.__contains__, nodes):
-                yield Finding(culprit="node", nodes=(name,), test="presence", reason="did not join")
+                yield CheckFinding(
+                    culprit="node", nodes=(name,), test="presence", reason="did not join"
+                )
 
-    def _slow_findings(self) -> Iterator[Finding]:
+    def _slow_findings(self) -> Iterator[CheckFinding]:
         for slow in (self._slow_gpus, self._slow_collectives):
             for part, (speed, peer_speed) in slow.speeds.items():
                 title, unit = f"matrix product on GPU {part.gpu}", "FLOP/s"
                 if part.gpu is None:
                     title, unit = "all-reduce within the node", "B/s"
-                yield Finding(
+                yield CheckFinding(
                     culprit="node",
                     nodes=(part.node,),
                     test="collective" if part.gpu is None else "gpu",
@@ -253,6 +255,6 @@ class Procedure:
                 )
 
 
-def _worst(outcomes: Sequence[Outcome]) -> Outcome:
+def _worst(outcomes: Sequence[WorkOutcome]) -> WorkOutcome:
     """Return the outcome of a collective from those of its ranks."""
     return min(outcomes, key=lambda outcome: (not outcome.failure, outcome.speed))

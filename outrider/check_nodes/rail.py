@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from outrider.check_nodes.pairing import Pair, choose_pairs
 from outrider.check_nodes.peers import beside_peers
-from outrider.check_nodes.records import Culprit, Finding, Outcome
-from outrider.parsers.hostlist import compress
+from outrider.check_nodes.records import CheckFinding, Culprit, WorkOutcome
+from outrider.parsers.text.hostlist import compress
 
 #: Failed tests that it takes to blame a node.
 FAILURES_MIN: Final = 2
@@ -23,7 +23,7 @@ FAILURES_MIN: Final = 2
 
 class _Trial(NamedTuple):
     pair: Pair
-    outcome: Outcome
+    outcome: WorkOutcome
 
 
 class Rail:
@@ -69,7 +69,7 @@ class Rail:
         self._control = (free[0], free[-1]) if pairs and has_failures and len(free) > 1 else None
         return [*pairs, self._control] if self._control else pairs
 
-    def add_round(self, outcomes: Mapping[Pair, Outcome]) -> None:
+    def add_round(self, outcomes: Mapping[Pair, WorkOutcome]) -> None:
         """Record the tests of a round."""
         control = outcomes.get(self._control) if self._control else None
         self._trials += [
@@ -83,15 +83,17 @@ class Rail:
         if self.peer_speed is None and len(speeds) > 1:
             self.peer_speed = speeds[-1 - len(speeds) // 4]
 
-    def findings(self, nodes: Sequence[str], absent: Set[str]) -> list[Finding]:
+    def findings(self, nodes: Sequence[str], absent: Set[str]) -> list[CheckFinding]:
         """Return what is wrong with the nodes that took part to the end, and with switches."""
         trials = self._among(set(nodes))
         passed = self._passed(trials)
         failed = [trial for trial in trials if not self._is_good(trial.outcome)]
         if failed and not passed and len(nodes) > 2:
             reason = f"no pair passed on {self._label}: {self._describe(failed[-1].outcome)}"
-            return [Finding(culprit="undecided", nodes=tuple(nodes), test="link", reason=reason)]
-        failures: dict[str, list[tuple[str, Outcome]]] = defaultdict(list)
+            return [
+                CheckFinding(culprit="undecided", nodes=tuple(nodes), test="link", reason=reason)
+            ]
+        failures: dict[str, list[tuple[str, WorkOutcome]]] = defaultdict(list)
         for (first, second), outcome in failed:
             failures[first].append((second, outcome))
             failures[second].append((first, outcome))
@@ -117,13 +119,13 @@ class Rail:
         if len(nodes) > 1 and (untested := [node for node in nodes if node not in mentioned]):
             reason = f"no healthy partner was left on {self._label}"
             found.append(
-                Finding(culprit="undecided", nodes=tuple(untested), test="link", reason=reason)
+                CheckFinding(culprit="undecided", nodes=tuple(untested), test="link", reason=reason)
             )
         return found
 
     def _bad_switches(
-        self, bad: Mapping[str, Outcome], passed: Set[str], failing: Set[str]
-    ) -> list[Finding]:
+        self, bad: Mapping[str, WorkOutcome], passed: Set[str], failing: Set[str]
+    ) -> list[CheckFinding]:
         """Name each switch with several bad nodes and none that passed."""
         members: dict[str, list[str]] = defaultdict(list)
         for node in sorted((passed | failing) & self._switches.keys()):
@@ -140,10 +142,10 @@ class Rail:
         culprit: Culprit,
         nodes: tuple[str, ...],
         partners: str,
-        outcome: Outcome,
+        outcome: WorkOutcome,
         switch: str | None = None,
-    ) -> Finding:
-        return Finding(
+    ) -> CheckFinding:
+        return CheckFinding(
             culprit=culprit,
             nodes=nodes,
             switch=switch,
@@ -153,7 +155,7 @@ class Rail:
             peer_speed=self.peer_speed,
         )
 
-    def _describe(self, outcome: Outcome) -> str:
+    def _describe(self, outcome: WorkOutcome) -> str:
         return outcome.failure or beside_peers(outcome.speed, self.peer_speed or 0.0, "B/s")
 
     def _among(self, nodes: Set[str]) -> list[_Trial]:
@@ -163,12 +165,12 @@ class Rail:
     def _passed(self, trials: Sequence[_Trial]) -> set[str]:
         return {node for pair, outcome in trials if self._is_good(outcome) for node in pair}
 
-    def _counts(self, outcome: Outcome, control: Outcome) -> bool:
+    def _counts(self, outcome: WorkOutcome, control: WorkOutcome) -> bool:
         """Return whether an outcome is evidence about its pair, given that of the control."""
         if self._is_good(outcome) or self._is_good(control):
             return True
         return not control.failure and outcome.speed < control.speed * self._speed_share_min
 
-    def _is_good(self, outcome: Outcome) -> bool:
+    def _is_good(self, outcome: WorkOutcome) -> bool:
         least = (self.peer_speed or 0.0) * self._speed_share_min
         return not outcome.failure and outcome.speed >= least

@@ -42,7 +42,7 @@ class Inventory(Struct, frozen=True):
     facts: dict[str, str] = {}
 
 
-class Outcome(Struct, frozen=True, omit_defaults=True):
+class WorkOutcome(Struct, frozen=True, omit_defaults=True):
     """The result of one piece of work.
 
     Attributes:
@@ -59,7 +59,7 @@ Culprit = Literal["node", "switch", "undecided"]
 Test = Literal["presence", "inventory", "gpu", "collective", "link"]
 
 
-class Finding(Struct, frozen=True, kw_only=True):
+class CheckFinding(Struct, frozen=True, kw_only=True):
     """One thing that is wrong.
 
     Attributes:
@@ -77,7 +77,7 @@ class Finding(Struct, frozen=True, kw_only=True):
     peer_speed: float | None = None
 
 
-class Verdict(Struct, frozen=True, kw_only=True):
+class CheckVerdict(Struct, frozen=True, kw_only=True):
     """The result of a whole check.
 
     Attributes:
@@ -88,7 +88,7 @@ class Verdict(Struct, frozen=True, kw_only=True):
 
     nodes: tuple[str, ...]
     rounds: int
-    findings: tuple[Finding, ...]
+    findings: tuple[CheckFinding, ...]
     unnamed_absent: int = 0
     notes: tuple[str, ...] = ()
 

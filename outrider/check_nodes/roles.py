@@ -3,11 +3,11 @@
 import asyncio
 import contextlib
 
-from outrider.check_nodes.coordinator import Coordinator, OnProgress
+from outrider.check_nodes.coordinator import CheckCoordinator, OnProgress
 from outrider.check_nodes.member import CoordinatorLostError, take_part
-from outrider.check_nodes.messages import GRACE_SECONDS, End
+from outrider.check_nodes.messages import GRACE_SECONDS, CheckEnd
 from outrider.check_nodes.output import node_results, summary
-from outrider.check_nodes.records import Verdict
+from outrider.check_nodes.records import CheckVerdict
 from outrider.check_nodes.settings import CheckSettings
 from outrider.errors import OutriderError
 from outrider.launcher.job_secrets import JobSecrets
@@ -16,7 +16,7 @@ from outrider.launcher.launch_plan import is_own_address, is_own_name
 
 async def run_check(
     settings: CheckSettings, secrets: JobSecrets | None, on_progress: OnProgress
-) -> Verdict | End:
+) -> CheckVerdict | CheckEnd:
     """Take part in a check. Return the verdict if this node has coordinated it.
 
     Raises:
@@ -26,7 +26,7 @@ async def run_check(
         await secrets.load(GRACE_SECONDS)
     problems = []
     for host, port in settings.endpoints:
-        coordinator = Coordinator(settings, secrets, on_progress)
+        coordinator = CheckCoordinator(settings, secrets, on_progress)
         server = None
         if is_own_name(host) or is_own_address(host):
             with contextlib.suppress(OSError):  # another node on this host was first
@@ -44,11 +44,13 @@ async def run_check(
     raise OutriderError(f"{settings.node} has no coordinator ({'; '.join(problems)})")
 
 
-async def _coordinate(coordinator: Coordinator, own: "asyncio.Task[End]", node: str) -> Verdict:
+async def _coordinate(
+    coordinator: CheckCoordinator, own: "asyncio.Task[CheckEnd]", node: str
+) -> CheckVerdict:
     try:
         verdict = await coordinator.conduct()
     except OutriderError as error:
-        failure = End(2, str(error))
+        failure = CheckEnd(2, str(error))
         await coordinator.dismiss(lambda _: failure)
         if own.done() and isinstance(cause := own.exception(), OutriderError):
             raise cause from None
@@ -57,7 +59,7 @@ async def _coordinate(coordinator: Coordinator, own: "asyncio.Task[End]", node: 
         status = int(not verdict.has_passed)
         text = f"{summary(verdict)} See {node}." if status else ""
         results = node_results(verdict)
-        await coordinator.dismiss(lambda name: End(status, text, results[name]))
+        await coordinator.dismiss(lambda name: CheckEnd(status, text, results[name]))
         return verdict
     finally:
         own.cancel()

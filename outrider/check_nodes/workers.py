@@ -9,7 +9,7 @@ from typing import Final, NoReturn
 
 import msgspec
 
-from outrider.check_nodes.records import Outcome
+from outrider.check_nodes.records import WorkOutcome
 from outrider.system.linux import die_with_parent
 
 #: How long a killed worker may take to release its GPU and ports. One in the driver never does.
@@ -17,7 +17,7 @@ EXIT_SECONDS: Final = 2.0
 FAILURE_LENGTH_MAX: Final = 200
 
 
-async def run_in_worker(test: Callable[[], Outcome], timeout_seconds: float) -> Outcome:
+async def run_in_worker(test: Callable[[], WorkOutcome], timeout_seconds: float) -> WorkOutcome:
     """Return a test's outcome, or how its process failed."""
     reading, writing = os.pipe()
     parent = os.getpid()
@@ -37,11 +37,11 @@ async def run_in_worker(test: Callable[[], Outcome], timeout_seconds: float) -> 
         transport.close()
     status = await _reap(pid)
     if line is None:
-        return Outcome(failure=f"no result within {timeout_seconds:g} s")
+        return WorkOutcome(failure=f"no result within {timeout_seconds:g} s")
     if not line.endswith(b"\n"):
         cause = signal.strsignal(-status) if status and status < 0 else f"status {status}"
-        return Outcome(failure=f"the test's process ended: {cause}")
-    return msgspec.json.decode(line, type=Outcome)
+        return WorkOutcome(failure=f"the test's process ended: {cause}")
+    return msgspec.json.decode(line, type=WorkOutcome)
 
 
 async def _reap(pid: int) -> int | None:
@@ -53,7 +53,7 @@ async def _reap(pid: int) -> int | None:
     return None
 
 
-def _work(test: Callable[[], Outcome], pipe: int, parent: int) -> NoReturn:
+def _work(test: Callable[[], WorkOutcome], pipe: int, parent: int) -> NoReturn:
     try:
         die_with_parent(parent)
         # Libraries print on both streams, and standard output is for the verdict.
@@ -64,7 +64,7 @@ def _work(test: Callable[[], Outcome], pipe: int, parent: int) -> NoReturn:
             outcome = test()
         except Exception as error:  # torch raises many kinds, and each is this test's result
             text = " ".join(str(error).partition("\nException raised from")[0].split())
-            outcome = Outcome(failure=f"{type(error).__name__}: {text}"[:FAILURE_LENGTH_MAX])
+            outcome = WorkOutcome(failure=f"{type(error).__name__}: {text}"[:FAILURE_LENGTH_MAX])
         os.write(pipe, msgspec.json.encode(outcome) + b"\n")
         os._exit(0)
     finally:

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import torch
 import torch.distributed as dist
 
-from outrider.check_nodes.records import Inventory, Outcome, Reduce
+from outrider.check_nodes.records import Inventory, Reduce, WorkOutcome
 
 #: A test runs in batches, and starts none after the time is over. All runs are checked and the
 #: fastest counts, because other load only ever adds time.
@@ -77,11 +77,11 @@ class _Timer:
         return event
 
 
-def describe(on_cpu: bool, cpu_devices: int, nics: Sequence[str]) -> Outcome:
+def describe(on_cpu: bool, cpu_devices: int, nics: Sequence[str]) -> WorkOutcome:
     """Return this node's inventory, or a failure if it lacks one of the network devices."""
     interfaces = {name for _, name in socket.if_nameindex()}
     if missing := [nic for nic in nics if nic not in interfaces and not _is_rdma_device(nic)]:
-        return Outcome(failure=f"has no network device {', '.join(missing)} (--rails)")
+        return WorkOutcome(failure=f"has no network device {', '.join(missing)} (--rails)")
     facts = {"torch": str(torch.__version__), "RDMA ports": active_ports(_RDMA_DEVICES)}
     for path in _DRIVER_VERSIONS:
         with contextlib.suppress(OSError):
@@ -95,7 +95,7 @@ def describe(on_cpu: bool, cpu_devices: int, nics: Sequence[str]) -> Outcome:
         gpus = [torch.accelerator.current_accelerator().type] * torch.accelerator.device_count()
     else:
         gpus = []
-    return Outcome(inventory=Inventory(tuple(gpus), facts))
+    return WorkOutcome(inventory=Inventory(tuple(gpus), facts))
 
 
 def active_ports(devices: Path) -> str:
@@ -108,7 +108,7 @@ def active_ports(devices: Path) -> str:
     return " + ".join(f"{rates.count(rate)} x {rate}" for rate in sorted(set(rates))) or "none"
 
 
-def multiply(gpu: int, on_cpu: bool) -> Outcome:
+def multiply(gpu: int, on_cpu: bool) -> WorkOutcome:
     """Multiply matrices of small integers, whose product is exact in any order of summation."""
     device, load = _open(gpu, on_cpu)
     rows = load.matrix_rows
@@ -127,10 +127,14 @@ def multiply(gpu: int, on_cpu: bool) -> Outcome:
         if timer.is_over():
             break
     best_seconds = timer.best_seconds()
-    return Outcome(2 * rows**3 / best_seconds) if is_right else Outcome(failure="wrong result")
+    return (
+        WorkOutcome(2 * rows**3 / best_seconds) if is_right else WorkOutcome(failure="wrong result")
+    )
 
 
-def reduce(work: Reduce, meeting: tuple[str, int], on_cpu: bool, timeout_seconds: float) -> Outcome:
+def reduce(
+    work: Reduce, meeting: tuple[str, int], on_cpu: bool, timeout_seconds: float
+) -> WorkOutcome:
     """Sum a known pattern over all ranks. The speed is the bus bandwidth, as in nccl-tests."""
     if work.nic:
         _choose_nic(work.nic)
@@ -159,7 +163,9 @@ def reduce(work: Reduce, meeting: tuple[str, int], on_cpu: bool, timeout_seconds
     best_seconds = timer.best_seconds()
     _leave_together(store, work)
     moved_bytes = 4 * load.reduced_elements * 2 * (work.ranks - 1) / work.ranks
-    return Outcome(moved_bytes / best_seconds) if is_right else Outcome(failure="wrong result")
+    return (
+        WorkOutcome(moved_bytes / best_seconds) if is_right else WorkOutcome(failure="wrong result")
+    )
 
 
 def _open(gpu: int, on_cpu: bool) -> tuple[Any, _Load]:

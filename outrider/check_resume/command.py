@@ -14,10 +14,10 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from outrider.check_resume.comparison import (
     NOISE_FACTOR,
     Baseline,
+    CommandStart,
     Difference,
     Kill,
-    Outcome,
-    Start,
+    KillOutcome,
     choose_kills,
     judge,
     measure_baseline,
@@ -100,7 +100,7 @@ class _Check:
         self._bar = bar
         self._task = bar.add_task("", total=steps)
 
-    def undisturbed(self, number: int) -> Start:
+    def undisturbed(self, number: int) -> CommandStart:
         """Return a run without a fault. Raises InputError if it cannot serve as a reference."""
         title = f"undisturbed run {number} of 2"
         start = self._start(title, Plan("undisturbed", self._steps))
@@ -120,18 +120,18 @@ class _Check:
             )
         return start
 
-    def kill(self, baseline: Baseline, kill: Kill) -> Outcome:
+    def kill(self, baseline: Baseline, kill: Kill) -> KillOutcome:
         """Kill the job at one position, start it again, and compare."""
         if kill.after_step is None:
-            return Outcome(kill, "not reached")
-        title = f"kill {kill.place}"
+            return KillOutcome(kill, "not reached")
+        title = f"kill {kill.description}"
         killed = self._start(title, Plan("killed", self._steps, kill.after_step, kill.moment))
         resumed = None
         if killed.status is None and not killed.texts("unsaved"):
             resumed = self._start(title, Plan("resumed", self._steps))
         return judge(baseline, kill, killed, resumed)
 
-    def _start(self, title: str, plan: Plan) -> Start:
+    def _start(self, title: str, plan: Plan) -> CommandStart:
         """Run one start. Those with the same title share their folder."""
         self._bar.update(self._task, description=title, completed=0)
         return run_start(
@@ -143,17 +143,17 @@ class _Check:
         )
 
 
-def _has_failed(outcomes: Sequence[Outcome]) -> bool:
+def _has_failed(outcomes: Sequence[KillOutcome]) -> bool:
     return any(outcome.result == "differs" for outcome in outcomes)
 
 
-def _as_json(baseline: Baseline, outcomes: Sequence[Outcome]) -> str:
+def _as_json(baseline: Baseline, outcomes: Sequence[KillOutcome]) -> str:
     def fields(difference: Difference | None) -> dict[str, object] | None:
         return None if difference is None else difference._asdict()
 
     kills = [
         {
-            "place": outcome.kill.place,
+            "place": outcome.kill.description,
             "after_step": outcome.kill.after_step,
             "result": outcome.result,
             "difference": fields(outcome.difference),
@@ -175,7 +175,7 @@ def _as_json(baseline: Baseline, outcomes: Sequence[Outcome]) -> str:
     )
 
 
-def _as_text(baseline: Baseline, outcomes: Sequence[Outcome]) -> str:
+def _as_text(baseline: Baseline, outcomes: Sequence[KillOutcome]) -> str:
     steps = len(baseline.run.steps())
     lines = [f"Two undisturbed runs of {steps} steps are the same."]
     if (first := baseline.difference) is not None:
@@ -187,9 +187,9 @@ def _as_text(baseline: Baseline, outcomes: Sequence[Outcome]) -> str:
     shown: set[str] = set()
     for kill, result, difference, notes in outcomes:
         if kill.after_step is None:
-            lines.append(f"Killed {kill.place}: not tested, there was none in {steps} steps")
+            lines.append(f"Killed {kill.description}: not tested, there was none in {steps} steps")
             continue
-        title = f"Killed {kill.place}, after step {kill.after_step}"
+        title = f"Killed {kill.description}, after step {kill.after_step}"
         if difference is None:
             lines.append(f"{title}: {result}")
             continue

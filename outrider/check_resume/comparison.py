@@ -13,9 +13,9 @@ from outrider.protocol.resume_trace import (
     MODEL,
     RANDOM_PREFIX,
     UNATTACHED_PREFIX,
-    Event,
     EventKind,
     Moment,
+    TraceEvent,
 )
 
 #: Two runs give one sample of the noise in each step, so a third may differ by several times that.
@@ -30,7 +30,7 @@ _KILL_POSITIONS: Final[Mapping[str, Moment]] = {
 }
 
 
-class Start(NamedTuple):
+class CommandStart(NamedTuple):
     """One start of the command.
 
     Attributes:
@@ -39,15 +39,15 @@ class Start(NamedTuple):
         output: its last lines.
     """
 
-    traces: Mapping[int, Sequence[Event]]
+    traces: Mapping[int, Sequence[TraceEvent]]
     status: int | None
     output: Sequence[str]
 
-    def events(self, kind: EventKind, rank: int = 0) -> list[Event]:
+    def events(self, kind: EventKind, rank: int = 0) -> list[TraceEvent]:
         """Return a rank's events of one kind."""
         return [event for event in self.traces.get(rank, ()) if event.kind == kind]
 
-    def steps(self, rank: int = 0) -> dict[int, Event]:
+    def steps(self, rank: int = 0) -> dict[int, TraceEvent]:
         """Return a rank's finished steps by number."""
         return {event.step: event for event in self.events("step", rank)}
 
@@ -60,7 +60,7 @@ class Start(NamedTuple):
 class Kill(NamedTuple):
     """Where a job is killed. `after_step` is None if the run did not reach such a position."""
 
-    place: str
+    description: str
     moment: Moment
     after_step: int | None
 
@@ -85,13 +85,13 @@ class Baseline(NamedTuple):
         loss_noise: the largest difference of their losses, as a share of the mean loss.
     """
 
-    run: Start
+    run: CommandStart
     unstable: frozenset[str]
     difference: Difference | None
     loss_noise: float
 
 
-class Outcome(NamedTuple):
+class KillOutcome(NamedTuple):
     """The result of one kill. `notes`: the SDK's lines about the resume."""
 
     kill: Kill
@@ -100,7 +100,7 @@ class Outcome(NamedTuple):
     notes: Sequence[str] = ()
 
 
-def measure_baseline(first: Start, second: Start) -> Baseline:
+def measure_baseline(first: CommandStart, second: CommandStart) -> Baseline:
     """Compare two undisturbed runs."""
     unstable: set[str] = set()
     difference = None
@@ -115,7 +115,7 @@ def measure_baseline(first: Start, second: Start) -> Baseline:
     return Baseline(first, frozenset(unstable), difference, noise)
 
 
-def choose_kills(run: Start) -> list[Kill]:
+def choose_kills(run: CommandStart) -> list[Kill]:
     """Return a kill for each kind of position, from the trace of an undisturbed run."""
     steps = run.steps()
     saved = [step for step in steps if steps[step].can_be_saved and step + 1 in steps]
@@ -134,7 +134,9 @@ def choose_kills(run: Start) -> list[Kill]:
     ]
 
 
-def judge(baseline: Baseline, kill: Kill, killed: Start, resumed: Start | None) -> Outcome:
+def judge(
+    baseline: Baseline, kill: Kill, killed: CommandStart, resumed: CommandStart | None
+) -> KillOutcome:
     """Return the result of a kill; `resumed` is None if the killed start saved nothing."""
     assert kill.after_step is not None
     lines = killed.texts("log") + (resumed.texts("log") if resumed else [])
@@ -147,11 +149,15 @@ def judge(baseline: Baseline, kill: Kill, killed: Start, resumed: Start | None) 
             found.insert(0, _restored_difference(killed, resumed))
         difference = next(filter(None, found), None) or _other_length(baseline.run, resumed)
     if difference is not None:
-        return Outcome(kill, "differs", difference, notes)
-    return Outcome(kill, "exact" if baseline.difference is None else "within noise", None, notes)
+        return KillOutcome(kill, "differs", difference, notes)
+    return KillOutcome(
+        kill, "exact" if baseline.difference is None else "within noise", None, notes
+    )
 
 
-def _why_not_resumed(step: int, killed: Start, resumed: Start | None) -> Difference | None:
+def _why_not_resumed(
+    step: int, killed: CommandStart, resumed: CommandStart | None
+) -> Difference | None:
     if resumed is None:
         detail = "; ".join(killed.texts("unsaved")) or f"the command failed: {_last_line(killed)}"
         return Difference(step, 0, ["snapshot"], detail, "nothing was saved to resume from")
@@ -173,7 +179,7 @@ def _why_not_resumed(step: int, killed: Start, resumed: Start | None) -> Differe
     return None
 
 
-def _first_difference(baseline: Baseline, resumed: Start) -> Difference | None:
+def _first_difference(baseline: Baseline, resumed: CommandStart) -> Difference | None:
     """Compare exactly what undisturbed runs have in common, and else the loss within its noise."""
     tolerance = NOISE_FACTOR * max(baseline.loss_noise, _NOISE_MIN)
     is_noisy = baseline.difference is not None
@@ -194,7 +200,7 @@ def _first_difference(baseline: Baseline, resumed: Start) -> Difference | None:
     return None
 
 
-def _restored_difference(killed: Start, resumed: Start) -> Difference | None:
+def _restored_difference(killed: CommandStart, resumed: CommandStart) -> Difference | None:
     """Compare the resumed state exactly with that of the killed start itself."""
     for rank in resumed.traces:
         before = killed.steps(rank)
@@ -208,7 +214,7 @@ def _restored_difference(killed: Start, resumed: Start) -> Difference | None:
     return None
 
 
-def _other_length(run: Start, resumed: Start) -> Difference | None:
+def _other_length(run: CommandStart, resumed: CommandStart) -> Difference | None:
     expected = max(run.steps()) + 1
     restored = [event.step for event in resumed.events("restored")]
     found = max([*resumed.steps(), *restored], default=-1) + 1
@@ -223,7 +229,9 @@ def _other_length(run: Start, resumed: Start) -> Difference | None:
     )
 
 
-def _pairs(first: Start, second: Start) -> Iterator[tuple[int, int, Event, Event]]:
+def _pairs(
+    first: CommandStart, second: CommandStart
+) -> Iterator[tuple[int, int, TraceEvent, TraceEvent]]:
     """Yield step, rank and both records, for the steps that both starts have run."""
     by_rank = {rank: (first.steps(rank), second.steps(rank)) for rank in first.traces}
     for step in first.steps():
@@ -232,7 +240,7 @@ def _pairs(first: Start, second: Start) -> Iterator[tuple[int, int, Event, Event
                 yield step, rank, expected[step], found[step]
 
 
-def _differing(expected: Event, found: Event) -> list[str]:
+def _differing(expected: TraceEvent, found: TraceEvent) -> list[str]:
     """Return the parts that differ; those that are likelier to be the cause come first."""
     parts = [
         part for part, value in expected.parts.items() if found.parts.get(part, value) != value
@@ -244,7 +252,7 @@ def _is_hint(part: str) -> bool:
     return part == INPUTS or part.startswith(RANDOM_PREFIX)
 
 
-def _loss_distance(run: Start, rank: int, expected: Event, found: Event) -> float:
+def _loss_distance(run: CommandStart, rank: int, expected: TraceEvent, found: TraceEvent) -> float:
     """Return the difference of two losses, as a share of the run's mean loss."""
     if LOSS not in expected.parts or expected.parts[LOSS] == found.parts.get(LOSS):
         return 0.0
@@ -256,7 +264,7 @@ def _loss_distance(run: Start, rank: int, expected: Event, found: Event) -> floa
     return distance / (sum(finite) / len(finite) or 1.0)
 
 
-def _detail(parts: Sequence[str], expected: Event, found: Event) -> str:
+def _detail(parts: Sequence[str], expected: TraceEvent, found: TraceEvent) -> str:
     return "; ".join(
         f"{part} {found.parts.get(part)} in place of {expected.parts[part]}"
         for part in parts
@@ -264,7 +272,7 @@ def _detail(parts: Sequence[str], expected: Event, found: Event) -> str:
     )
 
 
-def _last_line(start: Start) -> str:
+def _last_line(start: CommandStart) -> str:
     errors = [line for line in start.output if "Error" in line or "Exception" in line]
     return next(reversed(errors or start.output), "it printed nothing").strip()
 

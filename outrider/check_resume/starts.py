@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from outrider.check_resume.comparison import Start
+from outrider.check_resume.comparison import CommandStart
 from outrider.errors import InputError
 from outrider.protocol import resume_trace
-from outrider.protocol.resume_trace import Event, Plan
+from outrider.protocol.resume_trace import Plan, TraceEvent
 
 _POLL_SECONDS: Final = 0.05
 #: How long the other ranks may take to stop after the first. They may wait for it in a collective.
@@ -34,7 +34,7 @@ def run_start(
     *,
     timeout_seconds: float,
     on_steps: Callable[[int], None],
-) -> Start:
+) -> CommandStart:
     """Run the command until its ranks stop as planned, or it exits.
 
     Args:
@@ -72,7 +72,7 @@ def run_start(
     finally:
         _kill_job(process, folder)
     lines = output.read_text(errors="replace").strip().splitlines()
-    return Start(resume_trace.read_traces(folder, plan), status, lines[-_OUTPUT_LINES:])
+    return CommandStart(resume_trace.read_traces(folder, plan), status, lines[-_OUTPUT_LINES:])
 
 
 def _follow(
@@ -104,7 +104,7 @@ def _follow(
     return status
 
 
-def _has_stopped(trace: Sequence[Event]) -> bool:
+def _has_stopped(trace: Sequence[TraceEvent]) -> bool:
     return any(event.kind in ("stopped", "unsaved") for event in trace)
 
 

@@ -13,7 +13,6 @@ from rich.text import Text
 from outrider.cli.terminal import Terminal
 from outrider.errors import InputError
 from outrider.shell_commands import outrider_command
-from outrider.snapshots.going_back import retire
 from outrider.snapshots.inventory import (
     SnapshotStatus,
     job_names,
@@ -23,7 +22,8 @@ from outrider.snapshots.layout import job_folder, why_not_a_folder
 from outrider.snapshots.restore import SnapshotSet, usable_sets
 from outrider.snapshots.retention import KEEP, KEEP_MIN, check_and_prune
 from outrider.snapshots.rollback import Rollback, write_rollback
-from outrider.snapshots.soundness import why_unsound
+from outrider.snapshots.rollback_history import retire
+from outrider.snapshots.validation import why_invalid
 
 
 def _refuse_url(_: click.Context, __: click.Parameter, root: Path) -> Path:
@@ -185,7 +185,7 @@ def _newest_valid(root: Path, job: str, is_wanted: Callable[[int], bool]) -> Sna
     """Return the newest valid snapshot of a wanted step, and name those that are skipped."""
     for snapshot in usable_sets(root, _jobs(root, job)[0]).sets:
         if is_wanted(snapshot.step):
-            if (why := why_unsound(snapshot, values=_has_torch())) is None:
+            if (why := why_invalid(snapshot, values=_has_torch())) is None:
                 return snapshot
             click.echo(f"outrider: step {snapshot.step} skipped: {why}", err=True)
     return None

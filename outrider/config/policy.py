@@ -218,7 +218,7 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
             if not any(matches_node(pattern, node) for node in nodes)
         ]
 
-    def replays(self, job: str) -> bool:
+    def reruns_steps(self, job: str) -> bool:
         """Return whether a job with a corrupted loss runs those steps again."""
         own = self.jobs[job].verdict_by_replay if job in self.jobs else None
         return self.verdict_by_replay if own is None else own

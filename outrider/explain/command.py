@@ -14,7 +14,7 @@ import click
 
 from outrider.catalogue.codes import UNKNOWN_SOURCE, CodeBook
 from outrider.catalogue.faults import FAULTS
-from outrider.catalogue.message_book import Message, MessageBook
+from outrider.catalogue.message_book import KnownMessage, MessageBook
 from outrider.catalogue.nccl import find_library_error, library_errors
 from outrider.cli.options import config_option
 from outrider.errors import InputError
@@ -157,7 +157,7 @@ def find_entry(text: str, codes: CodeBook) -> Explanation | None:
     return None if entry is None else explain_message(entry)
 
 
-def _message(text: str, book: MessageBook) -> Message | None:
+def _message(text: str, book: MessageBook) -> KnownMessage | None:
     """Return the entry with this name, or that of this line."""
     from outrider.parsers.kernel.kernel_log import KernelLog
     from outrider.parsers.training.scanner import parse_line

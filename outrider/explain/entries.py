@@ -5,9 +5,9 @@ from typing import Any, Final, NotRequired, TypedDict, cast
 
 from outrider.catalogue.codes import Code, CodeBook
 from outrider.catalogue.faults import FAULTS, FaultClass, Repair, Response, fault
-from outrider.catalogue.message_book import Message
+from outrider.catalogue.message_book import KnownMessage
 from outrider.catalogue.nccl import LibraryError
-from outrider.incidents import OF_A_MACHINE
+from outrider.incidents import MACHINE_CULPRITS
 from outrider.signals import Subject
 
 #: What Outrider does for each response.
@@ -158,7 +158,7 @@ def explain_fault(key: str) -> Explanation:
     return _without_empty(shown)
 
 
-def explain_message(message: Message) -> Explanation:
+def explain_message(message: KnownMessage) -> Explanation:
     """Return the entry of a message."""
     is_cause = message.role == "cause"
     entry = FAULTS[message.fault or "job.planned_stop"]
@@ -276,7 +276,7 @@ def runbook(entry: FaultClass, codes: CodeBook) -> str:
     exits = _exits(entry.key, codes)
     is_restarted = _RESTARTED in exits and entry.response != "restart"
     unless = ", unless a rank has ended (see below)" if is_restarted else ""
-    is_in_place = entry.response == "restart" and entry.culprit not in OF_A_MACHINE
+    is_in_place = entry.response == "restart" and entry.culprit not in MACHINE_CULPRITS
     effect = _RESTARTS_IN_PLACE if is_in_place else DOES[entry.response]
     others = f"\n{entry.other_responses}" if entry.other_responses else ""
     return f"""# {entry.key}

@@ -40,7 +40,7 @@ _COMPONENTS: Final = {
 }
 _folder_argument = click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
 
-CONFIGURATION_PAGE: Final = "configuration.md"
+CONFIGURATION_DOCUMENT: Final = "configuration.md"
 _WIDTH: Final = 100
 _EXAMPLES: Final = tomllib.loads(
     Path(__file__).with_name("configuration_examples.toml").read_text()
@@ -60,7 +60,7 @@ This page is generated from the source code by `outrider generate configuration 
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class ConfigTable:
     """A table of the configuration file.
 
     Attributes:
@@ -75,17 +75,17 @@ class Table:
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
 def configuration(folder: Path) -> int:
     """Write the reference of all configuration keys into FOLDER."""
-    path = folder / CONFIGURATION_PAGE
+    path = folder / CONFIGURATION_DOCUMENT
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        path.write_text(configuration_page(), encoding="utf-8")
+        path.write_text(configuration_document(), encoding="utf-8")
     except OSError as error:
         raise InputError(f"cannot be written: {error.strerror}", file=str(path)) from None
     click.echo(str(path))
     return 0
 
 
-def configuration_page() -> str:
+def configuration_document() -> str:
     """Return the reference document."""
     parts = [_INTRODUCTION]
     for name, struct in sorted(section_types().items()):
@@ -97,13 +97,13 @@ def configuration_page() -> str:
     return "\n".join(parts)
 
 
-def tables(struct: type[msgspec.Struct], name: str) -> list[Table]:
+def tables(struct: type[msgspec.Struct], name: str) -> list[ConfigTable]:
     """Return the table of a section and the tables in it."""
-    found = {struct: Table([f"[{name}]"], struct)}
+    found = {struct: ConfigTable([f"[{name}]"], struct)}
     for field in msgspec.structs.fields(struct):
         if (inner := _inner_struct(field.type)) is not None:
             header = {tuple: "[[{}]]", dict: "[{}.NAME]"}.get(typing.get_origin(field.type), "[{}]")
-            table = found.setdefault(inner, Table([], inner))
+            table = found.setdefault(inner, ConfigTable([], inner))
             table.headers.append(header.format(f"{name}.{field.encode_name}"))
     return list(found.values())
 
@@ -235,7 +235,7 @@ class CommandHelp:
 @_folder_argument
 def reference(folder: Path) -> None:
     """Write the references of commands, metrics and configuration keys into FOLDER."""
-    _write(folder, reference_pages())
+    _write(folder, reference_documents())
 
 
 @click.command()
@@ -262,12 +262,12 @@ def _write(folder: Path, documents: Mapping[str, str]) -> None:
     click.echo(f"{len(documents)} pages written to {folder}")
 
 
-def reference_pages() -> dict[str, str]:
+def reference_documents() -> dict[str, str]:
     """Return the text of each generated document by its file name."""
     return {
         "commands.md": _commands_document(),
         "metrics.md": _metrics_document(),
-        CONFIGURATION_PAGE: configuration_page(),
+        CONFIGURATION_DOCUMENT: configuration_document(),
     }
 
 

@@ -1,4 +1,8 @@
-"""Watch and save a training loop that uses Accelerate, and continue at its last step."""
+"""Watch and save a training loop that uses Accelerate, and continue at its last step.
+
+For an exact resume it also saves the epoch and position of prepared data loaders, the RNG state of
+the batch that they prefetch, and the objects that save hooks use.
+"""
 
 import contextlib
 import inspect
@@ -61,17 +65,17 @@ def attach(accelerator: Any, *, data: Any = None, steps_done: int = 0, **options
         run.loop.observe(prefetch)
     others = _OtherLoaders(accelerator._dataloaders, data)
     if has_position:
-        run.loop.generators.of_loaders += others.states()
+        run.loop.generators.loader_generators += others.states()
     if prefetch is not None:
-        run.loop.generators.of_loaders.append(prefetch)
+        run.loop.generators.loader_generators.append(prefetch)
     run.resume(steps_done)
     if prefetch is not None and run.restored_from:
         prefetch.repeat_next()
     if has_position and run.restored_from and (condition := others.condition()):
-        run.loop.doubt(condition)
+        run.loop.report_inexact(condition)
     each_step = accelerator._schedulers if accelerator.step_scheduler_with_optimizer else []
     if hooks and run.restored_from:
-        run.loop.doubt(
+        run.loop.report_inexact(
             "the hooks of `register_save_state_pre_hook` save nothing but "
             + ", ".join(["the models", *(f"`{name}`" for name in of_hooks)])
             + ": they write files, and are not called for a snapshot"

@@ -109,12 +109,12 @@ class OutriderCallback(Callback):  # type: ignore[misc]
             states.load()
             self._epoch_end.load()
             loops.reload_early_loaders()
-            for reason, certain in states.doubts():
+            for reason, certain in states.caveats():
                 self._report_inexact_resume(reason, certain=certain)
         self._captured_at = trainer.global_step
 
     def _report_inexact_resume(self, reason: str, *, certain: bool = False) -> None:
-        self._run.loop.doubt(reason, certain=certain)
+        self._run.loop.report_inexact(reason, certain=certain)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Count on from the steps of a checkpoint that Lightning has loaded."""
@@ -208,7 +208,7 @@ class OutriderCallback(Callback):  # type: ignore[misc]
                     _draw_by_epoch(sampler, run.loop.generators.mode.get("seed", self._seed))
             elif not loader_hooks.can_observe(loader):
                 if run is not None and run.restored_from:
-                    run.loop.doubt("the loader is not a StatefulDataLoader", certain=True)
+                    run.loop.report_inexact("the loader is not a StatefulDataLoader", certain=True)
             elif loader in loader_hooks.observers:
                 continue
             elif run is None:

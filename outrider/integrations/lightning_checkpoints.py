@@ -23,7 +23,7 @@ from lightning.pytorch.callbacks import (
 )
 
 from outrider.sdk.log import warn_once
-from outrider.sdk.restore.collectives import highest
+from outrider.sdk.restore.collectives import all_reduce_max
 from outrider.sdk.state.captured_state import CapturedState
 from outrider.sdk.state.frozen import thaw
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX
@@ -205,7 +205,9 @@ class CheckpointStates:
         problems = [owner.problem(allowed if self._captures > 1 else math.inf) for owner in kept]
         if hooked := [index for index, owner in enumerate(kept) if owner.has_hooks]:
             # A hook may run a collective, so all ranks must stop calling it together.
-            flags = highest([bool(problems[index]) for index in hooked], self._trainer.world_size)
+            flags = all_reduce_max(
+                [bool(problems[index]) for index in hooked], self._trainer.world_size
+            )
             for index, flag in zip(hooked, flags, strict=True):
                 problems[index] = problems[index] or "another rank cannot read it" * flag
         for owner, problem in zip(kept, problems, strict=True):
@@ -238,8 +240,8 @@ class CheckpointStates:
             if owner.captured.is_restored and isinstance(owner.owner, Callback):
                 owner.load_state_dict()
 
-    def doubts(self) -> Iterator[tuple[str, bool]]:
-        """Yield, after a restore, reason and certainty for `LoopState.doubt`."""
+    def caveats(self) -> Iterator[tuple[str, bool]]:
+        """Yield, after a restore, reason and certainty for `LoopState.report_inexact`."""
         for owner in self._owners.values():
             callback = owner.owner
             if isinstance(callback, ModelCheckpoint) and callback.monitor is None:

@@ -24,10 +24,10 @@ class EpochEnd:
         has_batches: this process has trained on a batch.
     """
 
-    def __init__(self, trainer: Trainer, doubt: Callable[..., None]) -> None:
+    def __init__(self, trainer: Trainer, report_inexact: Callable[..., None]) -> None:
         self._trainer = trainer
         self._results = trainer.fit_loop.epoch_loop._results
-        self._report_inexact_resume = doubt
+        self._report_inexact_resume = report_inexact
         self.captured = CapturedState()
         self.has_batches = False
         #: Restored metrics that the module has not logged again yet, by Lightning's key.

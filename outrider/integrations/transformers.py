@@ -23,19 +23,24 @@ from transformers.trainer_callback import (
 import outrider
 from outrider.integrations.hooks import call_before, with_seed
 from outrider.integrations.trackers import continue_wandb_run
-from outrider.integrations.transformers_state import CarriedBatches, DataPlace, Evaluations, Totals
+from outrider.integrations.transformers_state import (
+    CarriedBatches,
+    DataPosition,
+    EvaluationState,
+    Totals,
+)
 from outrider.protocol.area import SharedFile
 from outrider.protocol.resume_trace import check_folder
 from outrider.rank_environment import job_name
 from outrider.sdk.attaching import next_identity, open_previous_copies
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.restore.restoring import agreed_rollback, newest_sound_step
+from outrider.sdk.restore.state_finder import agreed_rollback, newest_valid_step
 from outrider.sdk.run_ids import run_id
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
 from outrider.sdk.state.run_identity import CONTINUE_VARIABLE, continues_any
 from outrider.snapshots.errors import RestoreError
-from outrider.snapshots.going_back import RETIRED
+from outrider.snapshots.rollback_history import RETIRED
 from outrider.system.atomic_files import replace_file
 
 #: The file that a Trainer reads its step from.
@@ -75,7 +80,7 @@ def attach(trainer: Trainer, **options: Any) -> str | None:
     own, state = _own_checkpoint(trainer, callback.abandoned_after) or (None, TrainerState())
     if (previous := open_previous_copies(identity)) is not None:
         callback.previous = callback.kept.enter_context(previous)
-    saved = newest_sound_step(identity, callback.previous)
+    saved = newest_valid_step(identity, callback.previous)
     if saved is None or (own is not None and state.global_step > saved + 1):
         callback.kept.close()
         if own is not None:
@@ -221,8 +226,8 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         """Attach to what the Trainer has made, and load the saved state into it."""
         trainer = self._trainer
         totals = Totals(trainer)
-        evaluations = Evaluations(trainer)
-        self._position = DataPlace(args)
+        evaluations = EvaluationState(trainer)
+        self._position = DataPosition(args)
         objects = {
             "totals": totals,
             "evaluations": evaluations,
@@ -337,12 +342,12 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
     def _report_unrestored_state(self, args: Any, evaluations: Any, *, is_stream: bool) -> None:
         """Log what the Trainer's own checkpoint, or a snapshot of an earlier release, lacks."""
         if is_stream and not self._continues_pass:
-            self._run.loop.doubt("the stream was still in its first pass")
+            self._run.loop.report_inexact("the stream was still in its first pass")
         is_own = self.restores is None and args.restore_callback_states_from_checkpoint
         if not (evaluations.is_restored or is_own):
             for callback in evaluations.callbacks():
                 name = type(callback).__name__
-                self._run.loop.doubt(
+                self._run.loop.report_inexact(
                     f"the callback {name} may start over: its state is not restored"
                 )
 

@@ -67,7 +67,7 @@ class Totals:
             trainer._total_loss_scalar = mean * max(step - first, 0.001) - unlogged
 
 
-class Evaluations:
+class EvaluationState:
     """The best metric so far, and the callbacks with a state, such as early stopping."""
 
     def __init__(self, trainer: Any) -> None:
@@ -103,7 +103,7 @@ class Evaluations:
                     setattr(callback, name, value)
 
 
-class DataPlace:
+class DataPosition:
     """What the Trainer needs beside the step to find its next batch.
 
     Attributes:

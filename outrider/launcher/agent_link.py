@@ -41,7 +41,8 @@ class AgentLink:
 
     Attributes:
         site_acts: the agent reports that its site restarts jobs by itself.
-        taken_out: the site has drained or quarantined this node since its last attempt began.
+        is_out_of_service: the site has drained or quarantined this node since its last attempt
+            began.
         is_quarantined: it had done so before this launcher connected.
         former_rank: the first one that the job had here, if the agent still keeps its copies.
         timeouts: those of the site for this job; None: no agent has named them.
@@ -56,7 +57,7 @@ class AgentLink:
     ) -> None:
         self._batch_host = batch_host
         self.site_acts = False
-        self.taken_out = False
+        self.is_out_of_service = False
         self.is_quarantined = False
         self.former_rank: int | None = None
         self.timeouts: SiteTimeouts | None = None
@@ -174,9 +175,9 @@ class AgentLink:
                     case {"hold": {"attempt": int(attempt), "seconds": float(seconds)}}:
                         self._hold = (attempt, time.monotonic() + seconds)
                     case {"taken_out": True}:
-                        self.taken_out = True
+                        self.is_out_of_service = True
                     case {"released": True}:
-                        self.taken_out = self.is_quarantined = False
+                        self.is_out_of_service = self.is_quarantined = False
                         self._on_release()
                     case _:
                         pass

@@ -23,7 +23,7 @@ REFUSAL: Final = Refused(
 )
 
 
-class Channel:
+class AuthenticatedChannel:
     """Sends and receives lines, after `authenticate` or `accept`.
 
     Args:

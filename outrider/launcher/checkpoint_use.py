@@ -45,22 +45,22 @@ _HARMLESS_CALLS: Final = frozenset({"print", "info", "warning", "mkdir", "makedi
 _Lookups = dict[str, set[tuple[str, int]]]
 
 
-class Evidence(IntEnum):
+class CheckpointEvidence(IntEnum):
     """What is known of a script's checkpoints. Among the ranks of a job the highest counts."""
 
     NONE = 0  # it has written nothing that a restart could overwrite
     UNSEEN = 1  # it may write in ways that are not observed
     WRITES = 2
-    LOOKS = 3  # at its start it looked for a checkpoint that it wrote later
+    LOOKS_UP = 3  # at its start it looked for a checkpoint that it wrote later
     SNAPSHOTS = 4  # it resumes from Outrider's snapshots
 
 
-def read_evidence(descriptor: int) -> tuple[Evidence, str]:
+def read_evidence(descriptor: int) -> tuple[CheckpointEvidence, str]:
     """Return the highest evidence in a rank's file, and what it is about."""
-    for kind in (Evidence.LOOKS, Evidence.WRITES, Evidence.UNSEEN):
+    for kind in (CheckpointEvidence.LOOKS_UP, CheckpointEvidence.WRITES, CheckpointEvidence.UNSEEN):
         if text := os.pread(descriptor, _RECORD_BYTES, kind * _RECORD_BYTES).rstrip(b"\0"):
             return kind, text.decode(errors="replace")
-    return Evidence.NONE, ""
+    return CheckpointEvidence.NONE, ""
 
 
 class CheckpointUse:
@@ -76,7 +76,7 @@ class CheckpointUse:
         self._listed: _Lookups = {}
         self._is_starting = True
         self._has_stepped = False
-        self._recorded: set[Evidence] = set()
+        self._recorded: set[CheckpointEvidence] = set()
         self._names_checkpoint = False
         self._temporary = os.path.join(tempfile.gettempdir(), "tmp")
 
@@ -121,7 +121,7 @@ class CheckpointUse:
 
     def _check_libraries(self) -> None:
         if name := next((name for name in _NATIVE_WRITERS if name in sys.modules), ""):
-            self._record(Evidence.UNSEEN, f"files written by {name}")
+            self._record(CheckpointEvidence.UNSEEN, f"files written by {name}")
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         match event:
@@ -142,7 +142,7 @@ class CheckpointUse:
                 if self._has_stepped:
                     self._check_libraries()
             case _ if self._has_stepped and not _is_own(_caller()):
-                self._record(Evidence.UNSEEN, "files written by programs that it starts")
+                self._record(CheckpointEvidence.UNSEEN, "files written by programs that it starts")
             case _:
                 pass
 
@@ -168,13 +168,13 @@ class CheckpointUse:
                 *(self._listed.get(name, ()) for name in listed)
             )
             if not all(_only_removes(*lookup) for lookup in lookups):
-                self._record(Evidence.LOOKS, path)
+                self._record(CheckpointEvidence.LOOKS_UP, path)
             if not self._names_checkpoint:  # a better example than a log file
                 self._names_checkpoint = True
-                self._recorded.discard(Evidence.WRITES)
-        self._record(Evidence.WRITES, path)
+                self._recorded.discard(CheckpointEvidence.WRITES)
+        self._record(CheckpointEvidence.WRITES, path)
 
-    def _record(self, kind: Evidence, text: str) -> None:
+    def _record(self, kind: CheckpointEvidence, text: str) -> None:
         if kind in self._recorded:
             return
         self._recorded.add(kind)

@@ -20,7 +20,7 @@ from typing import Final, assert_never
 
 from msgspec.structs import replace
 
-from outrider.launcher.checkpoint_use import Evidence
+from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.deputies import DEPUTIES, choose_deputies, layout_parts, start_parts
 from outrider.launcher.messages import (
     Checkpoints,
@@ -29,9 +29,9 @@ from outrider.launcher.messages import (
     Finish,
     FromLauncher,
     Join,
+    LauncherMember,
     Layout,
     Leaving,
-    Member,
     Ping,
     RankExit,
     Refused,
@@ -121,7 +121,7 @@ class JobPlan:
 
 
 @dataclass(slots=True)
-class Node:
+class JoinedLauncher:
     """One launcher.
 
     Attributes:
@@ -132,7 +132,7 @@ class Node:
         running: the attempt whose ranks it has; 0: none.
         finished: its ranks that ended with status 0.
         leaving: it was asked to end.
-        taken_out: the site has taken its node out of service.
+        is_out_of_service: the site has taken its node out of service.
         may_live: it has not connected since a takeover that only silence led to.
         part: the part of the layout that it has; None: it has the whole one, or none.
     """
@@ -144,7 +144,7 @@ class Node:
     running: int = 0
     finished: set[int] = field(default_factory=set)
     leaving: bool = False
-    taken_out: bool = False
+    is_out_of_service: bool = False
     may_live: bool = False
     part: Layout | None = None
 
@@ -170,7 +170,7 @@ class Coordinator:
         self.phase = Phase.WAITING
         self.log: list[str] = []
         self.exit_code: int | None = None
-        self.nodes: dict[str, Node] = {}
+        self.nodes: dict[str, JoinedLauncher] = {}
         self.layout = Layout(coordinator=node, launch=plan.launch)
         self._since = now  # when the phase began
         self._reported_t = now
@@ -219,13 +219,15 @@ class Coordinator:
             lost_t = now + TAKEOVER_SECONDS - RECONNECT_SECONDS
             if member.node == layout.coordinator:
                 lost_t = now
-            self.nodes[member.node] = Node(join, number, now, lost_t=lost_t, may_live=after_silence)
+            self.nodes[member.node] = JoinedLauncher(
+                join, number, now, lost_t=lost_t, may_live=after_silence
+            )
             if layout.running and member.node in counts:
                 self.nodes[member.node].running = layout.attempt
         for name in set(layout.slots) - set(self.nodes):  # gone before the last layout
             ranks = counts[name]
             join = Join(job=plan.job, node=name, address="", port=0, ranks=ranks, master_port=0)
-            self.nodes[name] = Node(join, len(self.nodes), now, lost_t=now)
+            self.nodes[name] = JoinedLauncher(join, len(self.nodes), now, lost_t=now)
         if layout.running:
             self.phase = Phase.RUNNING
             self._unfinished = sum(layout.ranks)
@@ -379,10 +381,10 @@ class Coordinator:
             self._out.append((join.node, Refused(reason=reason)))
             return
         number = known.number if known is not None else len(self.nodes)
-        node = Node(join, number, now, running=join.attempt)
+        node = JoinedLauncher(join, number, now, running=join.attempt)
         if known is not None and known.join.port == join.port:
             node.finished = known.finished
-            node.taken_out = known.taken_out and not join.is_new
+            node.is_out_of_service = known.is_out_of_service and not join.is_new
         if join.wait_seconds is not None:
             self._wait_seconds = join.wait_seconds
         if join.node_failure_seconds is not None:
@@ -448,7 +450,7 @@ class Coordinator:
         self._writing_t = now
 
     def _on_service(self, name: str, *, taken_out: bool) -> None:
-        self.nodes[name].taken_out = taken_out
+        self.nodes[name].is_out_of_service = taken_out
         if not taken_out:
             self._drained.discard(name)
         elif self.phase is Phase.RUNNING and name in self._first_ranks:
@@ -612,9 +614,9 @@ class Coordinator:
     def _refusal(self) -> str:
         """Return why a restart could destroy the script's work; empty: it could not."""
         seen = self.layout.checkpoints
-        if seen.evidence == Evidence.WRITES:
+        if seen.evidence == CheckpointEvidence.WRITES:
             risk = f"could overwrite {seen.subject}"
-        elif seen.evidence == Evidence.UNSEEN:
+        elif seen.evidence == CheckpointEvidence.UNSEEN:
             risk = f"could overwrite {seen.subject}, which the launcher cannot see"
         else:
             return ""
@@ -633,12 +635,12 @@ class Coordinator:
             self._finish(cause.code if cause else 1, refusal, now)
             return False
         seen = self.layout.checkpoints
-        if seen.evidence == Evidence.LOOKS:
+        if seen.evidence == CheckpointEvidence.LOOKS_UP:
             self.log.append(
                 f"the script looked for {seen.subject} at its start; unless it loads that, it "
                 "begins from scratch"
             )
-        elif seen.evidence != Evidence.SNAPSHOTS:
+        elif seen.evidence != CheckpointEvidence.SNAPSHOTS:
             self.log.append("the script is not known to resume: it may begin from scratch")
         return True
 
@@ -812,7 +814,7 @@ class Coordinator:
         found = [
             (node.number, name)
             for name, node in self.nodes.items()
-            if not (node.is_silent(now) or node.leaving or node.running or node.taken_out)
+            if not (node.is_silent(now) or node.leaving or node.running or node.is_out_of_service)
             and name not in self.layout.without
             and node.join.preflight != "failed"
         ]
@@ -837,7 +839,7 @@ class Coordinator:
         self._layout_t = now
         names = self._members()
         joins = (self.nodes[name].join for name in names)
-        members = tuple(Member(join.node, join.address, join.port) for join in joins)
+        members = tuple(LauncherMember(join.node, join.address, join.port) for join in joins)
         self.layout = replace(self.layout, members=members, spares=self._spares(now))
         connected = [name for name, node in self.nodes.items() if node.lost_t is None]
         whole = {*names[:DEPUTIES], self.layout.coordinator}

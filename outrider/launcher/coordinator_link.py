@@ -7,8 +7,8 @@ A launcher that starts late, on a repaired node or in a new pod, has only the jo
 launcher that took over writes its address into the job's folder of snapshots, which all nodes
 share. The file is a hint: it counts only while a coordinator answers there.
 
-Every connection is a `Channel`, so both sides have proved a secret of the job before a message
-counts. A launcher that is alone does not listen.
+Every connection is an `AuthenticatedChannel`, so both sides have proved a secret of the job before
+a message counts. A launcher that is alone does not listen.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from outrider.launcher.awake_clock import AwakeClock
-from outrider.launcher.channel import Channel
+from outrider.launcher.channel import AuthenticatedChannel
 from outrider.launcher.coordinator import Coordinator, Phase
 from outrider.launcher.handshake import (
     AuthenticationError,
@@ -38,8 +38,8 @@ from outrider.launcher.messages import (
     Claim,
     FromLauncher,
     Join,
+    LauncherMember,
     Layout,
-    Member,
     Ping,
     Refused,
     RestartOrder,
@@ -87,7 +87,7 @@ REQUEST_WAITS_SECONDS: Final = (0.0, 2.0, 30.0, 120.0, 600.0)
 MEMBERS_NAMED: Final = 8
 #: A launcher that finds no coordinator, or none with its secret, logs that after this time,
 #: seconds.
-PATIENCE_SECONDS: Final = 15.0
+TIMEOUT_SECONDS: Final = 15.0
 #: Time for the last messages to leave, seconds.
 LAST_SECONDS: Final = 1.0
 
@@ -172,7 +172,7 @@ async def _exchange(launcher: Address, message: FromLauncher, secrets: JobSecret
     """Do what `send_once` does, but raise AuthenticationError."""
     with contextlib.suppress(OSError, TimeoutError, ValueError):
         async with asyncio.timeout(ANSWER_SECONDS):
-            channel = Channel(*await asyncio.open_connection(*launcher), secrets)
+            channel = AuthenticatedChannel(*await asyncio.open_connection(*launcher), secrets)
             with contextlib.closing(channel):
                 await channel.authenticate()
                 channel.send(encode(message))
@@ -213,15 +213,15 @@ class FailedHandshakes:
                 f"{SECRET_VARIABLE}=none for all, which leaves the job unprotected"
             )
         if self._warn_at is None:
-            self._warn_at = now + PATIENCE_SECONDS
+            self._warn_at = now + TIMEOUT_SECONDS
         if is_pending:
             self._settled_t = None
             if now >= self._warn_at:
-                self._warn_at = now + 4 * PATIENCE_SECONDS
+                self._warn_at = now + 4 * TIMEOUT_SECONDS
                 self._log(f"waiting: {text}")
         elif self._settled_t is None:
             self._settled_t = now
-        elif now - self._settled_t >= PATIENCE_SECONDS:
+        elif now - self._settled_t >= TIMEOUT_SECONDS:
             raise LauncherError(text)
 
 
@@ -258,11 +258,13 @@ class CoordinatorLink:
         self._slots: tuple[str, ...] = ()  # of the last attempt that ran
         self._coordinator: Coordinator | None = None
         self._secrets = _job_secrets(options)
-        self._connections: dict[str, Channel] = {}
-        self._unproven: dict[Channel, None] = {}  # in their handshake, the oldest first
+        self._connections: dict[str, AuthenticatedChannel] = {}
+        self._unproven: dict[
+            AuthenticatedChannel, None
+        ] = {}  # in their handshake, the oldest first
         self._files_max = 0
         self._has_refused = False  # a launcher without a secret
-        self._upstream: Channel | None = None  # to the coordinator on another node
+        self._upstream: AuthenticatedChannel | None = None  # to the coordinator on another node
         self._prepared_attempt = 0  # the newest one whose fence is being raised
         self.port = 0
         self._first_server: asyncio.Server | None = None  # at the job's endpoint
@@ -417,7 +419,7 @@ class CoordinatorLink:
             # A connection may be open when the launcher ends. Python 3.11 prints a traceback for
             # each handler that ends as cancelled.
             with contextlib.suppress(asyncio.CancelledError):
-                await self._serve(Channel(reader, writer, self._secrets))
+                await self._serve(AuthenticatedChannel(reader, writer, self._secrets))
 
         return await asyncio.start_server(serve, host, port, limit=LINE_BYTES_MAX, backlog=BACKLOG)
 
@@ -435,7 +437,7 @@ class CoordinatorLink:
         except OSError:
             return None  # taken: by the first launcher on this host
 
-    async def _accept(self, channel: Channel) -> None:
+    async def _accept(self, channel: AuthenticatedChannel) -> None:
         """Wait for a peer's proof. Strangers must not use up the files that a restart needs."""
         free_files = self._files_max - OWN_FILES - len(self._connections)
         room = min(self._options.plan.nodes_max + UNPROVEN_EXTRA, free_files)
@@ -458,7 +460,7 @@ class CoordinatorLink:
         finally:
             self._unproven.pop(channel, None)
 
-    async def _serve(self, channel: Channel) -> None:
+    async def _serve(self, channel: AuthenticatedChannel) -> None:
         """Receive the messages of one launcher, while the coordinator is here."""
         node = ""
         try:
@@ -491,7 +493,7 @@ class CoordinatorLink:
             await channel.flush(LAST_SECONDS)
             channel.close()
 
-    def _admit(self, join: Join, channel: Channel) -> bool:
+    def _admit(self, join: Join, channel: AuthenticatedChannel) -> bool:
         """Add a launcher, or answer why it cannot take part."""
         assert self._coordinator is not None
         out = self._coordinator.observe(join.node, join, self._clock.now())
@@ -644,7 +646,7 @@ class CoordinatorLink:
                 self._spawn(self._send_claims(self._coordinator, member))
         self._introduce()
 
-    async def _send_claims(self, coordinator: Coordinator, former: Member) -> None:
+    async def _send_claims(self, coordinator: Coordinator, former: LauncherMember) -> None:
         """Notify the former coordinator of this one, in case it was only stalled or cut off.
 
         That must reach it before it takes the closed connections for lost nodes.
@@ -690,7 +692,7 @@ class CoordinatorLink:
             LauncherError: this launcher has yet to join, and cannot prove that it belongs there.
         """
         deadline = time.monotonic() + seconds
-        warn_at = time.monotonic() + PATIENCE_SECONDS
+        warn_at = time.monotonic() + TIMEOUT_SECONDS
         failures = FailedHandshakes(self._secrets, self._log)
         while not self.over:
             try:
@@ -700,12 +702,12 @@ class CoordinatorLink:
                 if self._layout.members:
                     return False
                 if time.monotonic() >= warn_at:
-                    warn_at += 4 * PATIENCE_SECONDS
+                    warn_at += 4 * TIMEOUT_SECONDS
                     why = error.strerror or "no answer"
                     self._log(f"waiting for the first node at {target[0]}:{target[1]}: {why}")
             else:
                 try:
-                    if await self._receive(Channel(reader, writer, self._secrets)):
+                    if await self._receive(AuthenticatedChannel(reader, writer, self._secrets)):
                         return True
                 except AuthenticationError as error:
                     if not self._layout.members:
@@ -716,7 +718,7 @@ class CoordinatorLink:
             await asyncio.sleep(RETRY_SECONDS)
         return True
 
-    async def _receive(self, channel: Channel) -> bool:
+    async def _receive(self, channel: AuthenticatedChannel) -> bool:
         """Join, and handle the coordinator's messages until the connection ends.
 
         Raises:
@@ -743,7 +745,7 @@ class CoordinatorLink:
             channel.close()
         return answered
 
-    async def _next_line(self, channel: Channel) -> bytes:
+    async def _next_line(self, channel: AuthenticatedChannel) -> bytes:
         """Return the coordinator's next line. Raises TimeoutError if it is silent for too long."""
         while (seconds := self._last_received_t + SILENT_SECONDS - self._clock.now()) > 0:
             with contextlib.suppress(TimeoutError):

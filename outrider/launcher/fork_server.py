@@ -309,7 +309,7 @@ def _is_part_of(module: str, packages: list[str]) -> bool:
 # --- a rank ---
 
 
-def run_rank(start: RankStart, marks: mmap.mmap) -> NoReturn:
+def run_rank(start: RankStart, step_flags: mmap.mmap) -> NoReturn:
     """Become a rank: run the script as `python SCRIPT ARGUMENTS` would."""
     for path, number in ((start.output, 1), (start.errors, 2)):
         if path:
@@ -332,7 +332,7 @@ def run_rank(start: RankStart, marks: mmap.mmap) -> NoReturn:
     checkpoints = CheckpointUse(start.evidence) if start.evidence else None
     _reseed()
     _connect_without_backoff()
-    _AfterTorch(lambda: _watch_steps(marks, start, checkpoints)).install()
+    _AfterTorch(lambda: _watch_steps(step_flags, start, checkpoints)).install()
     if checkpoints is not None:
         checkpoints.install()
     try:

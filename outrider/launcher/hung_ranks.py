@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Mapping
 
-from outrider.parsers.dumps.stack_places import WAITING, activity_of, is_library
+from outrider.parsers.dumps.stack_locations import WAITING, activity_of, is_library
 from outrider.parsers.dumps.stacks import Frame, read_frames
 
 #: Frames with their line numbers, the innermost first.

@@ -17,7 +17,7 @@ from outrider.launcher.coordinator import JobPlan
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
 from outrider.launcher.messages import Preflight
 from outrider.launcher.preloading import TORCH
-from outrider.parsers.hostlist import expand
+from outrider.parsers.text.hostlist import expand
 from outrider.rank_environment import number_of, start_of_attempt
 from outrider.system.site_commands import scontrol
 

@@ -156,7 +156,7 @@ FromLauncher = Join | RankExit | Ended | Ping | Leaving | RestartOrder | Claim
 # --- to a launcher ---
 
 
-class Member(msgspec.Struct, frozen=True, array_like=True):
+class LauncherMember(msgspec.Struct, frozen=True, array_like=True):
     """A launcher, as the others see it. They take over the coordination in the listed order."""
 
     node: str
@@ -190,7 +190,7 @@ class Layout(_Message, tag="layout", frozen=True, kw_only=True):
     slots: tuple[str, ...] = ()
     ranks: tuple[int, ...] = ()
     spares: tuple[str, ...] = ()
-    members: tuple[Member, ...] = ()
+    members: tuple[LauncherMember, ...] = ()
     restarts: int = 0
     fence: int = 0
     order_fence: int = 0

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from outrider import timeout_order
 from outrider.launcher.agent_link import AgentLink
-from outrider.launcher.checkpoint_use import Evidence
+from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.code_changes import CodeWatch
 from outrider.launcher.coordinator import SILENCE_LIMIT_SECONDS, WRITING_SECONDS_MAX
 from outrider.launcher.coordinator_link import (
@@ -82,7 +82,7 @@ WITHOUT_SITE: Final = timeout_order.SiteTimeouts(
 
 
 @dataclass(slots=True)
-class LocalRank:
+class LaunchedRank:
     """One rank on this node. `code` is None while it runs; `error`: its last exception."""
 
     rank: int
@@ -104,11 +104,11 @@ class Launcher:
     def __init__(self, options: LaunchOptions, say: Callable[[str], None]) -> None:
         self._options = options
         self._output = RankOutput(options.log_dir, options.log_bytes_max, options.shown, say)
-        self._log = self._output.say
+        self._log = self._output.show_message
         self._preload = options.preload
         self._node = options.node
         self._start: Start | None = None
-        self._ranks: dict[int, LocalRank] = {}
+        self._ranks: dict[int, LaunchedRank] = {}
         self._memory = RankMemory()
         self._code = CodeWatch(
             job_folder(options.snapshots, options.plan.job) if options.snapshots else None
@@ -246,7 +246,7 @@ class Launcher:
         return Ping(
             writing=self._is_writing(),
             checkpoints=self._checkpoints(),
-            taken_out=self._agent is not None and self._agent.taken_out,
+            taken_out=self._agent is not None and self._agent.is_out_of_service,
             held=self._agent is not None and self._agent.is_held(self._attempt),
         )
 
@@ -254,7 +254,7 @@ class Launcher:
         """Return what the ranks have shown of their checkpoints; None: nothing."""
         seen = self._memory.checkpoints()
         if not seen.evidence and self._options.kind == "command":
-            return Checkpoints(int(Evidence.UNSEEN), "the files of a --no-python program")
+            return Checkpoints(int(CheckpointEvidence.UNSEEN), "the files of a --no-python program")
         return seen if seen.evidence else None
 
     def _last_step_t(self) -> float:
@@ -332,7 +332,7 @@ class Launcher:
         if timeouts is not None:
             self._spawn(self._check_timeouts(timeouts))
         for local_rank in range(count):
-            rank = LocalRank(first + local_rank)
+            rank = LaunchedRank(first + local_rank)
             rank.files = self._output.add(
                 local_rank,
                 rank.rank,
@@ -554,7 +554,7 @@ class Launcher:
         elif not self._leaving:
             self._report_exit(local_rank, rank)
 
-    def _report_exit(self, local_rank: int, rank: LocalRank) -> None:
+    def _report_exit(self, local_rank: int, rank: LaunchedRank) -> None:
         assert self._start is not None
         attempt = self._start.attempt
         code = rank.code or 0
@@ -569,7 +569,7 @@ class Launcher:
             )
         )
 
-    async def _explain_failure(self, rank: LocalRank) -> None:
+    async def _explain_failure(self, rank: LaunchedRank) -> None:
         """Show why the job failed: what `outrider inspect` finds, and the rank's last lines."""
         lines = [f"  | {line}" for line in last_lines(rank.files)]
         found = await _inspect(rank.files)
@@ -683,11 +683,11 @@ def rank_environment(
     return {name: str(value) for name, value in values.items()}
 
 
-def _step_file(rank: LocalRank) -> Path:
+def _step_file(rank: LaunchedRank) -> Path:
     return rank.files[1].with_suffix(".step")
 
 
-def _stack_file(rank: LocalRank) -> Path:
+def _stack_file(rank: LaunchedRank) -> Path:
     return rank.files[1].with_suffix(".stack")
 
 

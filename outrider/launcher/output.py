@@ -66,7 +66,7 @@ class RankOutput:
         folder: where they are kept; None: in a temporary folder that is removed at the end.
         bytes_max: size at which a file is moved to `NAME.1` (without a folder: emptied).
         shown: local ranks whose output appears on the console; None: all.
-        say: writes one of the launcher's own messages; it may block.
+        show_message: writes one of the launcher's own messages; it may block.
 
     Raises:
         InputError: the folder cannot be written.
@@ -77,7 +77,7 @@ class RankOutput:
         folder: Path | None,
         bytes_max: int,
         shown: frozenset[int] | None,
-        say: Callable[[str], None],
+        show_message: Callable[[str], None],
     ) -> None:
         self._keep = folder is not None
         self.folder = folder or Path(tempfile.mkdtemp(prefix="outrider-run-"))
@@ -86,7 +86,7 @@ class RankOutput:
             tempfile.TemporaryFile(dir=self.folder).close()
         except OSError as error:
             raise InputError(f"{self.folder}: {error.strerror}", key="--log-dir") from None
-        self._log = say
+        self._log = show_message
         self._messages: deque[str] = deque(maxlen=MESSAGES_MAX)
         self._bytes_max = bytes_max
         self._shown = shown
@@ -122,7 +122,7 @@ class RankOutput:
             paths.append(path)
         return paths[0], paths[1]
 
-    def say(self, text: str) -> None:
+    def show_message(self, text: str) -> None:
         """Show a message of the launcher, without waiting for the console."""
         self._messages.append(text)
 

@@ -9,7 +9,7 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from outrider.launcher.checkpoint_use import Evidence, read_evidence
+from outrider.launcher.checkpoint_use import CheckpointEvidence, read_evidence
 from outrider.launcher.messages import Checkpoints, Start
 from outrider.protocol.area import EACH_STEP, read_labels
 from outrider.protocol.launcher_notes import COPIES_VARIABLE, NOTES_VARIABLE, Notes, read_notes
@@ -83,9 +83,9 @@ class RankMemory:
     def checkpoints(self) -> Checkpoints:
         """Return the highest evidence that any rank of this node has left, in any attempt."""
         if any(self.notes(local_rank).resumes for local_rank in self._files):
-            return Checkpoints(int(Evidence.SNAPSHOTS))
+            return Checkpoints(int(CheckpointEvidence.SNAPSHOTS))
         found = (read_evidence(files.evidence) for files in self._files.values())
-        evidence, subject = max(found, default=(Evidence.NONE, ""))
+        evidence, subject = max(found, default=(CheckpointEvidence.NONE, ""))
         return Checkpoints(int(evidence), subject)
 
     def is_writing(self, local_rank: int) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 from outrider import reliability as law
 from outrider.config.plan import PlanSection
 from outrider.errors import InputError
-from outrider.plan.copies import CopyFigures, copy_figures, copy_warnings
+from outrider.plan.copies import CopyCosts, copy_costs, copy_warnings
 
 #: Assumed where neither the time nor size and bandwidth are given; published large trainings report
 #: it.
@@ -73,7 +73,7 @@ def make_plan(section: PlanSection) -> FleetPlan:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FleetFigures:
+class FleetEstimates:
     """The JSON output of `outrider plan`; a value is None where an input is missing.
 
     Times are seconds, shares lie between 0 and 1.
@@ -107,10 +107,10 @@ class FleetFigures:
     bandwidth_bytes_per_s: float | None
     rate_source: str
     warnings: list[str]
-    copies: CopyFigures | None = None
+    copies: CopyCosts | None = None
 
 
-def figures(plan: FleetPlan) -> FleetFigures:
+def estimates(plan: FleetPlan) -> FleetEstimates:
     """Return all results of a plan."""
     section = plan.section
     mttf = plan.mttf
@@ -121,7 +121,7 @@ def figures(plan: FleetPlan) -> FleetFigures:
     ettr = law.expected_ettr(interval, save, mttf, plan.overhead)
     size = plan.checkpoint_bytes
     down_share, spares, standbys = _spares(plan)
-    return FleetFigures(
+    return FleetEstimates(
         mtbf_s=mttf,
         failures_per_day=law.DAY_SECONDS / mttf,
         failures_per_1000_node_days=plan.per_1000_node_days,
@@ -150,7 +150,7 @@ def figures(plan: FleetPlan) -> FleetFigures:
         bandwidth_bytes_per_s=size / save if size is not None and save else None,
         rate_source=plan.rate_source,
         warnings=warnings(plan),
-        copies=copy_figures(section),
+        copies=copy_costs(section),
     )
 
 

@@ -16,7 +16,7 @@ from outrider.cli.terminal import Terminal
 from outrider.config.plan import PlanSection
 from outrider.config.site import read_config
 from outrider.errors import InputError, MissingExtraError
-from outrider.plan.calculation import RATES, FleetFigures, FleetPlan, figures, make_plan
+from outrider.plan.calculation import RATES, FleetEstimates, FleetPlan, estimates, make_plan
 from outrider.plan.history import plan_from_history, read_history
 
 #: Days for which survival is shown, beside the one of the options.
@@ -136,7 +136,7 @@ def plan(
     section = _section(config, options)
     if history is None:
         fleet_plan = make_plan(section)
-        result = figures(fleet_plan)
+        result = estimates(fleet_plan)
     else:
         if given := [name for name in (*RATES, "repair_hours") if options.get(name) is not None]:
             raise InputError(
@@ -169,7 +169,7 @@ def _section(config: Path | None, options: dict[str, object]) -> PlanSection:
     return msgspec.structs.replace(section, **given)
 
 
-def print_tables(plan: FleetPlan, result: FleetFigures) -> None:
+def print_tables(plan: FleetPlan, result: FleetEstimates) -> None:
     """Print the results and every warning."""
     console = Terminal()
     table = Table(title=_title(plan), show_header=False, title_justify="left", min_width=72)
@@ -217,7 +217,7 @@ def _title(plan: FleetPlan) -> str:
     return f"{plan.section.gpus:,.0f} GPUs in {nodes}"
 
 
-def _failure_rows(plan: FleetPlan, result: FleetFigures) -> list[tuple[str, str]]:
+def _failure_rows(plan: FleetPlan, result: FleetEstimates) -> list[tuple[str, str]]:
     rows = [
         ("Mean time between failures", duration(result.mtbf_s)),
         ("Failures a day", f"{result.failures_per_day:.3f}"),
@@ -235,7 +235,7 @@ def _failure_rows(plan: FleetPlan, result: FleetFigures) -> list[tuple[str, str]
     return rows
 
 
-def _saving_rows(result: FleetFigures) -> list[tuple[str, str]]:
+def _saving_rows(result: FleetEstimates) -> list[tuple[str, str]]:
     return [
         ("One save takes", duration(result.save_s)),
         (
@@ -258,7 +258,7 @@ def _saving_rows(result: FleetFigures) -> list[tuple[str, str]]:
     ]
 
 
-def _time_rows(plan: FleetPlan, result: FleetFigures) -> list[tuple[str, str]]:
+def _time_rows(plan: FleetPlan, result: FleetEstimates) -> list[tuple[str, str]]:
     rows = [
         ("Detection + restart", duration(plan.overhead)),
         ("Availability, MTBF / (MTBF + recovery)", percent(result.availability)),
@@ -273,7 +273,7 @@ def _time_rows(plan: FleetPlan, result: FleetFigures) -> list[tuple[str, str]]:
     return [*rows, ("Gain of detecting 10 s sooner", worth)]
 
 
-def _node_rows(result: FleetFigures) -> list[tuple[str, str]]:
+def _node_rows(result: FleetEstimates) -> list[tuple[str, str]]:
     rows = []
     if result.node_down_share is not None:
         spares = "no number helps" if result.spares is None else str(result.spares)
@@ -291,7 +291,7 @@ def _node_rows(result: FleetFigures) -> list[tuple[str, str]]:
     return rows
 
 
-def _copy_rows(result: FleetFigures) -> list[tuple[str, str]]:
+def _copy_rows(result: FleetEstimates) -> list[tuple[str, str]]:
     if (copies := result.copies) is None:
         return []
 

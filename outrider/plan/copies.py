@@ -28,7 +28,7 @@ HOST_BYTES: Final = 2e12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CopyFigures:
+class CopyCosts:
     """Intervals and losses are steps; a loss is the most finished steps that are done again."""
 
     copied_every: int
@@ -40,7 +40,7 @@ class CopyFigures:
     lost_node_steps: int | None
 
 
-def copy_figures(section: PlanSection) -> CopyFigures | None:
+def copy_costs(section: PlanSection) -> CopyCosts | None:
     """Return the costs with the agent's default settings; None: an input is missing."""
     step_seconds = section.step_seconds
     if section.parameters is None or section.gpus is None or not step_seconds:
@@ -62,7 +62,7 @@ def copy_figures(section: PlanSection) -> CopyFigures | None:
 
     holding_seconds = stay_seconds if sent_every > copied_every else 0.0
     arrival_seconds = copy_seconds + holding_seconds + round_seconds
-    return CopyFigures(
+    return CopyCosts(
         copied_every=copied_every,
         sent_every=sent_every if has_partner else None,
         overhead=SIDE_THREAD_SHARE + cost_seconds / (copied_every * step_seconds),
@@ -80,7 +80,7 @@ def copy_warnings(section: PlanSection) -> list[str]:
     lines = []
     if section.parameters < PARAMETERS_MIN:
         lines.append("--parameters is a count, not billions: 70 billion is 70e9")
-    if (copies := copy_figures(section)) is None:
+    if (copies := copy_costs(section)) is None:
         return [*lines, "the cost of copies in memory needs --gpus and a --step-seconds above 0"]
     if copies.overhead > OVERHEAD_SHARE or (copies.sent_every or 0) >= INTERVAL_MAX:
         lines.append(

@@ -13,7 +13,7 @@ import msgspec
 
 from outrider.config.plan import PlanSection
 from outrider.errors import InputError
-from outrider.plan.calculation import RATES, FleetFigures, FleetPlan, figures, make_plan
+from outrider.plan.calculation import RATES, FleetEstimates, FleetPlan, estimates, make_plan
 from outrider.reliability import DAY_SECONDS
 from outrider.user_text import TOO_DEEP, read_text
 
@@ -27,7 +27,7 @@ Event = tuple[float, str, int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class History:
+class FailureHistory:
     """What happened to a fleet in a period.
 
     Attributes:
@@ -55,7 +55,9 @@ class History:
         return math.ceil(max(self.seconds_by_out) * nodes / self.nodes)
 
 
-def plan_from_history(section: PlanSection, history: History) -> tuple[FleetPlan, FleetFigures]:
+def plan_from_history(
+    section: PlanSection, history: FailureHistory
+) -> tuple[FleetPlan, FleetEstimates]:
     """Return the plan of a job on such a fleet; by default on all of it."""
     days = history.seconds / DAY_SECONDS
     plan = make_plan(
@@ -67,7 +69,7 @@ def plan_from_history(section: PlanSection, history: History) -> tuple[FleetPlan
             gpus=section.gpus or history.nodes * section.gpus_per_node,
         )
     )
-    result = figures(plan)
+    result = estimates(plan)
     note = (
         f"the history has {history.failures} failures of {history.nodes:g} nodes in {days:.0f} "
         f"days, and up to {max(history.seconds_by_out)} nodes out at once; the spares are "
@@ -80,7 +82,7 @@ def plan_from_history(section: PlanSection, history: History) -> tuple[FleetPlan
     return plan, replace(result, spares=spares, rate_source="history", warnings=warnings)
 
 
-def read_history(path: Path, nodes: float | None) -> History:
+def read_history(path: Path, nodes: float | None) -> FailureHistory:
     """Read a file. `nodes`: of the fleet that it is about; a report has the number.
 
     Raises:
@@ -112,7 +114,7 @@ def read_history(path: Path, nodes: float | None) -> History:
     seconds_by_out[out] = seconds_by_out.get(out, 0.0) + until - last
     if not failures or until <= since:
         raise InputError("has no failure, or covers no time: a plan needs both", file=str(path))
-    return History(
+    return FailureHistory(
         nodes=nodes, seconds=until - since, failures=failures, seconds_by_out=seconds_by_out
     )
 

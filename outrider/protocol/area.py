@@ -265,7 +265,7 @@ class CopyArea:
         whole = self.whole()
         return 1 - whole[0].half if whole else 0
 
-    def mark(self, label: Label) -> None:
+    def set_label(self, label: Label) -> None:
         """Write a label: `writing` before the copy's bytes change, `whole` after the last."""
         body = _LABEL.pack(
             HALF_STATES.index(label.state),
@@ -284,7 +284,7 @@ class CopyArea:
     def drop(self) -> None:
         """Mark both halves as empty."""
         for half in (0, 1):
-            self.mark(Label(half=half))
+            self.set_label(Label(half=half))
 
 
 def _padded(size: int) -> int:

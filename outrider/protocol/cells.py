@@ -13,7 +13,7 @@ Ack = Literal["none", "working", "done", "failed"]
 #: What the side thread is dealing with.
 Situation = Literal["running", "stalled", "exception", "sigterm", "leaving"]
 #: Why the process ends. `told`: the agent ordered it; `fenced`: a newer attempt has replaced it.
-Farewell = Literal["none", "end", "exception", "sigterm", "told", "fenced"]
+ExitReason = Literal["none", "end", "exception", "sigterm", "told", "fenced"]
 
 #: The position is the code on the progress page: append only.
 PHASE_CODES: Final[tuple[Phase, ...]] = (
@@ -35,7 +35,7 @@ SITUATION_CODES: Final[tuple[Situation, ...]] = (
     "sigterm",
     "leaving",
 )
-FAREWELL_CODES: Final[tuple[Farewell, ...]] = (
+FAREWELL_CODES: Final[tuple[ExitReason, ...]] = (
     "none",
     "end",
     "exception",
@@ -45,7 +45,7 @@ FAREWELL_CODES: Final[tuple[Farewell, ...]] = (
 )
 
 #: Names of the metrics that a script reports for a step, in the order of the progress page.
-FIGURES: Final = ("loss", "grad_norm", "lr", "tokens", "data_s", "compute_s", "wait_s")
+METRICS: Final = ("loss", "grad_norm", "lr", "tokens", "data_s", "compute_s", "wait_s")
 
 #: Names of what saving costs a rank, in its side cell and in `step` signals.
 SAVING_COSTS: Final = ("overhead", "rank_risk_steps", "node_risk_steps")
@@ -105,7 +105,7 @@ class SideCell:
     world: int = 0
     labels: tuple[int, int] = (-1, -1)
     situation: Situation = "running"
-    farewell: Farewell = "none"
+    farewell: ExitReason = "none"
     exit_code: int = 0
     median_ns: int = 0
     text: str = ""

@@ -90,11 +90,11 @@ def receive_into(connection: socket.socket, target: memoryview) -> None:
         at += count
 
 
-def fetch_copy(place: str, key: str, job: str, slot: int, steps: range) -> memoryview | None:
+def fetch_copy(endpoint: str, key: str, job: str, slot: int, steps: range) -> memoryview | None:
     """Return the newest copy among `steps` that a node keeps of a slot; None: it has none.
 
     Args:
-        place: `address:port` of the node.
+        endpoint: `address:port` of the node.
         key: of the attempt that made the copies (`holders.Holders.copies_key`).
         job, slot: whose copy.
         steps: which are of use.
@@ -102,7 +102,7 @@ def fetch_copy(place: str, key: str, job: str, slot: int, steps: range) -> memor
     Raises:
         OSError: the node does not answer or refuses the key, or the copy arrived damaged.
     """
-    address, _, port = place.rpartition(":")
+    address, _, port = endpoint.rpartition(":")
     request = {"fetch": job, "slot": slot, "first": steps.start, "last": steps.stop - 1}
     request["digest"] = digest_kind()
     with socket.create_connection((address, int(port)), _ANSWER_SECONDS) as connection:

@@ -71,7 +71,7 @@ _READ_ATTEMPTS: Final = 200
 _NUMBERS: Final = 1 << 64
 
 
-def new_page(*, attempt: int, slot: int) -> bytearray:
+def new_progress_page(*, attempt: int, slot: int) -> bytearray:
     """Return the bytes of a progress page to which nothing was written yet."""
     body = bytearray(PAGE_BYTES)
     _HEADER.pack_into(body, 0, MAGIC, VERSION, PAGE_BYTES, attempt, slot)
@@ -83,10 +83,10 @@ def new_page(*, attempt: int, slot: int) -> bytearray:
 
 def create(path: Path | str, *, attempt: int, slot: int) -> None:
     """Create a progress page as a plain file (mode 0600), replacing an existing one."""
-    replace_file(Path(path), bytes(new_page(attempt=attempt, slot=slot)), private=True)
+    replace_file(Path(path), bytes(new_progress_page(attempt=attempt, slot=slot)), private=True)
 
 
-def open_page(file: SharedFile) -> mmap.mmap:
+def open_progress_page(file: SharedFile) -> mmap.mmap:
     """Map an existing progress page for reading and writing.
 
     Raises:
@@ -100,14 +100,14 @@ def open_page(file: SharedFile) -> mmap.mmap:
     return memory
 
 
-def private_page() -> mmap.mmap:
+def private_progress_page() -> mmap.mmap:
     """Create a progress page in this process's own memory, for a rank without an agent."""
     memory = mmap.mmap(-1, PAGE_BYTES)
     _HEADER.pack_into(memory, 0, MAGIC, VERSION, PAGE_BYTES, 0, 0)
     return memory
 
 
-class Writer:
+class ProgressWriter:
     """Writer of the trainer cell, for the training thread.
 
     Every method takes well under two microseconds and never waits.
@@ -123,7 +123,7 @@ class Writer:
         self.progress = 0
         self.motion = 0
         self.phase = 0
-        self.figures: tuple[float, ...] = _NO_METRICS
+        self.metrics: tuple[float, ...] = _NO_METRICS
         self.nans = 0
         self._observed: tuple[int, int, float] = _NOT_OBSERVED
 
@@ -144,14 +144,14 @@ class Writer:
         """Record that `step` begins."""
         self._write(step, now_ns)
 
-    def moving(self) -> None:
+    def begin_update(self) -> None:
         """Mark that the optimizer begins to change the state. Idempotent."""
         if not self.motion & 1:
             self.motion += 1
             _SEQ.pack_into(self._memory, _MOTION_AT, self.motion)
 
     def end(
-        self, step: int, begin_ns: int, now_ns: int, figures: tuple[float, ...], nans: int = 0
+        self, step: int, begin_ns: int, now_ns: int, metrics: tuple[float, ...], nans: int = 0
     ) -> None:
         """Record that `step` is finished and that the state no longer changes.
 
@@ -165,7 +165,7 @@ class Writer:
         self.step = step
         self.begin_ns = begin_ns
         self.end_ns = now_ns
-        self.figures = figures
+        self.metrics = metrics
         self.nans = nans
         self.progress += 1
         if self.motion & 1:
@@ -197,7 +197,7 @@ class Writer:
             self.phase_ns,
             self.phase,
             self.nans,
-            *self.figures,
+            *self.metrics,
             *self._observed,
         )
         self._seq += 2
@@ -269,7 +269,7 @@ class CommandWriter:
         return self.number
 
 
-class Reader:
+class ProgressReader:
     """Reader of the rank's cells, for the agent; works for a stuck or dead rank as well.
 
     A cell with impossible values reads as None.
@@ -288,11 +288,13 @@ class Reader:
         return _side_cell(_read_cell(self._memory, SIDE_AT, _SIDE))
 
 
-def read_still_cells(page: bytes) -> tuple[cells.TrainerCell | None, cells.SideCell | None]:
+def read_still_cells(content: bytes) -> tuple[cells.TrainerCell | None, cells.SideCell | None]:
     """Return the rank's cells from a copy of its progress page, made while nothing was written."""
     return (
-        None if page[TRAINER_AT] & 1 else _trainer_cell(_TRAINER.unpack_from(page, TRAINER_AT + 8)),
-        None if page[SIDE_AT] & 1 else _side_cell(_SIDE.unpack_from(page, SIDE_AT + 8)),
+        None
+        if content[TRAINER_AT] & 1
+        else _trainer_cell(_TRAINER.unpack_from(content, TRAINER_AT + 8)),
+        None if content[SIDE_AT] & 1 else _side_cell(_SIDE.unpack_from(content, SIDE_AT + 8)),
     )
 
 
@@ -303,7 +305,7 @@ def _trainer_cell(raw: tuple[Any, ...] | None) -> cells.TrainerCell | None:
     *floats, unchanged, stage, reference_loss = raw[10:]
     metrics = {
         name: None if math.isnan(value) and not nans >> index & 1 else value
-        for index, (name, value) in enumerate(zip(cells.FIGURES, floats, strict=True))
+        for index, (name, value) in enumerate(zip(cells.METRICS, floats, strict=True))
     }
     return cells.TrainerCell(
         open=open_step,

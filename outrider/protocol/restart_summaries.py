@@ -16,7 +16,7 @@ from outrider.signals import Signal
 #: Kind of a summary; its `data` is a `_Columns`.
 RANKS: Final = "ranks"
 #: Keys of `data` in which ranks that report the same may differ. Rules read only the first.
-OF_A_RANK: Final = frozenset(
+PER_RANK_KEYS: Final = frozenset(
     {"observed_s", "slot", "pid", "age_s", "open_s", "seconds", "verify_s", "load_s"}
 )
 
@@ -158,7 +158,7 @@ def as_node_ranks(summary: Signal) -> NodeRanks | None:
     """Return a received summary as one record; None if its ranks do not all report the same."""
     table = summary.data
     per_rank = table["each"]
-    if not OF_A_RANK.issuperset(per_rank) or "observed_s" not in per_rank:
+    if not PER_RANK_KEYS.issuperset(per_rank) or "observed_s" not in per_rank:
         return None
     first = _single(summary, 0)
     if not (is_expected(first) or is_commit(first) or is_progress(first)):

@@ -51,7 +51,7 @@ class Plan(NamedTuple):
     moment: Moment = "step end"
 
 
-class Event(NamedTuple):
+class TraceEvent(NamedTuple):
     """One record of a rank.
 
     Attributes:
@@ -95,16 +95,16 @@ def read_plan(folder: Path) -> Plan:
     return Plan(**json.loads((folder / _PLAN).read_text()))
 
 
-def append_event(folder: Path, plan: Plan, rank: int, event: Event) -> None:
+def append_event(folder: Path, plan: Plan, rank: int, event: TraceEvent) -> None:
     """Add to a rank's trace."""
     with (folder / f"{plan.name}.{rank}.jsonl").open("a") as file:
         file.write(json.dumps(event._asdict()) + "\n")
 
 
-def read_traces(folder: Path, plan: Plan) -> dict[int, list[Event]]:
+def read_traces(folder: Path, plan: Plan) -> dict[int, list[TraceEvent]]:
     """Return the events of each rank so far, without a line that is still being written."""
     traces = {}
     for path in folder.glob(f"{plan.name}.*.jsonl"):
         lines = path.read_text().split("\n")[:-1]
-        traces[int(path.suffixes[-2][1:])] = [Event(**json.loads(line)) for line in lines]
+        traces[int(path.suffixes[-2][1:])] = [TraceEvent(**json.loads(line)) for line in lines]
     return dict(sorted(traces.items()))

@@ -110,7 +110,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     attempt_fence: int = 0
 
 
-class ReplayPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class RerunPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Steps that a job's next attempt runs again or `skips`, from a state before them.
 
     Attributes:
@@ -167,7 +167,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     resume: str | None = None
     stalled: bool = False
     rank_ranges: tuple[tuple[_Rank, _Rank], ...] = ()
-    replay: ReplayPlan | None = None
+    replay: RerunPlan | None = None
     launch: str | None = None
     placement: Placement | None = None
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from outrider.protocol import resume_trace
-from outrider.protocol.resume_trace import Event, Moment
+from outrider.protocol.resume_trace import Moment, TraceEvent
 from outrider.sdk.run import Run
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state.part_digests import attached_parts, digest_of, unattached_parts
@@ -48,7 +48,7 @@ class CheckedRun(Run):
         if options.probe is not None and not options.probe_every_steps:
             options = replace(options, probe=None)
         super().__init__(state, identity, options, **arguments)
-        self._record(Event("attached", identity.world))
+        self._record(TraceEvent("attached", identity.world))
         if self.not_saved:
             self._stop(self.not_saved)
         self._inputs = ""
@@ -84,7 +84,7 @@ class CheckedRun(Run):
                 self._inputs = digest_of([tensor for tensor in tensors if not tensor.is_sparse])
         elif not self._steps.in_step and self._evaluated_after < self.finished:
             self._evaluated_after = self.finished
-            self._record(Event("evaluation", self.finished))
+            self._record(TraceEvent("evaluation", self.finished))
             self._reach("evaluation")
 
     def _after_backward(self, outputs: Any = None, *_: Any) -> None:
@@ -100,7 +100,7 @@ class CheckedRun(Run):
     def _restore(self, steps: range, **options: Any) -> int | None:
         step = super()._restore(steps, **options)
         if step is not None:
-            self._record(Event("restored", step, attached_parts(self._state)))
+            self._record(TraceEvent("restored", step, attached_parts(self._state)))
         return step
 
     def _begin_step(self) -> None:
@@ -108,7 +108,7 @@ class CheckedRun(Run):
         super()._begin_step()
         is_killed = self.finished == self._check.kill_after
         if is_killed or (is_first and self.restored_from):
-            self._record(Event("begin", self.finished + 1, self._digests()))
+            self._record(TraceEvent("begin", self.finished + 1, self._digests()))
         if is_killed:  # also a rank that takes no part in the evaluation
             self._stop_with_snapshot()
 
@@ -130,7 +130,7 @@ class CheckedRun(Run):
         if self._loss is not None:
             parts[resume_trace.LOSS] = repr(self._loss)
         can_be_saved = self._progress.boundary.step == step
-        self._record(Event("step", step, parts, "", self._begins_epoch(), can_be_saved))
+        self._record(TraceEvent("step", step, parts, "", self._begins_epoch(), can_be_saved))
         self._inputs = ""
         self._loss = None
         self._reach("step end")
@@ -180,23 +180,25 @@ class CheckedRun(Run):
 
     def _stop(self, why_unsaved: str = "") -> NoReturn:
         sys.stdout.flush()
-        self._record(Event("unsaved", text=why_unsaved) if why_unsaved else Event("stopped"))
+        self._record(
+            TraceEvent("unsaved", text=why_unsaved) if why_unsaved else TraceEvent("stopped")
+        )
         # The folder is gone if the command has ended without killing this process.
         while self._folder.exists():
             time.sleep(0.2)
         sys.exit(1)
 
-    def _record(self, event: Event) -> None:
+    def _record(self, event: TraceEvent) -> None:
         resume_trace.append_event(self._folder, self._check, self._rank, event)
 
 
 class _Lines(logging.Handler):
     """Records the SDK's warnings: they often name the cause of a difference."""
 
-    def __init__(self, record: Callable[[Event], None]) -> None:
+    def __init__(self, record: Callable[[TraceEvent], None]) -> None:
         super().__init__(logging.WARNING)
         self._record = record
 
     def emit(self, record: logging.LogRecord) -> None:
         """Record one line."""
-        self._record(Event("log", text=record.getMessage().removeprefix("outrider: ")))
+        self._record(TraceEvent("log", text=record.getMessage().removeprefix("outrider: ")))

@@ -84,7 +84,7 @@ class OverheadBudget:
         self._settled_at = now
 
 
-class CheckPace:
+class CheckInterval:
     """Spaces the side thread's routine checks, so that they cost `SIDE_THREAD_SHARE` at most.
 
     Args:

@@ -10,7 +10,7 @@ from outrider.sdk.devices.device import CopyDevice, CpuDevice, device_of
 from outrider.sdk.log import warn_once
 from outrider.sdk.redundancy import Redundancy, ranks_differ
 from outrider.sdk.restore.resume_check import LossCheck
-from outrider.sdk.restore.resuming import Resumer
+from outrider.sdk.restore.resumer import Resumer
 from outrider.sdk.save.archiver import Archiver
 from outrider.sdk.save.copier import Copier
 from outrider.sdk.save.device_steps import DeviceSteps
@@ -29,9 +29,9 @@ from outrider.sdk.state.state_check import StateHolders
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.state.unsaved_state import UnsavedState
 from outrider.sdk.watch import loader_time
+from outrider.sdk.watch.anomalous_steps import AnomalousSteps
 from outrider.sdk.watch.failures import SigtermListener
-from outrider.sdk.watch.odd_steps import OddSteps
-from outrider.sdk.watch.progress import Progress
+from outrider.sdk.watch.progress import RankProgress
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import job_folder
@@ -84,7 +84,7 @@ class RankParts:
         self.losses = LossCheck()
 
         self.device_steps = DeviceSteps(self.device, state)
-        self.progress = Progress()
+        self.progress = RankProgress()
         if self.runs_behind:
             self.progress.follow_device(self._note_device_step)
         loader_time.install()
@@ -126,7 +126,7 @@ class RankParts:
             gpu_uuid=self.device.uuid(),
             is_uploading=self.archiver.is_busy if self.archiver else bool,
         )
-        self.odd_steps = OddSteps(self.side.notify_figures, has_scaler=state.has_scaler)
+        self.odd_steps = AnomalousSteps(self.side.notify_metrics, has_scaler=state.has_scaler)
         self.redundancy = Redundancy(context, state, self.random, self.side, self.periodic)
 
         self.recorder: Recorder | None = None

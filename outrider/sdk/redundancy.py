@@ -130,7 +130,7 @@ class Redundancy:
         """Copy the state after each step if no other node has it. Called by `ReplicaCheck`."""
         self._holders.found = found
         needed = self._identity.slot in found.copied and not self._copier.not_saved
-        if needed and not self._has_keeper() and not self._changes_in_parts():
+        if needed and not self._copies_survive_rank() and not self._changes_in_parts():
             if self._identity.slot == min(found.copied):
                 warn_once(
                     "no agent",
@@ -150,7 +150,7 @@ class Redundancy:
             copier.every = found.every
             copier.send_every = found.send_every
 
-    def _has_keeper(self) -> bool:
+    def _copies_survive_rank(self) -> bool:
         """Return whether an agent or a launcher keeps this rank's copies when it is lost."""
         return bool(self._identity.agent or self._identity.copies)
 
@@ -161,11 +161,13 @@ class Redundancy:
             or ranks_differ(self._state, self._options, self._random)
             or self._options.always_copy
         )
-        self._copy_each_step(needed=expected and self._has_keeper())
+        self._copy_each_step(needed=expected and self._copies_survive_rank())
 
     def _copy_each_step(self, *, needed: bool) -> None:
         """Begin or end the copies after each step; some jobs need them whatever others hold."""
-        needed |= self._changes_in_parts() or (self._identity.world == 1 and self._has_keeper())
+        needed |= self._changes_in_parts() or (
+            self._identity.world == 1 and self._copies_survive_rank()
+        )
         copier = self.step_copier
         if needed and copier is None and not (self.is_closed or self._copier.not_saved):
             copier = StepCopier(self._copier, self._budget)

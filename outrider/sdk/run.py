@@ -77,7 +77,7 @@ class Run:
         self._last_saved = -1
         self._ran_to_end = False
         self._interrupt = DeferredInterrupt(
-            lambda: self._steps.in_step and bool(self._progress.page.motion & 1)
+            lambda: self._steps.in_step and bool(self._progress.progress_page.motion & 1)
         )
         if parts.start_threads() and identity.root is not None and not self.not_saved:
             self._interrupt.install()
@@ -395,9 +395,9 @@ class Step:
         """
         return self._run._steps.is_skipped()
 
-    def report(self, **figures: Any) -> None:
+    def report(self, **metrics: Any) -> None:
         """Report metrics of this step; see `Run.report`."""
-        self._run.report(**figures)
+        self._run.report(**metrics)
 
     def __enter__(self) -> "Step":
         self._run._begin_step()

@@ -9,7 +9,7 @@ from outrider.protocol.area import SharedFile
 from outrider.sdk.log import NO_SNAPSHOTS, warn_once
 from outrider.sdk.rank_parts import RankParts
 from outrider.sdk.redundancy import ranks_differ
-from outrider.sdk.restore.collectives import highest
+from outrider.sdk.restore.collectives import all_reduce_max
 from outrider.snapshots.errors import RestoreError
 
 
@@ -70,23 +70,23 @@ class RunStart:
                 files := self._parts.side.agent_files()
             ):
                 previous = previous or files.previous
-                order = files.replay if self._identity.run == 1 else None
+                order = files.rerun if self._identity.run == 1 else None
         with self._device.as_current():  # the ranks compare their findings on it
             saved = self._resumer.restore(facts, previous, steps, order, rolls_back=rolls_back)
-            self._parts.odd_steps.replayed = self._resumer.replayed
+            self._parts.odd_steps.rerun_steps = self._resumer.rerun_steps
             if saved is None:
                 return None
             boundary = self._progress.boundary
             stamp = self._state.stamp(self._state.small.capture())
             self._progress.boundary = boundary._replace(stamp=stamp)
             if self._runs_behind:
-                self._parts.device_steps.step_ended(saved.step, self._device.mark())
+                self._parts.device_steps.step_ended(saved.step, self._device.record_events())
             held = int.from_bytes(self._resumer.proof[:7])  # it fits a signed 64-bit number
             own = [
                 self._progress.restored_on_disk != saved.step,
                 saved.differs(self._identity.slot),
             ]
-            not_on_disk, may_differ, most, negated = highest(
+            not_on_disk, may_differ, most, negated = all_reduce_max(
                 [*own, held, -held], self._identity.world
             )
         # The first snapshot comes before the ranks are compared, and each state needs a writer.

@@ -29,7 +29,7 @@ from outrider.protocol.area import EACH_STEP, LAST_CELLS, CopyArea, Label, Share
 from outrider.sdk import overhead
 from outrider.sdk.devices import graph_captures
 from outrider.sdk.log import warn_once
-from outrider.sdk.restore.replays import ReplayOrder
+from outrider.sdk.restore.reruns import RerunOrder
 from outrider.sdk.save.last_snapshot import LastSnapshot
 from outrider.sdk.save.memory_claims import local_ranks
 from outrider.sdk.save.snapshotter import RankContext, Snapshotter
@@ -92,8 +92,8 @@ class AgentFiles:
         inodes: (device, inode) of the two, which show whether they are new.
         previous: the copy area of this slot's last attempt; empty: there is none.
         rack, copies_at, partners: of the node, see `replicas.RankInfo`.
-        wants_figures: the site allows reruns of this job.
-        replay: the site's order for this attempt.
+        wants_metrics: the site allows reruns of this job.
+        rerun: the site's order for this attempt.
     """
 
     progress: SharedFile
@@ -104,14 +104,14 @@ class AgentFiles:
     rack: str = ""
     copies_at: str = ""
     partners: int = 1
-    wants_figures: bool = False
-    replay: ReplayOrder | None = None
+    wants_metrics: bool = False
+    rerun: RerunOrder | None = None
 
 
 class RankHello(TypedDict):
     """First line to the agent, without the keys that are None.
 
-    `collectors.agent.local_socket.Hello` reads it.
+    `collectors.agent.local_socket.ClientHello` reads it.
     """
 
     hello: str
@@ -286,7 +286,7 @@ class AgentConnection:
         inodes = (_inode(progress), _inode(copy))
         rerun_settings = (
             bool(answer.get("figures")),
-            ReplayOrder.from_answer(answer.get("replay")),
+            RerunOrder.from_answer(answer.get("replay")),
         )
         copies = (rack, copies_address, int(answer.get("partners", 1)))
         self._on_files(AgentFiles(progress, copy, node, inodes, previous, *copies, *rerun_settings))
@@ -384,7 +384,7 @@ class SideThread(threading.Thread):
         self._ack_state: cells.Ack = "none"
         self._peer_timeout = PeerTimeout(os.environ)
         self._situation: cells.Situation = "running"
-        self._exit_reason: cells.Farewell = "none"
+        self._exit_reason: cells.ExitReason = "none"
         self._exit_code = 0
         self._text = ""
         self._last_check = time.monotonic()
@@ -396,7 +396,7 @@ class SideThread(threading.Thread):
         #: The step at which a stall was copied.
         self._stall_copied_step = -1
         self._check_area_at = 0.0
-        self._pace = overhead.CheckPace(self._limits.poll_seconds)
+        self._check_interval = overhead.CheckInterval(self._limits.poll_seconds)
         self._alert_until = 0.0
         self._has_other_nodes = self._identity.world > local_ranks()
 
@@ -428,18 +428,18 @@ class SideThread(threading.Thread):
             self._connection.notify("snapshot", step, text, state=state, **data)
 
     @property
-    def wants_figures(self) -> bool:
+    def wants_metrics(self) -> bool:
         """Whether the agent has asked for the metrics of steps that go wrong."""
         files = self._files
-        return files is not None and files.wants_figures
+        return files is not None and files.wants_metrics
 
-    def notify_figures(self, step: int, **data: Any) -> None:
+    def notify_metrics(self, step: int, **data: Any) -> None:
         """Send the agent the metrics around a step. For any thread."""
         if self._connection is not None:
             self._connection.notify("figures", step, **data)
             self.wake.set()
 
-    def stop(self, farewell: cells.Farewell, seconds: float) -> None:
+    def stop(self, farewell: cells.ExitReason, seconds: float) -> None:
         """End the thread after its last events and writes; wait for it while they progress."""
         self._exit_reason = farewell
         self._stop_at = time.monotonic()
@@ -470,7 +470,7 @@ class SideThread(threading.Thread):
         """Charge this thread's time to the budget; return how long to wait for the next check."""
         total_seconds = overhead.python_seconds(self._copier.steps.device.first)
         self._context.budget.side_thread_seconds = total_seconds
-        routine = self._pace.pause_seconds(total_seconds)
+        routine = self._check_interval.pause_seconds(total_seconds)
         is_quiet = self._situation == "running" and self._alert_until <= now < self._stop_at
         return routine if is_quiet and self._progress.finished >= 0 else self._limits.poll_seconds
 
@@ -565,7 +565,7 @@ class SideThread(threading.Thread):
         if known is not None and known.inodes == files.inodes:
             _close_files(files.previous)
             return
-        memory = progress_page.open_page(files.progress)
+        memory = progress_page.open_progress_page(files.progress)
         is_new = known is None or known.inodes[1] != files.inodes[1]
         area = CopyArea.open(files.copy) if is_new else None
         self._progress.move_to(memory)
@@ -724,7 +724,7 @@ class SideThread(threading.Thread):
 
     # The end.
 
-    def _exit(self, code: int, farewell: cells.Farewell, text: str) -> None:
+    def _exit(self, code: int, farewell: cells.ExitReason, text: str) -> None:
         """End the process from this thread: the training thread may be stuck for good."""
         self._exit_code = code
         self._exit_reason = farewell

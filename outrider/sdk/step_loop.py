@@ -12,13 +12,13 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from outrider.protocol import cells
-from outrider.sdk.devices.device import Mark
+from outrider.sdk.devices.device import StreamEvents
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.rank_parts import RankParts
 from outrider.sdk.restore.resume_check import probe_output
 from outrider.sdk.state.optimizers import AttachedOptimizer, has_hooks
 from outrider.sdk.state.rate_scale import scale_rate
-from outrider.sdk.watch.own_work import OwnWork
+from outrider.sdk.watch.compute_timer import ComputeTimer
 from outrider.sdk.watch.parameter_changes import ParameterChanges
 from outrider.sdk.watch.progress import Boundary
 from outrider.sdk.watch.reference_run import ReferenceRun
@@ -28,8 +28,8 @@ from outrider.snapshots.restore import newest_step
 _STEPS_WITHOUT_OPTIMIZER: Final = 1000
 #: After so many steps without an optimizer, and then twice as many, the state is looked at.
 _IDLE_STEPS_FIRST: Final = 8
-_LOSS: Final = cells.FIGURES.index("loss")
-_NORM: Final = cells.FIGURES.index("grad_norm")
+_LOSS: Final = cells.METRICS.index("loss")
+_NORM: Final = cells.METRICS.index("grad_norm")
 
 
 class StepLoop:
@@ -81,7 +81,7 @@ class StepLoop:
             lambda: (tensor for optimizer in optimizers for tensor in optimizer.trained()),
             parts.device,
         )
-        self._compute_timer = OwnWork(parts.device)
+        self._compute_timer = ComputeTimer(parts.device)
         # One of the two has the loss, also in a pipeline.
         is_outer = parts.identity.slot in (0, parts.identity.world - 1)
         self._reference = ReferenceRun(parts.identity.reference if is_outer else "")
@@ -141,20 +141,20 @@ class StepLoop:
         progress = self._progress
         step = progress.finished + 1
         try:
-            if not progress.page.motion & 1:  # no optimizer ran
+            if not progress.progress_page.motion & 1:  # no optimizer ran
                 if self._redundancy.step_copier is not None:
                     self._redundancy.step_copier.before_optimizer()
                 self._mark_state_changing()
             self._observe(step)
-            metrics, nans = progress.pop_figures(self._learning_rate)
+            metrics, nans = progress.pop_metrics(self._learning_rate)
             ended = None
             if not self._copier.not_saved:
                 loss = _reported(metrics, nans, _LOSS)
                 ended = self._record_boundary(step, loss)
-                if self._parts.side.wants_figures and self._resumer is not None:
+                if self._parts.side.wants_metrics and self._resumer is not None:
                     self._record_metrics(step, loss, _reported(metrics, nans, _NORM))
             if self._runs_behind:
-                progress.end_step(metrics, nans, ended or self._device.mark())
+                progress.end_step(metrics, nans, ended or self._device.record_events())
                 progress.update()
             else:
                 progress.end_step(metrics, nans)
@@ -258,7 +258,7 @@ class StepLoop:
                 work.stop()  # the script's own measure cannot be compared with another
             else:
                 progress.report(
-                    [seconds if name == "compute_s" else None for name in cells.FIGURES]
+                    [seconds if name == "compute_s" else None for name in cells.METRICS]
                 )
         self.changes.step_ended(self._state.scaler_updates())
         progress.observe(self.changes.unchanged, work.stage, self._reference.loss_at(step))
@@ -287,7 +287,7 @@ class StepLoop:
         assert self._options.probe is not None
         return probe_output(self._options.probe, self._state.models.values(), self._random)
 
-    def _record_boundary(self, step: int, loss: float | None) -> Mark | None:
+    def _record_boundary(self, step: int, loss: float | None) -> StreamEvents | None:
         """Record what a copy of this step needs and the next step changes.
 
         A step in which no optimizer ran leaves gradients that the next one needs and no copy has.
@@ -308,7 +308,7 @@ class StepLoop:
         if (end := self._loop.step_ended(step, can_be_saved=changed)) is not None:
             losses = tuple(self._parts.losses.recent)
             stamp = self._state.stamp(end.small, samples=not self._device.is_capturing())
-            ended = self._device.mark() if self._runs_behind else None
+            ended = self._device.record_events() if self._runs_behind else None
             if ended is not None:
                 self._parts.device_steps.step_ended(step, ended)
             self._progress.boundary = Boundary(step, *end, loss, losses, stamp)
@@ -357,7 +357,7 @@ class StepLoop:
 
     def _moving(self) -> None:
         """Mark that the state changes from now on, after the copy of the last step is made."""
-        progress_page = self._progress.page
+        progress_page = self._progress.progress_page
         if progress_page.motion & 1:
             return
         if self._redundancy.step_copier is not None:
@@ -371,7 +371,7 @@ class StepLoop:
         self._mark_state_changing()
 
     def _mark_state_changing(self) -> None:
-        self._progress.page.moving()
+        self._progress.progress_page.begin_update()
         if self._redundancy.had_step_copier:
             # After the state is marked as changing: a copy that was launched until then may count
             # as whole, also one that the training thread has given up waiting for.

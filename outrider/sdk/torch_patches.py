@@ -17,7 +17,7 @@ from outrider.sdk.log import warn_once
 Function = Callable[..., Any]
 
 
-class Target(NamedTuple):
+class PatchTarget(NamedTuple):
     """A function to replace.
 
     Attributes:
@@ -53,47 +53,49 @@ _CHECK: Final = "`outrider check-resume`"
 class Patch(enum.Enum):
     """The table of all patches."""
 
-    _value_: Target
+    _value_: PatchTarget
 
-    LOADER_TIME = Target(*_LOADER, "measuring the wait for data")
-    LOADER_STEPS = Target(*_LOADER, "the steps of a script without `attach`")
-    LOADER_CHECK = Target(*_LOADER, _CHECK)
-    BACKWARD_CHECK = Target("torch.autograd", "backward", _CHECK)
-    SAVE = Target(
+    LOADER_TIME = PatchTarget(*_LOADER, "measuring the wait for data")
+    LOADER_STEPS = PatchTarget(*_LOADER, "the steps of a script without `attach`")
+    LOADER_CHECK = PatchTarget(*_LOADER, _CHECK)
+    BACKWARD_CHECK = PatchTarget("torch.autograd", "backward", _CHECK)
+    SAVE = PatchTarget(
         "torch.serialization", "_open_zipfile_writer", "protecting a script's checkpoints"
     )
-    STATEFUL_ITER = Target(_STATEFUL, "StatefulDataLoader.__iter__", _PASSES)
-    STATEFUL_NEXT = Target(_STATEFUL, "_StatefulBaseDataLoaderIter.__next__", _PASSES)
+    STATEFUL_ITER = PatchTarget(_STATEFUL, "StatefulDataLoader.__iter__", _PASSES)
+    STATEFUL_NEXT = PatchTarget(_STATEFUL, "_StatefulBaseDataLoaderIter.__next__", _PASSES)
 
-    CUDA_CAPTURE_BEGIN = Target("torch.cuda", "CUDAGraph.capture_begin", _CAPTURES)
-    CUDA_CAPTURE_END = Target("torch.cuda", "CUDAGraph.capture_end", _CAPTURES)
-    XPU_CAPTURE_BEGIN = Target("torch.xpu", "XPUGraph.capture_begin", _CAPTURES, True)
-    XPU_CAPTURE_END = Target("torch.xpu", "XPUGraph.capture_end", _CAPTURES, True)
-    CAPTURE_BEGIN = Target("torch.accelerator", "Graph.capture_begin", _CAPTURES, True)
-    CAPTURE_END = Target("torch.accelerator", "Graph.capture_end", _CAPTURES, True)
+    CUDA_CAPTURE_BEGIN = PatchTarget("torch.cuda", "CUDAGraph.capture_begin", _CAPTURES)
+    CUDA_CAPTURE_END = PatchTarget("torch.cuda", "CUDAGraph.capture_end", _CAPTURES)
+    XPU_CAPTURE_BEGIN = PatchTarget("torch.xpu", "XPUGraph.capture_begin", _CAPTURES, True)
+    XPU_CAPTURE_END = PatchTarget("torch.xpu", "XPUGraph.capture_end", _CAPTURES, True)
+    CAPTURE_BEGIN = PatchTarget("torch.accelerator", "Graph.capture_begin", _CAPTURES, True)
+    CAPTURE_END = PatchTarget("torch.accelerator", "Graph.capture_end", _CAPTURES, True)
 
-    DDP_PRE_FORWARD = Target(_DDP, "DistributedDataParallel._pre_forward", _WORK)
-    DDP_POST_FORWARD = Target(_DDP, "DistributedDataParallel._post_forward", _WORK)
-    FSDP_PRE_FORWARD = Target(_FSDP_GROUP, "FSDPParamGroup.pre_forward", _WORK)
-    FSDP_POST_FORWARD = Target(_FSDP_GROUP, "FSDPParamGroup.post_forward", _WORK)
-    FSDP_PRE_BACKWARD = Target(_FSDP_GROUP, "FSDPParamGroup.pre_backward", _WORK)
-    FSDP_POST_BACKWARD = Target(_FSDP_GROUP, "FSDPParamGroup.post_backward", _WORK)
-    FSDP_ROOT_BEGIN = Target(_FSDP_STATE, "FSDPState._root_pre_forward", _WORK)
-    FSDP_ROOT_END = Target(_FSDP_STATE, "FSDPState._register_pre_backward_hook", _WORK)
-    STAGE_FORWARD = Target(_STAGE, "_PipelineStageBase.forward_maybe_with_nosync", _WORK)
-    STAGE_BACKWARD = Target(_STAGE, "_PipelineStageBase.backward_maybe_with_nosync", _WORK)
-    STAGE_REDUCE = Target(_STAGE, "_PipelineStageBase.perform_reduce_grad", _WORK)
-    STAGE_WAIT = Target(_SCHEDULES, "_wait_batch_p2p", _WORK)
-    SINGLE_SCHEDULE = Target(_SCHEDULES, "PipelineScheduleSingle.step", _WORK)
-    MULTI_SCHEDULE = Target(_SCHEDULES, "PipelineScheduleMulti.step", _WORK)
-    DTENSOR_REDUCE = Target(_PLACEMENTS, "Partial._reduce_value", _WORK)
-    DTENSOR_REDUCE_SCATTER = Target(_PLACEMENTS, "Shard._reduce_shard_tensor", _WORK)
-    DTENSOR_GATHER = Target(_PLACEMENTS, "Shard._to_replicate_tensor", _WORK)
-    DTENSOR_ALL_TO_ALL = Target(_PLACEMENTS, "Shard._to_new_shard_dim", _WORK)
+    DDP_PRE_FORWARD = PatchTarget(_DDP, "DistributedDataParallel._pre_forward", _WORK)
+    DDP_POST_FORWARD = PatchTarget(_DDP, "DistributedDataParallel._post_forward", _WORK)
+    FSDP_PRE_FORWARD = PatchTarget(_FSDP_GROUP, "FSDPParamGroup.pre_forward", _WORK)
+    FSDP_POST_FORWARD = PatchTarget(_FSDP_GROUP, "FSDPParamGroup.post_forward", _WORK)
+    FSDP_PRE_BACKWARD = PatchTarget(_FSDP_GROUP, "FSDPParamGroup.pre_backward", _WORK)
+    FSDP_POST_BACKWARD = PatchTarget(_FSDP_GROUP, "FSDPParamGroup.post_backward", _WORK)
+    FSDP_ROOT_BEGIN = PatchTarget(_FSDP_STATE, "FSDPState._root_pre_forward", _WORK)
+    FSDP_ROOT_END = PatchTarget(_FSDP_STATE, "FSDPState._register_pre_backward_hook", _WORK)
+    STAGE_FORWARD = PatchTarget(_STAGE, "_PipelineStageBase.forward_maybe_with_nosync", _WORK)
+    STAGE_BACKWARD = PatchTarget(_STAGE, "_PipelineStageBase.backward_maybe_with_nosync", _WORK)
+    STAGE_REDUCE = PatchTarget(_STAGE, "_PipelineStageBase.perform_reduce_grad", _WORK)
+    STAGE_WAIT = PatchTarget(_SCHEDULES, "_wait_batch_p2p", _WORK)
+    SINGLE_SCHEDULE = PatchTarget(_SCHEDULES, "PipelineScheduleSingle.step", _WORK)
+    MULTI_SCHEDULE = PatchTarget(_SCHEDULES, "PipelineScheduleMulti.step", _WORK)
+    DTENSOR_REDUCE = PatchTarget(_PLACEMENTS, "Partial._reduce_value", _WORK)
+    DTENSOR_REDUCE_SCATTER = PatchTarget(_PLACEMENTS, "Shard._reduce_shard_tensor", _WORK)
+    DTENSOR_GATHER = PatchTarget(_PLACEMENTS, "Shard._to_replicate_tensor", _WORK)
+    DTENSOR_ALL_TO_ALL = PatchTarget(_PLACEMENTS, "Shard._to_new_shard_dim", _WORK)
 
-    TRANSFORMERS_LOG = Target("transformers.trainer", "Trainer.log", _LOSS)
-    LIGHTNING_LOG = Target(f"lightning.pytorch.{_CONNECTOR}", "_LoggerConnector.log_metrics", _LOSS)
-    PYTORCH_LIGHTNING_LOG = Target(
+    TRANSFORMERS_LOG = PatchTarget("transformers.trainer", "Trainer.log", _LOSS)
+    LIGHTNING_LOG = PatchTarget(
+        f"lightning.pytorch.{_CONNECTOR}", "_LoggerConnector.log_metrics", _LOSS
+    )
+    PYTORCH_LIGHTNING_LOG = PatchTarget(
         f"pytorch_lightning.{_CONNECTOR}", "_LoggerConnector.log_metrics", _LOSS
     )
 

@@ -25,7 +25,7 @@ from outrider.config.site import read_config
 from outrider.config.witness import HEARTBEAT_PORT, HTTP_PORT
 from outrider.errors import InputError
 from outrider.fleet import Fleet
-from outrider.parsers.hostlist import compress, expand
+from outrider.parsers.text.hostlist import compress, expand
 from outrider.shell_commands import outrider_command, quote
 from outrider.system.site_commands import scontrol
 from outrider.topology.discovered import DiscoveredSite, to_toml

@@ -1,7 +1,7 @@
 """Wait for a snapshot's commit, at a cost for each rank that does not grow with the job.
 
 To complete a snapshot means to list and read the entries of all ranks. In a large job one rank does
-that (`outrider.snapshots.turns`), and the others read its note of how far the snapshot is.
+that (`outrider.snapshots.work_lease`), and the others read its note of how far the snapshot is.
 """
 
 import contextlib
@@ -15,9 +15,9 @@ from outrider.snapshots.errors import (
     StaleFenceError,
     UnknownReplicaError,
 )
-from outrider.snapshots.layout import MANIFEST, step_name, step_of, turn_name
-from outrider.snapshots.publish import Commit, SnapshotSpec, unfinished_shards
-from outrider.snapshots.turns import Turn
+from outrider.snapshots.layout import MANIFEST, lease_name, step_name, step_of
+from outrider.snapshots.publish import SnapshotCommit, SnapshotSpec, unfinished_shards
+from outrider.snapshots.work_lease import WorkLease
 
 #: In a job of up to this many ranks each one looks for itself, and so none waits for another.
 FEW_RANKS: Final = 16
@@ -50,18 +50,18 @@ class CommitWatch:
 
     def __init__(self, spec: SnapshotSpec, step: int, cause: str) -> None:
         self._spec = spec
-        self._commit = Commit(spec)
-        path = spec.folder / step_name(step) / turn_name(f"commit-{cause}", spec.fence)
-        self._turn = Turn(path) if spec.world > FEW_RANKS else None
+        self._commit = SnapshotCommit(spec)
+        path = spec.folder / step_name(step) / lease_name(f"commit-{cause}", spec.fence)
+        self._turn = WorkLease(path) if spec.world > FEW_RANKS else None
         self._state = CommitState()
         self._measure_at = 0.0
 
     @property
-    def looks_itself(self) -> bool:
+    def reads_entries(self) -> bool:
         """Whether this rank reads the entries."""
         return self._turn is None or self._turn.is_mine
 
-    def poll(self, now: float, *, patience_over: bool) -> CommitState:
+    def poll(self, now: float, *, timed_out: bool) -> CommitState:
         """Complete the snapshot if possible, or learn how far it is. Raises OSError."""
         if self._turn is not None and not self._turn.take(now):
             with contextlib.suppress(ValueError, TypeError):  # no news
@@ -70,7 +70,7 @@ class CommitWatch:
         manifest = None
         error = None
         try:
-            manifest = self._commit.try_complete(patience_over=patience_over)
+            manifest = self._commit.try_complete(timed_out=timed_out)
         except SnapshotError as refused:
             error = refused
         unfinished = self._state.unfinished

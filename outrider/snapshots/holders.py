@@ -29,7 +29,7 @@ _FORMAT: Final = 3
 _Key = TypeVar("_Key")
 
 
-class Schedule(NamedTuple):
+class SnapshotSchedule(NamedTuple):
     """Steps of periodic snapshots: `first`, and then each `every` steps; 0: none."""
 
     first: int = 0
@@ -46,7 +46,8 @@ class Schedule(NamedTuple):
 class Holders:
     """Which ranks held the same state when all were compared last.
 
-    A rank that reads it gets `nodes`, `partners`, `keepers` and `homes` of its own slot only.
+    A rank that reads it gets `nodes`, `partners`, `partner_addresses` and `homes` of its own slot
+    only.
 
     Attributes:
         step: at whose end they were compared; -1: not yet.
@@ -57,8 +58,9 @@ class Holders:
         send_every: the same interval for the copies that go to the partner; 0: all do.
         nodes: slot -> its node, if there are partners.
         partners: node -> the node that keeps copies of its ranks' states too.
-        keepers: slot -> `address:port` at which that node hands its copies out.
-        second_partners, second_keepers: the same of a further node, where the agents want two.
+        partner_addresses: slot -> `address:port` at which that node hands its copies out.
+        second_partners, second_partner_addresses: the same of a further node, where the agents want
+            two.
         homes: slot -> the address of its own node, which holds what it sends if `send_every` is
             set.
         copies_key: secret of this attempt, for which they do so. Those who can read it can read the
@@ -73,12 +75,12 @@ class Holders:
     send_every: int = 0
     nodes: Mapping[int, str] = field(default_factory=dict)
     partners: Mapping[str, str] = field(default_factory=dict)
-    keepers: Mapping[int, str] = field(default_factory=dict)
+    partner_addresses: Mapping[int, str] = field(default_factory=dict)
     second_partners: Mapping[str, str] = field(default_factory=dict)
-    second_keepers: Mapping[int, str] = field(default_factory=dict)
+    second_partner_addresses: Mapping[int, str] = field(default_factory=dict)
     homes: Mapping[int, str] = field(default_factory=dict)
     copies_key: str = ""
-    schedule: Schedule = field(default_factory=Schedule)
+    schedule: SnapshotSchedule = field(default_factory=SnapshotSchedule)
 
     @property
     def series(self) -> str:
@@ -118,10 +120,10 @@ def write_holders(job_folder: Path, holders: Holders) -> None:
         _Row(
             node,
             holders.partners[node],
-            holders.keepers.get(slot),
+            holders.partner_addresses.get(slot),
             holders.homes.get(slot),
             holders.second_partners.get(node),
-            holders.second_keepers.get(slot),
+            holders.second_partner_addresses.get(slot),
         )
         for slot, node in sorted(holders.nodes.items())
     )
@@ -159,12 +161,14 @@ def read_holders(job_folder: Path, name: str = HOLDERS, *, slot: int | None = No
             send_every=head["send_every"],
             nodes={at: row.node for at, row in rows.items()},
             partners={row.node: row.partner for row in rows.values()},
-            keepers=_without_none((at, row.keeper) for at, row in rows.items()),
+            partner_addresses=_without_none((at, row.keeper) for at, row in rows.items()),
             second_partners=_without_none((row.node, row.second_partner) for row in rows.values()),
-            second_keepers=_without_none((at, row.second_keeper) for at, row in rows.items()),
+            second_partner_addresses=_without_none(
+                (at, row.second_keeper) for at, row in rows.items()
+            ),
             homes=_without_none((at, row.home) for at, row in rows.items()),
             copies_key=head["copies_key"],
-            schedule=Schedule(*head["schedule"]),
+            schedule=SnapshotSchedule(*head["schedule"]),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return Holders()
@@ -181,7 +185,7 @@ def _from_format_1(table: Any) -> Holders:
         copied=frozenset(map(int, table["copied"])),
         every=max(1, int(table["every"])),
         partners={str(node): str(other) for node, other in table["partners"].items()},
-        keepers={int(slot): str(at) for slot, at in table.get("keepers", {}).items()},
+        partner_addresses={int(slot): str(at) for slot, at in table.get("keepers", {}).items()},
         copies_key=str(table.get("copies_key", "")),
     )
 

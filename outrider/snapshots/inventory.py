@@ -8,10 +8,10 @@ from typing import Literal, NamedTuple
 
 from outrider.errors import InputError
 from outrider.snapshots.errors import SnapshotError
-from outrider.snapshots.layout import EXTENSION, UNSOUND, job_folder, step_folders
+from outrider.snapshots.layout import EXTENSION, INVALID_MARKER, job_folder, step_folders
 from outrider.snapshots.manifest import read_entry
 from outrider.snapshots.restore import SnapshotListing, SnapshotSet
-from outrider.snapshots.soundness import why_unsound
+from outrider.snapshots.validation import why_invalid
 
 #: `complete`: only the MANIFEST was read. `sound`: everything was. `incomplete`: being written, or
 #: its ranks were lost. `untrusted`: completed by an attempt that had been replaced.
@@ -98,13 +98,13 @@ def _progress(folder: Path) -> str:
 def _quick_state(snapshot: SnapshotSet) -> tuple[State, str]:
     """Return what is known without reading the shards."""
     with contextlib.suppress(OSError):
-        return "damaged", (snapshot.folder / UNSOUND).read_text(errors="replace").strip()
+        return "damaged", (snapshot.folder / INVALID_MARKER).read_text(errors="replace").strip()
     return "complete", ""
 
 
 def _check(snapshot: SnapshotSet, *, values: bool) -> tuple[State, str]:
     slots = range(snapshot.manifest["world_size"])
-    why = why_unsound(snapshot, slots, values=values)
+    why = why_invalid(snapshot, slots, values=values)
     if why is not None:
         return "damaged", why
     for slot in {snapshot.owner(slot) for slot in slots}:

@@ -13,7 +13,7 @@ MANIFEST: Final = "MANIFEST.json"
 FENCE: Final = "FENCE"
 FENCE_COPY: Final = "FENCE.copy"
 #: Beside a MANIFEST: why the snapshot is not valid.
-UNSOUND: Final = "UNSOUND"
+INVALID_MARKER: Final = "UNSOUND"
 #: Beside a MANIFEST, while the ranks upload the snapshot.
 ARCHIVING: Final = "ARCHIVING"
 #: Has a folder for each step, with the ranks' small states (`outrider.sdk.state.rank_states`).
@@ -88,8 +88,8 @@ def skipped_name(fence: int) -> str:
     return f"SKIPPED.f{fence}"
 
 
-def turn_name(task: str, fence: int) -> str:
-    """Return the name of a turn (`outrider.snapshots.turns`)."""
+def lease_name(task: str, fence: int) -> str:
+    """Return the name of a turn (`outrider.snapshots.work_lease`)."""
     return f".turn.{task}.f{fence}"
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from outrider.snapshots import shard
 from outrider.snapshots.manifest import ShardFacts
-from outrider.snapshots.shard import Placement, ShardLayout, StateDict, TensorSpec
+from outrider.snapshots.shard import ShardLayout, StateDict, TensorOffsets, TensorSpec
 
 #: A dict with fewer items is encoded each time.
 _TABLE_ITEMS_MIN: Final = 16
@@ -49,7 +49,7 @@ class LayoutCache:
 
     def __init__(self) -> None:
         self._tables: dict[str, _Table] = {}
-        self._sections: Sequence[shard.Section] = ()
+        self._sections: Sequence[shard.ShardSection] = ()
 
     def lay_out(self, tree: StateDict, facts: ShardFacts | None = None) -> ShardLayout:
         """Return what `shard.lay_out` does, and raise what it raises."""
@@ -58,7 +58,7 @@ class LayoutCache:
         if sum(map(len, encoding.specs.values())) != len(encoding.tensors):  # equal names
             return shard.lay_out(tree, facts)
         self._tables = encoding.tables
-        self._sections = sections = shard.place(encoding.specs, self._sections)
+        self._sections = sections = shard.assign_sections(encoding.specs, self._sections)
         return shard.assemble(sections, encoding.tensors, shard.metadata_of(text, facts))
 
     def _encode(self, value: Any, name: str, encoding: _Encoding) -> str:
@@ -144,7 +144,7 @@ class TargetCache:
         self._memory = memory
         self._start = start
         self._head_bytes = 0
-        self._targets: dict[Placement, Any] = {}
+        self._targets: dict[TensorOffsets, Any] = {}
 
     def prepare(self, layout: ShardLayout) -> list[Any]:
         """Write the head; return a target for each of the layout's placements."""

@@ -21,8 +21,8 @@ from outrider.snapshots.errors import SnapshotError, UnknownReplicaError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import (
     EXTENSION,
+    INVALID_MARKER,
     MANIFEST,
-    UNSOUND,
     entry_files,
     entry_name,
     job_folder,
@@ -136,12 +136,12 @@ def why_skipped(spec: SnapshotSpec) -> str:
         return ""
 
 
-def try_complete(spec: SnapshotSpec, *, patience_over: bool) -> Path | None:
+def try_complete(spec: SnapshotSpec, *, timed_out: bool) -> Path | None:
     """Link the MANIFEST if all shards are there.
 
     Args:
         spec: the snapshot.
-        patience_over: do not wait any longer for expected slots, if the others cover every shard.
+        timed_out: do not wait any longer for expected slots, if the others cover every shard.
 
     Returns:
         The MANIFEST of this fence, linked now or before; None: not complete yet.
@@ -152,10 +152,10 @@ def try_complete(spec: SnapshotSpec, *, patience_over: bool) -> Path | None:
         UnknownReplicaError: only the proof is missing that a missing slot has a replica; try again
             later.
     """
-    return Commit(spec).try_complete(patience_over=patience_over)
+    return SnapshotCommit(spec).try_complete(timed_out=timed_out)
 
 
-class Commit:
+class SnapshotCommit:
     """Tries to complete one snapshot, and reads each entry once however often it tries.
 
     Attributes:
@@ -167,7 +167,7 @@ class Commit:
         self._spec = spec
         self._entries: dict[tuple[int, str], ShardEntry] = {}
 
-    def try_complete(self, *, patience_over: bool) -> Path | None:
+    def try_complete(self, *, timed_out: bool) -> Path | None:
         """Do as the function `try_complete`."""
         spec = self._spec
         found = _find_entries(spec)
@@ -186,7 +186,7 @@ class Commit:
         # Read while the slowest ranks still write.
         entries = {step: self._read(step, names) for step, names in found.items()}
         present = {slot for slots in entries.values() for slot in _owners(slots)}
-        if not present or not (spec.expected <= present or patience_over):
+        if not present or not (spec.expected <= present or timed_out):
             return None
         return _complete_newest(spec, entries)
 
@@ -293,7 +293,7 @@ def _link(spec: SnapshotSpec, step: int, manifest: Manifest) -> Path:
         if existing is not None and existing > spec.fence:
             raise SnapshotError(f"{path}: a snapshot of fence {existing} exists already")
         _move_aside(path, spec.fence)
-        (path.parent / UNSOUND).unlink(missing_ok=True)
+        (path.parent / INVALID_MARKER).unlink(missing_ok=True)
     raise SnapshotError(f"{path}: could not be linked: it keeps changing")
 
 

@@ -1,4 +1,4 @@
-"""Find which ranks hold the same state, by comparing fingerprints; it is never assumed.
+"""Find which ranks hold the same state, by fingerprints, and choose nodes for backup copies.
 
 Each rank keeps a small file in the job's folder, with fingerprints of its parameters, optimizer
 state and data position at the end of some steps, which are the same on all ranks:
@@ -31,7 +31,7 @@ from outrider.snapshots.holders import (
     HOLDERS,
     LAST_HOLDERS,
     Holders,
-    Schedule,
+    SnapshotSchedule,
     read_holders,
     remove_holders,
     write_holders,
@@ -42,7 +42,7 @@ __all__ = [
     "HOLDERS",
     "LAST_HOLDERS",
     "Holders",
-    "Schedule",
+    "SnapshotSchedule",
     "read_holders",
     "write_holders",
 ]
@@ -230,9 +230,9 @@ def compare(job_folder: Path, world: int) -> Holders:
         send_every=send_every if send_every > every else 0,
         nodes={slot: member.info.node for slot, member in enumerate(found) if partners},
         partners=partners,
-        keepers=keepers(partners),
+        partner_addresses=keepers(partners),
         second_partners=second,
-        second_keepers=keepers(second),
+        second_partner_addresses=keepers(second),
         homes={slot: found[slot].info.copies_at for slot in copied if partners},
     )
 

@@ -1,6 +1,6 @@
 """Find the snapshots that may be restored, and check whether they fit the job.
 
-`outrider.snapshots.soundness` validates their contents.
+`outrider.snapshots.validation` validates their contents.
 """
 
 import json
@@ -13,7 +13,6 @@ from outrider.formats import refusal
 from outrider.snapshots.digest import unseal
 from outrider.snapshots.errors import LaterReleaseError, RestoreError, SnapshotError
 from outrider.snapshots.fence import DAMAGE_ERRORS, FenceRecord, read_fence
-from outrider.snapshots.going_back import is_retired
 from outrider.snapshots.layout import (
     FORMAT_VERSION,
     FORMATS_READ,
@@ -24,6 +23,7 @@ from outrider.snapshots.layout import (
 )
 from outrider.snapshots.manifest import BY_SLOT, Manifest, ManifestShard, RankFacts
 from outrider.snapshots.manifest_index import read_index
+from outrider.snapshots.rollback_history import is_retired
 
 #: What `read_set` raises for a damaged MANIFEST.
 MANIFEST_ERRORS: Final = (OSError, *DAMAGE_ERRORS, IndexError, AttributeError)

@@ -15,16 +15,16 @@ from outrider.snapshots.fence import FenceRecord, check_fence, read_fence
 from outrider.snapshots.inventory import SnapshotStatus, list_snapshots
 from outrider.snapshots.layout import (
     ARCHIVING,
+    INVALID_MARKER,
     MANIFEST,
     RANK_STATES,
-    UNSOUND,
     job_folder,
     step_folders,
 )
 from outrider.snapshots.loss_spikes import before_spikes
 from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.rollback import read_rollback
-from outrider.snapshots.soundness import mark_unsound
+from outrider.snapshots.validation import mark_invalid
 
 #: Valid snapshots that are kept unless `attach` or `prune` say otherwise.
 KEEP: Final = 3
@@ -91,9 +91,9 @@ def check_and_prune(root: Path, job: str, *, keep: int, values: bool) -> list[Sn
     before = list(list_snapshots(root, job, found, verify=True, values=values))
     for snapshot in before:
         if snapshot.state == "damaged" and snapshot.folder:
-            mark_unsound(Path(snapshot.folder), snapshot.problem)
+            mark_invalid(Path(snapshot.folder), snapshot.problem)
         elif snapshot.state == "sound":
-            (Path(snapshot.folder) / UNSOUND).unlink(missing_ok=True)
+            (Path(snapshot.folder) / INVALID_MARKER).unlink(missing_ok=True)
     prune(root, job, read_fence(root, job).fence, keep=keep)
     left = {step for step, _ in step_folders(job_folder(root, job))}
     return [snapshot for snapshot in before if snapshot.folder and snapshot.step not in left]
@@ -111,5 +111,7 @@ def _is_valid(step: int, folder: Path, record: FenceRecord) -> bool:
         return False
     found = _FENCE.search(body)
     return (
-        found is not None and record.admits(step, int(found[1])) and not (folder / UNSOUND).exists()
+        found is not None
+        and record.admits(step, int(found[1]))
+        and not (folder / INVALID_MARKER).exists()
     )

@@ -119,7 +119,7 @@ class TensorSpec(NamedTuple):
     shape: tuple[int, ...]
 
 
-class Placement(NamedTuple):
+class TensorOffsets(NamedTuple):
     """Where a tensor goes, in bytes from the end of the header."""
 
     name: str
@@ -129,7 +129,7 @@ class Placement(NamedTuple):
     size: int
 
 
-class Section(NamedTuple):
+class ShardSection(NamedTuple):
     """The tensors whose elements have the same width.
 
     Attributes:
@@ -140,7 +140,7 @@ class Section(NamedTuple):
     specs: list[TensorSpec]
     start: int
     end: int
-    placements: list[Placement]
+    placements: list[TensorOffsets]
     entries: bytes
 
 
@@ -153,7 +153,7 @@ class ShardLayout:
     """
 
     head: bytes
-    placements: Sequence[Placement]
+    placements: Sequence[TensorOffsets]
     sources: Sequence[Any]
     total_bytes: int
 
@@ -186,7 +186,7 @@ def lay_out(tree: StateDict, facts: ShardFacts | None = None) -> ShardLayout:
 
 def lay_out_plain(tensors: StateDict, metadata: dict[str, str]) -> ShardLayout:
     """Lay out a safetensors file of these tensors. Raises SnapshotError for an unknown type."""
-    return assemble(place(specs_by_width(tensors)), tensors, metadata)
+    return assemble(assign_sections(specs_by_width(tensors)), tensors, metadata)
 
 
 def metadata_of(tree_json: str, facts: ShardFacts | None) -> dict[str, str]:
@@ -204,7 +204,9 @@ def specs_by_width(tensors: StateDict) -> dict[int, list[TensorSpec]]:
     return specs
 
 
-def place(specs: dict[int, list[TensorSpec]], earlier: Sequence[Section] = ()) -> list[Section]:
+def assign_sections(
+    specs: dict[int, list[TensorSpec]], earlier: Sequence[ShardSection] = ()
+) -> list[ShardSection]:
     """Return the sections of a shard, widest first; those of `earlier` that fit are used again."""
     sections = []
     start = 0
@@ -215,24 +217,24 @@ def place(specs: dict[int, list[TensorSpec]], earlier: Sequence[Section] = ()) -
     return sections
 
 
-def _new_section(specs: list[TensorSpec], width: int, start: int) -> Section:
+def _new_section(specs: list[TensorSpec], width: int, start: int) -> ShardSection:
     placements = []
     entries = {}
     end = start
     for name, dtype, shape in sorted(specs, key=lambda spec: spec.name):
         size = math.prod(shape) * width
-        placements.append(Placement(name, dtype, shape, end, size))
+        placements.append(TensorOffsets(name, dtype, shape, end, size))
         entries[name] = {
             "dtype": _code(name, dtype),
             "shape": shape,
             "data_offsets": [end, end + size],
         }
         end += size
-    return Section(specs, start, end, placements, json.dumps(entries)[1:-1].encode())
+    return ShardSection(specs, start, end, placements, json.dumps(entries)[1:-1].encode())
 
 
 def assemble(
-    sections: Sequence[Section], tensors: StateDict, metadata: dict[str, str]
+    sections: Sequence[ShardSection], tensors: StateDict, metadata: dict[str, str]
 ) -> ShardLayout:
     """Return the layout of a file with these sections, whose tensors are given by name."""
     first = json.dumps({"__metadata__": metadata})[:-1].encode()
@@ -250,7 +252,7 @@ def assemble(
     )
 
 
-def target_of(placement: Placement, memory: mmap.mmap, data_start: int) -> Any:
+def target_of(placement: TensorOffsets, memory: mmap.mmap, data_start: int) -> Any:
     """Return the tensor at a placement, in a shard whose header ends at `data_start`."""
     import torch
 

@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 #: Objects in one page of a list.
-PAGE: Final = 500
+LIST_LIMIT: Final = 500
 #: Upper bound of pages, for a server that always reports another one.
-PAGES_MAX: Final = 2000
+LIST_CHUNKS_MAX: Final = 2000
 
 
 class StrangeAnswerError(OSError):
@@ -48,20 +48,20 @@ class Listing:
     """
 
     def __init__(self, selectors: Mapping[str, str]) -> None:
-        self.query: dict[str, str] | None = {"limit": str(PAGE), **selectors}
+        self.query: dict[str, str] | None = {"limit": str(LIST_LIMIT), **selectors}
         self.version = ""
         self._pages = 0
 
-    def read(self, page: Mapping[str, Any]) -> list[dict[str, Any]]:
+    def read(self, chunk: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Return the objects in the answer to `query`. Raises StrangeAnswerError."""
         assert self.query is not None
         self._pages += 1
-        meta = page.get("metadata") or {}
+        meta = chunk.get("metadata") or {}
         self.version = str(meta.get("resourceVersion", ""))
         if not meta.get("continue"):
             self.query = None
-        elif self._pages >= PAGES_MAX:
+        elif self._pages >= LIST_CHUNKS_MAX:
             raise StrangeAnswerError("the list has no end")
         else:
             self.query["continue"] = str(meta["continue"])
-        return page.get("items") or []
+        return chunk.get("items") or []

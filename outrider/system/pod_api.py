@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from outrider.errors import InputError
-from outrider.system.kubernetes import PAGE, Listing, address_in_pod, decode_object
+from outrider.system.kubernetes import LIST_LIMIT, Listing, address_in_pod, decode_object
 
-__all__ = ["ACCOUNT", "ANSWER_SECONDS", "PAGE", "call", "list_all", "read_pages", "watch"]
+__all__ = ["ACCOUNT", "ANSWER_SECONDS", "LIST_LIMIT", "call", "list_all", "read_list", "watch"]
 
 #: Where Kubernetes puts the credentials of a pod's service account.
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -70,10 +70,10 @@ def _open(
 
 def list_all(path: str, needs: str, selectors: Mapping[str, str]) -> list[dict[str, Any]]:
     """Return the objects of all pages of a list. Raise as `call` does."""
-    return list(read_pages(path, needs, Listing(selectors)))
+    return list(read_list(path, needs, Listing(selectors)))
 
 
-def read_pages(path: str, needs: str, listing: Listing) -> Iterator[dict[str, Any]]:
+def read_list(path: str, needs: str, listing: Listing) -> Iterator[dict[str, Any]]:
     """Yield the objects of a list, with one page in memory. Raise as `call` does."""
     while listing.query is not None:
         yield from listing.read(call(f"{path}?{urllib.parse.urlencode(listing.query)}", needs))

@@ -11,7 +11,7 @@ import msgspec
 from outrider.cli.options import config_option
 from outrider.errors import InputError, MissingExtraError
 from outrider.fleet import Fleet
-from outrider.parsers.hostlist import compress
+from outrider.parsers.text.hostlist import compress
 from outrider.topology.discovered import DiscoveredSite, to_toml
 from outrider.topology.graph import SHARED, Vertex, shared_parts, site_graph
 from outrider.topology.sources import FORMATS, read_source

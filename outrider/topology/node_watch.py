@@ -61,7 +61,7 @@ class NodeWatch:
             OSError: the API does not answer.
         """
         listing = Listing(self._selectors)
-        items = pod_api.read_pages(_PATH, "`get` and `list` on nodes", listing)
+        items = pod_api.read_list(_PATH, "`get` and `list` on nodes", listing)
         self._nodes = {_name(item): _facts(item) for item in items if self._counts(item)}
         self._version = listing.version
         self.has_news.set()

@@ -22,7 +22,7 @@ from collectors.agent.loop import EventLoop
 from collectors.agent.outgoing import OutgoingSignals
 from collectors.agent.partner import PartnerCopies
 from collectors.agent.ranks import MembershipReporter, ProgressReporter, RankManager, RankNames
-from collectors.agent.slots import RankIdentity, SlotTable
+from collectors.agent.slots import ConnectedRank, NodeSlots
 from collectors.agent.spool import Spool
 from collectors.agent.transport import node_headers
 from outrider.config.agent import AgentSection
@@ -64,7 +64,7 @@ class Surroundings:
     coordinator: tuple[str, int]
     secret: bytes
     loop: EventLoop
-    table: SlotTable
+    table: NodeSlots
     partner: PartnerCopies
     counts: Counter[str] = field(default_factory=Counter)
     silent: set[str] = field(default_factory=set)
@@ -76,7 +76,7 @@ class Surroundings:
 class _Rank:
     """What `MembershipReporter` reads of a slot, and the reporter of the rank's progress page."""
 
-    rank: RankIdentity
+    rank: ConnectedRank
     reporter: ProgressReporter
     ended: bool = False
 
@@ -135,7 +135,7 @@ class LargeJobNode:
             partner=around.partner,
             on_change=lambda: None,
         )
-        self._membership = MembershipReporter(self.name, cast(SlotTable, self._ranks), self._emit)
+        self._membership = MembershipReporter(self.name, cast(NodeSlots, self._ranks), self._emit)
         self.senders: list[SignalConnection] = []
         self._polls: list[OrderConnection] = []
         for member in around.members:
@@ -234,7 +234,7 @@ class LargeJobNode:
         self._emit(replace(signal, t=time.monotonic()))
 
     def _report_snapshot(
-        self, ranks: list[RankIdentity], data: SignalData, *durations: str
+        self, ranks: list[ConnectedRank], data: SignalData, *durations: str
     ) -> None:
         for rank in ranks:
             if rank.attempt == self.attempt:
@@ -331,7 +331,7 @@ class LargeJobNode:
         self._end_ranks()
         self.attempt = attempt
         ranks = [
-            RankIdentity(
+            ConnectedRank(
                 job=JOB,
                 slot=rank,
                 rank=rank,
@@ -345,7 +345,7 @@ class LargeJobNode:
         ]
         asyncio.get_running_loop().call_later(HELLO_SECONDS, self._attach, ranks)
 
-    def _attach(self, ranks: list[RankIdentity]) -> None:
+    def _attach(self, ranks: list[ConnectedRank]) -> None:
         if ranks[0].attempt != self.attempt:
             return
         now = time.monotonic()

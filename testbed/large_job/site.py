@@ -21,7 +21,7 @@ from alerts.webhook_schema import Data, read_message
 from collectors.agent.heartbeats import HeartbeatSender, HeartbeatSocket
 from collectors.agent.loop import EventLoop
 from collectors.agent.partner import PartnerCopies, PartnerSettings
-from collectors.agent.slots import SlotTable
+from collectors.agent.slots import NodeSlots
 from detectors.ledger import make_ledger
 from detectors.ledger.etcd import EtcdLedger
 from detectors.ledger.protocol import StoredIncident
@@ -114,7 +114,7 @@ class LargeSite:
             coordinator=self._endpoint,
             secret=os.urandom(32),
             loop=EventLoop(print),
-            table=SlotTable(folder / "slots", "", 0),
+            table=NodeSlots(folder / "slots", "", 0),
             partner=PartnerCopies(settings, lambda _: None),
         )
 

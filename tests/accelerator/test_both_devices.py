@@ -13,7 +13,7 @@ import torch.distributed as dist
 from device_steps import eventually
 from either_device import KIND, CountingJob, Hold, fail, hang_collectives, join_group
 
-from outrider.sdk.save.copier import DoubtedStepError
+from outrider.sdk.save.copier import UnverifiedStepError
 from outrider.sdk.torch_patches import Patch, install
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.restore import newest_step
@@ -86,7 +86,7 @@ def test_a_step_that_an_abort_ends_after_a_stall_is_not_copied(tmp_path: Path) -
     job.run.copier.note_stall()
     dist.group.WORLD.abort()
     assert job.model.weight.cpu().unique().item() == 3
-    with pytest.raises(DoubtedStepError):
+    with pytest.raises(UnverifiedStepError):
         job.copy()
 
 

@@ -52,7 +52,7 @@ def test_the_python_time_of_copies_is_paid_from_the_budget(tmp_path: Path) -> No
 
 
 def test_python_runs_on_while_a_query_waits_for_the_drivers_lock(tmp_path: Path) -> None:
-    mark = CountingJob(tmp_path).run.copier.steps.device.mark()
+    mark = CountingJob(tmp_path).run.copier.steps.device.record_events()
     stub_control.lock_driver(float("inf"))
     answer = in_thread(mark.has_passed)
     eventually(stub_control.blocked_calls)
@@ -80,7 +80,7 @@ def test_the_side_thread_is_charged_and_puts_off_routine_checks_only(tmp_path: P
     eventually(lambda: job.run._parts.budget.side_thread_seconds > 0)
     job.run.close()
     side._stop_at = math.inf
-    side._pace.pause_seconds = lambda _: 0.1
+    side._check_interval.pause_seconds = lambda _: 0.1
     assert side._pause_seconds(1000.0) == 0.1
     CommandWriter(job.run._progress.memory).write("drop")
     side._execute_command(1000.0)

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from own_process import fork, status_of
 
-from drills.simulate.hangs import Layout
+from drills.simulate.hangs import ParallelLayout
 from drills.simulate.stalled_jobs import Operation, StalledJob
 
 pytestmark = pytest.mark.real
@@ -19,10 +19,10 @@ VICTIM = 2
 #: The watchdog updates the entries every 0.1 s.
 WATCHDOG_SECONDS = 120.0
 LAYOUTS = {
-    "ddp": ("ddp", Layout(tensor=1, pipeline=1, data=4)),
-    "fsdp2": ("fsdp2", Layout(tensor=1, pipeline=1, data=4)),
-    "four stages": ("pipeline", Layout(tensor=1, pipeline=4, data=1)),
-    "two stages of two ranks": ("pipeline", Layout(tensor=2, pipeline=2, data=1)),
+    "ddp": ("ddp", ParallelLayout(tensor=1, pipeline=1, data=4)),
+    "fsdp2": ("fsdp2", ParallelLayout(tensor=1, pipeline=1, data=4)),
+    "four stages": ("pipeline", ParallelLayout(tensor=1, pipeline=4, data=1)),
+    "two stages of two ranks": ("pipeline", ParallelLayout(tensor=2, pipeline=2, data=1)),
 }
 
 

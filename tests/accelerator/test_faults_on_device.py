@@ -81,7 +81,7 @@ def test_sigterm_in_a_hang_saves_the_last_step_of_the_device(tmp_path: Path, rea
         progress = job.run._progress
         has_stopped = {
             "before": lambda: progress.in_flight == 5,
-            "after": lambda: progress.page.motion & 1,
+            "after": lambda: progress.progress_page.motion & 1,
             "never": lambda: progress.finished == 6,
         }[read]
         in_thread(lambda: (eventually(has_stopped), os.kill(os.getpid(), signal.SIGTERM)))

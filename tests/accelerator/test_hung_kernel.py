@@ -13,8 +13,8 @@ from own_process import run_ranks
 import outrider
 from detectors.core.device_positions import DevicePositions, LastDevices
 from drills.accelerator import DEVICE_TYPE, control
-from outrider.parsers.dumps.stack_places import stacks_data
-from outrider.sdk.watch.own_work import device_place
+from outrider.parsers.dumps.stack_locations import stacks_data
+from outrider.sdk.watch.compute_timer import device_position
 from outrider.signals import StacksPayload
 
 pytestmark = pytest.mark.real
@@ -78,7 +78,7 @@ def parallel(style: str, model, rank: int):
 
 def last_devices(group) -> LastDevices | None:
     lines = [None] * WORLD
-    dist.all_gather_object(lines, [device_place().line()], group)
+    dist.all_gather_object(lines, [device_position().line()], group)
     payload = msgspec.convert(stacks_data(dict(enumerate(lines))), StacksPayload)
     positions = DevicePositions()
     for seconds in (0.0, 5.0):
@@ -118,7 +118,7 @@ def test_the_device_is_named_in_any_part_of_a_step(tmp_path: Path, style: str) -
             dist.barrier(hosts)  # from here on, only the others can come further
             deadline = time.monotonic() + 120
             while last_devices(hosts) != LastDevices([VICTIM], is_stuck=True):
-                assert time.monotonic() < deadline, (hangs_in, rank, device_place())
+                assert time.monotonic() < deadline, (hangs_in, rank, device_position())
                 time.sleep(0.02)
             if rank == VICTIM:
                 model[1].hold.release()

@@ -71,7 +71,7 @@ class Job:
         """Begin copies after each step, which the host's passes leave ample time for."""
         overhead.FIRST_SECONDS = 600.0
         self.run.copier.steps.free_seconds = lambda: 3600.0
-        self.run._parts.redundancy._has_keeper = lambda: True
+        self.run._parts.redundancy._copies_survive_rank = lambda: True
         self.run._parts.redundancy._on_compared(
             Holders(step=0, first=(0,), copied=frozenset({0}), every=1)
         )
@@ -304,7 +304,9 @@ def stalled_step(job: Job) -> None:
         torch.accelerator.synchronize()
 
     job.step(stall)
-    eventually(lambda: job.run.copier._doubted and job.run.copier._doubted.step == job.run.finished)
+    eventually(
+        lambda: job.run.copier._unverified and job.run.copier._unverified.step == job.run.finished
+    )
 
 
 def test_slow_steps_in_a_row_leave_a_copy_that_ranks_without_a_stall_have(tmp_path: Path) -> None:

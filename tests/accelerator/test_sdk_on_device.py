@@ -17,7 +17,7 @@ from drills.accelerator import BACKEND, BACKEND_WITH_CPU, control
 from drills.accelerator.schedule import Schedule
 from outrider.protocol.area import CopyArea
 from outrider.sdk.devices.device import CpuDevice, device_of
-from outrider.sdk.restore.collectives import extremes
+from outrider.sdk.restore.collectives import all_reduce_min_max
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.shard import read_shard
@@ -43,7 +43,7 @@ def test_a_step_is_settled_when_the_device_of_the_tensors_has_finished_it() -> N
     weight = torch.zeros(2, device=THIRD)
     device = device_of([torch.zeros(1), weight])
     with control.Hold(torch.accelerator.current_stream(3)):
-        ended = device.mark()
+        ended = device.record_events()
         control.settle()
         assert not in_thread(ended.has_passed).result()
     control.settle()
@@ -59,7 +59,7 @@ def test_a_copy_lies_between_two_steps_on_all_devices_under_any_schedule() -> No
         with Schedule(step), control.counting_waits() as waits:
             for tensor in weights:
                 tensor.fill_(-1).fill_(step)
-            assert in_thread(functools.partial(device.mark().wait, 300)).result()
+            assert in_thread(functools.partial(device.record_events().wait, 300)).result()
             in_thread(lambda: device.launch(pairs)).result()
             device.order_after_copy()
             for tensor in weights:
@@ -106,7 +106,7 @@ def test_without_pinned_memory_the_training_and_the_copies_go_on() -> None:
     area = CopyArea.private(1 << 16)
     device.prepare(area)
     weight.add_(1)
-    assert device.mark().wait(300)
+    assert device.record_events().wait(300)
     device.launch([(target_in(area), weight)])
     device.finish()
     assert target_in(area).tolist() == [2, 2]
@@ -116,7 +116,7 @@ def test_without_pinned_memory_the_training_and_the_copies_go_on() -> None:
 def test_a_sticky_error_is_an_error_of_the_snapshot() -> None:
     weight = torch.ones(2, device=DEVICE)
     device, area = prepared(weight)
-    ended = device.mark()
+    ended = device.record_events()
     control.fail()
     control.settle()
     for call in (ended.has_passed, lambda: device.launch([(target_in(area), weight)])):
@@ -208,5 +208,5 @@ def test_the_generator_of_the_models_device_is_recorded_without_set_device() -> 
 def test_ranks_compare_values_on_a_device_that_their_group_has(backend: str) -> None:
     dist.init_process_group(backend or None, store=dist.HashStore(), rank=0, world_size=1)
     with device_of([torch.ones(1, device=THIRD)]).as_current():
-        assert extremes(7, world=2) == (7, 7)
+        assert all_reduce_min_max(7, world=2) == (7, 7)
     assert control.contexts() == {3}

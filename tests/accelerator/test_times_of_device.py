@@ -52,7 +52,7 @@ class Script:
 
 def shown(run: outrider.Run, step: int):
     """Return the agent's view once it has a step."""
-    reader = progress_page.Reader(run._progress.memory)
+    reader = progress_page.ProgressReader(run._progress.memory)
     eventually(lambda: (cell := reader.trainer()) and cell.step >= step)
     run._progress.update()
     while (cell := reader.trainer()) is None:

@@ -16,8 +16,8 @@ from alerts.redact import Redactor
 from alerts.targets.notify import NotifySender
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import NotifyTarget
+from outrider.outage_text import restart_advice
 from outrider.shell_commands import COMMAND_IN_TEXT
-from outrider.standstill_text import restart_advice
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # apprise's own
 SLACK = "slack://T0000000A/B0000000B/" + "c" * 24

@@ -16,7 +16,7 @@ from google.protobuf.json_format import ParseDict
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from support.slurm_site import SlurmSite
 
-from alerts.schedulers.witness_client import WitnessClient
+from alerts.schedulers.witness_client import SignalSender
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
@@ -78,7 +78,7 @@ async def test_from_a_lost_gpu_back_to_service(site: SlurmSite, traces: list[byt
     job = site.submit(nodes=2)
     site.until(lambda: site.steps(job) > 10 and site.status().jobs)
     config = read_config(site.folder / "site.toml")
-    client = WitnessClient(config.get(WitnessSection), config.get(SecuritySection))
+    client = SignalSender(config.get(WitnessSection), config.get(SecuritySection))
     began_ns = time.time_ns()
     assert await client.send([Signal(t=time.monotonic(), kind="xid", node="gpu1", gpu=0, value=79)])
 

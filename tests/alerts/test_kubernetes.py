@@ -88,7 +88,7 @@ async def test_reports_answer_that_is_not_an_object(start, monkeypatch, body: st
 
 async def test_stops_reading_endless_list(start, monkeypatch) -> None:
     kube, scheduler = await start()
-    monkeypatch.setattr("outrider.system.kubernetes.PAGES_MAX", 5)
+    monkeypatch.setattr("outrider.system.kubernetes.LIST_CHUNKS_MAX", 5)
     monkeypatch.setattr(
         kube,
         "_serve",

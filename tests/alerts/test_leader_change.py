@@ -85,7 +85,7 @@ async def leading(ledger: Ledger) -> Recovery:
 
 def refused(recovery: Recovery, now: float, *, job: str = "j2", node: str = "n4") -> str:
     return (
-        recovery.guard.refuses(
+        recovery.limiter.refuses(
             "restart", incident="i", fault="node.lost", jobs=[job], nodes=[node], now=now
         )
         or ""
@@ -96,8 +96,8 @@ async def test_limits_and_offenders_survive_change_of_leader(open_ledger) -> Non
     first = await open_ledger()
     first.clock.offset += UP
     recovery, began = await leading(first), first.clock.monotonic()
-    recovery.guard.count(["j1"], ["n1"], began - 600.0)
-    recovery.guard.count(["j3"], ["n2"], began - 300.0)
+    recovery.limiter.count(["j1"], ["n1"], began - 600.0)
+    recovery.limiter.count(["j3"], ["n2"], began - 300.0)
     for days in (29, 1):
         recovery.safety.offenders.add("n1", began - days * DAY)
     recovery.safety.offenders.add("n2", began - DAY)

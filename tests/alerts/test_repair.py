@@ -9,7 +9,7 @@ import pytest
 
 from alerts.registry import make_senders
 from alerts.sender import Attempt
-from detectors.ledger.protocol import Control, Origin, encode_body
+from detectors.ledger.protocol import CommandOrigin, Control, encode_body
 from outrider.config.alerts import AlertsConfig, SpareCheck
 from outrider.config.targets import NodeRepairTarget
 from testbed.deliveries import Leader, row, until
@@ -98,6 +98,8 @@ async def test_node_is_left_alone(leader: Leader, why: str) -> None:
         order = row("r", ORDER.type, node="n2", repair="reset_gpu", subject={"uuid": "x; reboot"})
     else:
         key = "*" if why == "pause" else "n2"
-        await leader.ledger.put_control(Control(kind=why, key=key, body=encode_body(Origin())))
+        await leader.ledger.put_control(
+            Control(kind=why, key=key, body=encode_body(CommandOrigin()))
+        )
     await repair(leader, order)
     assert not Path("resets").exists()

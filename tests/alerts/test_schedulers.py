@@ -40,7 +40,7 @@ from alerts.webhook_schema import Data
 from outrider.config.alerts import SpareCheck
 from outrider.config.targets import HostsTarget, KubernetesTarget, SlurmTarget
 from outrider.incidents import Replace
-from outrider.parsers.hostlist import expand
+from outrider.parsers.text.hostlist import expand
 from testbed.deliveries import row
 
 NODES = ("n1", "n2", "n3", "n9")

@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 from tls_files import authority, openssl, signed
 
-from alerts.schedulers.witness_client import WitnessClient
+from alerts.schedulers.witness_client import SignalSender
 from collectors.agent.spool import Spool
 from collectors.agent.transport import WitnessLink
 from detectors.operators.doctor import request_orders
@@ -119,7 +119,7 @@ async def test_clients_connect_with_trusted_authority(
     (member,) = config.get(WitnessSection).members
     assert member.url.startswith("https://")
     assert await asked(config) == {"scheme": "https"}
-    assert await WitnessClient(config.get(WitnessSection), config.get(SecuritySection)).send(
+    assert await SignalSender(config.get(WitnessSection), config.get(SecuritySection)).send(
         [Signal(t=1.0, kind="step", id="a/b/0/1")]
     )
     assert (await asyncio.to_thread(request_orders, member, "t", "n1")).state in ("ok", "warn")
@@ -160,7 +160,7 @@ async def test_clients_send_nothing_to_untrusted_witness(serve, tmp_path: Path) 
     (member,) = config.get(WitnessSection).members
     with pytest.raises(OutriderError, match="certificate verify failed"):
         await asked(config)
-    assert not await WitnessClient(config.get(WitnessSection), config.get(SecuritySection)).send(
+    assert not await SignalSender(config.get(WitnessSection), config.get(SecuritySection)).send(
         [Signal(t=1.0, kind="step")]
     )
     finding = await asyncio.to_thread(request_orders, member, "t", "n1")
@@ -266,7 +266,7 @@ async def test_reports_tls_mismatch_in_one_line(
         with pytest.raises(OutriderError, match="no witness answers") as caught:
             await asked(other)
         assert "\n" not in str(caught.value)
-        assert not await WitnessClient(other.get(WitnessSection), other.get(SecuritySection)).send(
+        assert not await SignalSender(other.get(WitnessSection), other.get(SecuritySection)).send(
             [Signal(t=1.0, kind="step")]
         )
     finally:

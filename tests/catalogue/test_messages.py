@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
 from outrider.catalogue import FAULTS, message_files
-from outrider.catalogue.message_book import MESSAGES, Message, MessageBook, MessageEntry
+from outrider.catalogue.message_book import MESSAGES, KnownMessage, MessageBook, MessageEntry
 from outrider.errors import InputError
 from outrider.explain.command import explain
 from outrider.parsers.kernel.kernel_log import KernelLog, relevant_lines
@@ -18,7 +18,7 @@ from outrider.parsers.training.scanner import Scanner
 SCANNER = Scanner()
 
 
-def entry_of(text: str, like: Message) -> Message | None:
+def entry_of(text: str, like: KnownMessage) -> KnownMessage | None:
     """Return the entry of a text's last line, by the way that the lines of its log take."""
     if like.log == "job" and like.forms != ("last_words",):
         records = dict(SCANNER.feed(text.encode()))
@@ -41,7 +41,7 @@ def entry_of(text: str, like: Message) -> Message | None:
 
 
 @pytest.mark.parametrize("entry", MESSAGES.entries(), ids=lambda entry: entry.name)
-def test_entry_is_complete_and_matches_its_examples_alone(entry: Message) -> None:
+def test_entry_is_complete_and_matches_its_examples_alone(entry: KnownMessage) -> None:
     assert entry.meaning and entry.source and entry.examples
     assert entry.literals or entry.forms or entry.log == "outcome"
     assert entry.role != "cause" or (entry.fault in FAULTS and entry.advice)

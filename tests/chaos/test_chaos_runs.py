@@ -74,8 +74,7 @@ def test_a_job_stands_with_an_incident_behind_every_obstacle(
     plan = next(
         plan
         for plan in map(make_plan, range(1, 1000))
-        if plan.standstill
-        and (plan.standstill.obstacle, plan.standstill.hangs) == (obstacle, hangs)
+        if plan.outage and (plan.outage.obstacle, plan.outage.hangs) == (obstacle, hangs)
     )
     result = play_virtual(plan, config)
     assert result.violations == [], "\n".join(result.timeline)
@@ -87,7 +86,7 @@ def overlook_jobs_that_stand(patch: Patch) -> None:
 
 
 def page_once_for_each_incident(patch: Patch) -> None:
-    patch.setattr(LedgerWrites, "_standstill", lambda *_: None)
+    patch.setattr(LedgerWrites, "_outage", lambda *_: None)
 
 
 def forget_what_was_acknowledged(patch: Patch) -> None:

@@ -97,7 +97,7 @@ def page_no_one_about_a_broken_node(patch):
 
 
 def kill_ranks_when_their_scheduler_stops_the_job(patch):
-    patch.setattr(launchers.Launcher, "terminate", launchers.Launcher.kill)
+    patch.setattr(launchers.LauncherModel, "terminate", launchers.LauncherModel.kill)
 
 
 def lose_the_emergency_snapshot(patch):

@@ -7,15 +7,15 @@ from collections import Counter
 import pytest
 
 from outrider.check_nodes.output import as_json, as_text, node_results
-from outrider.check_nodes.peers import Part, SlowParts
+from outrider.check_nodes.peers import CheckedPart, SlowParts
 from outrider.check_nodes.procedure import Criteria
-from outrider.check_nodes.records import Inventory, Outcome
+from outrider.check_nodes.records import Inventory, WorkOutcome
 from outrider.errors import OutriderError
 from outrider.fleet import Node
 from testbed.simulated_node_check import FAULTS, LINK_SPEED, SimulatedNodes
 
-DEAD = Outcome(failure="no result within 60 s")
-SLOW = Outcome(LINK_SPEED / 5)
+DEAD = WorkOutcome(failure="no result within 60 s")
+SLOW = WorkOutcome(LINK_SPEED / 5)
 
 
 def names(count):
@@ -81,7 +81,7 @@ def test_two_nodes_with_a_dead_link_are_undecided_and_not_excluded():
 
 @pytest.mark.parametrize(
     ("outcome", "expected"),
-    [(SLOW, set()), (Outcome(failure="wrong result"), {("undecided", ("n0", "n4"))})],
+    [(SLOW, set()), (WorkOutcome(failure="wrong result"), {("undecided", ("n0", "n4"))})],
 )
 def test_a_pair_that_fails_only_together_is_reported_unless_it_was_only_slow(outcome, expected):
     def fault(*pair):
@@ -133,7 +133,9 @@ def test_a_node_is_compared_with_those_that_have_its_type_of_gpu():
 
 def test_a_part_is_slow_only_beside_its_own_model_and_by_its_best_round():
     slow = SlowParts(0.75)
-    parts = [Part(f"n{index}", 0, "H100") for index in range(5)] + [Part("n5", 0, "A100")]
+    parts = [CheckedPart(f"n{index}", 0, "H100") for index in range(5)] + [
+        CheckedPart("n5", 0, "A100")
+    ]
     slow.add_round(dict(zip(parts, [5, 5, 10, 10, 10, 3], strict=True)))
     slow.add_round(dict(zip(parts, [5, 10, 5, 10, 10, 3], strict=True)))
     assert slow.speeds == {parts[0]: (5, 10)}
@@ -145,7 +147,7 @@ def test_a_part_is_slow_only_beside_its_own_model_and_by_its_best_round():
 def test_load_that_begins_after_the_first_round_gets_no_healthy_node_blamed(faults, excluded):
     def load(*pair):
         if not cluster.steps[-1].title.startswith("round 1"):
-            return Outcome(LINK_SPEED / 3 / (4 if faults.keys() & pair else 1))
+            return WorkOutcome(LINK_SPEED / 3 / (4 if faults.keys() & pair else 1))
         return SLOW if "n0" in pair or faults.keys() & pair else None
 
     cluster = SimulatedNodes(names(16), gpus=1, pair_fault=load)

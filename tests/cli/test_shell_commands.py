@@ -17,6 +17,7 @@ from detectors.inspect.output.terminal_text import _with_names
 from detectors.operators import terminal_output
 from detectors.operators.commands import maintenance, restart
 from outrider.catalogue import FAULTS
+from outrider.outage_text import restart_advice
 from outrider.shell_commands import (
     COMMAND_IN_TEXT,
     fill_in,
@@ -25,7 +26,6 @@ from outrider.shell_commands import (
     without_characters,
 )
 from outrider.signals import Subject
-from outrider.standstill_text import restart_advice
 
 ROOT = Path(__file__).resolve().parents[2]
 CONSOLE = ROOT / "dashboards/console/static"

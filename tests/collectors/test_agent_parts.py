@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from collectors.agent.heartbeats import classify
-from collectors.agent.metrics import MetricsPage, metric_family
+from collectors.agent.metrics import MetricsExposition, metric_family
 from collectors.agent.once import read_once
 from collectors.agent.ranks import ProgressReporter
 from collectors.agent.service import OrderFilter
-from collectors.agent.slots import RankIdentity, Slot, SlotTable
+from collectors.agent.slots import ConnectedRank, NodeSlots, Slot
 from collectors.runtime.call_status import ActiveCall, CallStatus, create_status_memory
 from collectors.runtime.discovery import DiscoveredCollectors
 from collectors.runtime.fork_server import start_fork_server
@@ -267,7 +267,7 @@ def replace_subject(call: ActiveCall, text: str) -> ActiveCall:
     return msgspec.structs.replace(call, subject={"mount": text})
 
 
-def rank(**fields: object) -> RankIdentity:
+def rank(**fields: object) -> ConnectedRank:
     values = {
         "job": "j",
         "slot": 0,
@@ -278,15 +278,15 @@ def rank(**fields: object) -> RankIdentity:
         "uid": os.getuid(),
         "boot": "b",
     }
-    return RankIdentity(
+    return ConnectedRank(
         **(values | {"gid": os.getgid(), "start_ticks": process_start_ticks(os.getpid())} | fields)
     )  # type: ignore[arg-type]
 
 
 class Assignment:
-    """The result of `SlotTable.assign`."""
+    """The result of `NodeSlots.assign`."""
 
-    def __init__(self, table: SlotTable, identity: RankIdentity) -> None:
+    def __init__(self, table: NodeSlots, identity: ConnectedRank) -> None:
         self.slot: Slot | None = None
         self.reason = ""
 
@@ -298,7 +298,7 @@ class Assignment:
 
 
 def test_reuses_slot_and_replaces_it_for_a_newer_attempt(tmp_path: Path) -> None:
-    table = SlotTable(tmp_path, "b")
+    table = NodeSlots(tmp_path, "b")
     first = Assignment(table, rank()).slot
     assert first is not None and Assignment(table, rank()).slot is first
     newer = Assignment(table, rank(attempt=2)).slot
@@ -310,7 +310,7 @@ def test_reuses_slot_and_replaces_it_for_a_newer_attempt(tmp_path: Path) -> None
 
 
 def test_a_job_that_is_submitted_again_gets_its_slots(tmp_path: Path) -> None:
-    table = SlotTable(tmp_path, "b")
+    table = NodeSlots(tmp_path, "b")
     old = Assignment(table, rank(attempt=5, launch="17")).slot
     assert old is not None
     running = Assignment(table, rank(launch="18")).slot
@@ -327,7 +327,7 @@ def test_a_job_that_is_submitted_again_gets_its_slots(tmp_path: Path) -> None:
 
 
 def test_refuses_copy_larger_than_free_memory(tmp_path: Path) -> None:
-    answer = Assignment(SlotTable(tmp_path, "b"), rank(copy_bytes=1 << 60))
+    answer = Assignment(NodeSlots(tmp_path, "b"), rank(copy_bytes=1 << 60))
     assert answer.slot is None and "no room" in answer.reason
 
 
@@ -336,7 +336,7 @@ def test_ranks_that_ask_at_once_get_half_of_the_nodes_free_memory(
 ) -> None:
     monkeypatch.setattr("collectors.agent.slots.free_bytes", lambda: 14 << 20)
     monkeypatch.setattr(Slot, "reserve", lambda _: None)  # no allocation has begun yet
-    table = SlotTable(tmp_path, "b")
+    table = NodeSlots(tmp_path, "b")
     for slot in range(8):
         table.assign(rank(slot=slot, rank=slot, copy_bytes=1 << 20), lambda *_: None)
     assert len(table) == 3
@@ -346,7 +346,7 @@ def test_ranks_that_ask_at_once_get_half_of_the_nodes_free_memory(
 
 def test_refuses_more_slots_than_allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("collectors.agent.slots.SLOTS_MAX", 1)
-    table = SlotTable(tmp_path, "b")
+    table = NodeSlots(tmp_path, "b")
     assert Assignment(table, rank()).slot is not None
     assert "slots are in use" in Assignment(table, rank(slot=1)).reason
     for slot in table:
@@ -354,7 +354,7 @@ def test_refuses_more_slots_than_allowed(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_adopt_removes_files_of_other_boots_and_invalid_ones(tmp_path: Path) -> None:
-    old = SlotTable(tmp_path, "b")
+    old = NodeSlots(tmp_path, "b")
     kept = Assignment(old, rank()).slot
     assert kept is not None
     stale = Slot(tmp_path, rank(slot=1, boot="other"), old.removed)
@@ -362,14 +362,14 @@ def test_adopt_removes_files_of_other_boots_and_invalid_ones(tmp_path: Path) -> 
     stale._memory = None
     (tmp_path / "junk.json").write_text("{")
     (tmp_path / "stray").write_text("x")
-    (adopted,) = SlotTable(tmp_path, "b").adopt()
+    (adopted,) = NodeSlots(tmp_path, "b").adopt()
     assert adopted.rank == kept.rank
     assert sorted(path.suffix for path in tmp_path.iterdir()) == [".copy", ".json", ".progress"]
     kept.remove()
 
 
 def test_order_matches_by_job_rank_attempt_and_fence(tmp_path: Path) -> None:
-    table = SlotTable(tmp_path, "b")
+    table = NodeSlots(tmp_path, "b")
     for slot, fence in ((0, 0), (1, 4), (2, 9)):
         Assignment(table, rank(slot=slot, rank=slot, attempt=2, fence=fence))
 
@@ -405,7 +405,7 @@ def test_reads_exit_code_of_a_zombie(code: int) -> None:
 
 
 def test_metrics_page_merges_families_and_drops_invalid_ones() -> None:
-    page_ = MetricsPage(0.0)
+    page_ = MetricsExposition(0.0)
     page_.sources += [
         lambda: [
             metric_family("outrider_gpus", [({"node": "n1"}, 8.0)]),

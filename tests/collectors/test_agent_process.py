@@ -73,7 +73,7 @@ def test_reports_steps_and_phases_from_a_ranks_page(make_site: Callable[..., Sit
     answer = rank.request(HELLO)
     assert answer["ok"] and answer["node"] == "n1"
     assert area.CopyArea.open(answer["copy"]).room == 10_000
-    writer = progress_page.Writer(progress_page.open_page(answer["progress"]))
+    writer = progress_page.ProgressWriter(progress_page.open_progress_page(answer["progress"]))
     now = time.monotonic_ns()
     writer.set_phase("train", now)
     writer.end(7, now - 2_000_000_000, now, (2.5, *[float("nan")] * 6))
@@ -219,7 +219,9 @@ def test_executes_orders_once_and_drops_stale_fences(make_site: Callable[..., Si
     site = make_site(2)
     site.start()
     rank = AgentClient(site.socket)
-    side = progress_page.SideWriter(progress_page.open_page(rank.request(HELLO)["progress"]))
+    side = progress_page.SideWriter(
+        progress_page.open_progress_page(rank.request(HELLO)["progress"])
+    )
     for witness in site.witnesses:
         witness.order(
             number=1,
@@ -267,7 +269,7 @@ def test_stops_no_rank_after_its_node_was_released(make_site: Callable[..., Site
     witness.order(number=3, id="p", order="probe", **target)
     witness.first("probe")  # orders are executed in sequence
     rank = AgentClient(site.socket)
-    page = progress_page.open_page(rank.request({**HELLO, "fence": 3})["progress"])
+    page = progress_page.open_progress_page(rank.request({**HELLO, "fence": 3})["progress"])
     assert progress_page.SideWriter(page).command(0) is None
     rank.close()
 
@@ -284,10 +286,10 @@ def test_a_launcher_knows_while_its_node_is_quarantined(make_site: Callable[...,
         async with asyncio.timeout(30):
             while link.timeouts is None:  # they come with the agent's answer
                 await asyncio.sleep(0.01)
-            assert not link.taken_out
+            assert not link.is_out_of_service
             for number, (order, expected) in enumerate((("stop", True), ("release", False)), 1):
                 witness.order(number=number, id=order, order=order, fence=6 + number)
-                while link.taken_out != expected:
+                while link.is_out_of_service != expected:
                     await asyncio.sleep(0.01)
         await link.close()
 
@@ -318,10 +320,12 @@ def test_stops_a_rank_that_connects_after_its_attempt_was_stopped(
     late = AgentClient(site.socket)
     fresh = AgentClient(site.socket)
     old = progress_page.SideWriter(
-        progress_page.open_page(late.request(HELLO)["progress"])
+        progress_page.open_progress_page(late.request(HELLO)["progress"])
     ).command(0)
     new = progress_page.SideWriter(
-        progress_page.open_page(fresh.request({**HELLO, "attempt": 2, "slot": 1})["progress"])
+        progress_page.open_progress_page(
+            fresh.request({**HELLO, "attempt": 2, "slot": 1})["progress"]
+        )
     ).command(0)
     assert old is not None and (old.command, old.fence) == ("exit", 7)
     assert new is None
@@ -356,7 +360,7 @@ def test_restarted_agent_keeps_slots(make_site: Callable[..., Site]) -> None:
     first = site.start()
     rank = AgentClient(site.socket)
     answer = rank.request(HELLO)
-    writer = progress_page.Writer(progress_page.open_page(answer["progress"]))
+    writer = progress_page.ProgressWriter(progress_page.open_progress_page(answer["progress"]))
     site.witnesses[0].wait(lambda w: w.heartbeats)
     first.send_signal(signal.SIGKILL)
     first.wait(10)
@@ -395,7 +399,7 @@ def test_copies_and_farewell_outlive_both_rank_and_agent(make_site: Callable[...
         (path,) = site.slots.glob("*.copy")
         first.kill()
         first.wait(10)
-    area.CopyArea.open(path).mark(area.Label(half=1, state="whole", step=7))
+    area.CopyArea.open(path).set_label(area.Label(half=1, state="whole", step=7))
     site.start()
     ended = witness.first("process_exit")
     assert (ended.value, ended.data["farewell"]) == (0, "end")

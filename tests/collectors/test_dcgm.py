@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from collectors import dcgm as module
-from collectors.dcgm import Dcgm, parse_page
+from collectors.dcgm import Dcgm, parse_scrape
 from collectors.runtime.gpu_inventory import GpuInventory, InstalledGpu
 from collectors.runtime.types import (
     CallTracker,
@@ -17,7 +17,7 @@ from collectors.runtime.types import (
 )
 from drills.harness.fake_dcgm_exporter import FakeDcgmExporter
 from outrider.config.collectors import CollectorsSection
-from outrider.parsers.exposition import ExpositionReader
+from outrider.parsers.scrapes.exposition import ExpositionReader
 from outrider.signals import Signal
 
 
@@ -109,16 +109,16 @@ def test_stopped_exporter_is_an_error(bench: Bench) -> None:
 
 
 def test_reads_complete_lines_of_a_truncated_page(bench: Bench) -> None:
-    text = bench.exporter.page()
-    gpus, series, bad = parse_page(text[: len(text) // 2 + 7], ExpositionReader())
+    text = bench.exporter.render()
+    gpus, series, bad = parse_scrape(text[: len(text) // 2 + 7], ExpositionReader())
     whole = text[: len(text) // 2 + 7].count("\n")
     assert (series, bad) == (whole, 0)
     assert gpus
 
 
 def test_skips_invalid_lines(bench: Bench) -> None:
-    text = bench.exporter.page()
-    _, series, bad = parse_page("{{{ junk\n" + text + 'broken{a="b} 1\n', ExpositionReader())
+    text = bench.exporter.render()
+    _, series, bad = parse_scrape("{{{ junk\n" + text + 'broken{a="b} 1\n', ExpositionReader())
     assert (series, bad) == (text.count("\n"), 2)
 
 

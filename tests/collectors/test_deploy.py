@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from alerts.commands import rules
 from collectors.scrape_targets import targets
-from outrider.parsers.dcgm import gpu_measure
+from outrider.parsers.scrapes.dcgm import gpu_measure
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 

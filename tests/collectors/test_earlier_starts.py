@@ -9,7 +9,7 @@ import pytest
 from collectors.agent import lost_ranks
 from collectors.agent.lost_ranks import LostRankWriter
 from collectors.agent.ranks import RankManager
-from collectors.agent.slots import RankIdentity, SlotTable
+from collectors.agent.slots import ConnectedRank, NodeSlots
 from collectors.runtime.pidfd import process_start_ticks
 from outrider.protocol.wire import Order
 from outrider.system.clock import ManualClock
@@ -31,11 +31,11 @@ def manager(table, partner):
 
 def test_no_copy_of_an_earlier_submission_is_written_for_the_same_attempt(tmp_path, monkeypatch):
     def rank(slot, launch):
-        return RankIdentity(
+        return ConnectedRank(
             job="j", slot=slot, rank=slot, attempt=13, launch=launch, start_ticks=int(launch)
         )
 
-    table = SlotTable(tmp_path, "b")
+    table = NodeSlots(tmp_path, "b")
     for identity in (rank(1, "1"), rank(3, "2")):
         table.assign(identity, lambda slot, _: setattr(slot, "ended", True))
     written = []
@@ -52,9 +52,9 @@ def test_no_copy_of_an_earlier_submission_is_written_for_the_same_attempt(tmp_pa
 def test_a_restarted_agent_receives_copies_before_its_ranks_connect(
     tmp_path, runs, partner, starts
 ):
-    rank = RankIdentity(job="j", slot=0, rank=0, boot="b", pid=os.getpid(), partner=partner)
+    rank = ConnectedRank(job="j", slot=0, rank=0, boot="b", pid=os.getpid(), partner=partner)
     rank = msgspec.structs.replace(rank, start_ticks=process_start_ticks(rank.pid) if runs else 1)
-    SlotTable(tmp_path, "b").assign(rank, lambda *_: None)
+    NodeSlots(tmp_path, "b").assign(rank, lambda *_: None)
     copies = Mock()
-    manager(SlotTable(tmp_path, "b"), copies).adopt()
+    manager(NodeSlots(tmp_path, "b"), copies).adopt()
     assert copies.start.call_count == starts

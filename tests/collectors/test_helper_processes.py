@@ -13,7 +13,7 @@ import pytest
 
 from collectors.processes import DISCOVERY_SECONDS, Processes
 from collectors.runtime.pidfd import process_state
-from collectors.runtime.process_tree import Process, ProcessTree
+from collectors.runtime.process_tree import ProcessInfo, ProcessTree
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
 from outrider.config.collectors import CollectorsSection
 from outrider.signals import Signal
@@ -26,8 +26,10 @@ POD = {"KUBERNETES_SERVICE_HOST": "api", "JOB_COMPLETION_INDEX": "0", "JOBSET_NA
 OF_LAUNCHER = WORKER | {"OUTRIDER_LAUNCHER": "1"}
 
 
-def process(pid: int, parent: int, environment: dict[str, str], command: str = "python") -> Process:
-    return Process(pid, parent, pid, command, environment)
+def process(
+    pid: int, parent: int, environment: dict[str, str], command: str = "python"
+) -> ProcessInfo:
+    return ProcessInfo(pid, parent, pid, command, environment)
 
 
 LAUNCHER = replace(process(10, 1, TASK), is_launcher=True)
@@ -112,7 +114,9 @@ SHELL = process(10, 1, TASK, "bash")
         ),
     ],
 )
-def test_only_what_was_started_as_a_rank_is_one(processes: list[Process], roots: list[int]) -> None:
+def test_only_what_was_started_as_a_rank_is_one(
+    processes: list[ProcessInfo], roots: list[int]
+) -> None:
     assert sorted(rank.root for rank in ProcessTree(processes).ranks) == roots
 
 

@@ -130,7 +130,7 @@ def take_back_a_farewell(ranks: Ranks) -> None:
     hello = '{"hello": "rank", "job": "later", "slot": 9, "rank": 9}\n'
     command = [sys.executable, "-S", "-c", script, ranks._socket, hello]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
-        page = progress_page.open_page(json.loads(child.stdout.readline())["progress"])
+        page = progress_page.open_progress_page(json.loads(child.stdout.readline())["progress"])
         ranks._resources.callback(page.close)
         progress_page.SideWriter(page).write(SideCell(farewell="end"))
     honest = Ranks(ranks._socket, HONEST, ranks._resources)
@@ -272,9 +272,9 @@ def test_hostile_user_does_not_affect_other_users_ranks(
         _, answer = honest.hello("honest")
         attack(Ranks(shared / "n1/agent.sock", HOSTILE, resources))
         now = time.monotonic_ns()
-        memory = progress_page.open_page(answer["progress"])
+        memory = progress_page.open_progress_page(answer["progress"])
         resources.callback(memory.close)
-        progress_page.Writer(memory).end(7, now - 1, now, (1.0, *[float("nan")] * 6))
+        progress_page.ProgressWriter(memory).end(7, now - 1, now, (1.0, *[float("nan")] * 6))
         assert witness.first("step", job="honest").value == 7
         assert honest.hello("honest", slot=1)[1]["ok"]
         witness.order(number=1, id="o", order="copy")  # to every job
@@ -333,7 +333,7 @@ def test_snapshots_of_a_container_are_written_to_its_own_volumes_only(
             site.socket, mounts, job=job, world=1, copy_bytes=9, snapshots=f"{shared}/{root}"
         )
         label = area.Label(half=0, state="whole", step=1, length=9, cause=area.EACH_STEP)
-        area.CopyArea.open(answer["copy"]).mark(label)
+        area.CopyArea.open(answer["copy"]).set_label(label)
         witness.first("process_exit", job=job)
         witness.order(number=number, id=job, order="publish", job=job, fence=1)
     log = site.folder / "agent.log"

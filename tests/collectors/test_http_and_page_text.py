@@ -10,7 +10,7 @@ from http.client import HTTPException
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from collectors.agent.metrics import MetricsPage, metric_family
+from collectors.agent.metrics import MetricsExposition, metric_family
 from collectors.agent.transport import _Connection
 from outrider.config.witness import Member
 
@@ -80,7 +80,7 @@ def test_a_busy_witness_has_more_time_than_a_silent_machine(monkeypatch) -> None
 @pytest.mark.parametrize("value", [0.0, -1.5, 1e300, math.inf, -math.inf, math.nan])
 @pytest.mark.parametrize("job", ["llm", 'a"b', "a\\n", "a\nb 1", "訓練"])
 def test_prometheus_parser_reads_back_any_sample(job: str, value: float) -> None:
-    page = MetricsPage(0.0)
+    page = MetricsExposition(0.0)
     page.sources.append(lambda: [metric_family("outrider_job_loss", [({"job": job}, value)])])
     ((sample,),) = (
         family.samples for family in text_string_to_metric_families(page.render().decode())

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from collectors.processes import Process, Processes, identify_rank, pod_uid, select_ranks
+from collectors.processes import Processes, ProcessInfo, identify_rank, pod_uid, select_ranks
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
 from detectors.witness.job_membership import JobAssembler
 from drills.harness.ports import free_port
@@ -154,8 +154,8 @@ def test_exit_has_no_attempt_when_nodes_count_restarts_separately(
 def test_selects_workers_and_not_torchrun_in_a_pod() -> None:
     workers = {"RANK": "1", "LOCAL_RANK": "0", "WORLD_SIZE": "2", "TORCHELASTIC_RUN_ID": "none"}
     processes = [
-        Process(10, 1, 110, "torchrun", POD),
-        Process(11, 10, 111, "python", {**POD, **workers}),
+        ProcessInfo(10, 1, 110, "torchrun", POD),
+        ProcessInfo(11, 10, 111, "python", {**POD, **workers}),
     ]
     (found,) = select_ranks(processes)
     assert (found.pid, found.job, found.rank, found.launcher) == (11, "llm", 1, "torchrun")
@@ -237,7 +237,7 @@ def test_reads_pod_uid_from_cgroup() -> None:
         and not restarts_differ_by_node({})
     )
     found = identify_rank(
-        Process(1, 1, 1, "python", {**POD, "JOBSET_RESTART_ATTEMPT": "3", "WORLD_SIZE": "2"})
+        ProcessInfo(1, 1, 1, "python", {**POD, "JOBSET_RESTART_ATTEMPT": "3", "WORLD_SIZE": "2"})
     )
     assert found is not None and (found.attempt, found.rank, found.launcher) == (4, 1, "kubernetes")
 

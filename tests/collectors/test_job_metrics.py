@@ -137,7 +137,9 @@ def test_real_agent_serves_job_metrics(make_site: Callable[..., Site]) -> None:
         "pid": 1,
         "copy_bytes": 10_000,
     }
-    writer = progress_page.Writer(progress_page.open_page(rank.request(hello)["progress"]))
+    writer = progress_page.ProgressWriter(
+        progress_page.open_progress_page(rank.request(hello)["progress"])
+    )
     now = time.monotonic_ns()
     writer.set_phase("train", now)
     writer.end(7, now - 2_000_000_000, now, (2.5, *[float("nan")] * 6))

@@ -8,7 +8,7 @@ import pytest
 
 from collectors.agent.loop import EventLoop
 from collectors.agent.lost_ranks import LostRankWriter
-from collectors.agent.slots import RankIdentity
+from collectors.agent.slots import ConnectedRank
 from outrider.protocol import area
 from outrider.protocol.wire import Order
 
@@ -18,7 +18,7 @@ def test_the_writer_starts_in_a_job_of_100_000_ranks(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     area.create(tmp_path / "copy", copy_bytes=9)
-    rank = RankIdentity(
+    rank = ConnectedRank(
         job="j",
         slot=3,
         rank=3,

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from collectors.agent.loop import EventLoop
-from collectors.agent.metrics import MetricsPage
+from collectors.agent.metrics import MetricsExposition
 from collectors.agent.metrics_server import REQUEST_SECONDS, SCRAPES_MAX, MetricsServer
 from outrider.system.clock import ManualClock
 
@@ -23,7 +23,7 @@ class Served:
         self._resources = resources
         self.clock = ManualClock(0.0)
         self.loop = EventLoop(print, self.clock)
-        self._server = MetricsServer(MetricsPage(0.0), "127.0.0.1", 0, ("token",))
+        self._server = MetricsServer(MetricsExposition(0.0), "127.0.0.1", 0, ("token",))
         self._server.start(self.loop)
         thread = threading.Thread(target=self.loop.run)
         thread.start()

@@ -23,7 +23,7 @@ from collectors.agent.partner_copies import (
     CopyReceiver,
     CopySender,
 )
-from collectors.agent.slots import RankIdentity, SlotTable
+from collectors.agent.slots import ConnectedRank, NodeSlots
 from outrider.config.witness import Member
 from outrider.protocol import area
 from outrider.protocol.copy_wire import (
@@ -85,7 +85,7 @@ class Pair:
         self.port = receiver.port
         self.sender = CopySender(settings(folder / "n1", key, credential=own[0], members=members))
         self.partner = PartnerCopies(settings(folder / "n2"), {}.get)
-        self.rank = RankIdentity(
+        self.rank = ConnectedRank(
             job="j",
             slot=3,
             rank=3,
@@ -103,7 +103,7 @@ class Pair:
         label = area.Label(half=half, state="whole", step=step, length=len(body), cause=cause)
         start = self.area.start(half)
         self.area.memory[start : start + len(body)] = body
-        self.area.mark(label)
+        self.area.set_label(label)
 
     def kept(self):
         """Return step -> bytes of the copies at the partner."""
@@ -207,7 +207,7 @@ def test_keeps_no_copies_of_other_nodes_without_free_memory(tmp_path, monkeypatc
     pair = Pair(tmp_path)
     pair.copy(4, b"x")
     assert not pair.sender.send_new()
-    assert pair.partner.figures()["partner_copies_bytes"] == 0
+    assert pair.partner.metric_values()["partner_copies_bytes"] == 0
 
 
 @pytest.mark.parametrize(("limit", "used"), [(12_288, 12_288), (12_287, 0)])
@@ -215,7 +215,7 @@ def test_keeps_copies_of_other_nodes_up_to_a_limit(tmp_path, limit, used):
     pair = Pair(tmp_path, bytes_max=limit)
     pair.copy(4, b"x")
     assert pair.sender.send_new() == bool(used)
-    assert pair.partner.figures()["partner_copies_bytes"] == used
+    assert pair.partner.metric_values()["partner_copies_bytes"] == used
 
 
 @pytest.mark.parametrize(
@@ -226,15 +226,15 @@ def test_keeps_copies_of_other_nodes_up_to_a_limit(tmp_path, limit, used):
 def test_a_restarted_rank_gets_the_copies_of_its_slot_if_there_is_room(
     tmp_path, attempt, limit, areas
 ):
-    table = SlotTable(tmp_path, "", limit)
+    table = NodeSlots(tmp_path, "", limit)
     reasons = []
     for pid, number in enumerate((1, attempt)):
-        rank = RankIdentity(
+        rank = ConnectedRank(
             job="j", slot=0, rank=0, attempt=number, pid=pid, copy_bytes=1, uid=os.getuid()
         )
         table.assign(rank, lambda _, reason: reasons.append(reason))
         for slot in table:
-            area.CopyArea.open(slot.copy).mark(area.Label(half=0, state="whole"))
+            area.CopyArea.open(slot.copy).set_label(area.Label(half=0, state="whole"))
     assert table.size_bytes() == areas * 12_288
     assert len([*tmp_path.glob("*.copy"), *tmp_path.glob("*.previous")]) == areas
     assert ("copies_bytes_max" in reasons[1]) is (areas == 0)
@@ -413,14 +413,14 @@ def test_a_node_sends_copies_of_its_own_ranks_only(tmp_path, witness, credential
 @pytest.mark.parametrize("disowned_in", [None, 1, 2])
 def test_a_new_agent_knows_which_copies_a_later_attempt_may_have(tmp_path, disowned_in):
     for attempt in (1, 2, 3):
-        table = SlotTable(tmp_path, "")
+        table = NodeSlots(tmp_path, "")
         table.adopt()
-        rank = RankIdentity(job="j", slot=0, rank=0, attempt=attempt, copy_bytes=1)
+        rank = ConnectedRank(job="j", slot=0, rank=0, attempt=attempt, copy_bytes=1)
         table.assign(rank, lambda *_: None)
         (slot,) = table
         assert bool(slot.previous_bytes) is (1 < attempt <= (disowned_in or 3))
         if attempt == 1:
-            area.CopyArea.open(slot.copy).mark(area.Label(half=0, state="whole"))
+            area.CopyArea.open(slot.copy).set_label(area.Label(half=0, state="whole"))
         if attempt == disowned_in:
             table.disown("j", attempt)
 
@@ -432,7 +432,7 @@ def test_a_forged_area_neither_stops_other_jobs_nor_fills_memory(tmp_path, room,
     path = tmp_path / "n1/slots/a.copy"
     area.create(path, copy_bytes=1 << 20)
     forged = area.CopyArea.open(path)
-    forged.mark(area.Label(half=1, state="whole", step=1, length=length, cause=area.EACH_STEP))
+    forged.set_label(area.Label(half=1, state="whole", step=1, length=length, cause=area.EACH_STEP))
     struct.pack_into("<Q", forged.memory, 16, room)
     refused = msgspec.structs.replace(pair.rank, job="a", snapshots="x" * 70_000)
     path.with_suffix(".json").write_bytes(msgspec.json.encode(refused))
@@ -465,7 +465,7 @@ def test_a_node_writes_only_its_own_slots_and_its_part_of_the_memory(tmp_path, m
     monkeypatch.setattr(os, "statvfs", lambda _: blocks)
 
     def is_kept(sender, rank, slot):
-        identity = RankIdentity(job="j", slot=slot, rank=rank)
+        identity = ConnectedRank(job="j", slot=slot, rank=rank)
         header = CopyHeader(
             rank=identity, step=1, length=1, digest=digest(memoryview(b"x")), sender=sender
         )
@@ -490,11 +490,11 @@ def test_a_node_writes_only_its_own_slots_and_its_part_of_the_memory(tmp_path, m
 @pytest.mark.parametrize("options", [[], ["--keep-size"]])
 @pytest.mark.parametrize("attempts", [(), (2,), (1,)], ids=["current", "previous", "replaced"])
 def test_an_enlarged_area_is_cut_back(tmp_path, options, attempts):
-    table = SlotTable(tmp_path, "")
-    rank = RankIdentity(job="j", slot=0, rank=0, copy_bytes=1, uid=os.getuid() + 1)
+    table = NodeSlots(tmp_path, "")
+    rank = ConnectedRank(job="j", slot=0, rank=0, copy_bytes=1, uid=os.getuid() + 1)
     table.assign(rank, lambda *_: None)
     (slot,) = table
-    area.CopyArea.open(slot.copy).mark(area.Label(half=0, state="whole"))
+    area.CopyArea.open(slot.copy).set_label(area.Label(half=0, state="whole"))
     with slot.copy.open("r+b") as file:
         subprocess.run(["fallocate", *options, "--length=8M", slot.copy], check=True)
         for attempt in attempts:

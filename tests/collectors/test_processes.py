@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from collectors.processes import (
-    Process,
     Processes,
+    ProcessInfo,
     belongs_to_node,
     expand_nodes,
     expand_tasks,
@@ -54,8 +54,8 @@ KUBERNETES = {
 }
 
 
-def process(pid: int, parent: int = 1, command: str = "python", **environment: str) -> Process:
-    return Process(pid, parent, 100 + pid, command, environment)
+def process(pid: int, parent: int = 1, command: str = "python", **environment: str) -> ProcessInfo:
+    return ProcessInfo(pid, parent, 100 + pid, command, environment)
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from testbed.fake_witness import AgentClient
 
 RANK = """
 import ctypes, os, sys, threading, time
-from outrider.protocol.device_place import DevicePlace
+from outrider.protocol.device_position import DevicePlace
 from outrider.sdk.side_thread import AgentConnection
 from outrider.sdk.watch import stack_reporter
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from agent_site import Site
 
-from collectors.agent.slots import SlotTable
+from collectors.agent.slots import NodeSlots
 from collectors.agent.state import Folders, next_start
 from collectors.flight import Flight
 from collectors.logs import FileFollower
@@ -255,7 +255,7 @@ def test_unprivileged_agent_uses_its_own_folders(shared: Path) -> None:
     (shared / "run").mkdir()
     with as_other():
         folders = Folders(AgentSection(run_dir=str(shared / "mine")), "n1")
-        assert next_start(folders.state) > 0 and SlotTable(folders.slots, "b").adopt() == []
+        assert next_start(folders.state) > 0 and NodeSlots(folders.slots, "b").adopt() == []
         folders.close()
         with pytest.raises(InputError, match="cannot be made"):
             Folders(AgentSection(run_dir=str(shared / "run")), "n1")
@@ -287,7 +287,7 @@ def test_rank_of_a_listed_user_can_connect(make_site: Callable[..., Site], share
         )
         assert answer["ok"], answer
         now = time.monotonic_ns()
-        progress_page.Writer(progress_page.open_page(rank.files[0])).end(
+        progress_page.ProgressWriter(progress_page.open_progress_page(rank.files[0])).end(
             7, now - 1, now, (1.0, *[float("nan")] * 6)
         )
     assert site.witnesses[0].first("step").value == 7

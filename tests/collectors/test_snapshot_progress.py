@@ -9,7 +9,7 @@ import pytest
 
 from collectors.agent.lost_ranks import LostRankWriter
 from collectors.agent.ranks import ProgressReporter, RankManager
-from collectors.agent.slots import RESERVE_NOW_BYTES, RankIdentity, Slot, SlotTable
+from collectors.agent.slots import RESERVE_NOW_BYTES, ConnectedRank, NodeSlots, Slot
 from collectors.agent.snapshot_progress import SnapshotProgress
 from outrider.protocol.area import EACH_STEP
 from outrider.protocol.cells import SideCell, TrainerCell
@@ -61,11 +61,11 @@ def test_a_rank_whose_memory_cannot_be_reserved_gets_a_slot_without_copies(
         slot.reserved = True
 
     monkeypatch.setattr(Slot, "reserve", reserve)
-    table = SlotTable(tmp_path, "b")
+    table = NodeSlots(tmp_path, "b")
     answers: queue.Queue[Slot | None] = queue.Queue()
     found = []
     for copy_bytes in (RESERVE_NOW_BYTES, 0):
-        rank = RankIdentity(job="j", slot=0, rank=0, copy_bytes=copy_bytes, saves=True)
+        rank = ConnectedRank(job="j", slot=0, rank=0, copy_bytes=copy_bytes, saves=True)
         table.assign(rank, lambda slot, _: answers.put(slot))
         found.append(answers.get(timeout=20))
     refused, slot = found
@@ -104,7 +104,7 @@ def test_a_rank_that_ends_after_the_order_has_its_copy_written_once(
 def test_the_writer_of_a_lost_rank_counts_as_writing_while_it_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rank = RankIdentity(job="j", slot=1, rank=1)
+    rank = ConnectedRank(job="j", slot=1, rank=1)
     running = [(rank, Order(number=1, id="o", order="publish", job="j", fence=7))]
     monkeypatch.setattr(LostRankWriter, "running", lambda _: running)
     clock = ManualClock(0.0)
@@ -113,7 +113,7 @@ def test_the_writer_of_a_lost_rank_counts_as_writing_while_it_runs(
         loop=Mock(clock=clock),
         node="n1",
         boot="b",
-        table=SlotTable(tmp_path, "b"),
+        table=NodeSlots(tmp_path, "b"),
         emit=sent.append,
         step_seconds=0.0,
         launchers=lambda: 0,
@@ -136,7 +136,7 @@ def test_a_rank_whose_memory_is_being_reserved_holds_up_no_poll(
     monkeypatch.setattr(Slot, "reserve", lambda _: None)
     write_lost = Mock(return_value=0)
     monkeypatch.setattr(LostRankWriter, "write_newly_lost", write_lost)
-    table = SlotTable(tmp_path, "b")
+    table = NodeSlots(tmp_path, "b")
     ranks = RankManager(
         loop=Mock(clock=ManualClock(0.0)),
         node="n1",
@@ -148,7 +148,7 @@ def test_a_rank_whose_memory_is_being_reserved_holds_up_no_poll(
         partner=Mock(),
         on_change=Mock(),
     )
-    table.assign(RankIdentity(job="j", slot=0, rank=0, copy_bytes=RESERVE_NOW_BYTES), Mock())
+    table.assign(ConnectedRank(job="j", slot=0, rank=0, copy_bytes=RESERVE_NOW_BYTES), Mock())
     ranks.poll()
     write_lost.assert_called_once()
     table.drop(*table)

@@ -23,7 +23,7 @@ from collectors.trainer import (
     BadRecordError,
     EventFolder,
     Trainer,
-    figure_of,
+    metric_of,
     parse_event,
     split_records,
 )
@@ -170,7 +170,7 @@ def test_damaged_event_file_is_an_error(tmp_path: Path) -> None:
     ],
 )
 def test_recognizes_figures_by_the_end_of_their_name(name: str, figure: str | None) -> None:
-    assert figure_of(name) == figure
+    assert metric_of(name) == figure
 
 
 def test_reads_a_trainers_metrics_page(pages: Pages, tmp_path: Path) -> None:

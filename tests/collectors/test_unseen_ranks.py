@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from collectors.agent.ranks import RankManager
-from collectors.agent.slots import RankIdentity, SlotTable
+from collectors.agent.slots import ConnectedRank, NodeSlots
 from collectors.runtime.pidfd import process_start_ticks
 from outrider.system.clock import ManualClock
 
@@ -19,15 +19,15 @@ from outrider.system.clock import ManualClock
 def test_only_a_running_rank_that_does_not_connect_is_idle(tmp_path, what, phases):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         ticks = process_start_ticks(process.pid)
-        rank = RankIdentity(job="j", slot=0, rank=0, boot="b", pid=process.pid, start_ticks=ticks)
-        SlotTable(tmp_path, "b").assign(rank, lambda *_: None)
+        rank = ConnectedRank(job="j", slot=0, rank=0, boot="b", pid=process.pid, start_ticks=ticks)
+        NodeSlots(tmp_path, "b").assign(rank, lambda *_: None)
         sent = []
         loop = Mock(clock=ManualClock(0.0), post=lambda call: call())
         ranks = RankManager(
             loop=loop,
             node="n1",
             boot="b",
-            table=SlotTable(tmp_path, "b"),
+            table=NodeSlots(tmp_path, "b"),
             emit=sent.append,
             step_seconds=0.0,
             launchers=lambda: 0,

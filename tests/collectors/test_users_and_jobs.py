@@ -17,9 +17,9 @@ from collectors.agent.local_socket import LocalSocketServer
 from collectors.agent.loop import EventLoop
 from collectors.agent.lost_ranks import LostRankWriter
 from collectors.agent.ranks import RankManager
-from collectors.agent.slots import RankIdentity, SlotTable
+from collectors.agent.slots import ConnectedRank, NodeSlots
 from collectors.agent.state import set_aside_foreign
-from collectors.processes import Process, RankProcess, of_first_user, select_ranks
+from collectors.processes import ProcessInfo, RankProcess, of_first_user, select_ranks
 from outrider.config import agent as agent_config
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
@@ -40,8 +40,8 @@ def test_a_process_that_another_user_starts_under_a_jobs_name_is_no_rank() -> No
 def test_an_old_process_that_takes_a_running_jobs_name_is_no_rank() -> None:
     """A process keeps its start time when it runs another program."""
     environment = {"OUTRIDER_JOB": "j", "RANK": "0"}
-    own = Process(20, 1, 500, "python", environment, user=1000)
-    forged = Process(10, 1, 5, "python", environment, user=1001)
+    own = ProcessInfo(20, 1, 500, "python", environment, user=1000)
+    forged = ProcessInfo(10, 1, 5, "python", environment, user=1001)
     assert [process.pid for process in select_ranks([forged, own], known={20})] == [20]
 
 
@@ -50,15 +50,15 @@ def test_another_users_torchrun_workers_replace_only_their_ancestors(
     parent: int, selected: int
 ) -> None:
     slurm = {"SLURM_JOB_ID": "42", "SLURM_PROCID": "0"}
-    task = Process(10, 1, 5, "python", slurm, user=1000)
+    task = ProcessInfo(10, 1, 5, "python", slurm, user=1000)
     torchrun = slurm | {"RANK": "0", "TORCHELASTIC_RUN_ID": "x"}
-    worker = Process(20, parent, 9, "python", torchrun, user=1001)
+    worker = ProcessInfo(20, parent, 9, "python", torchrun, user=1001)
     assert [process.pid for process in select_ranks([task, worker])] == [selected]
 
 
 def test_a_process_with_the_name_of_a_failed_job_gives_no_right_to_it(tmp_path: Path) -> None:
-    table = SlotTable(tmp_path, "b")
-    table.assign(RankIdentity(job="j", slot=0, rank=0, uid=1000), lambda *_: None)
+    table = NodeSlots(tmp_path, "b")
+    table.assign(ConnectedRank(job="j", slot=0, rank=0, uid=1000), lambda *_: None)
     (slot,) = table
     slot.ended = True
     others: dict[str, Any] = dict.fromkeys(("loop", "emit", "launchers", "partner", "on_change"))
@@ -106,7 +106,7 @@ def test_a_user_who_holds_the_output_of_his_writer_does_not_block_the_agent(
     monkeypatch.setattr(subprocess, "Popen", start)
     loop = EventLoop(print)
     (tmp_path / "copy").touch()
-    rank = RankIdentity(job="j", slot=0, rank=0, snapshots=str(tmp_path), uid=os.getuid())
+    rank = ConnectedRank(job="j", slot=0, rank=0, snapshots=str(tmp_path), uid=os.getuid())
     writer = LostRankWriter(loop, Mock(), Mock())
     assert writer._start(rank, tmp_path / "copy", 0.0, Order(number=1, id="o", order="publish"))
     loop.every(0.01, lambda: None if writer._running else loop.stop())
@@ -125,8 +125,8 @@ def test_one_user_cannot_take_all_memory_for_copies(tmp_path: Path) -> None:
     free = os.statvfs(tmp_path)
     most = int(free.f_blocks * free.f_frsize * 0.45)  # two copies: 90 %
     refused: list[str] = []
-    table = SlotTable(tmp_path, "b")
-    rank = RankIdentity(job="j", slot=0, rank=0, copy_bytes=most, uid=OTHER)
+    table = NodeSlots(tmp_path, "b")
+    rank = ConnectedRank(job="j", slot=0, rank=0, copy_bytes=most, uid=OTHER)
     table.assign(rank, lambda slot, reason: refused.append(reason))
     assert len(table) == 0
     assert "this user's ranks may keep" in refused[0] or "no room" in refused[0]

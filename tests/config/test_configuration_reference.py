@@ -11,9 +11,9 @@ from click.testing import CliRunner
 from outrider.config.loader import ConfigError, load_sections, load_struct
 from outrider.config.site import section_types
 from outrider.explain.reference import (
-    CONFIGURATION_PAGE,
+    CONFIGURATION_DOCUMENT,
     configuration,
-    configuration_page,
+    configuration_document,
     key_texts,
     table_text,
     tables,
@@ -22,7 +22,7 @@ from outrider.explain.reference import (
     example as example_of,
 )
 
-PAGE = Path(__file__).parents[2] / "docs/reference" / CONFIGURATION_PAGE
+PAGE = Path(__file__).parents[2] / "docs/reference" / CONFIGURATION_DOCUMENT
 STRUCTS = {
     table.headers[0]: table.struct
     for name, section in section_types().items()
@@ -51,7 +51,7 @@ def test_every_table_and_key_is_described(header: str) -> None:
 
 
 def test_the_page_is_current() -> None:
-    assert PAGE.read_text() == configuration_page(), (
+    assert PAGE.read_text() == configuration_document(), (
         "run: outrider generate configuration docs/reference"
     )
 
@@ -59,11 +59,11 @@ def test_the_page_is_current() -> None:
 def test_the_command_writes_the_page(tmp_path: Path) -> None:
     result = CliRunner().invoke(configuration, [str(tmp_path / "docs")], standalone_mode=False)
     assert result.return_value == 0, result.exception
-    assert (tmp_path / "docs" / CONFIGURATION_PAGE).read_text() == configuration_page()
+    assert (tmp_path / "docs" / CONFIGURATION_DOCUMENT).read_text() == configuration_document()
 
 
 @pytest.mark.parametrize(
-    "example", re.findall(r"```toml\n(.*?)```", configuration_page(), re.DOTALL)
+    "example", re.findall(r"```toml\n(.*?)```", configuration_document(), re.DOTALL)
 )
 def test_examples_are_valid(example: str, tmp_path: Path) -> None:
     path = tmp_path / "outrider.toml"

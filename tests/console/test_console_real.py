@@ -64,20 +64,22 @@ def fill(stage: ConsoleSite) -> None:
             "step_s": 1.0,
             "age_s": (60 - value) * 4.0,
         }
-        stage.tell(Signal(t=1.0, kind="step", job="llama", value=step, data=data))
+        stage.send_signal(Signal(t=1.0, kind="step", job="llama", value=step, data=data))
         for rank in range(128):
             own = data | {"compute_s": 0.9 if rank == 21 and value > 30 else 0.6}
-            stage.tell(Signal(t=1.0, kind="step", job="llama", rank=rank, value=step, data=own))
+            stage.send_signal(
+                Signal(t=1.0, kind="step", job="llama", rank=rank, value=step, data=own)
+            )
     for gpu in range(8):
         gauges = {"temp_c": 60 + gpu, "power_w": 640, "util": 99}
-        stage.tell(Signal(t=1.0, kind="gpu_state", node="n00001", gpu=gpu, data=gauges))
+        stage.send_signal(Signal(t=1.0, kind="gpu_state", node="n00001", gpu=gpu, data=gauges))
         counts = {"corrected": 7 * gpu, "uncorrected": int(gpu == 1), "scope": "aggregate"}
-        stage.tell(Signal(t=1.0, kind="ecc", node="n00001", gpu=gpu, data=counts))
-    stage.tell(
+        stage.send_signal(Signal(t=1.0, kind="ecc", node="n00001", gpu=gpu, data=counts))
+    stage.send_signal(
         Signal(t=1.0, kind="nvlink", node="n00001", gpu=1, link=2, data={"crc": 40}),
         Signal(t=1.0, kind="port_counters", node="n00001", nic="mlx5_0", data={"symbol_error": 9}),
     )
-    stage.tell(
+    stage.send_signal(
         Signal(
             t=1.0,
             kind="snapshot",
@@ -87,7 +89,7 @@ def fill(stage: ConsoleSite) -> None:
             data={"attempt": 2, "state": "committed"},
         )
     )
-    stage.tell(
+    stage.send_signal(
         Signal(t=1.0, kind="xid", node="n00001", gpu=1, value=79, text="NVRM: Xid 79 " + MARKUP)
     )
     folder = stage.folder / "reports" / "kill"
@@ -218,7 +220,7 @@ def test_pages_load_without_errors_and_are_accessible(operator: User, theme: str
 
 def test_first_page_says_whether_training_runs(operator: User, stage: ConsoleSite) -> None:
     operator.sees("Training runs on 128 GPUs. Running jobs: 1. No GPU of a job is idle.")
-    stage.stand("llama", attempt=2)
+    stage.set_job_down("llama", attempt=2)
     operator.sees("128 GPUs are idle. Jobs that are down: 1. No running job is seen.")
     operator.find(".t-bad .s-standing")
     operator.screenshot("fleet-standing")
@@ -228,7 +230,7 @@ def test_what_needs_an_operator_fits_a_phone_and_has_its_buttons(operator, stage
     operator.sees("Nothing waits for an operator.")
     waits = {"since": "2026-05-17T09:00:00.000Z", "actions": [{"action": "restart", "on": "job j"}]}
     stage.put(make_incident(9, waits=waits))
-    stage.stand("llama", attempt=2)
+    stage.set_job_down("llama", attempt=2)
     operator.go("#/outrider").press("pause", "an upgrade")
     operator.sees("All actions are paused.")
     operator.size(390, 844)
@@ -434,8 +436,10 @@ def test_shows_markup_in_names_as_text(operator: User, stage: ConsoleSite) -> No
             acknowledged=MARKUP,
         )
     )
-    stage.tell(Signal(t=1.0, kind="job", job=MARKUP, data={"slots": [["n00001", 0]], "attempt": 1}))
-    stage.tell(Signal(t=1.0, kind="phase", job=MARKUP, value="train"))
+    stage.send_signal(
+        Signal(t=1.0, kind="job", job=MARKUP, data={"slots": [["n00001", 0]], "attempt": 1})
+    )
+    stage.send_signal(Signal(t=1.0, kind="phase", job=MARKUP, value="train"))
     for place in (
         "#/",
         "#/incidents",

@@ -212,7 +212,7 @@ def test_allows_origins_of_other_witnesses_only(
 
 
 def test_sends_job_history_then_new_points(stage: ConsoleSite) -> None:
-    stage.tell(
+    stage.send_signal(
         *[
             Signal(t=1.0, kind="step", job="llama", value=step, data={"loss": 2.0})
             for step in range(5)
@@ -224,7 +224,7 @@ def test_sends_job_history_then_new_points(stage: ConsoleSite) -> None:
         and whole["next"] == 5
         and whole["ranks"] == 128
     )
-    stage.tell(Signal(t=1.0, kind="step", job="llama", value=5, data={"loss": float("nan")}))
+    stage.send_signal(Signal(t=1.0, kind="step", job="llama", value=5, data={"loss": float("nan")}))
     more = json.loads(get(f"{stage.urls[0]}/console/api/job?name=llama&after={whole['next']}")[2])
     assert [point[1:3] for point in more["points"]] == [[5, "NaN"]] and more["loss"] == "NaN"
 
@@ -249,7 +249,7 @@ def test_reports_bad_request_in_one_line(stage: ConsoleSite, path: str, status: 
 
 def test_accepts_any_name_in_query(stage: ConsoleSite) -> None:
     name = "<b>a/b?c#d&e</b> 作业"
-    stage.tell(Signal(t=1.0, kind="phase", job=name, value="train"))
+    stage.send_signal(Signal(t=1.0, kind="phase", job=name, value="train"))
     assert json.loads(get(f"{stage.urls[0]}/console/api/job?name={quote(name)}")[2])["job"] == name
 
 

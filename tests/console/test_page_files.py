@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from dashboards.console import pages
+from dashboards.console import routes
 from dashboards.console.feed import LETTERS
-from dashboards.console.pages import StaticFiles, content_policy
+from dashboards.console.routes import StaticFiles, content_policy
 from outrider.catalogue import FAULTS
 from outrider.explain.entries import REPAIRS
 
-STATIC = Path(pages.__file__).parent / "static"
+STATIC = Path(routes.__file__).parent / "static"
 OWN = sorted(STATIC.glob("*.js"))
 #: Functions that turn text into markup or code, and external addresses.
 BANNED = (

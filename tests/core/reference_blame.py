@@ -82,13 +82,13 @@ class ReferenceBlame:
             ):
                 parts.append((vertex, mine, len(members)))
         fits = wholes or parts
-        spines = [one[1] for one in fits if one[0][0] == "spine"]
-        fits = [one for one in fits if one[0][0] != "spine" or spines.count(one[1]) == 1]
+        spines = [fit[1] for fit in fits if fit[0][0] == "spine"]
+        fits = [fit for fit in fits if fit[0][0] != "spine" or spines.count(fit[1]) == 1]
         most = max((len(mine) for _, mine, _ in fits), default=0)
-        near = [one for one in fits if most - len(one[1]) <= OUTSIDE_MAX * len(one[1])]
+        near = [fit for fit in fits if most - len(fit[1]) <= OUTSIDE_MAX * len(fit[1])]
         if not near:
             return None
         vertex, mine, _ = min(
-            near, key=lambda one: (SHARED.index(one[0][0]), -len(one[1]), one[2], one[0][1])
+            near, key=lambda fit: (SHARED.index(fit[0][0]), -len(fit[1]), fit[2], fit[0][1])
         )
         return vertex[0], vertex[1], tuple(sorted(mine))

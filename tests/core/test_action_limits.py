@@ -10,10 +10,10 @@ from detectors.core import action_limits
 from detectors.core.action_limits import (
     DAY,
     HOUR,
+    ActionLimiter,
     Approvals,
     DomainLimits,
-    Guard,
-    MassBrake,
+    MassFailureBreaker,
     Safety,
 )
 from outrider.config.policy import Policy
@@ -75,21 +75,24 @@ LAB = {"lab": {"nodes": ["lab-*", "n7"], "mode": "advise"}}
     ],
 )
 def test_a_fault_replaces_the_mode_and_jobs_and_groups_only_restrict_it(settings, nodes, mode):
-    guard = Guard(policy_with(**settings))
+    guard = ActionLimiter(policy_with(**settings))
     assert guard.mode("node.lost", ["j1"], nodes) == mode
     expected = {"act": ACTIONS, "advise": {"page"}, "observe": set()}[mode]
     assert allowed(guard, nodes=nodes) == expected
 
 
 def test_an_approval_releases_its_own_incident_only_and_not_in_mode_observe():
-    guard = Guard(policy_with(mode="advise"), approved={"i1"})
+    guard = ActionLimiter(policy_with(mode="advise"), approved={"i1"})
     assert allowed(guard) == ACTIONS
     assert allowed(guard, incident="i2") == {"page"}
-    assert allowed(Guard(policy_with(mode="observe"), approved={"i1"}), commanded=True) == set()
+    assert (
+        allowed(ActionLimiter(policy_with(mode="observe"), approved={"i1"}), commanded=True)
+        == set()
+    )
 
 
 def test_a_pause_allows_nothing_but_the_snapshot_of_a_fault():
-    guard = Guard(policy_with(), paused=True)
+    guard = ActionLimiter(policy_with(), paused=True)
     assert allowed(guard) == {"snapshot"}
     assert allowed(guard, commanded=True) == set()
     assert refusal(guard) == "paused"
@@ -97,7 +100,7 @@ def test_a_pause_allows_nothing_but_the_snapshot_of_a_fault():
 
 @pytest.mark.parametrize("name", ["j1", "n1"])
 def test_maintenance_of_a_job_or_node_allows_pages_only(name):
-    guard = Guard(policy_with(), maintenance={name: True, "n2": False})
+    guard = ActionLimiter(policy_with(), maintenance={name: True, "n2": False})
     assert allowed(guard) == allowed(guard, commanded=True) == {"page"}
     assert refusal(guard) == "maintenance"
     assert allowed(guard, jobs=["j2"], nodes=["n2"]) == ACTIONS
@@ -108,17 +111,21 @@ def test_maintenance_of_a_job_or_node_allows_pages_only(name):
 
 @pytest.mark.parametrize(
     ("state", "word"),
-    [({"blind": True}, "brake"), ({"hold_until": NOW + 1}, "brake"), ({"drastic": [NOW]}, "limit")],
+    [
+        ({"blind": True}, "brake"),
+        ({"hold_until": NOW + 1}, "brake"),
+        ({"disruptive_times": [NOW]}, "limit"),
+    ],
 )
 def test_brakes_and_limits_hold_only_drastic_actions_that_no_operator_asked_for(state, word):
-    guard = Guard(policy_with(cluster_actions_per_hour=1), **state)
+    guard = ActionLimiter(policy_with(cluster_actions_per_hour=1), **state)
     assert refusal(guard) == word
     assert allowed(guard) == HARMLESS
     assert allowed(guard, commanded=True) == ACTIONS
 
 
 def test_the_brake_ends_at_its_time():
-    assert allowed(Guard(policy_with(), hold_until=NOW)) == ACTIONS
+    assert allowed(ActionLimiter(policy_with(), hold_until=NOW)) == ACTIONS
 
 
 @pytest.mark.parametrize(
@@ -126,12 +133,12 @@ def test_the_brake_ends_at_its_time():
 )
 def test_the_brake_holds_a_restart_in_place_only_if_nodes_were_lately_lost(lost_t, word):
     policy = policy_with(brake_window_seconds=20.0, brake_hold_seconds=30.0)
-    guard = Guard(policy, hold_until=NOW + 1, node_lost_t=lost_t)
+    guard = ActionLimiter(policy, hold_until=NOW + 1, node_lost_t=lost_t)
     assert refusal(guard, in_place=True) == word
 
 
 def test_the_limit_of_a_job_holds_only_its_own_further_restarts_within_the_window():
-    guard = Guard(policy_with(job_restarts_max=2, job_window_seconds=100.0))
+    guard = ActionLimiter(policy_with(job_restarts_max=2, job_window_seconds=100.0))
     guard.count(["j1"], [], NOW - 50.0)
     assert refusal(guard) is None
     guard.count(["j1"], [], NOW)
@@ -144,7 +151,7 @@ def test_the_limit_of_a_job_holds_only_its_own_further_restarts_within_the_windo
 
 
 def test_the_limit_of_the_cluster_counts_the_incidents_of_the_last_hour():
-    guard = Guard(policy_with(cluster_actions_per_hour=2))
+    guard = ActionLimiter(policy_with(cluster_actions_per_hour=2))
     guard.count(["j2", "j3"], ["n2", "n3"], NOW)
     assert refusal(guard) is None
     guard.count([], ["n4"], NOW + 5)
@@ -153,7 +160,7 @@ def test_the_limit_of_the_cluster_counts_the_incidents_of_the_last_hour():
 
 
 def test_drains_do_not_use_up_the_limit_of_restarts_in_place():
-    guard = Guard(policy_with(cluster_actions_per_hour=1))
+    guard = ActionLimiter(policy_with(cluster_actions_per_hour=1))
     guard.count([], ["n2"], NOW, drain=True)
     assert (refusal(guard), refusal(guard, in_place=True)) == ("limit", None)
     guard.count(["j2"], [], NOW + 5)
@@ -168,7 +175,7 @@ def test_a_limit_of_zero_is_no_limit():
         rack_actions_per_hour=0,
         switch_actions_per_hour=0,
     )
-    guard = Guard(policy, domains=DomainLimits(FLEET, policy))
+    guard = ActionLimiter(policy, domains=DomainLimits(FLEET, policy))
     guard.count(["j1"], ["n1"], NOW)
     assert allowed(guard) == ACTIONS
 
@@ -179,7 +186,7 @@ def test_a_limit_of_zero_is_no_limit():
 )
 def test_the_limit_of_a_rack_or_switch_holds_its_own_nodes_for_an_hour(setting, held):
     policy = policy_with(**{setting: 2})
-    guard = Guard(policy, domains=DomainLimits(FLEET, policy))
+    guard = ActionLimiter(policy, domains=DomainLimits(FLEET, policy))
 
     def held_at(now):
         nodes = ("n1", "n2", "n3", "n4", "n5", "unknown")
@@ -211,14 +218,14 @@ def lost_node(number, fault="node.lost", nodes=("n1",), **changes):
 
 @pytest.mark.parametrize(("fleet_size", "limit"), [(10, 3), (250, 5)])
 def test_the_brake_engages_above_the_larger_of_its_two_limits(fleet_size, limit):
-    brake = MassBrake(policy_with(brake_hold_seconds=45.0), fleet_size)
+    brake = MassFailureBreaker(policy_with(brake_hold_seconds=45.0), fleet_size)
     holds = [brake.count(lost_node(number), NOW) for number in range(limit + 1)]
     assert holds == [-math.inf] * limit + [NOW + 45.0]
 
 
 @pytest.mark.parametrize(("seconds", "holds"), [(30.0, True), (30.5, False)])
 def test_the_brake_counts_each_incident_once_and_only_within_its_window(seconds, holds):
-    brake = MassBrake(policy_with(brake_nodes=1), 10)
+    brake = MassFailureBreaker(policy_with(brake_nodes=1), 10)
     assert [brake.count(lost_node(1), NOW) for _ in range(2)] == [-math.inf] * 2
     assert (brake.count(lost_node(2), NOW + seconds) > NOW) == holds
 
@@ -236,13 +243,13 @@ def test_the_brake_counts_each_incident_once_and_only_within_its_window(seconds,
     ids=str,
 )
 def test_the_brake_counts_only_incidents_that_take_nodes_out(changes, counts):
-    brake = MassBrake(policy_with(brake_nodes=0, brake_nodes_ratio=0.0), 10)
+    brake = MassFailureBreaker(policy_with(brake_nodes=0, brake_nodes_ratio=0.0), 10)
     assert (brake.count(lost_node(1, **changes), NOW) > NOW) == counts
 
 
 def test_the_brake_forgets_the_oldest_incident_first(monkeypatch):
     monkeypatch.setattr(action_limits, "COUNTED_MAX", 2)
-    brake = MassBrake(policy_with(), 10)
+    brake = MassFailureBreaker(policy_with(), 10)
     incidents = [lost_node(number) for number in range(3)]
     for incident in incidents:
         brake.count(incident, NOW)
@@ -295,7 +302,7 @@ def test_the_oldest_expired_approval_is_forgotten_first(monkeypatch):
 
 BUSY = {
     "restarts": {"j1": [1.0]},
-    "drastic": [1.0, 2.0],
+    "disruptive_times": [1.0, 2.0],
     "drains": [2.0],
     "node_lost_t": 3.0,
     "maintenance": {"n1": True},
@@ -308,18 +315,18 @@ BUSY = {
 
 @pytest.mark.parametrize("state", [{}, BUSY], ids=["new", "busy"])
 def test_the_next_leader_gets_the_whole_guard(state):
-    guard = Guard(policy_with(), **state)
+    guard = ActionLimiter(policy_with(), **state)
     stored = through_ledger(guard.snapshot())
     assert stored == guard.snapshot()
-    successor = Guard(policy_with())
+    successor = ActionLimiter(policy_with())
     successor.restore(stored)
     assert successor == guard
 
 
 def test_a_brake_that_an_earlier_release_stored_holds_restarts_in_place_too():
-    stored = through_ledger(Guard(policy_with(), hold_until=NOW + 10).snapshot())
+    stored = through_ledger(ActionLimiter(policy_with(), hold_until=NOW + 10).snapshot())
     del stored["drains"], stored["node_lost_t"]
-    successor = Guard(policy_with())
+    successor = ActionLimiter(policy_with())
     successor.restore(stored)
     assert refusal(successor, in_place=True) == "brake"
 

@@ -39,7 +39,7 @@ def lose(cluster: Cluster, *nodes: str) -> None:
 
 
 def confirmed(cluster: Cluster) -> list[tuple[str, str | None]]:
-    return [(one.fault, one.subject.node) for one in cluster.changes("confirmed")]
+    return [(change.fault, change.subject.node) for change in cluster.changes("confirmed")]
 
 
 @pytest.mark.parametrize("witnesses", [WITNESSES, ("w1", "w2"), ("w2", "w3")])
@@ -113,7 +113,7 @@ def test_changes_do_not_delay_or_alter_the_verdict_on_another_node(
             if changes:
                 change(cluster, FleetChange(removed=(f"x{index}",)))
         cluster.run(10)
-        return [(one.t, one.action, one.refused) for one in cluster.actions()]
+        return [(action.t, action.action, action.refused) for action in cluster.actions()]
 
     expected = decisions(changes=False)
     assert "restart" in [action for _, action, _ in expected]
@@ -128,7 +128,7 @@ def test_a_restart_takes_a_spare_that_has_joined_and_none_that_has_left() -> Non
     lose(cluster, "n2")
     cluster.stepping = False
     cluster.run(45)
-    assert [item.to for one in cluster.actions() for item in one.replace] == ["x0"]
+    assert [item.to for action in cluster.actions() for item in action.replace] == ["x0"]
     assert cluster.council.recovery.nodes.free_spares(set()) == []
 
 

@@ -17,7 +17,7 @@ def resume_rules(attempts: list[tuple[int, float]], *, steps: bool = True) -> li
         cluster.run(seconds)
         cluster.kill(0)
         cluster.run(3.0)
-    return [one.target.resume.rule for one in cluster.actions() if one.action == "restart"]
+    return [action.target.resume.rule for action in cluster.actions() if action.action == "restart"]
 
 
 LOOP = ["newest", "newest", "newest", "previous"]

@@ -19,8 +19,8 @@ def phase(
 
 def reported(cluster: Cluster) -> list[tuple[str, str, object, object]]:
     return [
-        (one.fault, one.response, one.subject.node, one.subject.rank)
-        for one in cluster.changes("confirmed")
+        (change.fault, change.response, change.subject.node, change.subject.rank)
+        for change in cluster.changes("confirmed")
     ]
 
 
@@ -31,7 +31,7 @@ def test_pages_for_one_rank_without_data_after_a_few_steps() -> None:
     assert reported(cluster) == []
     cluster.run(4)
     assert reported(cluster) == [("job.dataloader_stall", "page", "n4", 7)]
-    assert {one.action for one in cluster.actions()} == {"page"}
+    assert {action.action for action in cluster.actions()} == {"page"}
     assert cluster.changes("confirmed")[0].culprit == "data"
 
 
@@ -39,10 +39,10 @@ def test_restarts_only_after_the_limit_of_the_phase() -> None:
     cluster = training()
     phase(cluster, "data", rank=7)
     cluster.run(590)
-    assert "restart" not in {one.action for one in cluster.actions()}
+    assert "restart" not in {action.action for action in cluster.actions()}
     cluster.run(20)
-    assert [one.action for one in cluster.actions()].count("restart") == 1
-    assert "quarantine" not in {one.action for one in cluster.actions()}
+    assert [action.action for action in cluster.actions()].count("restart") == 1
+    assert "quarantine" not in {action.action for action in cluster.actions()}
 
 
 def test_names_the_node_if_several_of_its_ranks_wait_for_data() -> None:

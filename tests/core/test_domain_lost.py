@@ -15,13 +15,13 @@ def racks(spares: int = 4, switch: bool = False) -> Fleet:
     fleet = small_fleet(nodes=60, spares=spares, rack=lambda index: f"r{index // 4}")
     nodes = tuple(
         Node(
-            node=one.node,
-            rack=one.rack,
+            node=node.node,
+            rack=node.rack,
             gpus=1,
-            address=one.address,
-            switch=f"s{one.rack}" if switch else None,
+            address=node.address,
+            switch=f"s{node.rack}" if switch else None,
         )
-        for one in fleet.nodes
+        for node in fleet.nodes
     )
     return Fleet(nodes=nodes, jobs=fleet.jobs, witnesses=fleet.witnesses, spares=fleet.spares)
 
@@ -52,24 +52,24 @@ def test_restarts_a_job_once_after_the_loss_of_a_rack() -> None:
     lose_power(cluster)
     cluster.run(9)
     reported = cluster.changes("confirmed")
-    assert {one.fault for one in reported} == {"domain.lost"} and reported[-1].subject == Subject(
-        rack="r0"
-    )
+    assert {change.fault for change in reported} == {"domain.lost"} and reported[
+        -1
+    ].subject == Subject(rack="r0")
     assert reported[-1].response == "restart" and reported[-1].t - start <= 8.0
-    orders = [one for one in cluster.actions() if one.refused is None]
-    assert [one.node for one in orders if one.action == "quarantine"] == list(DEAD)
-    [restart] = [one for one in orders if one.action == "restart"]
+    orders = [action for action in cluster.actions() if action.refused is None]
+    assert [action.node for action in orders if action.action == "quarantine"] == list(DEAD)
+    [restart] = [action for action in orders if action.action == "restart"]
     assert [item.from_ for item in restart.replace] == list(DEAD)
     assert [item.to for item in restart.replace] == ["n57", "n58", "n59", "n60"]
     saved = next(
-        one
-        for one in orders
-        if one.action == "snapshot" and one.after == () and one.fence < restart.fence
+        action
+        for action in orders
+        if action.action == "snapshot" and action.after == () and action.fence < restart.fence
     )
     assert saved.target.ranks
     assert (
-        len(cluster.council.recovery.guard.restarts["j1"])
-        == len(cluster.council.recovery.guard.drastic)
+        len(cluster.council.recovery.limiter.restarts["j1"])
+        == len(cluster.council.recovery.limiter.disruptive_times)
         == 1
     ), "one token"
 
@@ -88,9 +88,11 @@ def test_incident_ends_when_the_job_makes_steps_again_and_is_not_reopened() -> N
         cluster.now + 0.5,
     )
     cluster.run(90)
-    assert len({one.incident for one in cluster.changes("confirmed")}) == 1
-    assert [one.event for one in cluster.changes() if one.fault == "domain.lost"][-1] == "resolved"
-    assert sum(one.action == "restart" for one in cluster.actions()) == 1
+    assert len({change.incident for change in cluster.changes("confirmed")}) == 1
+    assert [change.event for change in cluster.changes() if change.fault == "domain.lost"][
+        -1
+    ] == "resolved"
+    assert sum(action.action == "restart" for action in cluster.actions()) == 1
 
 
 def test_waits_for_the_hard_limit_without_a_second_layer_of_evidence() -> None:
@@ -99,7 +101,7 @@ def test_waits_for_the_hard_limit_without_a_second_layer_of_evidence() -> None:
     start = cluster.now
     lose_power(cluster, errors=0)
     cluster.run(60)
-    [restart] = [one for one in cluster.actions() if one.action == "restart"]
+    [restart] = [action for action in cluster.actions() if action.action == "restart"]
     assert 34.0 <= restart.t - start <= 38.0
 
 
@@ -110,8 +112,8 @@ def test_silent_rack_causes_no_restart_while_the_job_makes_steps(errors: int) ->
     lose_power(cluster, errors=errors)
     cluster.stepping, cluster.next_step = True, cluster.now + 0.5
     cluster.run(90)
-    assert {one.response for one in cluster.changes("confirmed")} <= {"page"}
-    assert not {"restart", "quarantine", "drain"} & {one.action for one in cluster.actions()}
+    assert {change.response for change in cluster.changes("confirmed")} <= {"page"}
+    assert not {"restart", "quarantine", "drain"} & {action.action for action in cluster.actions()}
 
 
 @pytest.mark.parametrize("answer", ["mute", "refused"])
@@ -120,7 +122,7 @@ def test_rack_whose_kernels_answer_is_not_lost(answer: str) -> None:
     cluster.run(10.4)
     lose_power(cluster, answer=answer)
     cluster.run(25)
-    assert "quarantine" not in {one.action for one in cluster.actions()}
+    assert "quarantine" not in {action.action for action in cluster.actions()}
 
 
 def test_pages_and_records_the_refusal_if_there_are_too_few_spares() -> None:
@@ -129,9 +131,14 @@ def test_pages_and_records_the_refusal_if_there_are_too_few_spares() -> None:
     lose_power(cluster)
     cluster.run(60)
     reported = cluster.changes("confirmed")
-    assert {one.fault for one in reported} == {"domain.lost"} and reported[-1].response == "page"
-    assert {one.action for one in cluster.actions() if one.refused is None} == {"page", "snapshot"}
-    assert {one.refused for one in cluster.actions() if one.action == "restart"} == {
+    assert {change.fault for change in reported} == {"domain.lost"} and reported[
+        -1
+    ].response == "page"
+    assert {action.action for action in cluster.actions() if action.refused is None} == {
+        "page",
+        "snapshot",
+    }
+    assert {action.refused for action in cluster.actions() if action.action == "restart"} == {
         "limit: 4 nodes to replace, 3 spares"
     }
     assert not cluster.council.recovery.spares.claimed and not cluster.council.recovery.quarantined
@@ -142,20 +149,20 @@ def test_names_the_rack_if_its_nodes_are_lost_and_the_switch_if_they_are_unreach
     dead.run(10.4)
     lose_power(dead)
     dead.run(9)
-    assert [one.subject for one in dead.changes("confirmed")][-1] == Subject(rack="r0")
+    assert [change.subject for change in dead.changes("confirmed")][-1] == Subject(rack="r0")
     unseen = Cluster(fleet=racks(switch=True))
     unseen.run(10.4)
     for node in DEAD:
         unseen.silence(node)
     unseen.run(60)
-    assert [(one.fault, one.subject) for one in unseen.changes("confirmed")] == [
+    assert [(change.fault, change.subject) for change in unseen.changes("confirmed")] == [
         ("path.broken", Subject(switch="sr0"))
     ]
 
 
 def test_restarts_both_jobs_of_a_lost_rack_once() -> None:
     base = racks(spares=8)
-    nodes = [one.node for one in base.nodes]
+    nodes = [node.node for node in base.nodes]
     jobs = tuple(
         Job(job=name, slots=tuple((node, 0) for node in members))
         for name, members in (("j1", nodes[:2] + nodes[4:20]), ("j2", nodes[2:4] + nodes[20:40]))
@@ -178,9 +185,9 @@ def test_restarts_both_jobs_of_a_lost_rack_once() -> None:
             data={"attempt": 1, "peer": f"10.0.0.{node[1:]}"},
         )
     cluster.run(12)
-    restarts = [one for one in cluster.actions() if one.action == "restart"]
-    assert sorted(one.job for one in restarts) == ["j1", "j2"]
-    assert len(cluster.council.recovery.guard.drastic) == 1
+    restarts = [action for action in cluster.actions() if action.action == "restart"]
+    assert sorted(action.job for action in restarts) == ["j1", "j2"]
+    assert len(cluster.council.recovery.limiter.disruptive_times) == 1
 
 
 def test_refused_restart_follows_when_enough_spares_are_released() -> None:
@@ -190,22 +197,26 @@ def test_refused_restart_follows_when_enough_spares_are_released() -> None:
     cluster.council.recovery.spares.claimed |= {"n57": "before", "n58": "before"}
     lose_power(cluster)
     cluster.run(30)
-    assert not [one for one in cluster.actions() if one.action == "restart" and one.refused is None]
+    assert not [
+        action
+        for action in cluster.actions()
+        if action.action == "restart" and action.refused is None
+    ]
     cluster.release("n57")
     cluster.run(3)
     done = [
-        one
-        for one in cluster.actions()
-        if one.refused is None and one.action in ("quarantine", "restart")
+        action
+        for action in cluster.actions()
+        if action.refused is None and action.action in ("quarantine", "restart")
     ]
-    assert [one.action for one in done] == (["quarantine"] * 4 + ["restart"])
+    assert [action.action for action in done] == (["quarantine"] * 4 + ["restart"])
     assert "spares are free again" in cluster.changes("confirmed")[-1].explanation
     cluster.release("n58")
     cluster.run(3)
     assert [
-        one
-        for one in cluster.actions()
-        if one.refused is None and one.action in ("quarantine", "restart")
+        action
+        for action in cluster.actions()
+        if action.refused is None and action.action in ("quarantine", "restart")
     ] == done
 
 
@@ -218,7 +229,7 @@ def test_refused_restart_does_not_follow_if_the_job_runs_or_spares_are_missing()
     before = len(cluster.actions())
     cluster.release("n57")
     cluster.run(3)
-    assert [one.action for one in cluster.actions()[before:]] == ["release"], (
+    assert [action.action for action in cluster.actions()[before:]] == ["release"], (
         "no further page for each spare"
     )
     cluster.signal(
@@ -226,4 +237,4 @@ def test_refused_restart_does_not_follow_if_the_job_runs_or_spares_are_missing()
     )
     cluster.release("n58")
     cluster.run(3)
-    assert [one.action for one in cluster.actions()[before:]] == ["release", "release"]
+    assert [action.action for action in cluster.actions()[before:]] == ["release", "release"]

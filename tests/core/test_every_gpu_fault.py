@@ -42,14 +42,14 @@ def live(
     )
     replay = Replay(fleet, Policy(mode="observe"))
     changes: dict[str, IncidentChange] = {}
-    decisions = [one for signal in signals for one in replay.feed(signal)]
+    decisions = [decision for signal in signals for decision in replay.feed(signal)]
     for decision in [*decisions, *replay.finish()]:
         if isinstance(decision, IncidentChange):
             changes[decision.incident] = decision
     return [
-        one
-        for one in changes.values()
-        if one.event == "confirmed" and one.response not in ("ignore", "watch")
+        change
+        for change in changes.values()
+        if change.event == "confirmed" and change.response not in ("ignore", "watch")
     ]
 
 
@@ -239,12 +239,12 @@ SEQUENCES: dict[str, tuple[list[Signal], str, str]] = {
 @pytest.mark.parametrize("name", SEQUENCES)
 def test_signals_raise_their_fault_live(name: str) -> None:
     signals, fault, response = SEQUENCES[name]
-    assert [(one.fault, one.response) for one in live(signals)] == [(fault, response)]
+    assert [(change.fault, change.response) for change in live(signals)] == [(fault, response)]
 
 
 def test_reports_a_replica_that_computes_wrongly() -> None:
     found = live(losses(), until=121.0, step_s={})
-    assert [(one.fault, one.subject.rank) for one in found] == [("gpu.sdc", 3)]
+    assert [(change.fault, change.subject.rank) for change in found] == [("gpu.sdc", 3)]
 
 
 def test_covers_every_class_of_gpu_faults() -> None:
@@ -280,4 +280,4 @@ def test_driver_timeout_joins_the_incident_of_the_lost_gpu() -> None:
         (0, xid(119, "Timeout after 6s of waiting")),
         (30, xid(79, "GPU has fallen off the bus.")),
     )
-    assert [one.fault for one in live(kernel(*lines))] == ["gpu.fallen_off_bus"]
+    assert [change.fault for change in live(kernel(*lines))] == ["gpu.fallen_off_bus"]

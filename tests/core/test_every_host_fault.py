@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from detectors.inspect.context import make_context
-from detectors.inspect.replayed import Recording
+from detectors.inspect.signal_replay import Recording
 from detectors.replay.runner import Replay
 from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
@@ -175,17 +175,19 @@ def fleet(until: float) -> Fleet:
 def live(signals: list[Signal], until: float = 300.0) -> list[IncidentChange]:
     """Return the last state of each incident that three live witnesses confirm."""
     replay = Replay(fleet(until), Policy(mode="observe"))
-    decisions = [one for signal in signals for one in replay.feed(signal)] + replay.finish()
+    decisions = [
+        decision for signal in signals for decision in replay.feed(signal)
+    ] + replay.finish()
     newest: dict[str, IncidentChange] = {}
-    for one in decisions:
-        if isinstance(one, IncidentChange) and one.event == "confirmed":
-            newest[one.incident] = one
+    for decided in decisions:
+        if isinstance(decided, IncidentChange) and decided.event == "confirmed":
+            newest[decided.incident] = decided
     merged = {
-        one.incident
-        for one in decisions
-        if isinstance(one, IncidentChange) and one.details.merged_into
+        decision.incident
+        for decision in decisions
+        if isinstance(decision, IncidentChange) and decision.details.merged_into
     }
-    return [one for name, one in newest.items() if name not in merged]
+    return [change for name, change in newest.items() if name not in merged]
 
 
 def kernel_signals(lines: list[tuple[float, str]]) -> list[Signal]:
@@ -193,17 +195,19 @@ def kernel_signals(lines: list[tuple[float, str]]) -> list[Signal]:
     log = KernelLog()
     found = [log.feed(f"[{60 + t:12.6f}] {text}") for t, text in lines]
     return [
-        Signal(**{name: getattr(one, name) for name in Signal.__struct_fields__} | {"node": "n2"})
-        for one in found
-        if one is not None
+        Signal(
+            **{name: getattr(signal, name) for name in Signal.__struct_fields__} | {"node": "n2"}
+        )
+        for signal in found
+        if signal is not None
     ]
 
 
 @pytest.mark.parametrize("name", KERNEL)
 def test_kernel_lines_raise_their_fault_live(name: str) -> None:
     lines, fault, response = KERNEL[name]
-    loud = [one for one in live(kernel_signals(lines)) if one.response != "watch"]
-    assert [(one.fault, one.response) for one in loud] == [(fault, response)]
+    loud = [change for change in live(kernel_signals(lines)) if change.response != "watch"]
+    assert [(change.fault, change.response) for change in loud] == [(fault, response)]
     assert loud[0].subject.node == "n2"
 
 
@@ -213,8 +217,8 @@ def test_a_finished_log_names_the_same_fault(name: str) -> None:
     recording = Recording(["n2"], make_context({"node": "n2"}))
     for signal in kernel_signals(lines):
         recording.add(signal)
-    loud = [one for one in recording.findings() if one.response != "watch"]
-    assert [one.fault for one in loud] == [fault]
+    loud = [finding for finding in recording.findings() if finding.response != "watch"]
+    assert [finding.fault for finding in loud] == [fault]
 
 
 def signal(t: float, kind: str, node: str = "n2", **fields: Any) -> Signal:
@@ -299,14 +303,14 @@ OTHERS: dict[str, tuple[list[Signal], str, str, dict[str, Any]]] = {
     ),
     "one bad cable": (
         [
-            one
+            signal
             for reading in zip(
                 counters("n1", READINGS, symbol_error=0.0),
                 counters("n2", READINGS, symbol_error=40.0),
                 counters("n3", READINGS, symbol_error=0.0),
                 strict=True,
             )
-            for one in reading
+            for signal in reading
         ],
         "link.errors",
         "page",
@@ -314,7 +318,7 @@ OTHERS: dict[str, tuple[list[Signal], str, str, dict[str, Any]]] = {
     ),
     "errors of several machines at one leaf": (
         [
-            one
+            signal
             for reading in zip(
                 *(counters(node, READINGS, symbol_error=40.0) for node in ("n1", "n2", "n3")),
                 *(
@@ -323,7 +327,7 @@ OTHERS: dict[str, tuple[list[Signal], str, str, dict[str, Any]]] = {
                 ),
                 strict=True,
             )
-            for one in reading
+            for signal in reading
         ],
         "link.errors",
         "page",
@@ -337,12 +341,12 @@ OTHERS: dict[str, tuple[list[Signal], str, str, dict[str, Any]]] = {
     ),
     "a brake in the fabric": (
         [
-            one
+            signal
             for reading in zip(
                 *(counters(node, READINGS, rx_prio3_pause=5000.0) for node in ("n1", "n2", "n3")),
                 strict=True,
             )
-            for one in reading
+            for signal in reading
         ],
         "nic.congestion",
         "page",
@@ -363,8 +367,8 @@ OTHERS: dict[str, tuple[list[Signal], str, str, dict[str, Any]]] = {
 @pytest.mark.parametrize("name", OTHERS)
 def test_other_collectors_signals_raise_their_fault_live(name: str) -> None:
     signals, fault, response, subject = OTHERS[name]
-    loud = [one for one in live(signals) if one.response != "watch"]
-    assert {(one.fault, one.response) for one in loud} == {(fault, response)}
+    loud = [change for change in live(signals) if change.response != "watch"]
+    assert {(change.fault, change.response) for change in loud} == {(fault, response)}
     assert {key: loud[0].subject.names().get(key) for key in subject} == subject
 
 
@@ -375,12 +379,12 @@ def test_one_port_under_two_names_is_one_incident(kernel_first: bool) -> None:
     data = {"state": "down", "interface": "ens3f0np0"}
     port = signal(61, "link", nic="mlx5_0", port=1, data=data)
     reported = [kernel, port] if kernel_first else [port, kernel]
-    (one,) = [one for one in live(reported) if one.response != "watch"]
-    assert (one.fault, one.subject.nic) == ("nic.down", "mlx5_0")
+    (change,) = [change for change in live(reported) if change.response != "watch"]
+    assert (change.fault, change.subject.nic) == ("nic.down", "mlx5_0")
 
 
 def test_covers_every_class_of_these_families() -> None:
-    raised = {fault for _, fault, _ in KERNEL.values()} | {one[1] for one in OTHERS.values()}
+    raised = {fault for _, fault, _ in KERNEL.values()} | {case[1] for case in OTHERS.values()}
     for fault, (file, name) in ELSEWHERE.items():
         text = (Path(__file__).parent / file).read_text(encoding="utf-8")
         assert f"def {name}" in text and f'"{fault}"' in text, fault
@@ -406,12 +410,14 @@ def test_restarts_a_stalled_job_with_a_stuck_cpu() -> None:
         for n in range(1, 15)
     ]
     decisions = [
-        one for reported in steps + kernel_signals(lines) for one in cluster.feed(reported)
+        decision
+        for reported in steps + kernel_signals(lines)
+        for decision in cluster.feed(reported)
     ]
     decisions += cluster.finish()
     confirmed = [
-        (one.fault, one.response)
-        for one in decisions
-        if isinstance(one, IncidentChange) and one.event == "confirmed"
+        (decision.fault, decision.response)
+        for decision in decisions
+        if isinstance(decision, IncidentChange) and decision.event == "confirmed"
     ]
     assert ("node.hung", "restart") in confirmed

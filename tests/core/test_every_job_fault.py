@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 import pytest
-from replayed_job import ReplayedJob
+from rerun_job import ReplayedJob
 
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.catalogue import FAULTS
@@ -158,7 +158,9 @@ def test_fault_is_confirmed_live(fault: str) -> None:
     SEQUENCES[fault](cluster)
     cluster.run(1)
     if FAULTS[fault].response == "ignore":  # witnesses agree on it, and no incident is opened
-        suspected = [one.fault for one in cluster.engines["w1"].suspicions.by_key.values()]
+        suspected = [
+            suspicion.fault for suspicion in cluster.engines["w1"].suspicions.by_key.values()
+        ]
         assert (cluster.changes(), suspected) == ([], [fault])
     else:
         assert cluster.confirmed() == [fault]
@@ -187,7 +189,7 @@ def test_only_the_missing_record_of_the_first_step_pages_nobody(step, cause, rea
     cluster.signal("snapshot", job="j1", value=100, data={"state": "restored", "attempt": 1})
     failed = {"state": "failed", "attempt": 1, "cause": cause, "reason": reason}
     cluster.signal("snapshot", job="j1", value=step, data=failed)
-    found = [(one.fault, one.response) for one in cluster.changes("confirmed")]
+    found = [(change.fault, change.response) for change in cluster.changes("confirmed")]
     assert found == [("job.snapshot_failed", response)]
 
 

@@ -17,13 +17,13 @@ def cluster_with_ports() -> Cluster:
     fleet = small_fleet(nodes=5)
     nodes = tuple(
         Node(
-            node=one.node,
-            rack=one.rack,
+            node=node.node,
+            rack=node.rack,
             gpus=1,
-            address=one.address,
+            address=node.address,
             nics={"mlx5_0": f"leaf{i}", "mlx5_1": f"leaf{i + 9}"},
         )
-        for i, one in enumerate(fleet.nodes)
+        for i, node in enumerate(fleet.nodes)
     )
     cluster = Cluster(
         fleet=Fleet(nodes=nodes, jobs=fleet.jobs, witnesses=fleet.witnesses, spares=fleet.spares)
@@ -45,12 +45,18 @@ def end(cluster: Cluster, code: int = 1, rank: int = 2) -> None:
 def reported(cluster: Cluster) -> list[tuple[str, str]]:
     """Return fault and response of every incident with more than the response `watch`."""
     return [
-        (one.fault, one.response) for one in cluster.changes("confirmed") if one.response != "watch"
+        (change.fault, change.response)
+        for change in cluster.changes("confirmed")
+        if change.response != "watch"
     ]
 
 
 def orders(cluster: Cluster, name: str) -> list[Any]:
-    return [one.target for one in cluster.actions() if one.action == name and one.refused is None]
+    return [
+        action.target
+        for action in cluster.actions()
+        if action.action == name and action.refused is None
+    ]
 
 
 @pytest.mark.parametrize("code", [1, 134, -6])

@@ -32,7 +32,7 @@ def test_killed_rank_restarts_the_job_at_once_on_the_same_nodes() -> None:
     cluster.attempt, cluster.stepping, cluster.next_step = 2, True, cluster.now + 0.5
     cluster.run(60)
     assert cluster.confirmed() == ["job.rank_exit"] and len(cluster.actions()) == 2
-    assert [one.event for one in cluster.changes()] == ["suspected", "confirmed", "resolved"]
+    assert [change.event for change in cluster.changes()] == ["suspected", "confirmed", "resolved"]
 
 
 @pytest.mark.parametrize("answer", ["none", "refused"])
@@ -61,7 +61,7 @@ def test_a_lost_node_is_confirmed_within_six_seconds_and_replaced_by_the_spare(
         "w2": "faulty",
         "w3": "faulty",
     }
-    assert [one.action for one in cluster.actions()] == ["snapshot", "quarantine", "restart"]
+    assert [action.action for action in cluster.actions()] == ["snapshot", "quarantine", "restart"]
     assert cluster.actions()[2].replace == (Replace(slot=2, from_="n3", to="n5"),)
     assert cluster.copies()
 
@@ -78,7 +78,7 @@ def test_frozen_node_is_reported_as_hung_only_after_the_limit() -> None:
     assert cluster.confirmed() == ["node.hung"]
     confirmed = cluster.changes("confirmed")[0]
     assert 12.0 <= confirmed.t - start + 1.0 <= 14.5
-    assert [one.action for one in cluster.actions()] == ["snapshot", "quarantine", "restart"]
+    assert [action.action for action in cluster.actions()] == ["snapshot", "quarantine", "restart"]
 
 
 def test_killed_agent_causes_a_page_and_no_restart() -> None:
@@ -88,7 +88,7 @@ def test_killed_agent_causes_a_page_and_no_restart() -> None:
     cluster.answers["n3"] = "refused"
     cluster.run(20)
     assert cluster.confirmed() == ["agent.lost"]
-    assert [one.action for one in cluster.actions()] == ["page", "agent_restart"]
+    assert [action.action for action in cluster.actions()] == ["page", "agent_restart"]
     cluster.beat_to["n3"] = {"w1", "w2", "w3"}
     cluster.answers.clear()
     cluster.run(60)
@@ -105,7 +105,7 @@ def test_lost_heartbeats_of_a_working_node_cause_no_action(unheard_by: tuple[str
     cluster.beat_to["n3"] = {"w1", "w2", "w3"}
     cluster.run(60)
     assert cluster.confirmed() == [] and cluster.actions() == []
-    assert all(one.response == "watch" for one in cluster.changes())
+    assert all(change.response == "watch" for change in cluster.changes())
 
 
 def test_fencing_numbers_increase_with_every_action_that_writes() -> None:
@@ -175,5 +175,5 @@ def test_the_restart_of_one_job_does_not_wait_for_that_of_another() -> None:
     cluster.run(10)
     cluster.signal("xid", node="n2", gpu=0, value=79)
     cluster.run(1)
-    first, second = (one for one in cluster.actions() if one.action == "restart")
+    first, second = (action for action in cluster.actions() if action.action == "restart")
     assert first.after and second.after == first.after

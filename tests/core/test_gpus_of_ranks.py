@@ -58,4 +58,4 @@ def test_a_stall_confirms_its_own_gpu_that_cannot_work(
     for _ in range(4):
         cluster.signal("gpu_state", node="n2", gpu=gpu, source="nvml", data=status)
         cluster.run(10)
-    assert ("quarantine" in {one.action for one in cluster.actions()}) is is_replaced
+    assert ("quarantine" in {action.action for action in cluster.actions()}) is is_replaced

@@ -9,20 +9,26 @@ import pytest
 from detectors.core.device_positions import DevicePositions, LastDevices
 from detectors.core.rank_positions import name_ranks
 from drills.harness.core_cluster import Cluster, small_fleet
-from drills.simulate.hangs import Layout
+from drills.simulate.hangs import ParallelLayout
 from drills.simulate.stalled_cluster import Stall, in_step, play
 from drills.simulate.stalled_jobs import StalledJob
 from outrider.parsers.dumps.flight import make_dump
 from outrider.parsers.dumps.flight_progress import summarize
-from outrider.protocol.device_place import DevicePlace
+from outrider.protocol.device_position import DevicePosition
 from outrider.signals import CollectiveErrorPayload, DevicesAt, Signal
 
-LAYOUTS = {"ddp": Layout(1, 1, 4), "fsdp2": Layout(2, 1, 2), "pipeline": Layout(1, 4, 1, 6)}
+LAYOUTS = {
+    "ddp": ParallelLayout(1, 1, 4),
+    "fsdp2": ParallelLayout(2, 1, 2),
+    "pipeline": ParallelLayout(1, 4, 1, 6),
+}
 
 
 def stall(style: str, victim: int, at: str, kind: str = "", **fields) -> Stall:
     job = StalledJob(style, LAYOUTS[style], range(1), 1000)
-    stop = in_step(job, victim, lambda one: one.place == at and not one.group)[-1]
+    stop = in_step(job, victim, lambda operation: operation.location == at and not operation.group)[
+        -1
+    ]
     return Stall(kind, job, victim, stop, gpus=1, **fields)
 
 
@@ -34,7 +40,7 @@ def standing(**fleet) -> Cluster:
 
 
 def device_at(rank: int, passed: int, stage: int = 0, has_more: bool = True) -> DevicesAt:
-    at = DevicePlace(stage, 8, 5, passed, bool(passed % 2), has_more)
+    at = DevicePosition(stage, 8, 5, passed, bool(passed % 2), has_more)
     return DevicesAt(ranks=(rank,), **at._asdict())
 
 
@@ -46,7 +52,7 @@ def last_of(*answers: list[DevicesAt]) -> LastDevices | None:
 
 
 def actions(cluster: Cluster) -> set[str]:
-    return {one.action for one in cluster.actions()}
+    return {action.action for action in cluster.actions()}
 
 
 def send_counts(cluster: Cluster, counts, name: str = "all_reduce", size: int = 4) -> None:
@@ -72,17 +78,19 @@ def test_all_witnesses_ask_twice_before_the_report_and_then_ever_less_often() ->
     cluster.run(16)
     assert cluster.copies() == []
     cluster.run(12)
-    assert len({one.decision_id for one in cluster.copies()}) == 2 and not cluster.confirmed()
+    assert (
+        len({request.decision_id for request in cluster.copies()}) == 2 and not cluster.confirmed()
+    )
     cluster.run(200)
-    assert len({one.decision_id for one in cluster.copies()}) == 5
-    assert all(one.stalled for one in cluster.copies())
+    assert len({request.decision_id for request in cluster.copies()}) == 5
+    assert all(request.stalled for request in cluster.copies())
 
 
 @pytest.mark.parametrize("style", LAYOUTS)
 @pytest.mark.parametrize("has_lock", [False, True])
 def test_a_host_that_stops_is_named_with_its_stack(style: str, has_lock: bool) -> None:
     outcome = play(
-        stall(style, 2, "backward", place="loop", has_lock=has_lock), random.Random(1), lost=0
+        stall(style, 2, "backward", location="loop", has_lock=has_lock), random.Random(1), lost=0
     )
     assert (outcome.fault, outcome.rank, outcome.quarantined) == ("job.hang", 2, set())
     assert (
@@ -107,9 +115,11 @@ def test_without_marks_a_device_in_a_kernel_is_named_only_with_timing(style, tim
     assert ("TORCH_NCCL_ENABLE_TIMING" in outcome.explanation) is not timing
 
 
-def stuck_in_own_work(style: str, layout: Layout, victim: int, gpus: int) -> Stall:
+def stuck_in_own_work(style: str, layout: ParallelLayout, victim: int, gpus: int) -> Stall:
     job = StalledJob(style, layout, range(1), 1000)
-    stop = in_step(job, victim, lambda one: one.place == "backward" and one.marks)[0]
+    stop = in_step(
+        job, victim, lambda operation: operation.location == "backward" and operation.events
+    )[0]
     return Stall("", job, victim, stop, device="stuck", gpus=gpus)
 
 
@@ -124,17 +134,17 @@ def test_a_device_that_is_behind_is_named_and_taken_out_at_the_limit(style: str)
 
 @pytest.mark.parametrize("style", ["fsdp2", "pipeline"])
 def test_devices_that_share_a_layer_are_told_apart(style: str) -> None:
-    layout = Layout(2, 2, 2, 4) if style == "pipeline" else Layout(2, 1, 4)
+    layout = ParallelLayout(2, 2, 2, 4) if style == "pipeline" else ParallelLayout(2, 1, 4)
     outcome = play(stuck_in_own_work(style, layout, 3, 2), random.Random(1), lost=0)
     assert (outcome.rank, outcome.quarantined) == (3, {"n2"})
 
 
 @pytest.mark.parametrize(("gpus", "nodes"), [(2, {"n2"}), (1, set())])
 def test_without_marks_at_their_collectives_only_their_node_is_named(gpus: int, nodes: set) -> None:
-    stuck = stuck_in_own_work("fsdp2", Layout(2, 1, 4), 3, gpus)
+    stuck = stuck_in_own_work("fsdp2", ParallelLayout(2, 1, 4), 3, gpus)
     for program in stuck.job.programs:
-        for collective in (one for one in program if one.group):
-            collective.marks.clear()
+        for collective in (operation for operation in program if operation.group):
+            collective.events.clear()
     outcome = play(stuck, random.Random(1), lost=0)
     assert (outcome.rank, outcome.quarantined) == (None, nodes)
     assert "the GPUs of 2 ranks (2-3) are behind" in outcome.explanation
@@ -143,12 +153,12 @@ def test_without_marks_at_their_collectives_only_their_node_is_named(gpus: int, 
 def test_a_device_that_waits_for_its_peer_in_a_layer_is_not_blamed() -> None:
     """Its peer waits for the stage before, and is therefore outside its own work."""
     passed = {0: 4, 1: 4, 2: 2, 3: 3}
-    places = [device_at(rank, one, stage=rank // 2) for rank, one in passed.items()]
+    places = [device_at(rank, count, stage=rank // 2) for rank, count in passed.items()]
     assert last_of(places, places) is None
 
 
 def test_devices_count_only_if_all_have_answered_the_same_twice() -> None:
-    places = [device_at(rank, one) for rank, one in enumerate([4, 3, 4, 4])]
+    places = [device_at(rank, count) for rank, count in enumerate([4, 3, 4, 4])]
     assert last_of(places, places) == LastDevices([1], is_stuck=True)
     assert last_of(places) is None
     assert last_of(places, places[:3]) is None
@@ -164,7 +174,7 @@ def test_a_device_that_waits_for_its_host_is_not_stuck() -> None:
 @pytest.mark.parametrize("place", ["save", "evaluate"])
 def test_rank_zero_that_works_alone_is_no_faulty_node(stacks: bool, place: str) -> None:
     """Its GPU idles and it has not joined. Even past the job's limit its node stays."""
-    outcome = play(stall("ddp", 0, "load", place=place), random.Random(1), stacks=stacks, lost=0)
+    outcome = play(stall("ddp", 0, "load", location=place), random.Random(1), stacks=stacks, lost=0)
     assert outcome.fault == "job.hang"
     assert not outcome.restarted_early and not outcome.quarantined
 
@@ -178,7 +188,9 @@ def test_a_device_that_alone_has_not_completed_is_taken_out_after_the_second_loo
     assert cluster.changes()[-1].subject.rank == 2 and "restart" not in actions(cluster)
     send_counts(cluster, counts)
     cluster.run(10)
-    assert [one.target.node for one in cluster.actions() if one.action == "quarantine"] == ["n3"]
+    assert [
+        action.target.node for action in cluster.actions() if action.action == "quarantine"
+    ] == ["n3"]
 
 
 def test_records_that_move_show_a_job_that_works() -> None:
@@ -205,9 +217,9 @@ def test_numbers_of_sends_and_receives_are_not_compared(
 ) -> None:
     cluster = standing()
     cluster.run(25)
-    for one, (enqueued, completed) in enumerate(counts if is_old_agent else ()):
+    for number, (enqueued, completed) in enumerate(counts if is_old_agent else ()):
         group = {"enqueued": enqueued, "started": -1, "completed": completed, "size": 4}
-        cluster.signal("flight_record", job="j1", rank=one, data={"1": group})
+        cluster.signal("flight_record", job="j1", rank=number, data={"1": group})
     send_counts(cluster, () if is_old_agent else counts, "coalesced")
     cluster.run(15)
     assert cluster.changes("confirmed")[0].subject.rank == rank
@@ -225,7 +237,7 @@ def test_a_host_that_waits_for_its_device_between_steps_is_not_loading(outside, 
         places = [{"ranks": [outside], "activity": activity}]
         cluster.signal("stacks", node=f"n{outside + 1}", job="j1", data={"places": places})
     cluster.run(30)
-    assert [(one.fault, one.subject.rank) for one in cluster.changes("confirmed")] == [
+    assert [(change.fault, change.subject.rank) for change in cluster.changes("confirmed")] == [
         ("job.hang", None)
     ]
 
@@ -239,7 +251,7 @@ def test_a_host_that_stays_between_steps_is_named_where_all_stacks_look_alike() 
         places = [{"ranks": [rank], "activity": "unknown"}]
         cluster.signal("stacks", node=f"n{rank + 1}", job="j1", data={"places": places})
     cluster.run(30)
-    assert [(one.fault, one.subject.rank) for one in cluster.changes("confirmed")] == [
+    assert [(change.fault, change.subject.rank) for change in cluster.changes("confirmed")] == [
         ("job.hang", 2)
     ]
     assert "quarantine" not in actions(cluster)

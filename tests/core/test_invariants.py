@@ -49,9 +49,9 @@ def run(
     head: dict[str, Any], signals: list[dict[str, Any]], policy: Policy | None = None
 ) -> list[dict[str, Any]]:
     fleet = read_header(json.dumps(head).encode(), "trace")
-    ordered = sorted(signals, key=lambda one: one["t"])
+    ordered = sorted(signals, key=lambda signal: signal["t"])
     lines = Lines()
-    stream = read_signals((json.dumps(one).encode() for one in ordered), fleet, "trace")
+    stream = read_signals((json.dumps(signal).encode() for signal in ordered), fleet, "trace")
     return [
         msgspec.to_builtins(lines.line(decision))
         for decision in Replay(fleet, policy or Policy(mode="act")).run(stream)
@@ -149,7 +149,7 @@ noise = st.one_of(
 def test_lost_heartbeats_cause_no_action_while_the_job_makes_steps(
     signals: list[dict[str, Any]],
 ) -> None:
-    lines = run(site(), [one for one in signals if one["node"] in NODES[:5]])
+    lines = run(site(), [signal for signal in signals if signal["node"] in NODES[:5]])
     check(lines)
     assert not TAKES_OUT & {line["action"] for line in lines if line["event"] == "action"}
 
@@ -202,8 +202,8 @@ def test_lost_node_is_confirmed_within_the_bound(
         "value": None,
         "data": {"kernel": False} if kernel_errors else {},
     }
-    others = [one for one in lost if one["node"] != node]
-    quiet = [one for one in more if one["kind"] != "probe"]
+    others = [signal for signal in lost if signal["node"] != node]
+    quiet = [signal for signal in more if signal["kind"] != "probe"]
     peers = [rank for rank in range(5) if NODES[rank] != node][:2]
     errors = [
         {
@@ -309,9 +309,9 @@ def drive(votes: list[tuple[float, Vote]], fleet: Fleet) -> list[tuple[str, str,
         out += council.observe(vote, now)
         last = now
     return sorted(
-        (one.fault, str(one.subject), one.response)
-        for one in out
-        if isinstance(one, IncidentChange) and one.event == "confirmed"
+        (decision.fault, str(decision.subject), decision.response)
+        for decision in out
+        if isinstance(decision, IncidentChange) and decision.event == "confirmed"
     )
 
 
@@ -339,7 +339,9 @@ def test_order_and_duplicates_of_votes_do_not_matter(data: st.DataObject) -> Non
                         )
             while (due := engine.next_deadline()) is not None and due <= now:
                 votes += [
-                    (now, one) for one in engine.advance(now) if isinstance(one, Vote | WitnessView)
+                    (now, decision)
+                    for decision in engine.advance(now)
+                    if isinstance(decision, Vote | WitnessView)
                 ]
     plain = drive(votes, fleet)
     assert [fault for fault, _, _ in plain] == ["node.lost"]
@@ -380,20 +382,20 @@ def test_stalled_witness_does_not_suspect_nodes_for_its_stall(
                     engine.observe(signal, now)
                 waiting = []
                 engine.note_stall(stall, now)
-            decisions = [one for signal in beats for one in engine.observe(signal, now)]
+            decisions = [decision for signal in beats for decision in engine.observe(signal, now)]
             if (due := engine.next_deadline()) is not None and due <= now:
                 decisions += engine.advance(now)
-            for one in decisions:
-                if isinstance(one, Vote | WitnessView):
-                    out += council.observe(one, now)
+            for decided in decisions:
+                if isinstance(decided, Vote | WitnessView):
+                    out += council.observe(decided, now)
         if (due := council.next_deadline()) is not None and due <= now:
             out += council.advance(now)
     lost = {
-        str(one.subject.node): one.t
-        for one in out
-        if isinstance(one, IncidentChange)
-        and one.event == "confirmed"
-        and one.subject.node is not None
+        str(decision.subject.node): decision.t
+        for decision in out
+        if isinstance(decision, IncidentChange)
+        and decision.event == "confirmed"
+        and decision.subject.node is not None
     }
     assert set(lost) == ({"n1"} if death else set())
     if death:
@@ -417,7 +419,7 @@ def test_new_leader_continues_with_the_state_of_the_old_one() -> None:
             for vote in engine.suspicions.votes(165.0)
             for decision in successor.observe(vote, 165.0)
         ]
-    assert not [one for one in again if isinstance(one, Action | IncidentChange)], (
+    assert not [decision for decision in again if isinstance(decision, Action | IncidentChange)], (
         "an successor repeats nothing"
     )
     assert successor.recovery.fence == replay.council.recovery.fence > 0
@@ -431,7 +433,7 @@ def test_decisions_do_not_depend_on_the_hash_seed(tmp_path: Path) -> None:
     ]
     signals += [{"t": 60, "kind": "xid", "node": "n2", "value": 79, "data": {"pci": "0000:3b:00"}}]
     file = tmp_path / "trace.jsonl"
-    file.write_text("\n".join(json.dumps(one) for one in [site(), *signals]))
+    file.write_text("\n".join(json.dumps(record) for record in [site(), *signals]))
     outs = {
         subprocess.run(
             [sys.executable, "-m", "outrider.cli.shell", "replay", "--json", str(file)],

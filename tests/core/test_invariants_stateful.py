@@ -126,16 +126,18 @@ class CoreMachine(RuleBasedStateMachine):
     def one_verdict_per_boot_and_increasing_fences(self) -> None:
         """I3."""
         reported = Counter(
-            (one.fault, one.subject.node, one.details.incarnation, one.incident)
-            for one in self.cluster.changes("confirmed")
-            if one.fault in SILENT
+            (change.fault, change.subject.node, change.details.incarnation, change.incident)
+            for change in self.cluster.changes("confirmed")
+            if change.fault in SILENT
         )
         assert all(count == 1 for count in reported.values())
         assert len({(fault, node) for fault, node, _, _ in reported}) == len(reported), (
             "one lost node was reported as two incidents"
         )
         fences = [
-            one.fence for one in self.cluster.actions() if one.action in TAKES_OUT | {"snapshot"}
+            action.fence
+            for action in self.cluster.actions()
+            if action.action in TAKES_OUT | {"snapshot"}
         ]
         assert fences == sorted(set(fences))
 
@@ -144,7 +146,7 @@ class CoreMachine(RuleBasedStateMachine):
         """I10."""
         actions = self.cluster.actions()
         assert carried_out(actions) == carried_out(actions + actions)
-        late = [one for pair in zip(actions, actions, strict=True) for one in pair]
+        late = [action for pair in zip(actions, actions, strict=True) for action in pair]
         assert carried_out(actions) == carried_out(late)
 
     def teardown(self) -> None:
@@ -162,7 +164,9 @@ class CoreMachine(RuleBasedStateMachine):
             assert set(silence.cases) <= self.down
         silence = SILENT | {"path.broken", "agent.lost"}
         about = {
-            one.subject.node for one in self.cluster.council.open.values() if one.fault in silence
+            incident.subject.node
+            for incident in self.cluster.council.open.values()
+            if incident.fault in silence
         }
         assert about <= self.down
         self.no_working_node_is_taken_out()
@@ -183,13 +187,13 @@ checked = settings(
 def of_nodes(decisions: list[Any]) -> list[tuple[str, str, float]]:
     """Return the confirmed incidents of nodes."""
     reported = [
-        one
-        for one in decisions
-        if isinstance(one, IncidentChange)
-        and one.event == "confirmed"
-        and one.subject.node is not None
+        decision
+        for decision in decisions
+        if isinstance(decision, IncidentChange)
+        and decision.event == "confirmed"
+        and decision.subject.node is not None
     ]
-    return [(one.fault, str(one.subject.node), one.t) for one in reported]
+    return [(change.fault, str(change.subject.node), change.t) for change in reported]
 
 
 @checked
@@ -222,7 +226,9 @@ def test_i4_clocks_of_other_machines_do_not_matter(
                         )
                 if (due := engine.next_deadline()) is not None and due <= now:
                     decisions += engine.advance(now)
-                for vote in (one for one in decisions if isinstance(one, Vote | WitnessView)):
+                for vote in (
+                    decision for decision in decisions if isinstance(decision, Vote | WitnessView)
+                ):
                     out += reported(council.observe(vote, now))
             if (due := council.next_deadline()) is not None and due <= now:
                 out += reported(council.advance(now))
@@ -230,9 +236,9 @@ def test_i4_clocks_of_other_machines_do_not_matter(
 
     def reported(decisions: list[Any]) -> list[tuple[str, str, str, float]]:
         return [
-            (one.event, one.fault, str(one.subject), one.t)
-            for one in decisions
-            if isinstance(one, IncidentChange)
+            (decision.event, decision.fault, str(decision.subject), decision.t)
+            for decision in decisions
+            if isinstance(decision, IncidentChange)
         ]
 
     fleet = Fleet(nodes=tuple(Node(node=name, rack=name) for name in MEMBERS), witnesses=WITNESSES)
@@ -276,7 +282,9 @@ def test_i5_two_stalled_witnesses_of_five_delay_a_verdict_by_at_most_a_time_out(
                 decisions += engine.observe(signal, now)
             if (due := engine.next_deadline()) is not None and due <= now:
                 decisions += engine.advance(now)
-            for vote in (one for one in decisions if isinstance(one, Vote | WitnessView)):
+            for vote in (
+                decision for decision in decisions if isinstance(decision, Vote | WitnessView)
+            ):
                 confirmed += of_nodes(council.observe(vote, now))
         if (due := council.next_deadline()) is not None and due <= now:
             confirmed += of_nodes(council.advance(now))
@@ -308,9 +316,9 @@ def test_i7_delayed_votes_do_not_change_the_verdict(data: st.DataObject, death: 
                         now,
                     )
             while (due := engine.next_deadline()) is not None and due <= now:
-                for one in engine.advance(now):
-                    if isinstance(one, Vote | WitnessView):
-                        votes.append((now, len(votes), one))
+                for decision in engine.advance(now):
+                    if isinstance(decision, Vote | WitnessView):
+                        votes.append((now, len(votes), decision))
     most = data.draw(st.floats(0.0, 4.0))
     delays = data.draw(st.lists(st.floats(0.0, most), min_size=16, max_size=16))
     late = sorted((t + delays[number % 16], number, vote) for t, number, vote in votes)
@@ -319,15 +327,21 @@ def test_i7_delayed_votes_do_not_change_the_verdict(data: st.DataObject, death: 
     for now, _, vote in late:
         while (due := council.next_deadline()) is not None and due <= now:
             reported += [
-                one for one in council.advance(max(due, 0.0)) if isinstance(one, IncidentChange)
+                decision
+                for decision in council.advance(max(due, 0.0))
+                if isinstance(decision, IncidentChange)
             ]
             if council.next_deadline() == due:
                 break
-        reported += [one for one in council.observe(vote, now) if isinstance(one, IncidentChange)]
+        reported += [
+            decision
+            for decision in council.observe(vote, now)
+            if isinstance(decision, IncidentChange)
+        ]
     confirmed = [
-        (one.fault, one.subject.node)
-        for one in reported
-        if one.event == "confirmed" and one.subject.node is not None
+        (change.fault, change.subject.node)
+        for change in reported
+        if change.event == "confirmed" and change.subject.node is not None
     ]
     assert confirmed == ([("node.lost", "n1")] if death else [])
 
@@ -348,7 +362,7 @@ def test_i12_more_evidence_never_weakens_or_delays_the_response(
         start = cluster.now
         cluster.silence(node)
         cluster.stepping = False
-        for kind, after in sorted(evidence, key=lambda one: one[1]):
+        for kind, after in sorted(evidence, key=lambda entry: entry[1]):
             cluster.run(max(0.0, start + after - cluster.now))
             match kind:
                 case "peer_error":
@@ -365,7 +379,10 @@ def test_i12_more_evidence_never_weakens_or_delays_the_response(
                             "probe", node=node, data={"by": by, "answer": "none", "seconds": 0.2}
                         )
         cluster.run(start + 40 - cluster.now)
-        return [(one.t - start, ladder.index(one.response)) for one in cluster.changes("confirmed")]
+        return [
+            (change.t - start, ladder.index(change.response))
+            for change in cluster.changes("confirmed")
+        ]
 
     def height(reported: list[tuple[float, int]], until: float) -> int:
         return max((response for t, response in reported if t <= until), default=0)

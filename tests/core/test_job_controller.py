@@ -11,7 +11,7 @@ from detectors.core.job_states import CAUSE_SECONDS
 from detectors.core.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import FaultRule, Policy, ScopeRule
-from outrider.incidents import Lifecycle, OperatorEvent, StandstillChange
+from outrider.incidents import Lifecycle, OperatorEvent, OutageChange
 
 
 def running(spares=2, **policy):
@@ -25,7 +25,11 @@ def condition(cluster):
 
 
 def restarts(cluster):
-    return [one for one in cluster.actions() if one.action == "restart" and one.is_carried_out]
+    return [
+        action
+        for action in cluster.actions()
+        if action.action == "restart" and action.is_carried_out
+    ]
 
 
 def moves(cluster):
@@ -109,7 +113,7 @@ def test_a_node_that_keeps_its_failure_is_left_and_named_but_not_drained():
     cluster.run(90)
     (named,) = cluster.council.open.values()
     assert (named.fault, named.nodes) == ("node.repeated_failures", ["n2"])
-    assert not [one for one in cluster.actions() if one.action in ("drain", "quarantine")]
+    assert not [action for action in cluster.actions() if action.action in ("drain", "quarantine")]
 
 
 def test_a_failure_that_follows_the_ranks_names_the_program():
@@ -120,7 +124,8 @@ def test_a_failure_that_follows_the_ranks_names_the_program():
     cluster.run(2)
     assert moves(cluster) == {}
     assert any(
-        "the program is the likely" in one.explanation for one in cluster.council.open.values()
+        "the program is the likely" in incident.explanation
+        for incident in cluster.council.open.values()
     )
 
 
@@ -247,9 +252,13 @@ def test_attempts_that_fail_before_a_step_belong_to_the_first_incident():
         if condition(cluster).state is not Lifecycle.FAILED:
             start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
     first, *later = cluster.council.open.values()
-    assert [one.details.outage for one in later] == [first.id] * 2
-    pages = [one for one in cluster.out if isinstance(one, StandstillChange) and one.pages]
-    assert [(one.incident, one.standstill.reason_code) for one in pages] == [
+    assert [incident.details.outage for incident in later] == [first.id] * 2
+    pages = [
+        decision
+        for decision in cluster.out
+        if isinstance(decision, OutageChange) and decision.pages
+    ]
+    assert [(change.incident, change.standstill.reason_code) for change in pages] == [
         (first.id, "crash_loop")
     ]
 
@@ -296,7 +305,7 @@ def test_the_late_answer_about_an_earlier_submission_does_not_end_the_next():
     cluster.result(restarts(cluster)[-1], "done", result="job_over")
     cluster.kill(0)
     cluster.run(2)
-    assert [one.target.launch for one in restarts(cluster)] == ["7", "8"]
+    assert [action.target.launch for action in restarts(cluster)] == ["7", "8"]
 
 
 def test_a_node_that_fails_during_a_pause_is_taken_out_after_it():
@@ -477,7 +486,7 @@ def test_a_job_that_is_cancelled_while_it_is_down_is_given_up_until_an_operator_
     scheduler_says(cluster, "cancelled")
     assert not cluster.council.open and job_state(cluster).is_inactive
     assert "cancelled" in cluster.changes("resolved")[-1].explanation
-    assert [change for change in cluster.out if isinstance(change, StandstillChange)][-1].t > 12
+    assert [change for change in cluster.out if isinstance(change, OutageChange)][-1].t > 12
     scheduler_says(cluster)
     assert condition(cluster).reason_code == "cancelled"
     cluster.command("restart", "j1")
@@ -657,7 +666,7 @@ def test_a_job_whose_fault_only_pages_is_shown_with_that_fault():
 def at_its_limit(**policy):
     """Return a cluster whose job trains, and has used up its restarts."""
     cluster = running(job_restarts_max=1, **policy)
-    cluster.council.recovery.guard.count(["j1"], [], cluster.now)
+    cluster.council.recovery.limiter.count(["j1"], [], cluster.now)
     return cluster
 
 

@@ -9,8 +9,8 @@ from detectors.core.job_states import (
     PARTIAL_SECONDS,
     SLOW_START_SECONDS,
     TEARDOWN_SECONDS,
+    ControllerStep,
     JobFacts,
-    Step,
     WantedRestart,
     derive,
     is_outage,
@@ -205,7 +205,7 @@ def test_the_facts_give_the_state_with_its_reason_and_limit(case):
     condition, step = derive(replace(BASE, **facts))
     assert [condition.state, condition.reason_code, condition.until] == expected
     assert (condition.launch, condition.attempt, condition.since) == ("7", 2, SINCE)
-    assert step is Step.NOTHING
+    assert step is ControllerStep.NOTHING
     assert isinstance(condition.advice, str) and bool(condition.why) == bool(condition.reason_code)
     needs_a_person = condition.state in ("failed", "suspended", "queued", "stalled", "finishing")
     assert condition.advice or not needs_a_person
@@ -230,7 +230,7 @@ def test_a_wanted_restart_is_ordered_if_something_has_changed(case):
     assert (condition.state, condition.reason_code, step) == (
         "recovering",
         "restarting",
-        Step.RESTART,
+        ControllerStep.RESTART,
     )
     assert condition.why
 
@@ -238,8 +238,12 @@ def test_a_wanted_restart_is_ordered_if_something_has_changed(case):
 def test_a_job_that_its_scheduler_has_cancelled_is_given_up_once_and_never_restarted():
     facts = replace(BASE, **DOWN | wanted() | scheduler("cancelled"))
     condition, step = derive(facts)
-    assert (condition.state, condition.reason_code, step) == ("finished", "cancelled", Step.GIVE_UP)
-    assert derive(replace(facts, is_given_up=True)) == (condition, Step.NOTHING)
+    assert (condition.state, condition.reason_code, step) == (
+        "finished",
+        "cancelled",
+        ControllerStep.GIVE_UP,
+    )
+    assert derive(replace(facts, is_given_up=True)) == (condition, ControllerStep.NOTHING)
 
 
 def test_a_state_that_outlasts_its_limit_is_failed_and_keeps_its_reason():

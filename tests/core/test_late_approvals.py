@@ -18,7 +18,7 @@ def restarted_in_place(default: str) -> Cluster:
     cluster.submit("7", attempt=2)
     cluster.stepping = True
     cluster.run(10.0)
-    assert [one.fault for one in cluster.council.open.values()] == ["gpu.ecc_uncontained"]
+    assert [incident.fault for incident in cluster.council.open.values()] == ["gpu.ecc_uncontained"]
     return cluster
 
 
@@ -29,7 +29,7 @@ def test_approval_moves_the_new_attempt(by_operator: bool) -> None:
         event = OperatorEvent(kind="approve", target=next(iter(cluster.council.open)))
         cluster._deliver(cluster.council.observe(event, cluster.now))
     cluster.run(1.0 if by_operator else 10.0)
-    done = {one.action: one for one in cluster.actions() if one.is_carried_out}
+    done = {action.action: action for action in cluster.actions() if action.is_carried_out}
     assert done["quarantine"].node == "n2"
     assert done["restart"].target.attempt == 2
 

@@ -17,9 +17,9 @@ def launched(**settings: float) -> Cluster:
 def restarts(cluster: Cluster) -> list[list[tuple[str, str | None]]]:
     """Return the nodes that each ordered restart replaces."""
     return [
-        [(item.from_, item.to) for item in one.replace]
-        for one in cluster.actions()
-        if one.action == "restart"
+        [(item.from_, item.to) for item in action.replace]
+        for action in cluster.actions()
+        if action.action == "restart"
     ]
 
 
@@ -107,6 +107,10 @@ def test_attempt_that_begins_on_a_gpu_that_failed_during_the_restart_leaves_it(
         cluster.signal("job", job="j1", value=2, data={"launcher": True, "slots": slots})
         cluster.run(2.0)
     of_second = [
-        one for one in cluster.actions() if one.action == "restart" and one.target.attempt == 2
+        action
+        for action in cluster.actions()
+        if action.action == "restart" and action.target.attempt == 2
     ]
-    assert [[(item.from_, item.to) for item in one.replace] for one in of_second] == second_restart
+    assert [
+        [(item.from_, item.to) for item in action.replace] for action in of_second
+    ] == second_restart

@@ -33,6 +33,8 @@ def test_a_restore_is_compared_with_the_snapshots_of_earlier_attempts(reports, i
             Signal(t=now, kind="snapshot", job="j1", rank=rank, value=step, data=data), now
         )
     found = {
-        one.fault for one in engine.suspicions.by_key.values() if one.verdict is Verdict.FAULTY
+        suspicion.fault
+        for suspicion in engine.suspicions.by_key.values()
+        if suspicion.verdict is Verdict.FAULTY
     }
     assert found == ({"job.resume_mismatch"} if is_mismatch else set())

@@ -33,7 +33,7 @@ def fail(cluster, error_of, orders):
 
 
 def restarts(cluster):
-    return sum(one.action == "restart" for one in cluster.actions())
+    return sum(action.action == "restart" for action in cluster.actions())
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_one_incident_whichever_ranks_are_heard_first(cluster, firsts, error, fa
     fail(cluster, lambda _: error, orders)
     assert cluster.confirmed() == [fault] and restarts(cluster) == restarted
     for engine in cluster.engines.values():
-        faults = [one.fault for one in engine.suspicions.by_key.values()]
+        faults = [suspicion.fault for suspicion in engine.suspicions.by_key.values()]
         assert faults == [fault] * (NAMED_RANKS_MAX + 1)
 
 
@@ -61,7 +61,9 @@ def test_a_rank_with_another_error_is_still_named(cluster):
     )
     for engine in cluster.engines.values():
         suspected = engine.suspicions.by_key.values()
-        assert [one.subject.rank for one in suspected if one.fault == "job.oom"] == [0]
+        assert [
+            suspicion.subject.rank for suspicion in suspected if suspicion.fault == "job.oom"
+        ] == [0]
 
 
 def test_ranks_that_block_together_have_their_job_judged_once(cluster, monkeypatch):

@@ -106,10 +106,18 @@ class LeaderDriver:
         )
 
     def actions(self, *names: str) -> list[Action]:
-        return [one for one in self.out if isinstance(one, Action) and one.action in names]
+        return [
+            decision
+            for decision in self.out
+            if isinstance(decision, Action) and decision.action in names
+        ]
 
     def events(self) -> list[tuple[str, str]]:
-        return [(one.event, one.fault) for one in self.out if isinstance(one, IncidentChange)]
+        return [
+            (decision.event, decision.fault)
+            for decision in self.out
+            if isinstance(decision, IncidentChange)
+        ]
 
     @property
     def incident(self) -> str:
@@ -156,7 +164,7 @@ def test_next_leader_opens_an_incident_for_a_suspicion_that_returns(late: bool) 
     if not late:
         driver.change_leader()
         assert driver.out == []
-    assert [one.fault for one in driver.council.open.values()] == ["job.hang"]
+    assert [incident.fault for incident in driver.council.open.values()] == ["job.hang"]
 
 
 def test_next_leader_closes_a_suspicion_without_votes() -> None:
@@ -164,7 +172,7 @@ def test_next_leader_closes_a_suspicion_without_votes() -> None:
     driver.council.observe_votes(
         [replace(vote, decisive=False, details=VoteDetails()) for vote in _cast(driver)], driver.now
     )
-    assert [one.state.value for one in driver.council.open.values()] == ["suspected"]
+    assert [incident.state.value for incident in driver.council.open.values()] == ["suspected"]
     driver.now += 30.0
     driver.change_leader(votes=False)
     assert driver.events() == [("refuted", "job.hang")] and not driver.council.open
@@ -322,7 +330,7 @@ def test_incident_ids_are_not_reused() -> None:
     successor = Council(FLEET, driver.policy, WITNESSES, fence=9)
     successor.restore({**memory, "incidents": [], "past": [name], "doubted": {}})
     successor.observe_votes(list(driver.votes.values()), 5000.0)
-    assert [one.fault for one in successor.open.values()] == [
+    assert [incident.fault for incident in successor.open.values()] == [
         "job.hang"
     ] and name not in successor.open
 

@@ -28,7 +28,7 @@ def pause(cluster: Cluster, seconds: float) -> list[str]:
     """Let the job stand; return all actions so far."""
     cluster.stepping = False
     cluster.run(seconds)
-    return [one.action for one in cluster.actions()]
+    return [action.action for action in cluster.actions()]
 
 
 @pytest.fixture

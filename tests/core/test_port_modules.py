@@ -32,7 +32,7 @@ def test_module_alarm_degrades_the_nic_until_it_is_cleared() -> None:
     assert {action.action for action in cluster.actions()} <= {"page"}
     cluster.signal("port_counters", node="n2", nic="mlx5_1", port="1", data={"module_alarms": []})
     cluster.run(60.0)
-    assert [one.fault for one in cluster.changes("resolved")] == ["nic.degraded"]
+    assert [change.fault for change in cluster.changes("resolved")] == ["nic.degraded"]
 
 
 def _hot(cluster: Cluster, *alarms: str) -> None:
@@ -56,11 +56,11 @@ def test_one_healthy_property_does_not_clear_another_alarm(first: str) -> None:
     _hot(cluster, "temperature_high_alarm") if first == "module" else _rate(cluster, 200.0)
     for _ in range(3):
         _rate(cluster, 400.0) if first == "module" else _hot(cluster)
-    assert [one.fault for one in cluster.changes("confirmed")] == ["nic.degraded"]
+    assert [change.fault for change in cluster.changes("confirmed")] == ["nic.degraded"]
     assert cluster.changes("resolved") == []
     _hot(cluster) if first == "module" else _rate(cluster, 400.0)
     cluster.run(60.0)
-    assert [one.fault for one in cluster.changes("resolved")] == ["nic.degraded"]
+    assert [change.fault for change in cluster.changes("resolved")] == ["nic.degraded"]
 
 
 def test_module_alarm_does_not_count_as_a_reading_of_counters() -> None:
@@ -171,4 +171,4 @@ def test_incidents_of_ports_give_way_to_their_leaf_in_a_fixed_order(names: tuple
         for name in names:
             data = {"link_error_recovery": 5 * reading}
             cluster.signal("port_counters", node=name, nic="mlx5_0", port="1", data=data)
-    assert [one.subject.node for one in cluster.changes("resolved")] == list(names[:2])
+    assert [change.subject.node for change in cluster.changes("resolved")] == list(names[:2])

@@ -8,12 +8,12 @@ def cluster(leaf_of: dict[str, str]) -> Cluster:
     """Return a cluster with two rails; `leaf_of`: node -> leaf of its first rail."""
     fleet = small_fleet(nodes=6)
     nics = {
-        one.node: {"a": leaf_of.get(one.node, f"own-{one.node}"), "b": "other"}
-        for one in fleet.nodes
+        node.node: {"a": leaf_of.get(node.node, f"own-{node.node}"), "b": "other"}
+        for node in fleet.nodes
     }
     nodes = tuple(
-        Node(node=one.node, rack=one.rack, gpus=1, address=one.address, nics=nics[one.node])
-        for one in fleet.nodes
+        Node(node=node.node, rack=node.rack, gpus=1, address=node.address, nics=nics[node.node])
+        for node in fleet.nodes
     )
     made = Cluster(
         fleet=Fleet(nodes=nodes, jobs=fleet.jobs, witnesses=fleet.witnesses, spares=fleet.spares)
@@ -31,9 +31,9 @@ def go_dark(made: Cluster, *nodes: str, apart: float = 0.3) -> None:
 
 def paged(made: Cluster) -> list[tuple[str, dict[str, int | str]]]:
     return [
-        (one.fault, one.subject.names())
-        for one in made.changes("confirmed")
-        if one.fault != "job.hang" and one.response != "watch"
+        (change.fault, change.subject.names())
+        for change in made.changes("confirmed")
+        if change.fault != "job.hang" and change.response != "watch"
     ]
 
 
@@ -42,7 +42,7 @@ def test_both_ports_of_a_leaf_with_two_are_explained_by_the_leaf() -> None:
     go_dark(made, "n1", "n2")
     made.run(90)
     assert paged(made) == [("switch.down", {"switch": "leaf"})]
-    assert "quarantine" not in {one.action for one in made.actions()}
+    assert "quarantine" not in {action.action for action in made.actions()}
 
 
 def test_one_of_two_ports_fails_by_itself() -> None:
@@ -73,4 +73,6 @@ def test_incident_of_a_leaf_ends_when_its_ports_are_up() -> None:
     for node in ("n1", "n2"):
         made.signal("link", node=node, nic="a", port=1, data={"state": "up"})
     made.run(5)
-    assert [one.event for one in made.changes() if one.fault == "switch.down"][-1] == "resolved"
+    assert [change.event for change in made.changes() if change.fault == "switch.down"][
+        -1
+    ] == "resolved"

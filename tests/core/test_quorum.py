@@ -117,14 +117,16 @@ def test_quorum_agrees_with_the_reference_implementation(
 ) -> None:
     quorum, ballot = Quorum(NAMES[:size]), Ballot("node.lost|node=n1|b", 0.0)
     views: dict[str, tuple[float, list[str]]] = {}
-    for witness, verdict, sure, decisive, layers, at in sorted(reported, key=lambda one: one[-1]):
+    for witness, verdict, sure, decisive, layers, at in sorted(
+        reported, key=lambda entry: entry[-1]
+    ):
         if witness in NAMES[:size]:
             ballot.votes[witness] = (vote(witness, verdict, sure, silence, decisive, layers), at)
-    for witness, is_quiet, at in sorted(seen, key=lambda one: one[-1]):
+    for witness, is_quiet, at in sorted(seen, key=lambda entry: entry[-1]):
         if witness in NAMES[:size]:
             quorum.add_view(view(witness, ["n1"] if is_quiet else []), at)
             views[witness] = (at, ["n1"] if is_quiet else [])
-    now = max([later, *(one[-1] for one in reported), *(one[-1] for one in seen)])
+    now = max([later, *(entry[-1] for entry in reported), *(entry[-1] for entry in seen)])
     assert quorum.tally(ballot, now).outcome is reference(size, ballot, views, now)
 
 
@@ -171,8 +173,8 @@ def test_minority_cannot_raise_the_response(size: int, asked: list[str], decisiv
     ladder = ("watch", "page", "restart")
     quorum, ballot = Quorum(NAMES[:size]), Ballot("node.lost|node=n1|b", 0.0)
     for witness, response in zip(NAMES[:size], asked, strict=False):
-        one = vote(witness, Verdict.FAULTY, True, False, decisive=decisive, layers=2)
-        ballot.votes[witness] = (replace(one, response=response), 0.0)
+        cast = vote(witness, Verdict.FAULTY, True, False, decisive=decisive, layers=2)
+        ballot.votes[witness] = (replace(cast, response=response), 0.0)
     tally = quorum.tally(ballot, 1.0)
     assert tally.outcome is VoteOutcome.CONFIRMED and tally.newest is not None
     behind = sum(
@@ -331,7 +333,7 @@ def test_a_witness_that_delimits_a_silent_group_differently_does_not_veto():
 def test_a_witness_hears_a_node_only_if_its_view_leaves_no_doubt(change, hears):
     quorum = Quorum(NAMES[:3])
     quorum.add_view(replace(view("w1", []), **change), 2.0)
-    assert quorum.hears("w1", "n1", 1.0) is hears
+    assert quorum.receives_heartbeats("w1", "n1", 1.0) is hears
 
 
 @pytest.mark.parametrize(
@@ -342,7 +344,7 @@ def test_nodes_are_heard_if_a_majority_has_lately_heard_more_than_half(quiet, no
     quorum = Quorum(NAMES[:3])
     quorum.add_view(view("w1", []), 100.0)
     quorum.add_view(view("w2", quiet), 100.0)
-    assert quorum.most_hear(["n1", "n2", "n3", "n4"], now) is expected
+    assert quorum.majority_receives_heartbeats(["n1", "n2", "n3", "n4"], now) is expected
 
 
 # --- faults of witnesses ---
@@ -380,7 +382,7 @@ def test_a_new_leader_notices_the_loss_of_a_witness_that_it_has_never_heard():
     quorum.add_view(view("w1", []), 100.0)
     quorum.expect({"w1", "w3"}, 100.0)
     assert quorum.is_up("w1", 100.0) and not quorum.is_up("w3", 100.0)
-    assert not quorum.hears("w3", "n1", 0.0)
+    assert not quorum.receives_heartbeats("w3", "n1", 0.0)
     assert witness_faults(quorum, 105.0, w1=0, w2=0)["w3"] is None
     assert witness_faults(quorum, 115.0, w1=0, w2=0)["w3"] == "monitor.witness_lost"
 

@@ -25,7 +25,11 @@ def suspected(rounds: list[list[Fields]], **settings: Any) -> set[str]:
             engine.observe(Signal(t=now, **fields), now)
         engine.advance(now + 1.5)
     found = engine.suspicions.by_key.values()
-    return {f"{one.fault} {one.response}" for one in found if one.verdict is Verdict.FAULTY}
+    return {
+        f"{suspicion.fault} {suspicion.response}"
+        for suspicion in found
+        if suspicion.verdict is Verdict.FAULTY
+    }
 
 
 def gpus(**odd: float) -> list[list[Fields]]:

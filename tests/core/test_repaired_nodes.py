@@ -53,14 +53,14 @@ def confirmed_faults(*, released: bool) -> list[str]:
     if released:
         repaired = Signal(t=15.0, kind="maintenance", node="n2", value="off", source="operator")
         command = Signal(t=15.0, kind="release", value="n2", source="operator", data={"who": "a"})
-        signals = sorted([*signals, repaired, command], key=lambda one: one.t)
+        signals = sorted([*signals, repaired, command], key=lambda signal: signal.t)
     replay = Replay(fleet, Policy(mode="act"))
-    decisions = [one for signal in signals for one in replay.feed(signal)]
+    decisions = [decision for signal in signals for decision in replay.feed(signal)]
     decisions += replay.finish()
     return [
-        one.fault
-        for one in decisions
-        if isinstance(one, IncidentChange) and one.event == "confirmed"
+        decision.fault
+        for decision in decisions
+        if isinstance(decision, IncidentChange) and decision.event == "confirmed"
     ]
 
 
@@ -93,7 +93,7 @@ def lose(cluster: Cluster, node: str, *, slots: list[str]) -> Action:
     cluster.silence(node)
     cluster.stepping = False
     cluster.run(40)
-    restart = next(one for one in reversed(cluster.actions()) if one.action == "restart")
+    restart = next(action for action in reversed(cluster.actions()) if action.action == "restart")
     cluster.attempt += 1
     data = {"slots": [[name, 0] for name in slots]}
     cluster.signal("job", job="j1", value=cluster.attempt, data=data)

@@ -19,7 +19,7 @@ def running(**policy: Any) -> Cluster:
 
 
 def actions(cluster: Cluster, name: str) -> list[Action]:
-    return [one for one in cluster.actions() if one.action == name]
+    return [action for action in cluster.actions() if action.action == name]
 
 
 def command(cluster: Cluster, kind: Any, target: str = "") -> None:
@@ -91,7 +91,7 @@ def test_a_repair_follows_the_end_of_a_pause() -> None:
     leave(cluster)
     command(cluster, "resume")
     cluster.run(3)
-    assert [one.is_carried_out for one in actions(cluster, "repair")] == [False, True]
+    assert [action.is_carried_out for action in actions(cluster, "repair")] == [False, True]
 
 
 def test_the_reboot_of_a_repair_is_not_a_new_fault() -> None:
@@ -119,8 +119,8 @@ def test_a_report_alone_pages_and_ends_with_the_report() -> None:
     cluster = running()
     for value in ("failed", "failed", "ok"):
         report(cluster, "n2", value)
-    assert [one.action for one in cluster.actions()] == ["page"]
-    assert [one.fault for one in cluster.changes("resolved")] == ["node.reported"]
+    assert [action.action for action in cluster.actions()] == ["page"]
+    assert [change.fault for change in cluster.changes("resolved")] == ["node.reported"]
 
 
 @pytest.mark.parametrize(("value", "moved"), [("failed", ["n2"]), ("warning", [])])
@@ -149,7 +149,9 @@ def test_a_reported_node_is_not_a_spare_and_a_report_joins_our_own_incident() ->
     cluster.signal("xid", node="n2", gpu=0, value=79)
     cluster.run(3)
     assert [item.to for item in actions(cluster, "restart")[0].replace] == ["n6"]
-    (incident,) = [one for one in cluster.council.open.values() if one.nodes == ["n2"]]
+    (incident,) = [
+        incident for incident in cluster.council.open.values() if incident.nodes == ["n2"]
+    ]
     assert {piece.kind for piece in incident.evidence} == {"xid", "node_report"}
 
 
@@ -163,7 +165,7 @@ def test_an_operators_restart_is_one_incident_that_ends_with_the_next_step(mode:
     cluster.submit("", 2)
     cluster.stepping = True
     cluster.run(5)
-    done = [(one.action, one.refused) for one in cluster.actions()]
+    done = [(action.action, action.refused) for action in cluster.actions()]
     assert done == [("snapshot", None), ("restart", None)]
     assert cluster.confirmed() == ["job.planned_stop"] and not cluster.council.open
 
@@ -173,7 +175,7 @@ def test_a_refused_restart_does_not_follow_later() -> None:
     for kind in ("pause", "restart", "resume"):
         command(cluster, kind, "j1")
     cluster.run(5)
-    assert not any(one.is_carried_out for one in cluster.actions())
+    assert not any(action.is_carried_out for action in cluster.actions())
 
 
 def test_a_release_is_not_called_a_reboot() -> None:

@@ -13,7 +13,7 @@ from detectors.core.state import ClusterState
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Replace, open_incident
-from outrider.protocol.wire import Placement, ReplayPlan
+from outrider.protocol.wire import Placement, RerunPlan
 from outrider.recovery.failure_record import FailureRecord, NodeFailure
 from outrider.signals import Subject
 
@@ -73,13 +73,13 @@ def lost(node, **details):
 
 
 def replay_on(node):
-    return incident("job.loss_nan", replay=ReplayPlan(first=5, last=6, earliest=0, node=node))
+    return incident("job.loss_nan", replay=RerunPlan(first=5, last=6, earliest=0, node=node))
 
 
 def test_all_slots_of_a_faulty_node_move_to_one_spare():
     plan = Site().plan(lost("n1"))
     assert plan.replace == tuple(Replace(slot=slot, from_="n1", to="s1") for slot in (0, 1))
-    assert (plan.rule, plan.placement, plan.replay, plan.checked) == ("newest", None, None, ())
+    assert (plan.rule, plan.placement, plan.rerun, plan.checked) == ("newest", None, None, ())
 
 
 def test_the_nodes_of_earlier_causes_are_left_too_unless_they_were_released():
@@ -152,7 +152,7 @@ def test_the_node_of_a_replay_is_left_only_for_a_spare(spares, moves):
     site = Site(spares)
     cause = replay_on("n2")
     assert site.moves(cause) == moves
-    assert (site.plan(cause).replay, site.plan(cause).placement) == (cause.details.replay, None)
+    assert (site.plan(cause).rerun, site.plan(cause).placement) == (cause.details.replay, None)
 
 
 @pytest.mark.parametrize(
@@ -247,7 +247,7 @@ RANK = Subject(job="j1", rank=0)
         (incident("job.loss_nan", RANK, exit_code=1), "last_good"),
         (incident("gpu.sdc"), "last_good"),
         (incident("gpu.sdc", RANK, exit_code=1), "newest"),
-        (incident(replay=ReplayPlan(first=5, last=6, earliest=0)), "last_good"),
+        (incident(replay=RerunPlan(first=5, last=6, earliest=0)), "last_good"),
     ],
 )
 def test_a_job_whose_state_may_be_corrupted_resumes_from_before_the_fault(cause, rule):

@@ -17,7 +17,7 @@ RESTARTS = st.lists(
     ),
     min_size=1,
     max_size=4,
-).map(lambda restarts: sorted(restarts, key=lambda one: one[1]))
+).map(lambda restarts: sorted(restarts, key=lambda restart: restart[1]))
 Restarts = list[tuple[list[str], float]]
 
 
@@ -35,13 +35,13 @@ def run_with_restarts(cluster: Cluster, restarts: Restarts, fault_t: float, unti
 def test_a_lost_node_is_confirmed(restarts: Restarts, has_job: bool) -> None:
     cluster = Cluster()
     cluster.run(10.0)
-    early = [one for one in restarts if one[1] < 0]
+    early = [restart for restart in restarts if restart[1] < 0]
     run_with_restarts(cluster, early, 13.0, 0.0)
     node = "n2" if has_job else "n5"
     cluster.silence(node)
     cluster.stepping = not has_job
     # A silence that no one saw the beginning of counts from the restart.
-    late = [one for one in restarts if one[1] >= 0]
+    late = [restart for restart in restarts if restart[1] >= 0]
     run_with_restarts(cluster, late, 13.0, max([0.0, *(at for _, at in late)]) + 38.0)
     assert cluster.confirmed().count("node.lost") == 1
     assert {change.subject.node for change in cluster.changes("confirmed")} == {node}
@@ -111,7 +111,9 @@ def test_a_restart_does_not_count_as_a_heartbeat_of_a_lost_node() -> None:
     cluster.council.restore(stored)
     cluster.restart(*WITNESSES)
     cluster.run(60.0)
-    assert not [one for one in cluster.changes("resolved") if "heartbeats again" in one.explanation]
+    assert not [
+        change for change in cluster.changes("resolved") if "heartbeats again" in change.explanation
+    ]
 
 
 def test_a_witness_without_memory_does_not_veto() -> None:

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from support.votes import make_vote
 
-from detectors.core.action_limits import Guard
+from detectors.core.action_limits import ActionLimiter
 from detectors.core.council import Council
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
@@ -99,22 +99,22 @@ class CouncilDriver:
 
     def actions(self, *names: str) -> list[Action]:
         return [
-            one
-            for one in self.out
-            if isinstance(one, Action) and one.action in (names or TAKES_OUT)
+            decision
+            for decision in self.out
+            if isinstance(decision, Action) and decision.action in (names or TAKES_OUT)
         ]
 
     def executed(self, *names: str) -> list[Action]:
-        return [one for one in self.actions(*names) if one.refused is None]
+        return [action for action in self.actions(*names) if action.refused is None]
 
     def refused(self, *names: str) -> list[Action]:
-        return [one for one in self.actions(*names) if one.refused is not None]
+        return [action for action in self.actions(*names) if action.refused is not None]
 
     def incident(self, node: str) -> str:
         return next(
-            one.incident
-            for one in self.out
-            if isinstance(one, IncidentChange) and one.subject.node == node
+            decision.incident
+            for decision in self.out
+            if isinstance(decision, IncidentChange) and decision.subject.node == node
         )
 
 
@@ -272,7 +272,7 @@ def test_false_alarm_records_the_operator_and_the_reason_once(reason: str, recor
     driver = CouncilDriver(mode="observe")
     driver.vote_faulty("n0")
     driver.command("false_alarm", driver.incident("n0"), reason)
-    closed = [one for one in driver.out if isinstance(one, IncidentChange)][-1]
+    closed = [decision for decision in driver.out if isinstance(decision, IncidentChange)][-1]
     assert closed.explanation.endswith(f"resolved: {recorded}")
 
 
@@ -340,18 +340,18 @@ def test_release_of_a_node_is_ordered_after_its_quarantine() -> None:
     assert release.incident == quarantine.incident
     assert "ann: because" in release.reason
     driver.command("release", "n7")
-    assert [(one.node, one.incident) for one in driver.actions("release")][1:] == [("n7", "")], (
-        "n7 has no incident"
-    )
+    assert [(action.node, action.incident) for action in driver.actions("release")][1:] == [
+        ("n7", "")
+    ], "n7 has no incident"
     driver = CouncilDriver(a_fleet(10, spares=1), brake_nodes=100)
     for number in range(2):
         driver.vote_faulty("n9", incarnation=f"b{number}")
         driver.wait(60.0)
         driver.command("release", "n9")
     story = [
-        (one.action, one.fence)
-        for one in driver.actions("quarantine", "release")
-        if one.node == "n9"
+        (action.action, action.fence)
+        for action in driver.actions("quarantine", "release")
+        if action.node == "n9"
     ]
     assert [name for name, _ in story] == ["quarantine", "release"] * 2
     assert [fence for _, fence in story] == sorted({fence for _, fence in story}), (
@@ -382,11 +382,11 @@ def restart_refusal(guard, now=0.0):
 
 def test_the_most_careful_of_the_modes_of_site_and_job_applies():
     policy = msgspec.convert({"mode": "act", "jobs": {"j1": {"mode": "observe"}}}, Policy)
-    assert restart_refusal(Guard(policy)).startswith("mode observe")
+    assert restart_refusal(ActionLimiter(policy)).startswith("mode observe")
 
 
 def test_the_restart_after_the_last_allowed_one_is_refused():
-    guard = Guard(Policy(mode="act", job_restarts_max=2))
+    guard = ActionLimiter(Policy(mode="act", job_restarts_max=2))
     for now in (1.0, 2.0):
         assert restart_refusal(guard, now) is None
         guard.count(["j1"], ["n1"], now)
@@ -394,6 +394,6 @@ def test_the_restart_after_the_last_allowed_one_is_refused():
 
 
 def test_a_pause_holds_under_the_next_leader():
-    successor = Guard(Policy(mode="act"))
-    successor.restore(Guard(Policy(mode="act"), paused=True).snapshot())
+    successor = ActionLimiter(Policy(mode="act"))
+    successor.restore(ActionLimiter(Policy(mode="act"), paused=True).snapshot())
     assert restart_refusal(successor).startswith("paused")

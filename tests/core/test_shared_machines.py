@@ -64,7 +64,7 @@ def test_refused_restart_does_not_count_against_the_limit() -> None:
     report_job(driver, "A", 2, ("n0", 0), ("n8", 0))
     driver.vote_faulty("n0")
     assert restarted(driver) == ["A", "B"], "A has reached its limit"
-    guard = driver.council.recovery.guard
+    guard = driver.council.recovery.limiter
     assert {job: len(times) for job, times in guard.restarts.items()} == {"A": 1, "B": 1}
 
 
@@ -130,7 +130,7 @@ def test_the_pool_keeps_its_size_whichever_nodes_fail_and_come_back(seed: int) -
         elif out:
             node, incident = out.pop(chance.randrange(len(out)))
             spares.refill(node, incident)
-            spares.give_back(node)
+            spares.end_claim(node)
 
 
 def test_the_pool_does_not_grow_when_the_spare_is_released_too() -> None:

@@ -21,7 +21,7 @@ def frozen(policy, answer, *, step_s=0.5, fleet=None, after=20.0):
 
 
 def restarts(cluster):
-    return [one for one in cluster.actions() if one.action == "restart"]
+    return [action for action in cluster.actions() if action.action == "restart"]
 
 
 @pytest.mark.parametrize("step_s", [0.5, 5.0])

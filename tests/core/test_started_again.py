@@ -34,7 +34,9 @@ def lose_gpu(cluster: Cluster, node: str) -> None:
 
 
 def targets(cluster: Cluster, action: str) -> list:
-    return [one.target for one in cluster.actions() if one.action == action and not one.refused]
+    return [
+        order.target for order in cluster.actions() if order.action == action and not order.refused
+    ]
 
 
 def test_a_rank_that_steps_after_its_reported_exit_is_asked_for_the_snapshot() -> None:
@@ -84,7 +86,9 @@ def test_a_resumed_job_is_restarted_after_a_fault(attempts_before: int, exits_ar
     describe(cluster, 1, fence=attempts_before + 1)
     cluster.run(10.0)
     lose_gpu(cluster, "n2")
-    assert [(one.attempt, one.launch) for one in targets(cluster, "restart")] == [(1, "uid")]
+    assert [(action.attempt, action.launch) for action in targets(cluster, "restart")] == [
+        (1, "uid")
+    ]
     describe(cluster, 2, fence=10**6, second_node="n5")
     cluster.run(5.0)
     assert not cluster.council.open

@@ -54,10 +54,10 @@ def test_a_file_server_that_hangs_for_all_nodes_is_one_incident_until_it_answers
 def test_a_fault_of_every_node_orders_few_snapshots_and_one_before_each_restart():
     site = StormSite(100)
     site.play(STORMS["NVLinks fail"])
-    ordered = [one for one in site.actions if one.refused is None]
-    snapshots = {one.decision_id for one in ordered if one.action == "snapshot"}
-    restarts = [one for one in ordered if one.action == "restart"]
-    assert restarts and all(snapshots.intersection(one.after) for one in restarts)
+    ordered = [action for action in site.actions if action.refused is None]
+    snapshots = {action.decision_id for action in ordered if action.action == "snapshot"}
+    restarts = [action for action in ordered if action.action == "restart"]
+    assert restarts and all(snapshots.intersection(action.after) for action in restarts)
     assert len(snapshots) <= 8 + len(restarts) < 20
 
 
@@ -67,7 +67,7 @@ def test_the_snapshot_after_one_nodes_xid_is_asked_of_no_rank_that_has_ended():
     site.play([lambda node, number, t: exits(node, number, t) if number < 20 else ()])
     site.actions.clear()
     site.play([lambda node, number, t: xids(node, number, t) if number == 0 else ()])
-    asked = {one.target.ranks for one in site.actions if one.action == "snapshot"}
+    asked = {action.target.ranks for action in site.actions if action.action == "snapshot"}
     assert asked == {tuple(range(160, 320))}
 
 
@@ -77,4 +77,4 @@ def test_nothing_stays_open_when_all_silent_nodes_return():
     site.play(silence)
     assert site.open_incidents
     site.play([back])
-    assert (site.open_incidents, {one.action for one in site.actions}) == (0, {"page"})
+    assert (site.open_incidents, {action.action for action in site.actions}) == (0, {"page"})

@@ -83,7 +83,7 @@ def test_a_job_that_ended_before_its_restart_closes_its_incident() -> None:
     cluster.run(5.0)
     cluster.kill(2)
     cluster.run(1.0)
-    restart = next(one for one in cluster.actions() if one.action == "restart")
+    restart = next(action for action in cluster.actions() if action.action == "restart")
     cluster.result(restart, "done", result="job_over")
     assert not cluster.council.open
 
@@ -111,7 +111,9 @@ def test_ranks_that_a_restart_ends_are_no_new_fault(code: int) -> None:
     for rank in range(4):
         cluster.kill(rank, code)
     cluster.run(5.0)
-    assert [one for one in cluster.council.open.values() if one.state in OPEN] == [hang]
+    assert [incident for incident in cluster.council.open.values() if incident.state in OPEN] == [
+        hang
+    ]
     assert "job.rank_exit" not in cluster.confirmed()
 
 
@@ -126,7 +128,7 @@ def test_a_job_that_starts_on_a_machine_that_it_should_leave_is_restarted_again(
     cluster.run(1.0)
     cluster.submit("17", 2)
     cluster.run(1.0)
-    last = [one for one in cluster.actions() if one.action == "restart"][-1]
+    last = [action for action in cluster.actions() if action.action == "restart"][-1]
     assert last.target.attempt == 2
     assert [(item.from_, item.to) for item in last.replace] == [("n2", "n5")]
     count = len(cluster.actions())
@@ -146,7 +148,7 @@ def test_a_cancelled_job_does_not_hang(hung: bool) -> None:
     cluster.run(700.0)
     assert cluster.confirmed() == (["job.hang"] if hung else [])
     assert not cluster.council.open
-    assert "restart" not in {one.action for one in cluster.actions()}
+    assert "restart" not in {action.action for action in cluster.actions()}
 
 
 def test_a_node_that_an_administrator_gave_back_is_protected_again() -> None:
@@ -169,7 +171,7 @@ def test_a_node_that_an_administrator_gave_back_is_protected_again() -> None:
     cluster.silence("n2")
     cluster.stepping = False
     cluster.run(40.0)
-    assert [one.subject.node for one in cluster.changes("confirmed")[before:]] == ["n2"]
+    assert [change.subject.node for change in cluster.changes("confirmed")[before:]] == ["n2"]
 
 
 def test_a_restart_order_names_the_user_of_the_job() -> None:

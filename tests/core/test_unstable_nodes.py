@@ -27,7 +27,11 @@ def flap(cluster: Cluster, *nodes: str, silent: float = 6.0, between: float = 14
 
 
 def unstable(cluster: Cluster) -> list[tuple[str, str]]:
-    return [(one.event, one.response) for one in cluster.changes() if one.fault == "node.unstable"]
+    return [
+        (change.event, change.response)
+        for change in cluster.changes()
+        if change.fault == "node.unstable"
+    ]
 
 
 def test_third_silence_marks_the_node_as_unstable_without_a_page() -> None:
@@ -37,9 +41,11 @@ def test_third_silence_marks_the_node_as_unstable_without_a_page() -> None:
         assert unstable(cluster) == [], f"after {count} silences"
         flap(cluster, "n3")
     assert unstable(cluster) == [("suspected", "watch")]
-    [incident] = [one for one in cluster.council.open.values() if one.fault == "node.unstable"]
+    [incident] = [
+        incident for incident in cluster.council.open.values() if incident.fault == "node.unstable"
+    ]
     assert incident.subject == Subject(node="n3") and "3 times" in incident.explanation
-    assert not MOVES & {one.action for one in cluster.actions()}
+    assert not MOVES & {action.action for action in cluster.actions()}
 
 
 def test_node_without_further_silences_is_stable_again() -> None:
@@ -57,7 +63,7 @@ def test_pages_once_for_a_node_that_is_unstable_for_half_an_hour() -> None:
     for _ in range(12):
         flap(cluster, "n3", between=240.0)
     assert unstable(cluster) == [("suspected", "watch"), ("confirmed", "page")]
-    assert [one.action for one in cluster.actions()] == ["page"]
+    assert [action.action for action in cluster.actions()] == ["page"]
 
 
 def test_unstable_node_is_not_used_as_a_spare() -> None:
@@ -67,7 +73,7 @@ def test_unstable_node_is_not_used_as_a_spare() -> None:
         flap(cluster, "n5")
     cluster.signal("kernel", node="n1", data={"event": "panic"})
     cluster.run(1)
-    [restart] = [one for one in cluster.actions() if one.action == "restart"]
+    [restart] = [action for action in cluster.actions() if action.action == "restart"]
     assert [item.to for item in restart.replace] == ["n6"]
 
 

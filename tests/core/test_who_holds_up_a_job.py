@@ -49,7 +49,7 @@ def test_a_stopped_process_is_named() -> None:
     (change,) = cluster.changes("confirmed")
     assert (change.fault, change.subject.rank, change.subject.node) == ("job.hang", 2, "n3")
     assert "rank 2 is stopped" in change.explanation and "600 s" in change.explanation
-    (snapshot,) = (one for one in cluster.actions() if one.action == "snapshot")
+    (snapshot,) = (action for action in cluster.actions() if action.action == "snapshot")
     assert snapshot.target.ranks == (0, 1, 3), "the others do not wait for its shard"
 
 
@@ -61,7 +61,7 @@ def test_the_snapshot_for_a_second_lost_node_expects_no_rank_of_the_first() -> N
     cluster.silence("n2")
     cluster.silence("n3")
     cluster.run(40)
-    snapshots = [one.target.ranks for one in cluster.actions() if one.action == "snapshot"]
+    snapshots = [action.target.ranks for action in cluster.actions() if action.action == "snapshot"]
     assert len(snapshots) == 2
     assert snapshots[-1] == (0, 3, 4, 5)
 
@@ -73,9 +73,9 @@ def test_one_setting_limits_the_hang_of_a_job() -> None:
     stall(cluster, 0, cluster.step)  # its report is not progress, nor is its copy
     cluster.signal("snapshot", job="j1", value=1, data={"state": "staged", "cause": "stall"})
     cluster.run(32)
-    assert "restart" not in {one.action for one in cluster.actions()}
+    assert "restart" not in {action.action for action in cluster.actions()}
     cluster.run(6)
-    assert "restart" in {one.action for one in cluster.actions()}
+    assert "restart" in {action.action for action in cluster.actions()}
 
 
 @pytest.mark.parametrize("hang_seconds", [5.0, 20.0, 34.0])
@@ -85,5 +85,5 @@ def test_a_silent_node_is_judged_before_the_hang_that_it_causes(hang_seconds: fl
     cluster = training(Policy(mode="act", jobs=jobs, hang_seconds_min=2.0))
     cluster.silence("n2")
     cluster.run(40)
-    (restart,) = (one for one in cluster.actions() if one.action == "restart")
+    (restart,) = (action for action in cluster.actions() if action.action == "restart")
     assert [(item.from_, item.to) for item in restart.replace] == [("n2", "n5")]

@@ -21,7 +21,7 @@ from alerts.rules.prometheus import rule_file
 from alerts.rules.recording import SLOW_INTERVAL
 from alerts.rules.yaml import dump
 from collectors.agent.job_metrics import JobMetrics
-from collectors.agent.metrics import MetricFamily, MetricsPage, metric_family
+from collectors.agent.metrics import MetricFamily, MetricsExposition, metric_family
 from collectors.scrape_targets import targets
 from detectors.core.council import Council
 from detectors.ledger.incident_record import IncidentRecord, updated_record
@@ -45,7 +45,7 @@ from outrider.incidents import (
     ChangeDetails,
     IncidentChange,
     NodeTarget,
-    ReplayVerdict,
+    RerunVerdict,
     State,
 )
 from outrider.metrics import AGENT_METRICS
@@ -97,9 +97,9 @@ FLEET = Fleet(
 )
 
 
-def agent_page(node: str, now: Callable[[], float]) -> MetricsPage:
+def agent_page(node: str, now: Callable[[], float]) -> MetricsExposition:
     """Return an agent's page with every metric, and a job with live ranks."""
-    page = MetricsPage(0.0)
+    page = MetricsExposition(0.0)
     jobs = JobMetrics(node, now)
     step = 0
 
@@ -201,7 +201,7 @@ def witness_page() -> Metrics:
         "c": replace(lost, detection={"total": 2.0}, recovery={"total": 9.0}),
     }
     council = Council(FLEET, Policy(), ("w1",))
-    council.recovery.guard.paused = True
+    council.recovery.limiter.paused = True
     state = read_leader_state(msgspec.json.encode(council.snapshot()))
     recent = RecentState(FLEET, SystemClock())
     recent.on_heartbeat("n1")
@@ -215,7 +215,7 @@ def witness_page() -> Metrics:
         for event in ("suspected", "confirmed", "refuted", "resolved"):
             counts.add_decision(_change(event), records)
         judged = _change("suspected")
-        verdict = ReplayVerdict(cause="data", sure=True, step=7)
+        verdict = RerunVerdict(cause="data", sure=True, step=7)
         counts.add_decision(replace(judged, details=replace(judged.details, verdict=verdict)), {})
         counts.add_false_alarm("node.lost")
         for why in (None, "limit: too many"):
@@ -353,7 +353,7 @@ def running(folder: Path, shipped: Path) -> Iterator[PrometheusSite]:
         for node in FLEET.nodes
     ]
     page = witness_page()
-    servers.append(_serve("127.0.0.1", witness, lambda: page.page()[0]))
+    servers.append(_serve("127.0.0.1", witness, lambda: page.render()[0]))
     servers.append(_serve("127.0.0.1", deliverer, deliverer_page))
     servers.append(_serve("127.0.0.1", exporters, exporters_page))
     try:

@@ -33,7 +33,7 @@ group = {"title": "g", "folderUid": "outrider", "interval": 60, "rules": [rule]}
 try:
     board = {"uid": "outrider-x", "title": "X"}
     results = push(sys.argv[1], sys.argv[2], [board], [group])
-    print(json.dumps([one.outcome for one in results]))
+    print(json.dumps([result.outcome for result in results]))
 except OutriderError as error:
     sys.exit(str(error))
 """

@@ -274,11 +274,11 @@ async def test_witnesses_learn_from_kubernetes_whose_a_pod_is(
         token = config.get(SecuritySection).agent_credential("gpu-7").token
         assert witness.node_keys.node_of(token) == "gpu-7"
         await asyncio.to_thread(Client(config).post, "/v1/revoke", {"node": "gpu-7"})
-        while witness.node_keys.node_of(token) or not witness.pages.namespaces:
+        while witness.node_keys.node_of(token) or not witness.routes.namespaces:
             await asyncio.sleep(0.05)
         with pytest.raises(InputError, match="revoked"):
             await asyncio.to_thread(enroll, config, tmp_path / "own")
-        assert witness.pages.namespaces["llm"] == {"default"}
+        assert witness.routes.namespaces["llm"] == {"default"}
         running.cancel()
     enroll(config, tmp_path / "own")  # without a witness, the agent starts with what it has
 

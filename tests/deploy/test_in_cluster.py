@@ -93,7 +93,7 @@ def test_reads_all_pages_or_one_node(api: NodesApi) -> None:
 
 
 def test_a_list_without_an_end_is_given_up(api: NodesApi, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kubernetes, "PAGES_MAX", 1)
+    monkeypatch.setattr(kubernetes, "LIST_CHUNKS_MAX", 1)
     with pytest.raises(OSError, match="no end"):
         in_cluster.read_nodes("", "")
 

@@ -23,7 +23,7 @@ TRAIN = """
 import os
 import alerts, collectors.agent, dashboards.top, detectors.core, drills.demo
 modules = (alerts, collectors.agent, dashboards.top, detectors.core, drills.demo)
-print("found", {one.OWNER for one in modules}, os.environ["PYTHONPATH"])
+print("found", {module.OWNER for module in modules}, os.environ["PYTHONPATH"])
 """
 
 

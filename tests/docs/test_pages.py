@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from outrider.cli.shell import find_entry_points
 from outrider.config.site import read_config
-from outrider.explain.reference import all_commands, man, reference_pages
+from outrider.explain.reference import all_commands, man, reference_documents
 from outrider.metrics import METRICS
 
 ROOT = Path(__file__).parents[2]
@@ -23,7 +23,7 @@ DOCS = ROOT / "docs"
 
 
 def test_references_are_current_and_complete() -> None:
-    pages = reference_pages()
+    pages = reference_documents()
     stale = [
         name for name, text in pages.items() if (DOCS / "reference" / name).read_text() != text
     ]

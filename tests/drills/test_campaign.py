@@ -14,7 +14,7 @@ import pytest
 
 from drills.drill.campaign.command import choose_kinds, draw
 from drills.drill.campaign.results import (
-    Outcome,
+    FaultOutcome,
     compare,
     draw_picture,
     percentile,
@@ -84,8 +84,8 @@ def test_the_documentation_describes_every_kind() -> None:
     assert found == [table_row(kind) for kind in KINDS.values()]
 
 
-def outcome(number: int, **fields: object) -> Outcome:
-    return Outcome(**{"number": number, "kind": "rank-killed", "step": 10 * number, **fields})
+def outcome(number: int, **fields: object) -> FaultOutcome:
+    return FaultOutcome(**{"number": number, "kind": "rank-killed", "step": 10 * number, **fields})
 
 
 def test_summarizes_times_by_kind() -> None:

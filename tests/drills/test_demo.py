@@ -33,7 +33,7 @@ EXPECTED = {
     "_lose_gpu": "gpu.fallen_off_bus",
     "_kill_rank": "job.rank_exit",
     "_remap_memory": "gpu.row_remap_pending",
-    "_spoil_loss": "job.loss_nan",
+    "_corrupt_loss": "job.loss_nan",
     "_corrupt_memory": "gpu.ecc_uncontained",
     "_lose_link": "nic.down",
     "_overheat_gpu": "gpu.thermal",
@@ -67,7 +67,7 @@ async def test_the_past_gives_the_report_something_to_show(fleet: DemoFleet) -> 
     finally:
         await ledger.close()
     folder = Path(fleet.config.get(WitnessSection).state_dir) / "w1" / "history"
-    spells = sorted(HistoryFiles(folder).spells(0), key=lambda interval: interval.begin)
+    spells = sorted(HistoryFiles(folder).intervals(0), key=lambda interval: interval.begin)
     period = Period(site="demo", nodes=NODES, since=0, until=time.time(), records=records)
     report = site_report(period, spells, lambda job: None)
     assert {job.name for job in report.jobs} == set(JOBS) and report.offenders
@@ -133,7 +133,7 @@ async def test_a_restart_without_a_spare_gets_a_repaired_node(
     order = SimpleNamespace(dry_run=False, job="eval", attempt=1, replace=moves)
     await fleet.carry_out("job.restart.requested", cast(Data, order))
     nodes = [node for job in fleet.jobs.values() for node in job.nodes]
-    assert lost not in nodes and len(set(nodes)) == len(nodes) and not job.stands
+    assert lost not in nodes and len(set(nodes)) == len(nodes) and not job.is_stalled
 
 
 def test_each_fault_comes_once_in_a_round_and_passing_ones_end(fleet: DemoFleet) -> None:
@@ -141,7 +141,7 @@ def test_each_fault_comes_once_in_a_round_and_passing_ones_end(fleet: DemoFleet)
     assert any(agent.lost_gpus for agent in fleet.agents.values())
     while fleet.next_faults:
         for job in fleet.jobs.values():
-            job.stands = False
+            job.is_stalled = False
         fleet.break_something()
     passing = sorted(fault for agent in fleet.agents.values() for fault in agent.passing)
     assert passing == ["hot_gpu", "hung_mount", "lost_witness"]

@@ -4,4 +4,4 @@ import sys
 from pathlib import Path
 
 FOLDER = Path(__file__).parent
-sys.path[:0] = map(str, (FOLDER, FOLDER / "kernel", FOLDER / "train_log"))
+sys.path[:0] = map(str, (FOLDER, FOLDER / "kernel", FOLDER / "scrapes", FOLDER / "train_log"))

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from metrics_pages import always
-from test_pages_of_several_machines import XID, Answer, answer, ascend
+from scrape_cases import always
+from test_scrapes_of_several_machines import XID, Answer, answer, ascend
 
 from detectors.inspect.command import inspect
 

@@ -18,25 +18,25 @@ from typing import Any, Final
 
 import msgspec
 import pytest
-import test_metrics_pages
-import test_metrics_ports
+import test_exporter_scrapes
+import test_port_scrapes
 from inspect_cases import Case, megatron, steps
-from metrics_pages import page
+from scrape_cases import page
+from test_exporter_scrapes import gpus
 from test_kernel_logs import SCENARIOS as KERNEL_LOGS
 from test_kernel_logs import SITE as KERNEL_SITE
-from test_metrics_pages import gpus
 from test_train_log_variants import CASES
 
 from collectors.logs import Logs
-from detectors.inspect import metrics
 from detectors.inspect.context import Context, make_context
 from detectors.inspect.findings import Finding, strongest_first
 from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
 from detectors.inspect.kernel import analysis as kmsg
-from detectors.inspect.metrics_signals import gpu_signals, signals
-from detectors.inspect.metrics_table import read_table
-from detectors.inspect.train_log import figures
+from detectors.inspect.scrapes import analysis
+from detectors.inspect.scrapes.series_table import read_table
+from detectors.inspect.scrapes.signals import gpu_signals, signals
+from detectors.inspect.train_log import step_metrics
 from detectors.inspect.train_log.records import PROGRESS
 from detectors.replay.runner import Replay
 from detectors.replay.trace import TraceSignal
@@ -296,18 +296,19 @@ def kernel_log(name: str, tmp_path: Path) -> Inspected:
 
 METRICS_PAGES = {
     name: (text, site)
-    for module, site in ((test_metrics_pages, test_metrics_pages.SITE), (test_metrics_ports, {}))
+    for module, site in (
+        (test_exporter_scrapes, test_exporter_scrapes.SITE),
+        (test_port_scrapes, {}),
+    )
     for name, (text, _) in module.SCENARIOS.items()
 }
 #: Short pages of `AWAITED`, continued until a live witness has enough readings.
 METRICS_PAGES["PCIe repeats, longer"] = (
     page(*((t, gpus("DCGM_FI_DEV_PCIE_REPLAY_COUNTER", 1, g3=150 * t)) for t in range(0, 901, 30))),
-    test_metrics_pages.SITE,
+    test_exporter_scrapes.SITE,
 )
 METRICS_PAGES["blocks beyond correction, longer"] = (
-    page(
-        *((t, test_metrics_ports.fleet(t, fec_uncorrectable_blocks=t * 50)) for t in (0, 60, 120))
-    ),
+    page(*((t, test_port_scrapes.fleet(t, fec_uncorrectable_blocks=t * 50)) for t in (0, 60, 120))),
     {},
 )
 #: Pages on which the GPUs stop computing -> when they do, in the page's seconds.
@@ -319,7 +320,7 @@ def metrics_page(name: str, tmp_path: Path) -> Inspected:
     path = tmp_path / "page.prom"
     path.write_text(text)
     context = make_context(site)
-    found = strongest_first(metrics.analyze([Source(path)], context))
+    found = strongest_first(analysis.analyze([Source(path)], context))
     table = read_table([Source(path)], context)
     recorded = [
         msgspec.structs.replace(signal, t=signal.t + BEFORE_SECONDS)
@@ -361,9 +362,9 @@ STEP_LOGS[HEALED["one-nan-that-healed"]] = Case("NaN", steps(100, 6) + megatron(
 def step_log(name: str, tmp_path: Path) -> Inspected:
     recorded: list[Signal] = []
 
-    judge = figures.StepLines.judge
+    judge = step_metrics.StepLines.judge
 
-    def record(lines: figures.StepLines, signal: Signal, payload: StepPayload) -> bool:
+    def record(lines: step_metrics.StepLines, signal: Signal, payload: StepPayload) -> bool:
         t = BEFORE_SECONDS + STEP_SECONDS * len(recorded)
         said = msgspec.to_builtins(payload).items()
         data = {key: value for key, value in said if value is not None and key != "contents"}
@@ -374,7 +375,7 @@ def step_log(name: str, tmp_path: Path) -> Inspected:
     path = tmp_path / "train.log"
     path.write_text(case.text, encoding="utf-8")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(figures.StepLines, "judge", record)
+        patch.setattr(step_metrics.StepLines, "judge", record)
         found = analyzer_of("train_log")([Source(path)], make_context(case.context))
     job = next(str(signal.job) for signal in recorded)
     return Inspected(strongest(found), recorded, partial(live, job=job))

@@ -11,16 +11,16 @@ from detectors.inspect.context import Context, make_context
 from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
 from detectors.replay.runner import Replay
-from outrider.catalogue.message_book import MESSAGES, Message
+from outrider.catalogue.message_book import MESSAGES, KnownMessage
 from outrider.config.policy import Policy
 from outrider.fleet import Auto, Fleet, Job, Node
 from outrider.incidents import Action, IncidentChange
 from outrider.parsers.kernel.kernel_log import KernelLog
 from outrider.parsers.text.prefixes import YEAR_UNKNOWN
 from outrider.parsers.training.job_messages import error_signal
-from outrider.parsers.training.multiline_errors import with_own_reasons
+from outrider.parsers.training.multiline_errors import with_multiline_reasons
 from outrider.parsers.training.scanner import Scanner
-from outrider.parsers.training.trailing_errors import LastWords
+from outrider.parsers.training.trailing_errors import TrailingErrorFinder
 from outrider.signals import Signal
 
 SCANNER = Scanner()
@@ -68,12 +68,12 @@ def live(*signals: Signal, has_steps: bool = True) -> tuple[list[IncidentChange]
 
 def printed(*blocks: str, t: float = 5.0) -> list[Signal]:
     """Return the errors that an agent reports of a log which it reads in these blocks."""
-    last_words = LastWords(MESSAGES)
+    last_words = TrailingErrorFinder(MESSAGES)
     signals = []
     for block in blocks:
         records = SCANNER.feed(block.encode())
         outline = SCANNER.outline()
-        records = with_own_reasons(block.encode(), outline, records, YEAR_UNKNOWN, MESSAGES)
+        records = with_multiline_reasons(block.encode(), outline, records, YEAR_UNKNOWN, MESSAGES)
         signals += last_words.feed(block.encode(), records, t)
         signals += [
             one for _, each in records if (one := error_signal(each, t, node="n2", job="j"))
@@ -85,7 +85,7 @@ CAUSES = [entry for entry in MESSAGES.of("job") if entry.role == "cause"]
 
 
 @pytest.mark.parametrize("entry", CAUSES, ids=lambda entry: entry.name)
-def test_every_cause_has_one_answer(entry: Message, tmp_path: Path) -> None:
+def test_every_cause_has_one_answer(entry: KnownMessage, tmp_path: Path) -> None:
     text = entry.examples[0]
     (tmp_path / "log").write_text(("" if entry.before_steps else steps(1, 4)) + text)
     (found,) = analyzer_of("train_log")([Source(tmp_path / "log")], Context())

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from outrider.launcher.coordinator_link import PATIENCE_SECONDS, FailedHandshakes, LauncherError
+from outrider.launcher.coordinator_link import TIMEOUT_SECONDS, FailedHandshakes, LauncherError
 from outrider.launcher.handshake import (
     AuthenticationError,
     ClientHandshake,
@@ -123,7 +123,7 @@ def test_a_launcher_does_not_give_up_while_its_peer_waits_for_a_secret() -> None
         failures.add(("n0", 1), NoCommonSecretError(is_pending=is_pending), now)
     assert len(lines) == 1
     with pytest.raises(LauncherError, match="--secret-file"):
-        failures.add(("n0", 1), NoCommonSecretError(is_pending=False), 301.0 + PATIENCE_SECONDS)
+        failures.add(("n0", 1), NoCommonSecretError(is_pending=False), 301.0 + TIMEOUT_SECONDS)
 
 
 async def test_a_folder_that_hangs_delays_no_other_source() -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from outrider.launcher.checkpoint_use import Evidence
+from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.messages import Checkpoints, Ping, RestartOrder
 from tests.launcher.test_coordinator import SimulatedJob
 from tests.support.launchers import Start, end
@@ -69,7 +69,7 @@ def test_the_files_of_the_sdk_are_no_checkpoint_of_the_script(
 @pytest.mark.parametrize(("is_watch", "attempts"), [(True, 1), (False, 2)])
 def test_only_the_site_of_watch_is_refused(is_watch: bool, attempts: int) -> None:
     job = SimulatedJob(guards_checkpoints=True, guards_orders=is_watch)
-    job.send("n1", Ping(checkpoints=Checkpoints(Evidence.WRITES, "ckpt.pt")))
+    job.send("n1", Ping(checkpoints=Checkpoints(CheckpointEvidence.WRITES, "ckpt.pt")))
     job.send("n0", RestartOrder(attempt=1, fence=9))
     job.wait(1)
     assert len(job.launchers["n0"].starts) == attempts

@@ -14,10 +14,10 @@ import atheris
 with atheris.instrument_imports(include=["outrider.parsers", "detectors.inspect"]):
     from detectors.inspect.context import Context
     from detectors.inspect.findings import EvidenceLine
-    from detectors.inspect.metrics_table import Table
-    from detectors.inspect.replayed import Recording
-    from outrider.parsers.exposition import BadSampleError, ExpositionReader
+    from detectors.inspect.scrapes.series_table import SeriesTable
+    from detectors.inspect.signal_replay import Recording
     from outrider.parsers.kernel.kernel_log import KernelLog, relevant_lines
+    from outrider.parsers.scrapes.exposition import BadSampleError, ExpositionReader
 
 CONTEXT = Context(node="n1")
 LINES_MAX = 40
@@ -34,7 +34,7 @@ def one_input(data: bytes) -> None:
     for finding in recording.findings():
         finding.to_json()
     reader = ExpositionReader()
-    table = Table(CONTEXT)
+    table = SeriesTable(CONTEXT)
     for number, line in enumerate(text.splitlines()[:LINES_MAX], 1):
         try:
             sample = reader.feed(line)

@@ -11,15 +11,15 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from detectors.inspect import metrics
 from detectors.inspect.context import Context
 from detectors.inspect.input.sources import Source
 from detectors.inspect.kernel import analysis as kmsg
+from detectors.inspect.scrapes import analysis
 from outrider.errors import InputError
-from outrider.parsers.exposition import BadSampleError, ExpositionReader
 from outrider.parsers.kernel.kernel_log import LITERALS, KernelLog, relevant_lines
 from outrider.parsers.kernel.sxid import parse_sxid
 from outrider.parsers.kernel.xid import parse_xid
+from outrider.parsers.scrapes.exposition import BadSampleError, ExpositionReader
 from outrider.parsers.text.kernel_log_prefix import split_record
 
 SEEDS = [
@@ -85,7 +85,7 @@ def test_inspect_accepts_random_files(tmp_path: Path, file_lines: list[str]) -> 
     for finding in kmsg.analyze([Source(path)], context):
         finding.to_json()
     with suppress(InputError):
-        for finding in metrics.analyze([Source(path)], context):
+        for finding in analysis.analyze([Source(path)], context):
             finding.to_json()
 
 

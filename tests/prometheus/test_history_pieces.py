@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from detectors.inspect.history.pieces import side_by_side
+from detectors.inspect.history.query_chunks import side_by_side
 
 
 async def test_jobs_run_two_at_a_time_and_a_failure_ends_the_rest() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from detectors.prometheus.answers import Series
+from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.name_conflicts import name_conflict
 from detectors.prometheus.node_names import NodeNames
 from outrider.config.prometheus import PrometheusSection
@@ -26,8 +26,8 @@ def nodes(names: NodeNames, *series: dict[str, str]) -> list[str]:
     return [names.of(names.target(labels)) for labels in series]
 
 
-def series(name: str, value: object, times: range, **labels: str) -> Series:
-    return Series({"__name__": name, **labels}, [(float(t), str(value)) for t in times])
+def series(name: str, value: object, times: range, **labels: str) -> ResultSeries:
+    return ResultSeries({"__name__": name, **labels}, [(float(t), str(value)) for t in times])
 
 
 def test_a_nodename_that_several_machines_have_does_not_win() -> None:
@@ -68,7 +68,7 @@ def test_gpus_that_were_moved_do_not_join_machines_with_confirmed_names() -> Non
     first = with_gpus(names, "board", ALWAYS[:2], instance="10.0.0.1:1", node="n1")
     second = with_gpus(names, "board", ALWAYS[2:], instance="10.0.0.2:1", node="n2")
     assert nodes(names, first, second) == ["n1", "n2"]
-    assert "the same GPU UUIDs are seen on several" in names.doubts({"n1"})[0]
+    assert "the same GPU UUIDs are seen on several" in names.caveats({"n1"})[0]
 
 
 def test_the_chosen_label_overrides_the_evidence() -> None:
@@ -110,7 +110,7 @@ def test_two_gpus_in_one_place_conflict_unless_one_replaces_the_other(
 
 
 def test_two_boot_times_conflict_but_a_boot_that_two_replicas_see_does_not() -> None:
-    def boot_time(value: int, times: range, **labels: str) -> Series:
+    def boot_time(value: int, times: range, **labels: str) -> ResultSeries:
         return series("node_boot_time_seconds", value, times, **labels)
 
     twins = [boot_time(n * 5000, range(n, 900, 60), dc=f"dc{n}") for n in (1, 2)]

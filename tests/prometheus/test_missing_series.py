@@ -11,7 +11,7 @@ from aiohttp import web
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
-from detectors.prometheus.answers import Series
+from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.node_signals import NodeSignals
 from detectors.replay.runner import Replay
 from detectors.witness.prometheus_watch import PrometheusWatch
@@ -28,23 +28,25 @@ NODE = Node(node="n1", gpus=4, nics={"mlx5_0": "leaf", "mlx5_1": "leaf"})
 FLEET = Fleet(nodes=(NODE,), jobs=(Job(job="j1", slots=(("n1", 0),)),), witnesses=("w1",))
 
 
-def series(name: str, value: float, *spans: tuple[int, int], **labels: str) -> Series:
+def series(name: str, value: float, *spans: tuple[int, int], **labels: str) -> ResultSeries:
     """Return a sample every 15 s within the spans; without any, throughout."""
     times = [t for start, end in spans or [(0, END)] for t in range(start, end, 15)]
     metric = {"__name__": name, "instance": "n1:9400", "Hostname": "n1", **labels}
-    return Series(metric, [(float(t), str(value)) for t in times])
+    return ResultSeries(metric, [(float(t), str(value)) for t in times])
 
 
 def gpu(index: int, *spans: tuple[int, int], name: str = TEMP, value: int = 60, **labels: str):
     return series(name, value, *spans, **{"gpu": str(index), "UUID": f"GPU-{index}", **labels})
 
 
-def gpus(*indexes: int) -> list[Series]:
+def gpus(*indexes: int) -> list[ResultSeries]:
     return [gpu(index) for index in indexes]
 
 
-def between(series: Series, start: float, end: float) -> Series:
-    return Series(series.metric, [point for point in series.values if start < point[0] <= end])
+def between(series: ResultSeries, start: float, end: float) -> ResultSeries:
+    return ResultSeries(
+        series.metric, [point for point in series.values if start < point[0] <= end]
+    )
 
 
 class Site:
@@ -57,7 +59,9 @@ class Site:
     def observe(self, signal: Signal) -> None:
         self._decisions += self._replay.feed(signal)
 
-    def watch(self, store: list[Series], hidden: Callable[[int], list[Series]] | None = None):
+    def watch(
+        self, store: list[ResultSeries], hidden: Callable[[int], list[ResultSeries]] | None = None
+    ):
         """Read the store every 30 s. `hidden`: what a partial answer at a time leaves out."""
         signals = NodeSignals("n1", NODE)
         for now in range(120, END, 30):
@@ -179,7 +183,7 @@ def test_an_agent_that_misses_a_gpu_acts_and_a_store_does_not_take_that_back() -
     assert site.takes_out()
 
 
-def healthy_node() -> Iterator[Series]:
+def healthy_node() -> Iterator[ResultSeries]:
     for index in range(4):
         yield gpu(index)
         yield gpu(index, name="DCGM_FI_DEV_ECC_DBE_VOL_TOTAL", value=2)
@@ -198,7 +202,7 @@ def test_no_series_that_a_store_drops_without_a_warning_take_a_node_out(seed: in
     for series in healthy_node():
         start, end = sorted(rng.uniform(100, END) for _ in range(2))
         kept = [point for point in series.values if not start < point[0] < end]
-        store.append(Series(series.metric, kept) if rng.random() < 0.7 else series)
+        store.append(ResultSeries(series.metric, kept) if rng.random() < 0.7 else series)
     assert not Site().watch(store).takes_out()
 
 
@@ -216,7 +220,7 @@ async def test_both_ways_to_flag_an_answer_reach_inspect_and_witnesses(
 ) -> None:
     store = [*gpus(0, 1, 2), gpu(3, (0, 900))]
 
-    def answer(result: list[Series]) -> dict:
+    def answer(result: list[ResultSeries]) -> dict:
         data = {"resultType": "matrix", "result": msgspec.to_builtins(result)}
         return {"status": "success", "data": data, **envelope}
 
@@ -230,7 +234,7 @@ async def test_both_ways_to_flag_an_answer_reach_inspect_and_witnesses(
         now = float(request.query["time"])
         if "__name__" in request.query["query"]:
             return web.json_response(answer([between(series, now - 600, now) for series in store]))
-        return web.json_response(answer([Series(store[0].metric, value=(now, "4"))]))
+        return web.json_response(answer([ResultSeries(store[0].metric, value=(now, "4"))]))
 
     site = Site()
     clock = ManualClock(600)

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from detectors.inspect.command import inspect
-from outrider.parsers.dcgm import gpu_measure
+from outrider.parsers.scrapes.dcgm import gpu_measure
 
 T0 = 1_772_323_200
 #: When things change, and when the record ends, seconds after `T0`.

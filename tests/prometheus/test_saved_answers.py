@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from detectors.inspect.command import inspect
-from detectors.prometheus.labels import Target
+from detectors.prometheus.labels import ScrapeTarget
 from detectors.prometheus.node_names import NodeNames
 from outrider.cli.shell import main
 from outrider.errors import InputError
@@ -219,7 +219,7 @@ def test_all_exporters_of_a_machine_have_one_name() -> None:
         ({"instance": "gateway:9091", "Hostname": "n4"}, "n4"),
         ({"instance": "[fd00::5]:9100"}, "fd00::5"),
     ]:
-        assert names.of(Target.of(labels)) == node
+        assert names.of(ScrapeTarget.of(labels)) == node
 
 
 def test_says_what_a_coarse_answer_cannot_show(tmp_path, capsys) -> None:

@@ -11,7 +11,7 @@ NEED_TORCH = [
     "test_check_resume.py",
     "test_deliberate_changes.py",
     "test_memory_for_copies.py",
-    "test_other_world.py",
+    "test_world_size_change.py",
     "test_ordinary_loops.py",
     "test_parameter_changes.py",
     "test_randomness.py",

@@ -46,8 +46,8 @@ class FakeAgent:
         if self._thread is not None:
             self._thread.join(5)
 
-    def page(self, slot: int) -> progress_page.Reader:
-        return progress_page.Reader(progress_page.open_page(self._newest(slot)[0]))
+    def page(self, slot: int) -> progress_page.ProgressReader:
+        return progress_page.ProgressReader(progress_page.open_progress_page(self._newest(slot)[0]))
 
     def area(self, slot: int) -> area.CopyArea:
         return area.CopyArea.open(self.copy_path(slot))
@@ -57,9 +57,9 @@ class FakeAgent:
 
     def command(self, slot: int, command: Command, **fields: Any) -> int:
         """Write a command for a rank; return its number."""
-        return progress_page.CommandWriter(progress_page.open_page(self._newest(slot)[0])).write(
-            command, **fields
-        )
+        return progress_page.CommandWriter(
+            progress_page.open_progress_page(self._newest(slot)[0])
+        ).write(command, **fields)
 
     def events_of(self, kind: str, **data: Any) -> list[dict[str, Any]]:
         """Return the events of a kind whose data has these values."""

@@ -53,7 +53,7 @@ def test_a_rotated_secret_is_the_same_run_and_is_never_shown(form, old, new, sav
     assert rotated.settings == "" and len(rotated.credentials) == 1
     other = changes(saved(before), f"{form.format(new)} --lr 0.2")
     assert other.settings == "the command line differs in --lr"
-    assert not any(one.strip("=") in repr(rotated) for one in (old, new))
+    assert not any(secret.strip("=") in repr(rotated) for secret in (old, new))
 
 
 @pytest.mark.parametrize(

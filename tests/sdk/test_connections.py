@@ -19,10 +19,12 @@ def test_sets_the_options_of_all_connections() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def timeouts(timeout: PeerTimeout, now: float) -> tuple[int, int]:
-            with socket.create_connection(server.getsockname()) as one:
+            with socket.create_connection(server.getsockname()) as connection:
                 timeout.check(now)
-                keep_alive = one.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-                return keep_alive, one.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+                keep_alive = connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+                return keep_alive, connection.getsockopt(
+                    socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
+                )
 
         assert timeouts(PeerTimeout({}), 0.0) == (0, 0)
         wanted = PeerTimeout({VARIABLE: "6"})

@@ -141,12 +141,12 @@ def _run(target, world, *arguments):
     ranks = [
         context.Process(target=target, args=(rank, world, *arguments)) for rank in range(world)
     ]
-    for one in ranks:
-        one.start()
-    for one in ranks:
-        one.join(120)
-        one.kill()
-    assert [one.exitcode for one in ranks] == [0] * world
+    for process in ranks:
+        process.start()
+    for child in ranks:
+        child.join(120)
+        child.kill()
+    assert [process.exitcode for process in ranks] == [0] * world
 
 
 def main():

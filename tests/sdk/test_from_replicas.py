@@ -45,8 +45,10 @@ def training(layout, rank, store, fails):
             run.copier.copy("alone", seconds=60, queue_seconds=60)
             dist.barrier()
             os.kill(os.getpid(), signal.SIGKILL)
-        local = (getattr(one, "to_local", one.detach)() for one in model.parameters())
-        record([one.tolist() for one in local])
+        local = (
+            getattr(parameter, "to_local", parameter.detach)() for parameter in model.parameters()
+        )
+        record([tensor.tolist() for tensor in local])
         dist.barrier()
 
     return train

@@ -10,7 +10,7 @@ import pytest
 
 from outrider.snapshots import raise_fence
 from outrider.snapshots.restore import newest_step, usable_sets
-from outrider.snapshots.soundness import find_damage
+from outrider.snapshots.validation import find_damage
 
 PROGRAM = """
 import os, signal, sys
@@ -41,7 +41,7 @@ spec = SnapshotSpec(
 )
 try:
     write_shard(spec, entry, memoryview(body))
-    try_complete(spec, patience_over=False)
+    try_complete(spec, timed_out=False)
 except SnapshotError as error:
     print(error)
     sys.exit(3)

@@ -17,7 +17,7 @@ from fsspec.spec import AbstractBufferedFile
 from outrider.protocol.area import CopyArea, Label
 from outrider.sdk.save import writer
 from outrider.sdk.state.rank_states import RankStates, proof_of
-from outrider.snapshots import holders, publish, replicas, turns
+from outrider.snapshots import holders, publish, replicas, work_lease
 from outrider.snapshots.archive import Archive
 from outrider.snapshots.commit_watch import CommitWatch
 from outrider.snapshots.errors import SnapshotError
@@ -26,7 +26,7 @@ from outrider.snapshots.publish import SnapshotSpec, write_skipped
 from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.shard import copy_pairs, lay_out
 from outrider.snapshots.shard_digests import shard_digests, shard_matches
-from outrider.snapshots.soundness import why_unsound
+from outrider.snapshots.validation import why_invalid
 
 STEP = 20
 FENCE = 7
@@ -63,7 +63,7 @@ def copy_of(slot, world, weight, held="same", mean=0.0):
     for target, source in copy_pairs(layout, area.memory, area.start(0)):
         target.copy_(source)
     label = Label(half=0, state="whole", attempt=1, step=STEP, length=layout.total_bytes)
-    area.mark(label)
+    area.set_label(label)
     return area, label
 
 
@@ -104,7 +104,7 @@ def shard_files(root):
 @pytest.fixture
 def patient(monkeypatch):
     """No rank is taken for stopped, however busy the machine is."""
-    monkeypatch.setattr(turns, "STALE_SECONDS", 600.0)
+    monkeypatch.setattr(work_lease, "STALE_SECONDS", 600.0)
 
 
 @pytest.mark.parametrize("world", [4, 24])
@@ -114,7 +114,7 @@ def test_each_distinct_state_is_written_once(tmp_path, patient, world):
     assert len(set(found)) == 1 and len(shard_files(tmp_path)) == 2
     (snapshot,) = usable_sets(tmp_path, "j").sets
     assert [snapshot.owner(slot) % 2 for slot in range(world)] == [0, 1] * (world // 2)
-    assert why_unsound(snapshot) is None
+    assert why_invalid(snapshot) is None
 
 
 @pytest.mark.parametrize("odd", [{"weight": 2.0}, {"mean": 0.5}, {"published": False}], ids=str)
@@ -132,7 +132,7 @@ def test_a_rank_writes_its_own_shard_if_another_would_lose_something(tmp_path, p
 
 
 def test_a_replica_takes_over_from_a_writer_that_stops(tmp_path, monkeypatch):
-    monkeypatch.setattr(turns, "STALE_SECONDS", 0.05)
+    monkeypatch.setattr(work_lease, "STALE_SECONDS", 0.05)
     spec = spec_of(tmp_path, 3)
     replicas.record(spec.folder, 0, replicas.StateRecord(15, "same"))
     frozen, thawed = threading.Event(), threading.Event()
@@ -153,7 +153,7 @@ def test_a_replica_takes_over_from_a_writer_that_stops(tmp_path, monkeypatch):
             (snapshot,) = usable_sets(tmp_path, "j").sets
         finally:
             thawed.set()
-    assert snapshot.owner(0) != 0 and why_unsound(snapshot) is None
+    assert snapshot.owner(0) != 0 and why_invalid(snapshot) is None
 
 
 def test_a_skipped_periodic_snapshot_ends_the_wait_of_the_other_writers(tmp_path):
@@ -217,7 +217,7 @@ def cost_for_one_rank(root, world, monkeypatch):
     spec = spec_of(root, world)
     write_entries(spec, range(world - 1))
     first, other = (CommitWatch(spec, STEP, "emergency") for _ in range(2))
-    assert first.poll(0.0, patience_over=True).error
+    assert first.poll(0.0, timed_out=True).error
     nodes = {slot: f"n{slot // 8}" for slot in range(world)}
     compared = holders.Holders(
         step=15,
@@ -225,21 +225,21 @@ def cost_for_one_rank(root, world, monkeypatch):
         copied=frozenset(range(world)),
         nodes=nodes,
         partners=dict.fromkeys(nodes.values(), "n0"),
-        keepers={slot: f"10.0.0.{slot // 8}:9472" for slot in range(world)},
+        partner_addresses={slot: f"10.0.0.{slot // 8}:9472" for slot in range(world)},
     )
     (spec.folder / holders.FOLDER).mkdir()
     holders.write_holders(spec.folder, compared)
     with monkeypatch.context() as patch:
         waiting = Reads(patch)
-        assert other.poll(0.0, patience_over=True).begun == {STEP}
+        assert other.poll(0.0, timed_out=True).begun == {STEP}
     write_entries(spec, [world - 1])
-    manifest = first.poll(1.0, patience_over=True).manifest
+    manifest = first.poll(1.0, timed_out=True).manifest
     with monkeypatch.context() as patch:
         rest = Reads(patch)
-        assert other.poll(1.0, patience_over=True).manifest == manifest
+        assert other.poll(1.0, timed_out=True).manifest == manifest
         assert usable_sets(root, "j", slot=9).sets[0].shard(9)["file"].startswith("slot-00009")
         found = holders.read_holders(spec.folder, slot=9)
-        assert (found.first, found.keepers) == (compared.first, {9: "10.0.0.1:9472"})
+        assert (found.first, found.partner_addresses) == (compared.first, {9: "10.0.0.1:9472"})
     return waiting, rest
 
 
@@ -254,16 +254,16 @@ def test_another_rank_completes_the_snapshot_if_the_first_is_lost(tmp_path):
     spec = spec_of(tmp_path, 20)
     write_entries(spec, range(19))
     lost, other = (CommitWatch(spec, STEP, "emergency") for _ in range(2))
-    lost.poll(0.0, patience_over=False)
+    lost.poll(0.0, timed_out=False)
     write_entries(spec, [19])
-    assert other.poll(0.0, patience_over=False).manifest is None
-    assert other.poll(turns.STALE_SECONDS, patience_over=False).manifest.exists()
+    assert other.poll(0.0, timed_out=False).manifest is None
+    assert other.poll(work_lease.STALE_SECONDS, timed_out=False).manifest.exists()
 
 
 def test_a_damaged_index_changes_nothing(tmp_path):
     spec = spec_of(tmp_path, 3)
     write_entries(spec, range(3))
-    folder = publish.try_complete(spec, patience_over=False).parent
+    folder = publish.try_complete(spec, timed_out=False).parent
     (index,) = folder.glob("INDEX.*")
     whole = usable_sets(tmp_path, "j").sets[0]
     text = index.read_bytes()
@@ -293,7 +293,11 @@ def test_the_last_holders_of_release_0_1_are_read(tmp_path):
         '"keepers": {"1": "10.0.0.2:9472"}, "copies_key": "ab", "schedule": [0, 0]}'
     )
     found = holders.read_holders(tmp_path, holders.LAST_HOLDERS, slot=1)
-    assert (found.copied, found.keepers[1], found.copies_key) == ({0, 1}, "10.0.0.2:9472", "ab")
+    assert (found.copied, found.partner_addresses[1], found.copies_key) == (
+        {0, 1},
+        "10.0.0.2:9472",
+        "ab",
+    )
 
 
 def archive_of(root):
@@ -319,7 +323,7 @@ def test_a_rank_downloads_as_much_in_a_job_of_ten_times_the_size(tmp_path, monke
     for world in fetched:
         spec = spec_of(tmp_path / f"{world}", world)
         write_entries(spec, range(world))
-        publish.try_complete(spec, patience_over=False)
+        publish.try_complete(spec, timed_out=False)
         found = archive_of(spec.root)[0].download_slot(STEP, 50, spec.root)
         assert found.shard(50)["slot"] == 50 and not found.manifest_path.exists()
     assert 0 < fetched[1000] <= 1.25 * fetched[100]
@@ -339,5 +343,5 @@ def test_a_rank_gets_its_archived_shard_whatever_the_index_is(tmp_path, index):
         sealed = (folder / "MANIFEST.json").read_bytes()
         write_index(folder, json.loads(sealed.replace(b'"slot-', b'"../slot-')), sealed)
     found = archive.download_slot(STEP, 1, tmp_path)
-    assert why_unsound(found, [1]) is None
+    assert why_invalid(found, [1]) is None
     assert found.manifest_path.exists() == (index != "whole")

@@ -27,9 +27,9 @@ def own_node(tmp_path, monkeypatch):
 def allocated_bytes():
     """Return the memory of this process's copy areas, as the kernel counts it."""
     sizes = {}
-    for one in Path("/proc/self/fd").iterdir():
-        if one.exists() and "outrider-copies" in os.readlink(one):
-            sizes[one.stat().st_ino] = one.stat().st_blocks * 512
+    for link in Path("/proc/self/fd").iterdir():
+        if link.exists() and "outrider-copies" in os.readlink(link):
+            sizes[link.stat().st_ino] = link.stat().st_blocks * 512
     return sum(sizes.values())
 
 
@@ -50,10 +50,10 @@ def test_eight_ranks_that_ask_at_once_share_one_budget():
         together.wait()
 
     ranks = [context.Process(target=rank) for _ in range(8)]
-    for one in ranks:
-        one.start()
-    for one in ranks:
-        one.join()
+    for process in ranks:
+        process.start()
+    for child in ranks:
+        child.join()
     assert granted.value == 3
     MemoryClaim("job", lambda: 700 * MB).request(350 * MB)  # their claims have ended with them
 
@@ -147,5 +147,5 @@ def test_a_periodic_snapshot_takes_no_third_copy_that_does_not_fit(tmp_path):
         training(45, save_every_steps=2)(record)
 
     status, found, lines = attempt(tmp_path, train)
-    assert (status, max(one[-1] for one in found)) == (0, 19), lines
+    assert (status, max(result[-1] for result in found)) == (0, 19), lines
     assert (tmp_path / "snapshots/job/step-00000001/MANIFEST.json").exists()

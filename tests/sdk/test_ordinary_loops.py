@@ -126,7 +126,7 @@ def test_says_that_the_head_of_an_epoch_has_changed_the_rate_again(tmp_path):
         loops.halves_the_rate(s, range(s.run.next_step // loops.BATCHES, loops.EPOCHS))
 
     _, lines = run_job(tmp_path / "job", loop, "shuffled", fault=("in a step", 6))
-    assert any("not exact: the script has changed the optimizer's" in one for one in lines), lines
+    assert any("not exact: the script has changed the optimizer's" in line for line in lines), lines
 
 
 @pytest.mark.parametrize("releases", [lambda epoch: epoch == 1, lambda epoch: epoch >= 1])
@@ -141,7 +141,7 @@ def test_says_that_a_layer_is_frozen_again(tmp_path, releases):
     expected, _ = run_job(tmp_path / "plain", loop, "shuffled", attached=False)
     losses, lines = run_job(tmp_path / "job", loop, "shuffled", fault=("in a step", 9))
     assert (losses == expected) == releases(2)
-    assert any("2 have `requires_grad` off, and 0" in one for one in lines) != releases(2)
+    assert any("2 have `requires_grad` off, and 0" in line for line in lines) != releases(2)
 
 
 def _start(folder, loop, number=1, **environment):
@@ -167,7 +167,7 @@ def test_a_run_that_stopped_early_is_not_trained_further_by_a_restart(tmp_path, 
     assert (status, steps) == (0, [])
     assert any("left its loop in epoch 1 of 3" in line for line in lines), lines
     steps = _start(tmp_path, loop, 3, OUTRIDER_CONTINUE="1")[1]
-    assert [one["step"] for one in steps] == list(range(last_step + 1, loops.STEPS))
+    assert [record["step"] for record in steps] == list(range(last_step + 1, loops.STEPS))
 
 
 def test_an_error_after_the_empty_rest_of_an_epoch_is_explained(tmp_path):

@@ -3,7 +3,7 @@
 import pytest
 
 from outrider.sdk import overhead
-from outrider.sdk.overhead import CheckPace, OverheadBudget
+from outrider.sdk.overhead import CheckInterval, OverheadBudget
 from outrider.sdk.save.steps_at_risk import NewestSteps, steps_at_risk
 from outrider.sdk.state.state_check import StateHolders
 from outrider.snapshots.copy_intervals import copy_interval
@@ -62,7 +62,7 @@ def test_the_share_is_unknown_at_first_and_forgets_old_costs():
 
 @pytest.mark.parametrize(("check_seconds", "pause"), [(0.0, 0.02), (0.0002, 0.05), (0.01, 0.1)])
 def test_routine_checks_are_spaced_by_their_cost_within_bounds(check_seconds, pause):
-    pace = CheckPace(0.02)
+    pace = CheckInterval(0.02)
     pauses = [pace.pause_seconds(number * check_seconds) for number in range(300)]
     assert pauses[-1] == pytest.approx(pause, rel=0.01)
 

@@ -53,10 +53,14 @@ class Training:
                 self.backward()
                 (update or Training.update)(self)
             now = float(self.run.next_step)
-            cell = progress_page.Reader(self.run._progress.memory).trainer()
+            cell = progress_page.ProgressReader(self.run._progress.memory).trainer()
             for signal in self.reporter.update(cell, None, now):
                 votes += self.engine.observe(signal, now)
-        return [one for one in votes if isinstance(one, Vote) and "loss" in one.fault]
+        return [
+            decision
+            for decision in votes
+            if isinstance(decision, Vote) and "loss" in decision.fault
+        ]
 
 
 def no_gradients(training: Training) -> None:
@@ -108,14 +112,14 @@ def test_frozen_weights_page_within_twenty_steps_until_they_move(fault, words, h
         assert (last.fault, last.verdict, last.response) == ("job.loss_stagnant", "faulty", "page")
         assert words in last.reason and "direct evidence" in last.reason
         training.optimizer.param_groups[0]["lr"] = 0.01
-        assert [one.verdict for one in training.train(5)] == ["clear"]
+        assert [vote.verdict for vote in training.train(5)] == ["clear"]
 
 
 @pytest.mark.parametrize("saved", [True, False])
 def test_weights_that_never_move_page_within_twenty_steps(saved):
     training = Training(saved=saved)
     with training.run:
-        assert [one.response for one in training.train(20, zero_rate)] == ["page"]
+        assert [vote.response for vote in training.train(20, zero_rate)] == ["page"]
 
 
 @pytest.mark.parametrize("fused", [None, True])
@@ -152,7 +156,9 @@ def test_an_ordinary_step_sums_a_few_values_and_changes_none(monkeypatch):
     summed = []
     plain = torch.Tensor.sum
     monkeypatch.setattr(
-        torch.Tensor, "sum", lambda one, **named: summed.append(one.numel()) or plain(one, **named)
+        torch.Tensor,
+        "sum",
+        lambda tensor, **named: summed.append(tensor.numel()) or plain(tensor, **named),
     )
     weights = []
     for is_checked in (True, False):

@@ -9,9 +9,9 @@ from test_snapshot_sets import BODY, WORLD, commit, entry, manifest, spec, write
 
 from outrider.snapshots import SnapshotError, StaleFenceError, publish, raise_fence, replicas
 from outrider.snapshots.errors import DifferentStateError, UnknownReplicaError
-from outrider.snapshots.layout import MANIFEST, UNSOUND, shard_name, step_name
+from outrider.snapshots.layout import INVALID_MARKER, MANIFEST, shard_name, step_name
 from outrider.snapshots.publish import (
-    Commit,
+    SnapshotCommit,
     has_written,
     try_complete,
     unfinished_shards,
@@ -20,7 +20,7 @@ from outrider.snapshots.publish import (
     write_shard,
     write_skipped,
 )
-from outrider.snapshots.soundness import mark_unsound
+from outrider.snapshots.validation import mark_invalid
 
 
 def write_without_shard(to, slot, same_as, step=20):
@@ -60,7 +60,7 @@ def test_a_writer_that_is_superseded_just_before_the_link_links_nothing(tmp_path
     write(to, 0)
     monkeypatch.setattr(publish, "write_index", lambda *_: raise_fence(tmp_path, "j", 8))
     with pytest.raises(StaleFenceError):
-        try_complete(to, patience_over=False)
+        try_complete(to, timed_out=False)
     assert not list(tmp_path.glob(f"j/*/{MANIFEST}"))
 
 
@@ -72,7 +72,7 @@ def test_a_superseded_writer_adds_no_file(tmp_path):
     with pytest.raises(StaleFenceError):
         write_skipped(to, "no memory")
     with pytest.raises(StaleFenceError):
-        try_complete(to, patience_over=False)
+        try_complete(to, timed_out=False)
     assert set(tmp_path.rglob("*")) == before
 
 
@@ -105,29 +105,29 @@ def test_the_size_of_a_shard_is_seen_while_it_is_written(tmp_path):
 
 
 def test_nothing_is_committed_from_no_shards_or_from_those_of_another_fence(tmp_path):
-    assert try_complete(spec(tmp_path, step=20), patience_over=True) is None
+    assert try_complete(spec(tmp_path, step=20), timed_out=True) is None
     write(spec(tmp_path, 6), 0)
-    assert try_complete(spec(tmp_path, 7), patience_over=True) is None
+    assert try_complete(spec(tmp_path, 7), timed_out=True) is None
 
 
 def test_a_committed_snapshot_stays_when_a_later_step_arrives_under_its_fence(tmp_path):
     to = spec(tmp_path)
     write(to, 0, step=19)
-    first = try_complete(to, patience_over=True)
+    first = try_complete(to, timed_out=True)
     write(to, 1, step=20)
-    assert try_complete(to, patience_over=True) == first
+    assert try_complete(to, timed_out=True) == first
     assert list(tmp_path.glob(f"j/*/{MANIFEST}")) == [first]
 
 
 def test_a_commit_that_is_tried_again_reads_each_entry_once(tmp_path):
     to = spec(tmp_path, expected=(0, 1))
-    attempt = Commit(to)
+    attempt = SnapshotCommit(to)
     assert attempt.begun == set()
     write(to, 0)
-    assert attempt.try_complete(patience_over=False) is None
+    assert attempt.try_complete(timed_out=False) is None
     (tmp_path / "j/step-00000020/slot-00000.f7.json").write_text("not read again")
     write(to, 1, step=19)
-    assert attempt.try_complete(patience_over=False).parent.name == "step-00000020"
+    assert attempt.try_complete(timed_out=False).parent.name == "step-00000020"
     assert attempt.begun == {19, 20}
 
 
@@ -136,19 +136,19 @@ def test_the_older_step_is_committed_if_the_newer_lacks_a_state(tmp_path):
     write(to, 0, step=20)
     write(to, 1, step=19)
     write(to, 2, step=19)
-    assert try_complete(to, patience_over=True).parent.name == "step-00000019"
+    assert try_complete(to, timed_out=True).parent.name == "step-00000019"
 
 
 def test_ranks_with_the_same_bits_use_the_lowest_written_shard(tmp_path):
     to = spec(tmp_path, expected=range(WORLD), held="aaab")
     write_without_shard(to, 0, "a")
-    assert try_complete(to, patience_over=True) is None
+    assert try_complete(to, timed_out=True) is None
     write(to, 3, same_as="b")
     with pytest.raises(UnknownReplicaError, match="rank 0"):
-        try_complete(to, patience_over=True)
+        try_complete(to, timed_out=True)
     write(to, 1, same_as="a")
     write(to, 2, same_as="a")
-    assert try_complete(to, patience_over=False)
+    assert try_complete(to, timed_out=False)
     assert owners(tmp_path) == [1, 1, 2, 3]
 
 
@@ -156,7 +156,7 @@ def test_a_lost_rank_uses_the_shard_that_serves_its_replica(tmp_path):
     to = spec(tmp_path, expected=(0, 1))
     write_without_shard(to, 0, "a")
     write(to, 1, same_as="a")
-    assert try_complete(to, patience_over=False)
+    assert try_complete(to, timed_out=False)
     assert owners(tmp_path) == [1, 1, 1, 1]
 
 
@@ -164,7 +164,7 @@ def test_a_shard_that_never_comes_does_not_keep_an_older_step_from_being_committ
     to = spec(tmp_path)
     write(to, 1, step=19)
     write_without_shard(to, 0, "a")
-    assert try_complete(to, patience_over=True).parent.name == "step-00000019"
+    assert try_complete(to, timed_out=True).parent.name == "step-00000019"
 
 
 def test_a_commit_may_be_tried_again_if_any_of_its_steps_only_lacks_a_proof(tmp_path):
@@ -172,24 +172,24 @@ def test_a_commit_may_be_tried_again_if_any_of_its_steps_only_lacks_a_proof(tmp_
     write(to, 0, step=20)
     write(to, 1, step=19)
     with pytest.raises(DifferentStateError, match="rank 1"):
-        try_complete(to, patience_over=True)
+        try_complete(to, timed_out=True)
     write_without_shard(to, 2, "c", step=19)
     with pytest.raises(UnknownReplicaError):
-        try_complete(to, patience_over=True)
+        try_complete(to, timed_out=True)
 
 
 def test_a_replica_is_not_proved_by_a_record_from_before_the_last_comparison(tmp_path):
     to = spec(tmp_path, expected=[0])
     write(to, 0)
     with pytest.raises(UnknownReplicaError):
-        try_complete(replace(to, recorded_at=10), patience_over=True)
+        try_complete(replace(to, recorded_at=10), timed_out=True)
 
 
 def test_the_records_in_an_entry_count_before_those_in_the_folder(tmp_path):
     to = spec(tmp_path, held="aaab")
     write(to, 0)
     write(to, 1, held={"0": "b"})
-    assert try_complete(to, patience_over=True)
+    assert try_complete(to, timed_out=True)
     assert owners(tmp_path) == [0, 1, 0, 1]
 
 
@@ -208,11 +208,11 @@ def test_a_lost_rank_keeps_its_seeds_and_shares_only_generators_that_drew_alike(
 def test_a_new_snapshot_replaces_an_unsound_one_of_its_step(tmp_path, monkeypatch, is_readable):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "another file system"))
     path = commit(tmp_path, 20, fence=6)
-    mark_unsound(path.parent, "not finite")
+    mark_invalid(path.parent, "not finite")
     if not is_readable:
         path.write_text("{")
     assert commit(tmp_path, 20, fence=7) == path
-    assert manifest(tmp_path)["fence"] == 7 and not (path.parent / UNSOUND).exists()
+    assert manifest(tmp_path)["fence"] == 7 and not (path.parent / INVALID_MARKER).exists()
 
 
 @pytest.mark.parametrize("fence", [7, 8])

@@ -28,9 +28,9 @@ def _draw():
 
 
 def test_a_reseeded_step_draws_the_same_numbers_again():
-    one = RandomGenerators(7, 3, "slot")
+    generators = RandomGenerators(7, 3, "slot")
     two = RandomGenerators(7, 3, "slot")
-    one.seed_all(12)
+    generators.seed_all(12)
     first = _draw()
     _draw()
     two.seed_all(12)
@@ -60,9 +60,9 @@ def test_a_captured_state_follows_every_draw():
         generators.capture()
         draw()
         state = generators.capture()
-        first = [one() for one in draws]
+        first = [draw() for draw in draws]
         generators.apply(state)
-        assert [one() for one in draws] == first
+        assert [draw() for draw in draws] == first
 
 
 def test_a_torch_generators_state_follows_every_kind_of_change():

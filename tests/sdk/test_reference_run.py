@@ -20,7 +20,7 @@ def test_a_step_carries_the_loss_of_the_reference_between_its_reports(tmp_path):
         for now in range(6):
             with run.step() as step:
                 step.report(loss=1.0)
-            cell = progress_page.Reader(run._progress.memory).trainer()
+            cell = progress_page.ProgressReader(run._progress.memory).trainer()
             seen.append(reporter.update(cell, None, now)[0].data.get("reference_loss"))
     assert seen == [None, 3.5, 3.0, 2.5, 2.0, None]
 

@@ -60,9 +60,9 @@ def test_a_second_partner_needs_three_nodes_that_all_want_one(tmp_path, wanted, 
         replicas.record(tmp_path, slot, replicas.StateRecord(1, str(slot)), info)
     replicas.write_holders(tmp_path, replicas.compare(tmp_path, len(wanted)))
     found = replicas.read_holders(tmp_path, slot=0)
-    assert found.keepers == {0: "at n1"}
+    assert found.partner_addresses == {0: "at n1"}
     assert found.second_partners == ({"n0": "n2"} if has_second else {})
-    assert found.second_keepers == ({0: "at n2"} if has_second else {})
+    assert found.second_partner_addresses == ({0: "at n2"} if has_second else {})
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 6, 12, 64])

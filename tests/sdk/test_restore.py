@@ -9,11 +9,11 @@ from test_snapshot_sets import commit, entry
 from outrider.snapshots import raise_fence
 from outrider.snapshots.digest import seal, unseal
 from outrider.snapshots.errors import LaterReleaseError, RestoreError
-from outrider.snapshots.going_back import retire
 from outrider.snapshots.layout import FORMAT_VERSION
 from outrider.snapshots.manifest import to_json
 from outrider.snapshots.manifest_index import write_index
 from outrider.snapshots.restore import check_fit, newest_step, read_set, usable_sets
+from outrider.snapshots.rollback_history import retire
 
 
 def rewrite(path, change, *, sealed=True):

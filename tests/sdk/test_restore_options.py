@@ -141,7 +141,9 @@ def test_two_ranks_archive_their_last_step_and_refuse_together_to_go_too_far(tmp
 
         variables = {"WORLD_SIZE": "2", "GLOO_SOCKET_IFNAME": "lo"}
         variables["OUTRIDER_ARCHIVE"] = f"file://{tmp_path}/archive"
-        return [wait() for wait in [start(tmp_path, train, RANK=one, **variables) for one in "01"]]
+        return [
+            wait() for wait in [start(tmp_path, train, RANK=rank, **variables) for rank in "01"]
+        ]
 
     first = job(1, 3)
     assert not any(said(lines, "not archived") for _, _, lines in first)

@@ -161,13 +161,13 @@ def ranks(
         parts = [torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(4, 1)) for _ in range(2)]
         models = [
             torch.nn.parallel.DistributedDataParallel(
-                one, find_unused_parameters=buckets == "fixed"
+                model, find_unused_parameters=buckets == "fixed"
             )
-            for one in parts[:optimizers]
+            for model in parts[:optimizers]
         ]
         if buckets == "settled":
             models[0](torch.ones(2, 4)).sum().backward()
-        steppers = [torch.optim.Adam(one.parameters()) for one in models]
+        steppers = [torch.optim.Adam(model.parameters()) for model in models]
         torch.manual_seed(seeds[rank])
         run = outrider.attach(model=models, optimizer=steppers) if attached else outrider.attach()
         run.restore()
@@ -207,7 +207,9 @@ def test_a_killed_rank_gets_its_own_random_state_back(tmp_path, after, optimizer
     whole = ranks(tmp_path / "whole", 1, attached=False, **options)
     before = ranks(tmp_path, 1, kill_at=7, **options)
     rest = ranks(tmp_path, 2, local=after, **options)
-    assert [a[1] + b[1] for a, b in zip(before, rest, strict=True)] == [one[1] for one in whole]
+    assert [a[1] + b[1] for a, b in zip(before, rest, strict=True)] == [
+        result[1] for result in whole
+    ]
     assert not said(rest[0][2], "not exact")
 
 
@@ -278,10 +280,10 @@ def test_an_average_that_may_change_between_steps_is_said(tmp_path, is_large):
 def test_a_lost_node_costs_no_step_and_its_random_state_is_said_to_be_gone(tmp_path, seeds):
     ranks(tmp_path, 1, seeds=seeds, kill_at=7, local=("a", "b", "c"))
     rest = ranks(tmp_path, 2, seeds=seeds, local=("a", "spare", "c"))
-    assert [one[1][0][0] for one in rest] == [7, 7, 7]
-    assert [sum("not exact" in line for line in one[2]) for one in rest] == [1, 0, 0]
+    assert [result[1][0][0] for result in rest] == [7, 7, 7]
+    assert [sum("not exact" in line for line in result[2]) for result in rest] == [1, 0, 0]
     assert said(rest[0][2], "random state of rank 1")
-    assert len({one[1][0][1] for one in rest}) == len(set(seeds)), "who drew alike still does"
+    assert len({result[1][0][1] for result in rest}) == len(set(seeds)), "who drew alike still does"
 
 
 def test_stored_small_values_call_nothing():

@@ -101,8 +101,8 @@ def job():
         return made[-1]
 
     yield make
-    for one in made:
-        one.run.close()
+    for script in made:
+        script.run.close()
 
 
 @pytest.fixture
@@ -119,10 +119,10 @@ def rank(tmp_path, agent=None, **fields):
 
 
 def test_trains_without_agent_and_snapshots(job):
-    one = job(RankIdentity())
-    one.train(3)
-    assert one.run.finished == 2
-    assert one.run.restore.__doc__
+    script = job(RankIdentity())
+    script.train(3)
+    assert script.run.finished == 2
+    assert script.run.restore.__doc__
 
 
 def test_counts_on_from_a_checkpoint_of_the_scripts_own(job, tmp_path):
@@ -142,15 +142,15 @@ def test_counts_on_from_a_checkpoint_of_the_scripts_own(job, tmp_path):
 @pytest.mark.parametrize(("gradient", "saved"), [(math.nan, 4), (math.inf, 4), (0.0, None)])
 def test_saves_the_last_step_before_gradients_spoil_it(job, tmp_path, gradient, saved):
     identity = RankIdentity(root=tmp_path)
-    one = job(identity)
-    one.train(5)
+    script = job(identity)
+    script.train(5)
 
     def diverge(step):
         step.report(grad_norm=math.nan)
-        next(one.model.parameters()).grad.fill_(gradient)  # 0: the script has mended it
+        next(script.model.parameters()).grad.fill_(gradient)  # 0: the script has mended it
 
-    one.train(3, diverge)
-    one.run.close()
+    script.train(3, diverge)
+    script.run.close()
     resumed = job(identity, restore=True)
     assert resumed.restored == saved
     if saved is not None:
@@ -161,15 +161,15 @@ def test_saves_the_last_step_before_gradients_spoil_it(job, tmp_path, gradient, 
     "figure", ["loss", "grad_norm", "lr", "tokens", "data_s", "compute_s", "wait_s"]
 )
 def test_a_second_report_replaces_a_number_by_nan_and_nan_by_a_number(job, agent, tmp_path, figure):
-    one = job(rank(tmp_path, agent))
+    script = job(rank(tmp_path, agent))
     until(lambda: agent.hellos)
 
     def report(*numbers):
-        with one.run.step() as step:
+        with script.run.step() as step:
             for number in numbers:
                 step.report(**{figure: number})
             step.report()
-        until(lambda: reader.trainer().step == one.run.finished)
+        until(lambda: reader.trainer().step == script.run.finished)
         return getattr(reader.trainer(), figure)
 
     reader = agent.page(0)
@@ -178,9 +178,9 @@ def test_a_second_report_replaces_a_number_by_nan_and_nan_by_a_number(job, agent
 
 
 def test_agent_reads_steps_phases_and_figures(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent))
+    script = job(rank(tmp_path, agent))
     until(lambda: agent.hellos)
-    one.train(3, lambda step: step.report(compute_s=0.25, loss=-1.0))
+    script.train(3, lambda step: step.report(compute_s=0.25, loss=-1.0))
     reader = agent.page(0)
     until(lambda: reader.trainer().step == 2)
     assert reader.trainer().compute_s == 0.25, (
@@ -190,11 +190,11 @@ def test_agent_reads_steps_phases_and_figures(job, agent, tmp_path):
     assert (cell.phase, cell.open, cell.motion & 1) == ("train", -1, 0)
     assert cell.loss > 0 and cell.lr == pytest.approx(0.0005)
     assert cell.data_s is None, "the time between two steps need not be a loader's"
-    one.run.phase("eval")
+    script.run.phase("eval")
     assert reader.trainer().phase == "eval"
-    one.train(1)
+    script.train(1)
     assert reader.trainer().phase == "train"
-    one.run.close()
+    script.run.close()
     assert (reader.trainer().phase, reader.side().farewell) == ("end", "end")
     assert agent.hellos[0] | {"pid": 0, "copy_bytes": 0} == {
         "hello": "rank",
@@ -211,8 +211,8 @@ def test_agent_reads_steps_phases_and_figures(job, agent, tmp_path):
 
 
 def test_makes_and_drops_a_copy_on_command(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent, world=2))  # a single rank copies each step by itself
-    one.train(3)
+    script = job(rank(tmp_path, agent, world=2))  # a single rank copies each step by itself
+    script.train(3)
     until(lambda: agent.hellos)
     number = agent.command(0, "copy", incident="i1")
     side = until(lambda: (cell := agent.page(0).side()).ack == number and cell)
@@ -224,8 +224,8 @@ def test_makes_and_drops_a_copy_on_command(job, agent, tmp_path):
 
 
 def test_the_copy_of_a_single_ranks_last_step_is_not_dropped(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent), restore=True)
-    one.train(1)
+    script = job(rank(tmp_path, agent), restore=True)
+    script.train(1)
     copies = until(lambda: agent.area(0).whole())
     number = agent.command(0, "drop")
     until(lambda: agent.page(0).side().ack == number)
@@ -234,8 +234,8 @@ def test_the_copy_of_a_single_ranks_last_step_is_not_dropped(job, agent, tmp_pat
 
 
 def test_a_published_snapshot_holds_the_last_finished_step(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent))
-    one.train(4)
+    script = job(rank(tmp_path, agent))
+    script.train(4)
     until(lambda: agent.hellos)
     number = agent.command(0, "publish", fence=7, incident="i1", ranks=[0])
     until(lambda: (cell := agent.page(0).side()).ack == number and cell.ack_state == "done")
@@ -251,7 +251,7 @@ def test_a_published_snapshot_holds_the_last_finished_step(job, agent, tmp_path)
     assert (manifest["data"], manifest["scheduler_step"]) == ({"position": 4}, 4)
     assert manifest["rng_kinds"] == ["numpy", "python", "torch"]
     tree = read_shard(folder / manifest["shards"][0]["file"]).tree
-    for name, value in one.model.state_dict().items():
+    for name, value in script.model.state_dict().items():
         assert torch.equal(tree["model"]["main"][name], value)
 
 
@@ -260,12 +260,12 @@ def test_a_resume_says_that_parameters_were_overwritten_before_the_copy(
     job, tmp_path, sdk_log, swaps
 ):
     """Earlier releases made such copies, and marked them."""
-    one = job(rank(tmp_path), saves_at_end=True)
+    script = job(rank(tmp_path), saves_at_end=True)
     if swaps:
-        facts = one.run.copier._facts
-        one.run.copier._facts = lambda: facts() | {"overwritten": True}
-    one.train(3)
-    one.run.close()
+        facts = script.run.copier._facts
+        script.run.copier._facts = lambda: facts() | {"overwritten": True}
+    script.train(3)
+    script.run.close()
     again = job(rank(tmp_path), restore=True)
     again.train(1)
     assert again.restored == 2
@@ -273,17 +273,17 @@ def test_a_resume_says_that_parameters_were_overwritten_before_the_copy(
 
 
 def test_a_copy_made_during_a_step_holds_the_step_before(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent))
-    one.train(3)
-    before = {name: value.clone() for name, value in one.model.state_dict().items()}
+    script = job(rank(tmp_path, agent))
+    script.train(3)
+    before = {name: value.clone() for name, value in script.model.state_dict().items()}
     until(lambda: agent.hellos)
 
     def publish(_step):
-        one.run.phase("train")
+        script.run.phase("train")
         number = agent.command(0, "publish", fence=7)
         until(lambda: (cell := agent.page(0).side()).ack == number and cell.ack_state == "done")
 
-    one.train(1, inside=publish)
+    script.train(1, inside=publish)
     manifest = json.loads((tmp_path / "snapshots/j/step-00000002/MANIFEST.json").read_text())
     assert manifest["data"] == {"position": 3}
     tree = read_shard(tmp_path / "snapshots/j/step-00000002" / manifest["shards"][0]["file"]).tree
@@ -302,19 +302,19 @@ def test_a_step_that_was_just_restored_is_not_saved_again(job, agent, tmp_path):
 
 
 def test_makes_no_copy_while_the_optimizer_changes_the_state(job, tmp_path):
-    one = job(rank(tmp_path))
-    one.train(2)
-    one.run._progress.page.moving()
+    script = job(rank(tmp_path))
+    script.train(2)
+    script.run._progress.progress_page.begin_update()
     with pytest.raises(outrider.snapshots.SnapshotError, match="kept changing"):
-        one.run.copier.copy("test", seconds=0.05)
-    one.run._progress.page.motion += 1
-    assert one.run.copier.copy("test", seconds=0.05).step == 1
+        script.run.copier.copy("test", seconds=0.05)
+    script.run._progress.progress_page.motion += 1
+    assert script.run.copier.copy("test", seconds=0.05).step == 1
 
 
 def test_repeats_a_copy_if_the_state_changed_meanwhile(job, tmp_path):
-    one = job(rank(tmp_path))
-    one.train(2)
-    device, copies = one.run.copier._device, []
+    script = job(rank(tmp_path))
+    script.train(2)
+    device, copies = script.run.copier._device, []
 
     class ChangesOnce:
         def settled(self):
@@ -333,73 +333,73 @@ def test_repeats_a_copy_if_the_state_changed_meanwhile(job, tmp_path):
             copies.append(1)
             device.launch(pairs)
             if len(copies) == 1:
-                one.run._progress.page.motion += 2
+                script.run._progress.progress_page.motion += 2
 
-    one.run.copier._device = ChangesOnce()
-    assert one.run.copier.copy("test", seconds=1.0).step == 1
+    script.run.copier._device = ChangesOnce()
+    assert script.run.copier.copy("test", seconds=1.0).step == 1
     assert len(copies) == 2
 
 
 def test_the_training_thread_copies_a_state_too_large_to_be_copied_beside_it(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent, world=2))  # a single rank copies each step anyway
-    one.train(2)
+    script = job(rank(tmp_path, agent, world=2))  # a single rank copies each step anyway
+    script.train(2)
     until(lambda: agent.hellos)
-    take = one.run.copier.copy
+    take = script.run.copier.copy
 
     def too_slow_beside(cause, **waits):
         if threading.current_thread() is not threading.main_thread():
             raise StateChangingError("too fast")
         return take(cause, **waits)
 
-    one.run.copier.copy = too_slow_beside
+    script.run.copier.copy = too_slow_beside
     number = agent.command(0, "copy")
     while (cell := agent.page(0).side()).ack != number or cell.ack_state != "done":
-        one.train(1)
+        script.train(1)
     assert agent.area(0).whole()[0].cause == "copy"
 
 
 def test_a_command_that_raises_is_answered_as_failed(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent, world=2))
-    one.train(2)
+    script = job(rank(tmp_path, agent, world=2))
+    script.train(2)
     until(lambda: agent.hellos)
-    one.run.copier.copy = lambda cause, **waits: 1 / 0
+    script.run.copier.copy = lambda cause, **waits: 1 / 0
     number = agent.command(0, "copy")
     until(lambda: agent.page(0).side().ack == number)
     assert agent.page(0).side().ack_state == "failed"
 
 
 def test_copies_the_state_at_a_stall_in_the_phase_train_only(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent, world=2))  # a single rank copies each step anyway
-    one.train(5)
+    script = job(rank(tmp_path, agent, world=2))  # a single rank copies each step anyway
+    script.train(5)
     until(lambda: agent.hellos)
-    one.run.phase("eval")
+    script.run.phase("eval")
     time.sleep(0.3)
     assert not agent.events_of("snapshot", state="staged")
-    one.run.phase("train")
+    script.run.phase("train")
     assert (
         until(lambda: agent.events_of("snapshot", state="staged", cause="stall"))[0]["value"] == 4
     )
     assert agent.page(0).side().situation == "stalled"
-    one.train(1)
+    script.train(1)
     until(lambda: agent.page(0).side().situation == "running")
 
 
-def _break(one, error):
-    with pytest.raises(type(error)), one.run.step():
+def _break(script, error):
+    with pytest.raises(type(error)), script.run.step():
         raise error
 
 
 def test_a_rank_that_raised_reports_copies_and_waits_for_the_command_to_publish(
     job, agent, tmp_path
 ):
-    one = job(rank(tmp_path, agent, world=2))
-    one.train(3)
+    script = job(rank(tmp_path, agent, world=2))
+    script.train(3)
     other_ranks_hold_the_same(tmp_path / "snapshots/j", 1)
     until(lambda: agent.hellos)
     error = RuntimeError(
         "[/gloo/transport/tcp/pair.cc:1] Connection closed by peer [127.0.0.4]:14547"
     )
-    thread = threading.Thread(target=_break, args=(one, error))
+    thread = threading.Thread(target=_break, args=(script, error))
     thread.start()
     event = until(lambda: agent.events_of("collective_error"))[0]
     assert event["data"] == {
@@ -419,39 +419,39 @@ def test_a_rank_that_raised_reports_copies_and_waits_for_the_command_to_publish(
 
 def test_a_forked_child_does_not_act_for_its_parent(job, agent, tmp_path):
     """A data loader's worker inherits the run; its SIGTERM is not the rank's."""
-    one = job(rank(tmp_path, agent))
-    one.train(3)
+    script = job(rank(tmp_path, agent))
+    script.train(3)
     until(lambda: agent.hellos)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
         pid = os.fork()
     if pid == 0:
-        one.run.close()
+        script.run.close()
         os.kill(os.getpid(), signal.SIGTERM)
         os._exit(0)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGTERM
-    one.train(1)
+    script.train(1)
     time.sleep(0.05)
     assert agent.page(0).side().situation == "running" and agent.page(0).trainer().phase == "train"
 
 
 def test_a_rank_that_raised_saves_without_a_command_after_the_hold_time(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent, fence=4))
-    one.train(3)
+    script = job(rank(tmp_path, agent, fence=4))
+    script.train(3)
     until(lambda: agent.hellos)
     began = time.monotonic()
-    _break(one, RuntimeError("NCCL error: remote process exited"))
+    _break(script, RuntimeError("NCCL error: remote process exited"))
     assert time.monotonic() - began >= FAST.hold_seconds
     manifest = json.loads((tmp_path / "snapshots/j/step-00000002/MANIFEST.json").read_text())
     assert (manifest["fence"], manifest["cause"]) == (4, "emergency")
 
 
 def test_a_program_error_is_not_delayed_and_not_saved(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent))
-    one.train(3)
+    script = job(rank(tmp_path, agent))
+    script.train(3)
     until(lambda: agent.hellos)
     began = time.monotonic()
-    _break(one, ValueError("loss is NaN"))
+    _break(script, ValueError("loss is NaN"))
     assert time.monotonic() - began < FAST.hold_seconds
     assert newest_step(tmp_path / "snapshots", "j") is None
     assert until(lambda: agent.events_of("rank_error"))[0]["text"] == "ValueError: loss is NaN"
@@ -475,16 +475,16 @@ def test_a_resumed_run_continues_bit_for_bit(job, tmp_path, buffers):
 
 def test_saves_the_batch_statistics_of_the_finished_step(job, agent, tmp_path):
     """Buffers change in the forward pass, before the optimizer sets the motion mark."""
-    one = job(rank(tmp_path, agent), buffers=True)
-    one.train(3)
-    before = one.model[1].running_mean.clone()
+    script = job(rank(tmp_path, agent), buffers=True)
+    script.train(3)
+    before = script.model[1].running_mean.clone()
     until(lambda: agent.hellos)
 
     def publish(_step):
         number = agent.command(0, "publish", fence=7)
         until(lambda: (cell := agent.page(0).side()).ack == number and cell.ack_state == "done")
 
-    one.train(1, inside=publish)
+    script.train(1, inside=publish)
     tree = read_shard(tmp_path / "snapshots/j/step-00000002/slot-00000.f7.safetensors").tree
     assert torch.equal(tree["model"]["main"]["1.running_mean"], before)
 
@@ -501,11 +501,11 @@ def test_saves_and_restores_random_state_without_reseeding(job, tmp_path):
 
 
 def _saved(job, tmp_path, **fields):
-    one = job(rank(tmp_path, **fields), save_every_steps=2)
+    script = job(rank(tmp_path, **fields), save_every_steps=2)
     for _ in range(2):
-        one.train(2)
-        until(lambda: not one.run.writer.busy())
-    one.run.close()
+        script.train(2)
+        until(lambda: not script.run.writer.busy())
+    script.run.close()
 
 
 def test_restore_returns_none_without_snapshots(job, tmp_path):
@@ -584,8 +584,8 @@ def test_restore_refuses_a_superseded_attempt(job, tmp_path):
 
 
 def test_periodic_snapshot_outlasts_an_agent_that_connects_during_its_copy(job, tmp_path):
-    one = job(rank(tmp_path), save_every_steps=3)
-    copier = one.run.copier
+    script = job(rank(tmp_path), save_every_steps=3)
+    copier = script.run.copier
     copy = copier.copy
 
     def copy_and_connect(*arguments, **options):
@@ -596,48 +596,48 @@ def test_periodic_snapshot_outlasts_an_agent_that_connects_during_its_copy(job, 
         return label
 
     copier.copy = copy_and_connect
-    one.train(3)
-    one.run.close()
+    script.train(3)
+    script.run.close()
     assert newest_step(tmp_path / "snapshots", "j") == 2
 
 
 def test_broken_storage_does_not_stop_the_training(job, tmp_path, caplog):
     (tmp_path / "snapshots").write_text("not a folder")
     with caplog.at_level(logging.WARNING, "outrider"):
-        one = job(rank(tmp_path), save_every_steps=1)
-        one.train(5)
-        one.run.close()
-    assert one.run.finished == 4
+        script = job(rank(tmp_path), save_every_steps=1)
+        script.train(5)
+        script.run.close()
+    assert script.run.finished == 4
     assert len([record for record in caplog.records if "failed" in record.message]) == 1
 
 
 def test_a_state_that_cannot_be_saved_does_not_stop_the_training(job, tmp_path, caplog):
-    one = job(rank(tmp_path), save_every_steps=1)
-    one.data.state_dict = lambda: {"position": object()}
+    script = job(rank(tmp_path), save_every_steps=1)
+    script.data.state_dict = lambda: {"position": object()}
     with caplog.at_level(logging.WARNING, "outrider"):
-        one.train(3)
-    assert one.run.finished == 2
+        script.train(3)
+    assert script.run.finished == 2
     assert "cannot be saved" in caplog.text
 
 
 def test_a_failing_data_position_does_not_stop_the_training(job, caplog):
-    one = job(RankIdentity())
-    one.data.state_dict = lambda: 1 / 0
+    script = job(RankIdentity())
+    script.data.state_dict = lambda: 1 / 0
     with caplog.at_level(logging.WARNING, "outrider"):
-        one.train(3)
-    assert one.run.finished == 2
+        script.train(3)
+    assert script.run.finished == 2
     assert caplog.text.count("its position is not saved") == 1
 
 
 def test_reconnects_to_an_agent_that_starts_late_and_restarts(job, tmp_path):
     fake = FakeAgent(tmp_path / "agent")
-    one = job(rank(tmp_path, fake))
-    one.train(2)
+    script = job(rank(tmp_path, fake))
+    script.train(2)
     fake.start()
     until(lambda: fake.hellos)
     until(lambda: fake.page(0).trainer().step == 1)
     fake.stop()
-    one.train(1)
+    script.train(1)
     assert fake.page(0).trainer().step == 2
     fake.start()
     until(lambda: len(fake.hellos) >= 2)
@@ -649,8 +649,8 @@ def test_reconnects_to_an_agent_that_starts_late_and_restarts(job, tmp_path):
 def test_logs_a_refusal_once_and_tries_again(job, agent, tmp_path, caplog):
     agent.refusal = "no room"
     with caplog.at_level(logging.WARNING, "outrider"):
-        one = job(rank(tmp_path, agent))
-        one.train(2)
+        script = job(rank(tmp_path, agent))
+        script.train(2)
         until(lambda: "no room" in caplog.text)
         agent.refusal = ""
         until(lambda: agent.hellos)
@@ -658,15 +658,15 @@ def test_logs_a_refusal_once_and_tries_again(job, agent, tmp_path, caplog):
 
 
 def test_requests_a_larger_copy_area_for_a_grown_state(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent, world=2))  # a single rank has copied the step already
-    one.train(2)
+    script = job(rank(tmp_path, agent, world=2))  # a single rank has copied the step already
+    script.train(2)
     until(lambda: agent.hellos)
-    one.run._state.others["extra"]["big"] = SimpleNamespace(
+    script.run._state.others["extra"]["big"] = SimpleNamespace(
         state_dict=lambda: {"average": torch.zeros(1000, 1000)}
     )
     agent.command(0, "copy")
     until(lambda: agent.events_of("snapshot", state="failed"))
-    one.run._side._check_area_at = 0.0
+    script.run._side._check_area_at = 0.0
     until(lambda: len(agent.hellos) == 2)
     until(lambda: agent.page(0).side().pid)
     number = agent.command(0, "copy")
@@ -676,22 +676,22 @@ def test_requests_a_larger_copy_area_for_a_grown_state(job, agent, tmp_path):
 
 def test_a_new_connection_keeps_the_copies_of_a_state_that_still_fits(job, agent, tmp_path):
     """Each rank connects again when it learns of its partner, soon after its first step."""
-    one = job(rank(tmp_path, agent, world=2))
-    until(lambda: one.run._side.agent_files())
-    one.train(1)
+    script = job(rank(tmp_path, agent, world=2))
+    until(lambda: script.run._side.agent_files())
+    script.train(1)
     agent.command(0, "copy")
     until(lambda: agent.area(0).whole())
-    one.run._side.set_partners(("n2", ""), "ab")
+    script.run._side.set_partners(("n2", ""), "ab")
     until(lambda: len(agent.hellos) == 2)
     assert agent.hellos[1]["copy_bytes"] == agent.hellos[0]["copy_bytes"]
     assert [label.step for label in agent.area(0).whole()] == [0]
 
 
 def test_ends_the_process_on_command_and_reports_why(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent))
+    script = job(rank(tmp_path, agent))
     codes = []
-    one.run._side._end_process = codes.append
-    one.train(2)
+    script.run._side._end_process = codes.append
+    script.train(2)
     until(lambda: agent.hellos)
     agent.command(0, "exit", incident="i1")
     assert until(lambda: codes) == [75]
@@ -700,8 +700,8 @@ def test_ends_the_process_on_command_and_reports_why(job, agent, tmp_path):
 
 
 def test_says_that_a_snapshot_failed_for_the_missing_record_of_a_lost_rank(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent, world=2))
-    one.train(1)
+    script = job(rank(tmp_path, agent, world=2))
+    script.train(1)
     until(lambda: agent.hellos)
     agent.command(0, "publish", deadline_ns=time.monotonic_ns() + 4 * 10**9)
     failed = {"state": "failed", "cause": "emergency", "reason": "unknown_replica"}
@@ -709,10 +709,10 @@ def test_says_that_a_snapshot_failed_for_the_missing_record_of_a_lost_rank(job, 
 
 
 def test_a_superseded_rank_writes_nothing_and_exits(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent, fence=3))
+    script = job(rank(tmp_path, agent, fence=3))
     codes = []
-    one.run._side._end_process = codes.append
-    one.train(2)
+    script.run._side._end_process = codes.append
+    script.train(2)
     until(lambda: agent.hellos)
     raise_fence(tmp_path / "snapshots", "j", 9)
     agent.command(0, "publish", fence=0)
@@ -725,19 +725,19 @@ def test_an_unresponsive_agent_does_not_delay_close(job, tmp_path):
     with socket.socket(socket.AF_UNIX) as deaf:
         deaf.bind(str(tmp_path / "agent.sock"))
         deaf.listen()
-        one = job(RankIdentity(job="j", agent=str(tmp_path / "agent.sock")))
-        one.train(2)
-        one.run._side.notify_snapshot("begin", 1)
+        script = job(RankIdentity(job="j", agent=str(tmp_path / "agent.sock")))
+        script.train(2)
+        script.run._side.notify_snapshot("begin", 1)
         began = time.monotonic()
-        one.run.close()
+        script.run.close()
         assert time.monotonic() - began < 3
-        assert not one.run._side.is_alive()
+        assert not script.run._side.is_alive()
 
 
 def test_saves_every_few_seconds(job, agent, tmp_path):
-    one = job(rank(tmp_path, agent), save_every_seconds=0.05)
-    until(lambda: one.train(1) and newest_step(tmp_path / "snapshots", "j") is not None)
-    one.run.close()
+    script = job(rank(tmp_path, agent), save_every_seconds=0.05)
+    until(lambda: script.train(1) and newest_step(tmp_path / "snapshots", "j") is not None)
+    script.run.close()
     until(lambda: agent.events_of("snapshot", state="committed", cause="periodic"))
 
 
@@ -752,13 +752,13 @@ def test_saves_and_restores_a_state_sharded_over_two_ranks(job, tmp_path):
         assert newest_step(tmp_path / "snapshots", "j") is None, (
             "an incomplete snapshot must not count"
         )
-        one = job(
+        script = job(
             rank(tmp_path, slot=slot, rank=slot, **spread),
             shards=2,
             weights=slot,
             save_every_steps=4,
         )
-        one.train(5)
+        script.train(5)
         until(lambda slot=slot: list(tmp_path.glob(f"snapshots/j/*/slot-0000{slot}.f0.json")))
     until(lambda: newest_step(tmp_path / "snapshots", "j") == 3)
     for slot in (0, 1):
@@ -773,10 +773,10 @@ def test_saves_and_restores_a_state_sharded_over_two_ranks(job, tmp_path):
 
 def test_a_rank_whose_agent_has_no_room_is_still_watched_and_saved(job, agent, tmp_path, sdk_log):
     agent.room_bytes = 0
-    one = job(rank(tmp_path, agent))
-    one.train(3)
+    script = job(rank(tmp_path, agent))
+    script.train(3)
     assert until(lambda: agent.hellos)[0]["saves"]
-    until(lambda: one.run._side.agent_files())
+    until(lambda: script.run._side.agent_files())
     agent.command(0, "publish", fence=1, ranks=(0,))
     assert until(lambda: agent.events_of("snapshot", state="committed"))[0]["value"] == 2
     assert agent.page(0).trainer().step == 2
@@ -797,9 +797,9 @@ def test_a_slow_snapshot_outlasts_its_deadline_and_says_that_it_is_writing(
 
     monkeypatch.setattr(os, "fsync", fsync)
     (tmp_path / "copies").touch()
-    one = job(rank(tmp_path, agent, copies=str(tmp_path / "copies") if in_memory else ""))
-    until(lambda: one.run._side.agent_files())
-    one.train(3)
+    script = job(rank(tmp_path, agent, copies=str(tmp_path / "copies") if in_memory else ""))
+    until(lambda: script.run._side.agent_files())
+    script.train(3)
     agent.command(0, "publish", fence=1, ranks=(0,), deadline_ns=time.monotonic_ns() + 10**8)
     until(lambda: len(agent.events_of("snapshot", state="writing", fence=1)) >= 2)
     assert agent.events_of("snapshot", state="writing")[0]["data"].get("in_memory") is in_memory

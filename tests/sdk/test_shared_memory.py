@@ -20,7 +20,7 @@ def path(tmp_path):
 
 
 def test_a_new_page_reads_as_unknown(path):
-    reader = progress_page.Reader(progress_page.open_page(path))
+    reader = progress_page.ProgressReader(progress_page.open_progress_page(path))
     assert (reader.attempt, reader.slot) == (3, 2)
     assert reader.side() == cells.SideCell()
     cell = reader.trainer()
@@ -30,12 +30,12 @@ def test_a_new_page_reads_as_unknown(path):
 
 def test_reads_a_step_in_flight_and_then_finished(path):
     writer, reader = (
-        progress_page.Writer(progress_page.open_page(path)),
-        progress_page.Reader(progress_page.open_page(path)),
+        progress_page.ProgressWriter(progress_page.open_progress_page(path)),
+        progress_page.ProgressReader(progress_page.open_progress_page(path)),
     )
     writer.set_phase("train", 5)
     writer.begin(7, 100)
-    writer.moving()
+    writer.begin_update()
     cell = reader.trainer()
     assert (cell.open, cell.open_begin_ns, cell.step, cell.motion & 1, cell.phase) == (
         7,
@@ -59,24 +59,24 @@ def test_reads_a_step_in_flight_and_then_finished(path):
 
 
 def test_a_cell_whose_writer_died_while_writing_reads_as_unknown(path):
-    memory = progress_page.open_page(path)
+    memory = progress_page.open_progress_page(path)
     struct.pack_into("<Q", memory, progress_page.TRAINER_AT, 41)
-    assert progress_page.Reader(memory).trainer() is None
+    assert progress_page.ProgressReader(memory).trainer() is None
 
 
 def test_invalid_codes_read_as_unknown(path):
-    memory = progress_page.open_page(path)
+    memory = progress_page.open_progress_page(path)
     memory[progress_page.TRAINER_AT : progress_page.COMMAND_AT] = b"\xfe" * (
         progress_page.COMMAND_AT - progress_page.TRAINER_AT
     )
-    assert progress_page.Reader(memory).trainer() is None
-    assert progress_page.Reader(memory).side() is None
+    assert progress_page.ProgressReader(memory).trainer() is None
+    assert progress_page.ProgressReader(memory).side() is None
 
 
 def test_a_command_arrives_once_with_its_ranks(path):
     agent, side = (
-        progress_page.CommandWriter(progress_page.open_page(path)),
-        progress_page.SideWriter(progress_page.open_page(path)),
+        progress_page.CommandWriter(progress_page.open_progress_page(path)),
+        progress_page.SideWriter(progress_page.open_progress_page(path)),
     )
     assert side.command(0) is None
     number = agent.write(
@@ -96,12 +96,12 @@ def test_a_command_arrives_once_with_its_ranks(path):
 
 
 def test_a_new_agent_continues_the_command_numbers(path):
-    progress_page.CommandWriter(progress_page.open_page(path)).write("copy")
-    assert progress_page.CommandWriter(progress_page.open_page(path)).write("drop") == 2
+    progress_page.CommandWriter(progress_page.open_progress_page(path)).write("copy")
+    assert progress_page.CommandWriter(progress_page.open_progress_page(path)).write("drop") == 2
 
 
 def test_ignores_a_damaged_command(path):
-    memory = progress_page.open_page(path)
+    memory = progress_page.open_progress_page(path)
     progress_page.CommandWriter(memory).write("exit", fence=3)
     memory[progress_page.COMMAND_AT + 24] ^= 1
     assert progress_page.SideWriter(memory).command(0) is None
@@ -111,7 +111,7 @@ def test_ignores_a_damaged_command(path):
 def test_a_command_names_the_survivors_of_a_large_job_and_packs_them_once(path, world):
     lost_nodes = set(random.Random(1).sample(range(world // 8), 1000))
     ranks = tuple(rank for rank in range(world) if rank // 8 not in lost_nodes)
-    memory = progress_page.open_page(path)
+    memory = progress_page.open_progress_page(path)
     progress_page._pack_ranks.cache_clear()
     for _ in range(8):
         progress_page.CommandWriter(memory).write("publish", ranks=ranks)
@@ -126,49 +126,49 @@ def test_a_command_names_the_survivors_of_a_large_job_and_packs_them_once(path, 
     "ranks", [(0, -1), (0, 1 << 60), tuple(random.Random(1).sample(range(100_000), 50_000))]
 )
 def test_ranks_without_room_in_a_command_mean_every_rank(path, ranks):
-    memory = progress_page.open_page(path)
+    memory = progress_page.open_progress_page(path)
     progress_page.CommandWriter(memory).write("publish", ranks=ranks)
     assert not progress_page.can_name(ranks)
     assert progress_page.SideWriter(memory).command(0).ranks == ()
 
 
 def test_moving_to_another_page_keeps_the_state(path):
-    writer = progress_page.Writer(progress_page.private_page())
+    writer = progress_page.ProgressWriter(progress_page.private_progress_page())
     writer.set_phase("train", 5)
     writer.end(4, 1, 2, (math.nan,) * 7, nans=1)
-    memory = progress_page.open_page(path)
+    memory = progress_page.open_progress_page(path)
     writer.move_to(memory)
-    cell = progress_page.Reader(memory).trainer()
+    cell = progress_page.ProgressReader(memory).trainer()
     assert cell.step == 4 and math.isnan(cell.loss)
 
 
 def test_a_page_created_again_is_another_inode(path):
     before = os.stat(path).st_ino
-    old = progress_page.open_page(path)
+    old = progress_page.open_progress_page(path)
     progress_page.create(path, attempt=4, slot=2)
     assert os.stat(path).st_ino != before
-    progress_page.Writer(old).end(99, 1, 2, (0.0,) * 7)
-    assert progress_page.Reader(progress_page.open_page(path)).trainer().step == -1
+    progress_page.ProgressWriter(old).end(99, 1, 2, (0.0,) * 7)
+    assert progress_page.ProgressReader(progress_page.open_progress_page(path)).trainer().step == -1
 
 
 def test_refuses_a_file_that_is_not_a_page(tmp_path):
     (tmp_path / "x").write_bytes(b"\0" * progress_page.PAGE_BYTES)
     with pytest.raises(ValueError, match="not a progress page"):
-        progress_page.open_page(tmp_path / "x")
+        progress_page.open_progress_page(tmp_path / "x")
 
 
 def test_readers_never_see_two_steps_mixed(path):
-    memory, done = progress_page.open_page(path), threading.Event()
+    memory, done = progress_page.open_progress_page(path), threading.Event()
 
     def write() -> None:
-        writer = progress_page.Writer(memory)
+        writer = progress_page.ProgressWriter(memory)
         for step in range(20_000):
             writer.end(step, step, step, (float(step),) * 7)
         done.set()
 
     thread = threading.Thread(target=write)
     thread.start()
-    reader = progress_page.Reader(progress_page.open_page(path))
+    reader = progress_page.ProgressReader(progress_page.open_progress_page(path))
     while not done.is_set():
         cell = reader.trainer()
         if cell is not None and cell.step >= 0:
@@ -180,11 +180,11 @@ def test_finds_the_newest_complete_copy_in_either_half(tmp_path):
     area.create(tmp_path / "copy", copy_bytes=5000)
     mine, agent = CopyArea.open(tmp_path / "copy"), CopyArea.open(tmp_path / "copy")
     assert (agent.whole(), agent.steps(), agent.spare()) == ([], (-1, -1), 0)
-    mine.mark(Label(half=0, state="whole", step=4, length=7, cause="stall"))
-    mine.mark(Label(half=1, state="writing", step=5, length=7))
+    mine.set_label(Label(half=0, state="whole", step=4, length=7, cause="stall"))
+    mine.set_label(Label(half=1, state="writing", step=5, length=7))
     assert [label.step for label in agent.whole()] == [4]
     assert agent.spare() == 1
-    mine.mark(Label(half=1, state="whole", step=5, length=7))
+    mine.set_label(Label(half=1, state="whole", step=5, length=7))
     assert [label.step for label in agent.whole()] == [5, 4]
     assert len(agent.view(agent.whole()[0])) == 7
     mine.drop()
@@ -194,6 +194,6 @@ def test_finds_the_newest_complete_copy_in_either_half(tmp_path):
 def test_a_damaged_label_reads_as_empty(tmp_path):
     area.create(tmp_path / "copy", copy_bytes=100)
     mine = CopyArea.open(tmp_path / "copy")
-    mine.mark(Label(half=0, state="whole", step=4, length=7))
+    mine.set_label(Label(half=0, state="whole", step=4, length=7))
     mine.memory[80] ^= 255
     assert mine.whole() == []

@@ -24,7 +24,7 @@ def syncs_of_a_gigabyte(monkeypatch, tmp_path, bytes_per_second: float) -> list[
     monkeypatch.setattr(files.os, "fdatasync", sync)
     monkeypatch.setattr(files.os, "fsync", sync)
     files.write_new(tmp_path / "shard", [bytes(PIECE)] * 64)
-    return [one for one in syncs if one]
+    return [sync for sync in syncs if sync]
 
 
 @pytest.mark.parametrize("megabytes_per_second", [5, 20, 200])

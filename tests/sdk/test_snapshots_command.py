@@ -50,7 +50,7 @@ def save(root, step, job="j"):
             root=root, job=job, fence=7, world=2, expected=frozenset(SLOTS), step=step
         )
         write_shard(to, entry, memoryview(body))
-    return try_complete(to, patience_over=False).parent
+    return try_complete(to, timed_out=False).parent
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from outrider.protocol.area import EACH_STEP
 from outrider.sdk import overhead
 from outrider.sdk.devices import device
 from outrider.sdk.save import writer_threads
-from outrider.sdk.save.copier import DoubtedStepError
+from outrider.sdk.save.copier import UnverifiedStepError
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots.replicas import Holders
 from outrider.snapshots.shard import read_shard
@@ -95,9 +95,11 @@ def test_the_first_steps_are_copied_before_the_ranks_are_compared(tmp_path, monk
     with job.run:
         job.train(2)
         labels = job.run.copier.area.whole
-        assert (0, EACH_STEP) in [(one.step, one.cause) for one in labels()]
+        assert (0, EACH_STEP) in [(label.step, label.cause) for label in labels()]
         job.run._parts.redundancy._on_compared(Holders(step=0, first=(0, 0)))
-        assert EACH_STEP not in [one.cause for one in labels()], "the state has a replica after all"
+        assert EACH_STEP not in [label.cause for label in labels()], (
+            "the state has a replica after all"
+        )
 
 
 def test_a_periodic_snapshot_that_another_rank_leaves_out_is_no_failure(tmp_path):
@@ -106,7 +108,7 @@ def test_a_periodic_snapshot_that_another_rank_leaves_out_is_no_failure(tmp_path
     job.run._side.notify_snapshot = lambda state, *_, **__: states.append(state)
     with job.run:
         job.train(19)
-        with mock.patch.object(job.run.copier, "copy", side_effect=DoubtedStepError):
+        with mock.patch.object(job.run.copier, "copy", side_effect=UnverifiedStepError):
             job.run._parts.periodic._begin(19, frozenset({0, 1}), common=True)
         job.train(1)
         job.run.writer.wait()
@@ -126,7 +128,7 @@ def test_a_large_buffer_is_copied_only_when_it_has_changed(job, monkeypatch):
 
     def counted(self, pairs):
         pairs = list(pairs)
-        sizes.extend(one.numel() for one, _ in pairs)
+        sizes.extend(source.numel() for source, _ in pairs)
         launch(self, pairs)
 
     monkeypatch.setattr(device.CpuDevice, "launch", counted)
@@ -170,7 +172,7 @@ def test_a_step_carries_the_overhead_and_what_a_fault_would_cost(tmp_path, monke
     plan = RunOptions(limits=Limits(stall_seconds=600, publish_seconds=0))
 
     def reported():
-        page = progress_page.Reader(run._progress.memory)
+        page = progress_page.ProgressReader(run._progress.memory)
         reporter = ProgressReporter({"node": "n1", "job": "j1", "rank": 0}, {}, 0.0)
         return reporter.update(page.trainer(), page.side(), 0.0)[0].data
 

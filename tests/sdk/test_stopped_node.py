@@ -17,7 +17,7 @@ def node_with_copy(folder, *, run=1, attempt=2, cause=EACH_STEP):
     area = CopyArea.open(path)
     label = Label(half=0, state="whole", attempt=attempt, step=7, length=len(head), cause=cause)
     area.view(label)[:] = head
-    area.mark(label)
+    area.set_label(label)
     copies = [(0, str(path)), (1, str(folder / "gone"))]
     return area, StoppedNode(copies=copies, root=str(folder), job="j", world=2, attempt=2, fence=0)
 
@@ -34,7 +34,7 @@ def test_a_copy_that_its_rank_overwrites_meanwhile_leaves_no_shard(tmp_path, mon
     write = files.write_new
 
     def write_while_the_rank_copies(path, chunks):
-        area.mark(Label(half=0, state="writing", attempt=2, step=9))
+        area.set_label(Label(half=0, state="writing", attempt=2, step=9))
         write(path, chunks)
 
     monkeypatch.setattr(files, "write_new", write_while_the_rank_copies)

@@ -37,7 +37,7 @@ class Holder:
 
 class Average:
     def __init__(self, model):
-        self.shadow = [one.detach().clone() for one in model.parameters()]
+        self.shadow = [parameter.detach().clone() for parameter in model.parameters()]
 
     def state_dict(self):
         return {"shadow": self.shadow}

@@ -56,7 +56,7 @@ class Job:
 
 
 def doubled(state):
-    return {key: 2 * one for key, one in state.items()}
+    return {key: 2 * value for key, value in state.items()}
 
 
 CHANGES = {
@@ -77,11 +77,11 @@ CHANGES = {
 @pytest.fixture
 def job(tmp_path, monkeypatch):
     monkeypatch.setenv("OUTRIDER_LOCAL_DIR", str(tmp_path))
-    one = Job(tmp_path)
-    one.step()
-    one.step()
-    yield one
-    one.run.close()
+    started = Job(tmp_path)
+    started.step()
+    started.step()
+    yield started
+    started.run.close()
 
 
 @pytest.mark.parametrize("change", CHANGES)

@@ -14,7 +14,7 @@ from sdk_fakes import FakeAgent, other_ranks_hold_the_same, until
 
 import outrider
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
-from outrider.sdk.watch import own_work
+from outrider.sdk.watch import compute_timer
 from outrider.snapshots import replicas
 from outrider.snapshots.restore import newest_step
 
@@ -119,7 +119,8 @@ def linear():
 
 def masters(model):
     return torch.optim.SGD(
-        [torch.nn.Parameter(one.detach().double()) for one in model.parameters()], lr=0.1
+        [torch.nn.Parameter(parameter.detach().double()) for parameter in model.parameters()],
+        lr=0.1,
     )
 
 
@@ -260,8 +261,10 @@ def test_a_compiled_optimizer_does_not_trace_the_sdk(attach):
         with run.step():
             model(torch.ones(4)).sum().backward()
             step()
-    # The two hooks of `own_work` consist of a call that is not traced.
-    assert traced and {name for name in traced if "outrider/sdk/" in name} <= {own_work.__file__}
+    # The two hooks of `compute_timer` consist of a call that is not traced.
+    assert traced and {name for name in traced if "outrider/sdk/" in name} <= {
+        compute_timer.__file__
+    }
 
 
 @pytest.mark.parametrize("extra", [None, torch.empty(0, dtype=torch.uint8)])
@@ -325,7 +328,7 @@ def test_copies_a_rank_that_hangs_in_the_optimizers_closure(attach, kind, copied
     for _ in range(4):
         with run.step():
             loss = optimizer.step(closure=compute) if by_name else optimizer.step(compute)
-    assert loss.requires_grad and run._progress.page.motion % 2 == 0
+    assert loss.requires_grad and run._progress.progress_page.motion % 2 == 0
     assert [label and label.step for label in found] == ([None, 2] if copied else [None])
 
 

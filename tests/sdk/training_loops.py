@@ -285,6 +285,6 @@ def run_job(folder: Path, loop, loader, *, attached=True, fault=None, **options)
         status, rest, lines = attempt(folder, training(None), 2, str(copies))
         assert status == 0, lines
         records += rest
-    steps = [one["step"] for one in records]
+    steps = [record["step"] for record in records]
     assert steps == list(range(len(steps))), "a finished step was repeated or left out"
-    return [one["losses"] for one in records], lines
+    return [record["losses"] for record in records], lines

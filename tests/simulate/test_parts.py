@@ -15,7 +15,7 @@ from drills.simulate.jitter import Jitter, load_jitter
 from drills.simulate.mix import load_mix, mix_names
 from drills.simulate.options import Options
 from drills.simulate.record import EpisodeRecord, InjectedFault
-from drills.simulate.report import JobStop, JobTime, poisson_upper, quantile
+from drills.simulate.report import SimulatedJobTime, SimulatedStop, poisson_upper, quantile
 from drills.simulate.runner import draw_timeline, group_events
 from drills.simulate.scoring import score_baseline
 from outrider.config.policy import Policy
@@ -151,7 +151,7 @@ def test_a_baseline_that_reports_a_frozen_host_has_a_false_restart() -> None:
 
 def test_training_detects_an_exit_at_once_and_a_hang_after_ten_minutes() -> None:
     accept = frozenset({"job.hang"})
-    fault = InjectedFault(fault="job.hang", t=T0, accept=accept, place={}, stops=True)
+    fault = InjectedFault(fault="job.hang", t=T0, accept=accept, location={}, stops=True)
     hung = EpisodeRecord(faults=[fault], held_since=T0, end=T0 + 60)
     assert [detection.t for detection in by_training(hung)] == [T0 + 600]
     ended = EpisodeRecord(faults=[fault], held_since=T0, first_exit=(T0 + 2, "n1"), end=T0 + 60)
@@ -165,7 +165,9 @@ def test_ettr_over_random_stops_agrees_with_the_formula(emergency: bool) -> None
     mttf = 11_135.0
     count = int(options.days * 86_400 / mttf)
     times = rng.random(count) * options.days * 86_400
-    job_time = JobTime(options, 600.0, [JobStop(float(t), 30.0, emergency) for t in times])
+    job_time = SimulatedJobTime(
+        options, 600.0, [SimulatedStop(float(t), 30.0, emergency) for t in times]
+    )
     expected = expected_ettr(600.0, 20.0, mttf, 180.0, lost=2.0 if emergency else None)
     assert job_time.total()[0] == pytest.approx(expected, abs=0.004)
     assert (job_time.total()[1] == 0) is emergency

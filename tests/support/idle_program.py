@@ -1,10 +1,10 @@
 """Machines and a program for the models of schedulers, where no training is needed."""
 
-from drills.chaos.weeks.machines import Machine, Process
+from drills.chaos.weeks.machines import Machine, ProcessModel
 from drills.chaos.weeks.scheduler_model import Submission
 
 
-class Sleeper(Process):
+class Sleeper(ProcessModel):
     def terminate(self):
         self.code = 143
 

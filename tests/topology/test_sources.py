@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 
 from outrider.errors import InputError
 from outrider.fleet import Node
-from outrider.parsers.hostlist import compress, expand
+from outrider.parsers.text.hostlist import compress, expand
 from outrider.topology.command import as_json
 from outrider.topology.discovered import DiscoveredSite, to_toml
 from outrider.topology.sources import FORMATS, read_source

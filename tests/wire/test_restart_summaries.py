@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from collectors.agent.outgoing import EXPECTED_SECONDS, OutgoingSignals
 from detectors.core.rules.jobs.resume import BOOKKEEPING
 from detectors.witness.api.agents import SignalIntake, pass_on
-from detectors.witness.api.turns import has_fault
-from outrider.protocol.restart_summaries import OF_A_RANK, RANKS, check
+from detectors.witness.api.batch_scheduler import has_fault
+from outrider.protocol.restart_summaries import PER_RANK_KEYS, RANKS, check
 from outrider.signals import PAYLOADS, Signal, encode_batch
 
 FORMS = [
@@ -99,7 +99,7 @@ def test_the_first_report_of_a_commit_does_not_wait_and_the_others_share_a_signa
 
 
 def test_no_rule_reads_what_ranks_that_say_the_same_may_differ_in():
-    own = OF_A_RANK - {"observed_s"}
+    own = PER_RANK_KEYS - {"observed_s"}
     for kind in ("process_exit", "phase", "snapshot"):
         assert own.isdisjoint(PAYLOADS[kind].__struct_fields__)
     assert own - BOOKKEEPING == {"pid", "age_s", "open_s"}, "which no snapshot has"

@@ -205,8 +205,8 @@ class SimulatedSite:
         self.turns += 1
         now = self.clock.monotonic()
         due, self.later = (
-            [one for one in self.later if one[0] <= now],
-            [one for one in self.later if one[0] > now],
+            [entry for entry in self.later if entry[0] <= now],
+            [entry for entry in self.later if entry[0] > now],
         )
         for _, call in due:
             await call()
@@ -250,9 +250,9 @@ class SimulatedSite:
             expires_seconds=LIFE,
             known=len(NODES),
             jobs={
-                job: (one.attempt, one.step)
-                for job, one in self.jobs.items()
-                if now >= one.steps_from
+                job: (state.attempt, state.step)
+                for job, state in self.jobs.items()
+                if now >= state.steps_from
             },
         )
 
@@ -316,7 +316,7 @@ class SimulatedSite:
                 job.slots[item["slot"]] = item["to"] or item["from"]
             job.steps_from = self.clock.monotonic() + 5.0
             for key in [
-                key for key, one in self.faults.items() if one.vote.subject.job == data["job"]
+                key for key, fault in self.faults.items() if fault.vote.subject.job == data["job"]
             ]:
                 del self.faults[key]
             await self._report_job(data["job"])

@@ -112,9 +112,9 @@ async def expiry(site: SimulatedSite, chance: random.Random) -> None:
 async def command(site: SimulatedSite, chance: random.Random) -> None:
     """Give a command on an open incident; sometimes it is given twice."""
     found = sorted(
-        one["incident"]
-        for one in await read_incidents(site.ledger)
-        if one["state"] not in ("resolved", "refuted")
+        incident["incident"]
+        for incident in await read_incidents(site.ledger)
+        if incident["state"] not in ("resolved", "refuted")
     )
     if found:
         kind = chance.choice(("approve", "approve", "false_alarm", "ack"))
@@ -241,7 +241,7 @@ def _about(site: SimulatedSite, fault: str, node: str) -> tuple[Subject | None, 
     job = next((name for name, course in site.jobs.items() if node in course.slots), None)
     if fault in ("switch.down", "domain.lost"):
         rack = FLEET.nodes[NODES.index(node)].rack
-        nodes = [one.node for one in FLEET.nodes if one.rack == rack]
+        nodes = [node.node for node in FLEET.nodes if node.rack == rack]
         if fault == "switch.down":
             return Subject(switch=f"s-{rack}"), VoteDetails(nodes=nodes)
         return Subject(rack=rack), VoteDetails(nodes=nodes, members=nodes)

@@ -158,7 +158,9 @@ async def post(witness: Witness, node: str, *signals: Signal) -> int:
     token = witness.config.get(SecuritySection).issue(node).token
     witness.clock.advance(1.0)
     first = int(witness.clock.monotonic() * 1000)
-    own = [replace(one, node=node, id=f"{node}/b/1/{n}") for n, one in enumerate(signals, first)]
+    own = [
+        replace(signal, node=node, id=f"{node}/b/1/{n}") for n, signal in enumerate(signals, first)
+    ]
     async with TestClient(TestServer(witness._application())) as client:
         headers = {"Authorization": f"Bearer {token}"}
         return (await client.post("/v1/signals", data=encode_batch(own), headers=headers)).status
@@ -168,7 +170,7 @@ async def faults_after(witness: Witness, seconds: float) -> set[str]:
     witness.clock.advance(seconds)
     witness.engine.advance()
     await witness.engine.stored()
-    return {one.fault for one in witness.engine._votes.values() if isinstance(one, Vote)}
+    return {vote.fault for vote in witness.engine._votes.values() if isinstance(vote, Vote)}
 
 
 def of_job(kind: str, value: int | str | None, **data: object) -> Signal:
@@ -216,8 +218,8 @@ async def test_an_xid_is_not_held_against_a_job_that_started_later(
         await post(witness, "n1", Signal(t=0.0, kind="xid", gpu=0, value=79), job_on(1, "n1"))
     async with started(config, clock) as witness:
         await faults_after(witness, 1.0)
-        votes = [one for one in witness.engine._votes.values() if isinstance(one, Vote)]
-        assert [one.response for one in votes] == ["drain"]
+        votes = [vote for vote in witness.engine._votes.values() if isinstance(vote, Vote)]
+        assert [vote.response for vote in votes] == ["drain"]
 
 
 async def test_a_restart_gives_a_node_no_rights(config: Config, clock: ManualClock) -> None:

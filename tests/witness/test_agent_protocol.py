@@ -10,7 +10,7 @@ from collectors.agent.spool import SpoolEntry
 from detectors.ledger.protocol import OrderTo
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.api import agent_protocol, agents
-from detectors.witness.api.server import Access, Pages, Role, serve
+from detectors.witness.api.server import Access, HttpRoutes, Role, serve
 from drills.harness.settings import free_members
 from outrider.config.site import Config
 from outrider.protocol.credentials import NodeKeys, issue_credential
@@ -33,12 +33,12 @@ class Site:
         self.by_framework = 0
         self.keys = NodeKeys((KEY,))
         self.access = Access({Role.VIEWER: (VIEWER,)}, self.keys)
-        self.pages = Pages(self.access, Config({}, None), ledger, None)
-        self.pages.before_answer.append(self._count)
+        self.routes = HttpRoutes(self.access, Config({}, None), ledger, None)
+        self.routes.before_answer.append(self._count)
         self.board = agents.OrderBoard(ledger)
         intake, clock = agents.SignalIntake(9), SystemClock()
-        routes = agents.add_routes(self.pages, intake, self._take, self.board, clock, 1000)
-        self.connections = agent_protocol.AgentConnections(self.pages, routes, 1000)
+        routes = agents.add_routes(self.routes, intake, self._take, self.board, clock, 1000)
+        self.connections = agent_protocol.AgentConnections(self.routes, routes, 1000)
         self.writers: list[asyncio.StreamWriter] = []
 
     def _take(self, signal: Signal) -> None:
@@ -58,10 +58,10 @@ class Site:
 async def site(ledger: SqliteLedger) -> AsyncIterator[Site]:
     made = Site(ledger)
     runner = await serve(
-        made.pages.application(1000),
+        made.routes.application(1000),
         "127.0.0.1",
         made.member.http_port,
-        connections=made.pages.connections,
+        connections=made.routes.connections,
         front=made.connections.protocol,
     )
     yield made
@@ -103,10 +103,14 @@ async def test_the_agents_own_requests_do_not_reach_the_framework(site, ledger) 
         assert (code, decode_acknowledgement(answer), agent.names_format) == (200, "n1/b/1/1", True)
         _, answer = await asyncio.to_thread(agent.exchange, transport.orders_path("n1", 0, 20.0))
     finally:
-        unproven = len(site.pages.connections)
+        unproven = len(site.routes.connections)
         agent.close()
     assert [order.id for order in decode_orders(answer)] == ["p"]
-    assert ([one.kind for one in site.received], site.by_framework, unproven) == (["xid"], 0, 0)
+    assert ([signal.kind for signal in site.received], site.by_framework, unproven) == (
+        ["xid"],
+        0,
+        0,
+    )
 
 
 @pytest.mark.parametrize(
@@ -153,7 +157,7 @@ async def test_errors_are_answered_and_the_connection_goes_on(site) -> None:
         writer.write(post(body))
         assert await status(reader) == expected
     writer.write(post())
-    assert (await status(reader), site.by_framework, site.pages.refused) == (200, 0, {"format": 1})
+    assert (await status(reader), site.by_framework, site.routes.refused) == (200, 0, {"format": 1})
 
 
 @pytest.mark.parametrize(("cut", "by_framework"), [(20, 1), (-len(XID), 0), (-1, 0)])

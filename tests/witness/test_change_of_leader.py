@@ -39,7 +39,8 @@ async def outcome(site: SimulatedSite) -> dict[str, Any]:
     state, rows = await site.ledger.leader_state(), await site.ledger.list_rows(limit=10_000)
     recovery = msgspec.json.decode(state.council or b"{}").get("recovery", {})
     records = {
-        one["incident"]: {**one, "votes": None} for one in await read_incidents(site.ledger, 10_000)
+        record["incident"]: {**record, "votes": None}
+        for record in await read_incidents(site.ledger, 10_000)
     }
     loops = {job: numbers[1:] for job, numbers in recovery.get("loops", {}).items() if numbers[1]}
     return {
@@ -50,12 +51,15 @@ async def outcome(site: SimulatedSite) -> dict[str, Any]:
         "pictures": records,
         "history": {name: await history(site, name) for name in records},
         "orders": {
-            node: [(one.id, one.order, one.fence) for one in await site.ledger.read_orders(node, 0)]
+            node: [
+                (order.id, order.order, order.fence)
+                for order in await site.ledger.read_orders(node, 0)
+            ]
             for node in NODES
         },
         "audit": [
-            msgspec.structs.replace(one, leader="", term=0)
-            for one in reversed(await site.ledger.audit(10_000))
+            msgspec.structs.replace(entry, leader="", term=0)
+            for entry in reversed(await site.ledger.audit(10_000))
         ],
         "claims": state.claims,
         "fence": state.fence,

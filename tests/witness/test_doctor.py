@@ -22,7 +22,7 @@ from detectors.operators.doctor import (
 )
 from detectors.operators.up import write_starter
 from detectors.witness.api import trial_heartbeats
-from detectors.witness.api.server import Access, Pages
+from detectors.witness.api.server import Access, HttpRoutes
 from detectors.witness.heartbeat_receiver import HeartbeatReceiver
 from drills.harness.ports import free_port
 from outrider.config.agent import AgentSection
@@ -109,7 +109,9 @@ def test_checks_that_the_node_is_configured(
 ) -> None:
     import re
 
-    finding = next(one for one in doctor.run_checks(checked.config, name) if one.check == "node")
+    finding = next(
+        result for result in doctor.run_checks(checked.config, name) if result.check == "node"
+    )
     assert finding.state == state
     assert re.search(expected, finding.text)
 
@@ -180,7 +182,7 @@ def test_warns_if_a_site_acts_and_notifies_no_one(
 ) -> None:
     alerts = AlertsConfig(targets=(Target(name="a", url="http://127.0.0.1:9/", types=types),))
     acting = changed(checked, site=SiteSection(mode="act"), alerts=alerts)
-    assert states(doctor.check_pages(acting)) == [state]
+    assert states(doctor.check_paging(acting)) == [state]
 
 
 def test_fails_for_a_missing_snapshot_folder_and_warns_if_none_is_configured(
@@ -297,7 +299,7 @@ def test_without_a_node_it_uses_the_token_of_a_service(
     monkeypatch.setattr(doctor, "request_orders", request)
     found = list(doctor.check_connections(CheckedNode(config, None, None)))
     assert shown == [EVERY_NODE] * 3
-    assert all(one.state == "ok" for one in found)
+    assert all(result.state == "ok" for result in found)
 
 
 def test_a_witness_with_the_nodes_key_alone_needs_no_shared_secret(tmp_path: Path) -> None:
@@ -305,7 +307,7 @@ def test_a_witness_with_the_nodes_key_alone_needs_no_shared_secret(tmp_path: Pat
     (tmp_path / "site.toml").write_text('[security]\nnode_key_file = "key"\n')
     checked = CheckedNode(read_config(tmp_path / "site.toml"), None, None)
     results = [*doctor.check_secrets(checked), *doctor.check_identity(checked)]
-    assert [one.state for one in results] == ["ok", "ok"]
+    assert [result.state for result in results] == ["ok", "ok"]
 
 
 @pytest.mark.real
@@ -320,7 +322,7 @@ def test_a_node_whose_agent_would_see_no_kernel_log_fails(
     )
     config = read_config(tmp_path / "site.toml")
     checked = CheckedNode(config, config.get(FleetSection).nodes[0], "n1")
-    failed = [one.text for one in doctor.check_collectors(checked) if one.state == "fail"]
+    failed = [result.text for result in doctor.check_collectors(checked) if result.state == "fail"]
     assert [text.startswith("blind: kernel log") for text in failed] == [True] * failures
 
 
@@ -417,7 +419,7 @@ async def test_a_trial_heartbeat_must_arrive_and_is_no_sign_of_life(
     credential = security.agent_credential("n1")
     heard: list[object] = []
     receiver = HeartbeatReceiver("127.0.0.1", 0, credential.keys, heard.extend, ledger.clock)
-    pages = Pages(Access.from_section(security, None), checked.config, ledger, None)
+    pages = HttpRoutes(Access.from_section(security, None), checked.config, ledger, None)
 
     def outcome_of(trial: str) -> str | None:
         receiver.drain()

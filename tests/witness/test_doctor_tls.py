@@ -141,7 +141,9 @@ async def test_a_witness_that_is_down_is_unknown_and_missing_files_are_ignored(
     assert not await examined(tmp_path, 9, tmp_path / "elsewhere.pem", ca), "it was never started"
     (tmp_path / "outrider-state/w1").mkdir(parents=True)
     found = await examined(tmp_path, 9, tmp_path / "elsewhere.pem", ca)
-    assert [(name, one.state) for name, one in found.items()] == [("certificate w1", "unknown")]
+    assert [(name, result.state) for name, result in found.items()] == [
+        ("certificate w1", "unknown")
+    ]
 
 
 async def test_checks_the_certificates_of_agent_and_deliverer(tmp_path: Path) -> None:
@@ -151,7 +153,7 @@ async def test_checks_the_certificates_of_agent_and_deliverer(tmp_path: Path) ->
     found = await examined(
         tmp_path, 9, tmp_path / "elsewhere.pem", ca, f"[agent]\n{both}\n[alerts]\n{both}"
     )
-    assert {name: one.state for name, one in found.items() if name.startswith("files")} == {
+    assert {name: result.state for name, result in found.items() if name.startswith("files")} == {
         "files of agent": "fail",
         "files of deliverer": "fail",
     }

@@ -191,9 +191,9 @@ def test_a_configured_job_is_unknown_until_a_rank_is_heard(clock: ManualClock) -
 
 async def controls_of(ledger: SqliteLedger) -> dict[str, Any]:
     return {
-        one.key: msgspec.json.decode(one.body)
-        for one in await ledger.controls()
-        if one.kind == "job"
+        control.key: msgspec.json.decode(control.body)
+        for control in await ledger.controls()
+        if control.kind == "job"
     }
 
 
@@ -209,10 +209,10 @@ async def test_a_witness_that_hears_a_job_corrects_one_that_forgot_it(
     """One of two witnesses is cut off from the job's nodes."""
     deaf, hearing = (site_of(tmp_path, name) for name in ("w1", "w2"))
     async with AsyncExitStack() as stack:
-        for one in (deaf, hearing):
-            await one.ledger.open()
-            stack.push_async_callback(one.ledger.close)
-            stack.push_async_callback(one.journal.close)
+        for witness in (deaf, hearing):
+            await witness.ledger.open()
+            stack.push_async_callback(witness.ledger.close)
+            stack.push_async_callback(witness.journal.close)
         deaf._on_signal(job(3))
         hearing._on_signal(job(3))
         writing = stack.enter_context(running(hearing.engine))
@@ -252,15 +252,15 @@ def test_council_and_engine_track_a_new_job_with_the_name_of_one_that_ended(
     over = Signal(t=2.0, kind="job", job="j", value=3, source="witness", data={"over": True})
     council = Council(FLEET, Policy(mode="act"), ("w1",), fence=1)
     engine = Engine(FLEET, Policy(mode="act"), "w1", ("w1",))
-    for one in (council, engine):
-        world = one.cluster
-        one.observe(job(3), 1.0)
+    for core in (council, engine):
+        world = core.cluster
+        core.observe(job(3), 1.0)
         assert [state.name for state in world.jobs_on("n1") if state.name == "j"] == ["j"]
-        one.observe(over, 2.0)
+        core.observe(over, 2.0)
         assert [state.name for state in world.jobs_on("n1") if state.name == "j"] == [], (
             "an ended job is not restarted"
         )
-        one.observe(job(attempt), 3.0)
+        core.observe(job(attempt), 3.0)
         assert (world.jobs["j"].attempt, world.jobs["j"].ended) == (attempt, False)
 
 

@@ -190,4 +190,4 @@ async def test_a_job_that_is_resumed_under_a_lower_attempt_reaches_all_witnesses
     present.observe(Signal(t=1.0, kind="process_exit", job="j2", rank=0, value=143, data=stopped))
     present.observe(description(1))
     await share()
-    assert [one.jobs["j2"].attempt for one in (present, absent, council.cluster)] == [1, 1, 1]
+    assert [state.jobs["j2"].attempt for state in (present, absent, council.cluster)] == [1, 1, 1]

@@ -73,10 +73,10 @@ async def test_a_fleet_that_cannot_be_read_leaves_the_old_one(site: Site, text: 
     else:
         site.path.write_text(text)
     assert await site.follow() == ["n1", "n2", "n3"]
-    assert any("[fleet] cannot be read" in one for one in site.witness.warnings("w1"))
+    assert any("[fleet] cannot be read" in warning for warning in site.witness.warnings("w1"))
     site.write("n4")
     assert await site.follow() == ["n4"]
-    assert not any("[fleet]" in one for one in site.witness.warnings("w1"))
+    assert not any("[fleet]" in warning for warning in site.witness.warnings("w1"))
 
 
 async def test_a_removed_node_stays_until_its_job_has_left_it(site: Site) -> None:
@@ -117,14 +117,14 @@ async def test_a_replay_of_the_journal_follows_the_fleet(
     site.witness.engine.observe(forged)
     site.run(10, "n1", "n2", "n4")
     site.run(45, "n1", "n2")
-    live = [one for one in site.witness.engine._votes.values() if hasattr(one, "fault")]
-    assert [(one.fault, one.subject.node) for one in live] == [("node.lost", "n4")]
+    live = [vote for vote in site.witness.engine._votes.values() if hasattr(vote, "fault")]
+    assert [(vote.fault, vote.subject.node) for vote in live] == [("node.lost", "n4")]
     await journal.close()
     header, *lines = merge(tmp_path, ("w1",))
     fleet = read_header(header, "journal")
     decisions = Replay(fleet, Policy()).run(read_signals(lines, fleet, "journal"))
-    changes = [one for one in decisions if isinstance(one, IncidentChange)]
-    assert [(one.event, one.subject.node) for one in changes] == [
+    changes = [decision for decision in decisions if isinstance(decision, IncidentChange)]
+    assert [(change.event, change.subject.node) for change in changes] == [
         ("suspected", "n4"),
         ("confirmed", "n4"),
     ]
@@ -137,8 +137,8 @@ async def test_a_trace_says_which_witness_had_another_fleet(tmp_path: Path) -> N
         journal.signal(Signal(t=1.0, kind="job", job="j", value=1, data={"slots": [["n3", 0]]}))
         await journal.close()
     header, *lines = merge(tmp_path, ("w1", "w2"))
-    signals = [one for _, one in read_signals(lines, read_header(header, "t"), "t")]
-    changes = [(one.to, one.data) for one in signals if one.kind == FLEET_CHANGE]
+    signals = [signal for _, signal in read_signals(lines, read_header(header, "t"), "t")]
+    changes = [(signal.to, signal.data) for signal in signals if signal.kind == FLEET_CHANGE]
     assert changes == [(("w2",), {"removed": ["n2"]})]
 
 

@@ -15,7 +15,7 @@ from tls_files import authority, signed
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import SiteStatus
 from detectors.witness.api import server
-from detectors.witness.api.server import Access, Pages, Role, answer, serve
+from detectors.witness.api.server import Access, HttpRoutes, Role, answer, serve
 from outrider.config.site import Config
 from outrider.system.tls import server_context
 
@@ -29,7 +29,7 @@ async def close(writer: asyncio.StreamWriter) -> None:
 
 
 class Listener:
-    def __init__(self, pages: Pages, port: int, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, pages: HttpRoutes, port: int, tls: ssl.SSLContext | None) -> None:
         self.tls = tls
         self.pages = pages
         self.port = port
@@ -64,7 +64,7 @@ async def listener(
     async def read(request: web.Request) -> web.Response:
         return answer({"bytes": len(await request.read())})
 
-    pages = Pages(Access({Role.AGENT: (TOKEN,)}), Config({}, None), ledger, status)
+    pages = HttpRoutes(Access({Role.AGENT: (TOKEN,)}), Config({}, None), ledger, status)
     pages.add("POST", "/v1/x", read, Role.AGENT)
     tls = client = None
     if request.param == "https":
@@ -80,7 +80,7 @@ async def listener(
 async def test_idle_connections_give_way_to_new_ones(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "UNPROVEN_OF_ADDRESS", 5)
+    monkeypatch.setattr(server, "UNPROVEN_PER_ADDRESS", 5)
     idle = [await listener.connect("POST /v1/x HTTP/1.1") for _ in range(20)]
     assert await listener.ask() == 200
     assert len(listener.pages.connections) <= 5
@@ -92,7 +92,7 @@ async def test_idle_connections_give_way_to_new_ones(
 async def test_connections_count_before_their_first_byte(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "UNPROVEN_OF_ADDRESS", 5)
+    monkeypatch.setattr(server, "UNPROVEN_PER_ADDRESS", 5)
     idle = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(20)]
     assert await listener.ask() == 200
     assert listener.pages.connections.dropped >= 15

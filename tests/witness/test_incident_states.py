@@ -97,7 +97,7 @@ async def test_a_job_that_restarts_by_itself_makes_no_incident_recovering(
 async def test_an_approved_incident_acts_recovers_and_is_resolved(start: Start) -> None:
     site = await start(Policy(mode="advise"))
     found = await confirm(site, "node.lost", "n1")
-    assert {one["action"] for one in found["waits"]["actions"]} >= {"quarantine", "restart"}
+    assert {action["action"] for action in found["waits"]["actions"]} >= {"quarantine", "restart"}
     approval = Control(
         kind="approve", key=found["incident"], body=encoded({"who": "ann"}), seconds_left=60.0
     )

@@ -48,9 +48,9 @@ def test_a_job_that_is_submitted_again_counts_from_its_own_start() -> None:
     assembler = JobAssembler()
 
     def add(node: str, rank: int, attempt: int, launch: str) -> Signal | None:
-        one = report(node, (rank, 0), world=2, attempt=attempt)
-        data = {key: value for key, value in one.data.items() if key != "base"}
-        return assembler.add(msgspec.structs.replace(one, data=data | {"launch": launch}))
+        signal = report(node, (rank, 0), world=2, attempt=attempt)
+        data = {key: value for key, value in signal.data.items() if key != "base"}
+        return assembler.add(msgspec.structs.replace(signal, data=data | {"launch": launch}))
 
     add("n1", 0, 5, "17")
     assert add("n2", 1, 5, "17") is not None

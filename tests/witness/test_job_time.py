@@ -56,7 +56,7 @@ class Site:
 
     async def seconds(self):
         found = Counter()
-        for spell in await self.history.spells(0):
+        for spell in await self.history.intervals(0):
             assert spell.gpus == 2
             found[spell.use] += round(spell.end - spell.begin)
         return dict(found)
@@ -107,7 +107,7 @@ async def test_a_job_that_reports_every_tenth_step_has_no_pauses(site):
 async def test_a_failed_job_loses_time_while_it_stands(site, stands, lost):
     site.train(0, 9)
     site.end(1)
-    site.history.standing = {"j"} if stands else set()
+    site.history.down_jobs = {"j"} if stands else set()
     site.wait(600)
     assert await site.seconds() == {"train": 100, **lost}
 
@@ -206,7 +206,7 @@ async def test_a_nodes_log_has_changes_only_and_is_bounded(site):
     for _ in range(1000):
         tell("xid", 13)
     entries = await site.history.entries("n1")
-    assert Counter(one.kind for one in entries) == {
+    assert Counter(entry.kind for entry in entries) == {
         "gpu": 1,
         "ecc": 2,
         "xid": node_log.DAILY_MAX,

@@ -59,12 +59,12 @@ async def written(tmp_path, monkeypatch):
     journal = Journal(tmp_path / "w1", Fleet(), "w1", 1 << 20)
     journal.job_known("j", JOB)
     signals = [JOB, Signal(t=0.0, kind="xid", node="n2", value=79)]
-    for one in signals:
-        journal.signal(one)
+    for signal in signals:
+        journal.signal(signal)
     for hour in range(4):
-        for one in (one for t in range(1, 11) for one in second(hour * HOUR + t)):
-            signals.append(one)
-            journal.signal(one)
+        for sent in (item for t in range(1, 11) for item in second(hour * HOUR + t)):
+            signals.append(sent)
+            journal.signal(sent)
         wall[0] += HOUR
         await journal.flush()
         os.utime(tmp_path / "w1" / SIGNALS, (wall[0], wall[0]))
@@ -83,7 +83,7 @@ class Incidents:
         return self.stored[:limit]
 
     async def incident(self, name):
-        return next((one for one in self.stored if one.incident == name), None)
+        return next((stored for stored in self.stored if stored.incident == name), None)
 
 
 async def test_a_trace_has_every_signal_as_it_was_received(tmp_path, written):
@@ -94,7 +94,9 @@ async def test_a_trace_has_every_signal_as_it_was_received(tmp_path, written):
 async def test_a_part_of_the_time_begins_with_the_jobs_that_ran(tmp_path, written):
     began, signals = written
     job, *rest = trace(tmp_path, began + 1.5 * HOUR, began + 1.6 * HOUR)
-    assert job.data == JOB.data and rest == [one for one in signals if HOUR < one.t < 2 * HOUR]
+    assert job.data == JOB.data and rest == [
+        signal for signal in signals if HOUR < signal.t < 2 * HOUR
+    ]
     with pytest.raises(InputError, match="for this time"):
         trace(tmp_path, 0.0, began - 1)
 
@@ -105,19 +107,19 @@ async def test_what_led_to_an_incident_stays_as_long_as_the_incident(tmp_path, w
     ledger.stored.append(confirmed("n2", began + 60))
     retention = JournalRetention(tmp_path / "w1", WitnessSection(), ledger)
     await retention.check(began + 48.5 * HOUR)
-    assert [one.is_excerpt for one in closed_files(tmp_path / "w1")] == [False] * 3
+    assert [file.is_excerpt for file in closed_files(tmp_path / "w1")] == [False] * 3
     for _ in range(2):
         await retention.check(began + 100 * HOUR)
-    assert [one.is_excerpt for one in closed_files(tmp_path / "w1")] == [True]
+    assert [file.is_excerpt for file in closed_files(tmp_path / "w1")] == [True]
     kept = trace(tmp_path, began, began + 120)
-    assert [one for one in kept if one.node == "n2"] == [
-        one for one in written[1] if one.node == "n2" and one.t < HOUR
+    assert [signal for signal in kept if signal.node == "n2"] == [
+        signal for signal in written[1] if signal.node == "n2" and signal.t < HOUR
     ]
-    assert {(one.kind, one.node) for one in kept if one.node != "n2"} == {
+    assert {(signal.kind, signal.node) for signal in kept if signal.node != "n2"} == {
         ("job", None),
         ("step", "n1"),
     }
-    assert min(one.t for one in trace(tmp_path)) > 3 * HOUR and retention.warnings() == []
+    assert min(signal.t for signal in trace(tmp_path)) > 3 * HOUR and retention.warnings() == []
     ledger.stored.clear()
     await retention.check(began + 100 * HOUR)
     assert closed_files(tmp_path / "w1") == []
@@ -129,7 +131,7 @@ async def test_too_little_room_is_said(tmp_path, written):
         tmp_path / "w1", WitnessSection(journal_bytes_max=size), Incidents()
     )
     await retention.check(written[0] + 5 * HOUR)
-    assert sum(one.size_bytes for one in closed_files(tmp_path / "w1")) <= 2 * size
+    assert sum(file.size_bytes for file in closed_files(tmp_path / "w1")) <= 2 * size
     assert "raise [witness] journal_bytes_max" in retention.warnings()[0]
 
 
@@ -138,7 +140,7 @@ async def test_restarts_of_the_witness_lose_no_file(tmp_path):
         journal = Journal(tmp_path / "w1", Fleet(), "w1", 1 << 20)
         journal.signal(Signal(t=float(start), kind="xid"))
         await journal.close()
-    assert [one.t for one in trace(tmp_path)] == [1.0, 2.0, 3.0, 4.0]
+    assert [signal.t for signal in trace(tmp_path)] == [1.0, 2.0, 3.0, 4.0]
 
 
 def confirmed(node, wall):

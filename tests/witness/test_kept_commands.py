@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.hostile_node import AttackedSite
 
-from detectors.ledger.protocol import Control, Origin, encode_body
+from detectors.ledger.protocol import CommandOrigin, Control, encode_body
 from outrider.config.ledger import LedgerSection
 from outrider.protocol.credentials import GENERATION_MAX
 from outrider.signals import Signal
@@ -19,7 +19,7 @@ async def test_commands_hold_after_a_restart(tmp_path: Path, meanwhile: str) -> 
     path = Path(site.config.get(LedgerSection).path)
 
     async def command(kind: str, key: str, generation: int | None = None) -> None:
-        body = encode_body(Origin(who="zoë", generation=generation))
+        body = encode_body(CommandOrigin(who="zoë", generation=generation))
         await site.witness.ledger.put_control(Control(kind=kind, key=key, body=body))
         await site.witness._read_controls()
 

@@ -24,7 +24,7 @@ PUBLISH = Order(number=0, id="p", order="publish", job="j", rank_ranges=rank_ran
 async def test_an_agent_of_either_format_gets_the_ranks_of_a_shared_order(ledger):
     board = OrderBoard(ledger)
     await board.refresh()
-    polls = [asyncio.create_task(board.poll("n5", 0, 60.0, one)) for one in (1, FORMAT)]
+    polls = [asyncio.create_task(board.poll("n5", 0, 60.0, version)) for version in (1, FORMAT)]
     await ledger.put_orders([OrderTo(nodes=tuple(NODES), order=PUBLISH)])
     await board.refresh()
     listed, short = await asyncio.gather(*polls)
@@ -39,8 +39,12 @@ async def test_own_and_shared_orders_come_in_their_order_and_end(ledger):
     over = OrderTo(nodes=("n1", "n2"), order=Order(number=0, id="x", order="copy"), keep_seconds=-1)
     await ledger.put_orders([own[0], OrderTo(nodes=("n1", "n2"), order=PUBLISH), over, own[1]])
     for _ in range(2):  # before and after the board has read the ledger
-        assert [one.id for one in decode_orders(await board.poll("n1", 0, 0.0))] == ["a", "p", "c"]
-        assert [one.id for one in decode_orders(await board.poll("n2", 0, 0.0))] == ["p"]
+        assert [order.id for order in decode_orders(await board.poll("n1", 0, 0.0))] == [
+            "a",
+            "p",
+            "c",
+        ]
+        assert [order.id for order in decode_orders(await board.poll("n2", 0, 0.0))] == ["p"]
         await board.refresh()
 
 
@@ -50,7 +54,7 @@ async def test_an_agent_that_cannot_read_a_release_gets_its_other_orders(ledger)
     await ledger.put_orders([OrderTo(to="n1", order=order) for order in orders])
 
     async def names(*agent_format):
-        return [one.id for one in decode_orders(await board.poll("n1", 0, 0.0, *agent_format))]
+        return [order.id for order in decode_orders(await board.poll("n1", 0, 0.0, *agent_format))]
 
     assert [await names() for _ in range(4)] == [["release", "publish"]] * 2 + [["publish"]] * 2
     assert [await names(FORMAT) for _ in range(4)] == [["release", "publish"]] * 4
@@ -99,11 +103,11 @@ async def test_long_polls_end_together_and_never_late(ledger, monkeypatch):
         polls.append(asyncio.create_task(board.poll(node, 0, 20.0)))
         await asyncio.sleep(0)
     polls.pop(0).cancel()
-    assert not any(one.done() for one in polls)
+    assert not any(poll.done() for poll in polls)
     now = began + 20.001
     for _ in range(3):
         await asyncio.sleep(0)
-    assert {one.result() for one in polls} == {b"[]"}
+    assert {poll.result() for poll in polls} == {b"[]"}
 
 
 def test_a_submission_on_other_nodes_is_judged_once_a_tick():

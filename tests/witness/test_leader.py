@@ -11,7 +11,7 @@ from witness_doubles import FLEET, FakeCouncil, Office, action, change, vote
 from detectors.core.council import Council
 from detectors.core.recovery import FENCE_LEAD_MAX
 from detectors.ledger.protocol import ConflictError, Control
-from detectors.witness.leader import CLOSED_KEPT, FENCE_EPOCH, MARKS_SECONDS, state_to_store
+from detectors.witness.leader import CLOSED_KEPT, FENCE_EPOCH, MILESTONES_SECONDS, state_to_store
 from outrider.config.policy import Policy
 from outrider.incidents import (
     Action,
@@ -343,7 +343,7 @@ def test_stores_open_and_still_suspected_incidents_and_the_newest_closed_ones() 
         "recovery": {"fence": 3, "actions": actions},
     }
     kept = state_to_store({**memory, "doubted": {"k1": 5.0}, "past": ["long ago"]}, {})
-    assert [one["id"] for one in kept["incidents"]] == [
+    assert [incident["id"] for incident in kept["incidents"]] == [
         "open",
         "r1",
         *(f"r{index}" for index in range(5, CLOSED_KEPT + 5)),
@@ -423,7 +423,7 @@ async def test_ranks_that_restore_one_after_another_cause_one_commit_a_second(
         )
         await office.turn()
     assert office.leader.commits == commits + 1
-    office.clock.advance(MARKS_SECONDS)
+    office.clock.advance(MILESTONES_SECONDS)
     await office.turn()
     found = await read_incident(office.ledger, "i1")
     assert found is not None and found["times"]["restored"] == 104.0

@@ -67,15 +67,15 @@ async def pair(
             backend="etcd", endpoints=(endpoint,), prefix=f"/{tmp_path.name}/", lease_seconds=2.0
         )
         made = [EtcdLedger(section), EtcdLedger(section)]
-        users: list[Any] = [CaughtUp(one, made) for one in made]
+        users: list[Any] = [CaughtUp(user, made) for user in made]
     else:
         section = LedgerSection(path=str(tmp_path / "ledger.db"), lease_seconds=2.0)
         made = users = [SqliteLedger(section), SqliteLedger(section)]  # type: ignore[assignment]
-    for one in made:
-        await one.open()
+    for opening in made:
+        await opening.open()
     yield users[0], users[1]
-    for one in made:
-        await one.close()
+    for closing in made:
+        await closing.close()
 
 
 async def test_one_leader_at_a_time(pair: tuple[Ledger, Ledger]) -> None:

@@ -369,8 +369,8 @@ async def test_who_can_write_to_etcd_without_the_key_orders_nothing(
             assert await reader.read_orders("n1", 0) == []
         assert "forged" in own.warnings()[0]
     finally:
-        for one in (own, late, forger):
-            await one.close()
+        for user in (own, late, forger):
+            await user.close()
 
 
 async def test_a_vote_that_was_kept_from_expiring_does_not_count_again(
@@ -389,7 +389,7 @@ async def test_a_vote_that_was_kept_from_expiring_does_not_count_again(
             await own.put_audit([AuditRecord(what="x")])
         await own.put_votes([replace(a_vote(), witness="new", expires_seconds=60.0)])
         await late.open()
-        assert [one.witness for one in (await late.read_votes(0))[1]] == ["new"]
+        assert [vote.witness for vote in (await late.read_votes(0))[1]] == ["new"]
     finally:
         await own.close()
         await late.close()
@@ -429,7 +429,7 @@ async def test_writes_only_what_changes_in_a_large_state(
         await commit(ledger, index, council=state)
         assert (await ledger.leader_state()).council == state
     entries, _ = await ledger._etcd.read(ledger._key("log", ""))
-    assert [len(one.value) < 2000 for one in entries] == [False, *[True] * 5]
+    assert [len(entry.value) < 2000 for entry in entries] == [False, *[True] * 5]
     late = EtcdLedger(section)
     await late.open()
     try:

@@ -134,7 +134,7 @@ async def test_tables_stay_within_their_bounds(tmp_path: Path) -> None:
             "stop",
             *(f"o{index}" for index in range(15, 20)),
         ]
-        assert [one["incident"] for one in await read_incidents(ledger)] == [
+        assert [incident["incident"] for incident in await read_incidents(ledger)] == [
             *(f"i{index}" for index in range(19, 14, -1)),
             "open",
         ]
@@ -234,7 +234,7 @@ async def test_frequent_reads_do_not_wait_behind_a_blocked_write(tmp_path: Path)
         assert (await ledger.controls(), await ledger.read_votes(0)) == ([], (0, []))
         assert not write.done()
     await write
-    assert [one.kind for one in await ledger.controls()] == ["pause"]
+    assert [control.kind for control in await ledger.controls()] == ["pause"]
     await ledger.close()
 
 

@@ -15,7 +15,7 @@ from detectors.core.recovery import RETRIES_AT_ONCE
 from detectors.ledger.protocol import Commit
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.leader import FAULTS_A_TURN, Leader, VoteBacklog
+from detectors.witness.leader import FAULTS_PER_ROUND, Leader, VoteBacklog
 from detectors.witness.local_state.journal import Journal
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy
@@ -52,7 +52,7 @@ def test_an_incident_is_compared_with_those_of_its_node_only(
 def test_restarts_come_first_when_one_turn_cannot_handle_all_votes() -> None:
     votes = [
         make_vote(subject=Subject(node=f"n{index}"), response="page")
-        for index in range(FAULTS_A_TURN + 1)
+        for index in range(FAULTS_PER_ROUND + 1)
     ]
     urgent = make_vote("job.rank_exit", Subject(job="j", rank=3), response="restart")
     few, many = VoteBacklog(), VoteBacklog()
@@ -71,7 +71,7 @@ def confirm(council: Council, fault: str, subject: Subject, response: str) -> li
         details=VoteDetails(sure=True),
     )
     decisions = council.observe_votes([replace(vote, witness=name) for name in WITNESSES], 1.0)
-    return [one for one in decisions if isinstance(one, Action)]
+    return [decision for decision in decisions if isinstance(decision, Action)]
 
 
 @pytest.mark.parametrize(("response", "is_restarted"), [("drain", True), ("restart", False)])
@@ -86,7 +86,7 @@ def test_lost_nodes_hold_back_the_restart_of_a_killed_rank_but_drains_do_not(
         for node in nodes[1:600]
         for action in confirm(council, "gpu.row_remap_failed", Subject(node=node.node), response)
     ]
-    assert sum(one.is_carried_out for one in flood) == council.policy.cluster_actions_per_hour
+    assert sum(action.is_carried_out for action in flood) == council.policy.cluster_actions_per_hour
     *_, restart = confirm(council, "job.rank_exit", Subject(job="j", rank=0), "restart")
     assert (restart.action, restart.is_carried_out) == ("restart", is_restarted)
     assert len(council.advance(100.0)) == RETRIES_AT_ONCE, "the end of the brake takes two turns"

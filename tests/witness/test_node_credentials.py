@@ -13,7 +13,7 @@ from collectors.agent.launcher_keys import LauncherKeys
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import SiteStatus
 from detectors.witness.api import agents, operators
-from detectors.witness.api.server import Access, Pages, Role
+from detectors.witness.api.server import Access, HttpRoutes, Role
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.node_rights import NodeRights
 from detectors.witness.operator_input import REVOKED
@@ -49,7 +49,7 @@ class Site:
         self.received: list[Signal] = []
         self.keys = NodeKeys((KEY,))
         access = Access({Role.OPERATOR: ("o" * 32,)}, self.keys)
-        self.pages = Pages(access, Config({}, None), ledger, self._status)
+        self.pages = HttpRoutes(access, Config({}, None), ledger, self._status)
         jobs = {job.job: job for job in FLEET.jobs}
         rights = NodeRights(jobs, lambda _: False, lambda _: False)
         agents.add_routes(

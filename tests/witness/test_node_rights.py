@@ -27,11 +27,14 @@ class Site:
         self.rights = NodeRights(self.jobs, self.silent.__contains__, self.over.__contains__)
 
     def send(self, node: str | None, signal: Signal) -> list[Signal]:
-        return [self._judge(one) for one in self.rights.admit(node, signal, self.now)]
+        return [
+            self._judge(admitted_signal)
+            for admitted_signal in self.rights.admit(node, signal, self.now)
+        ]
 
     def wait(self, seconds: float) -> list[Signal]:
         self.now += seconds
-        return [self._judge(one) for one in self.rights.advance(self.now)]
+        return [self._judge(admitted_signal) for admitted_signal in self.rights.advance(self.now)]
 
     def _judge(self, signal: Signal) -> Signal:
         if signal.kind == "job" and "slots" in signal.data:
@@ -105,7 +108,11 @@ def test_a_job_starts_once_all_of_its_nodes_report_it() -> None:
     start = description("n1", "n2", "n3")
     assert site.send("n1", start) == []
     assert site.send("n2", start) == []
-    assert [one.node for one in site.send("n3", start)] == ["n3", "n1", "n2"]
+    assert [admitted_signal.node for admitted_signal in site.send("n3", start)] == [
+        "n3",
+        "n1",
+        "n2",
+    ]
 
 
 def test_an_invented_job_never_runs_on_other_nodes() -> None:
@@ -144,7 +151,7 @@ def test_a_spare_joins_when_a_member_names_it() -> None:
     site = Site(TRAINING)
     again = description("n1", "n1", "n2", "n4", attempt=2)
     assert site.send("n1", again) == [], "n4 has not confirmed it"
-    assert [one.node for one in site.send("n4", again)] == ["n4", "n1"]
+    assert [admitted_signal.node for admitted_signal in site.send("n4", again)] == ["n4", "n1"]
 
 
 def test_a_spare_joins_a_job_whose_nodes_know_only_their_own_ranks() -> None:
@@ -160,7 +167,10 @@ def test_a_job_may_start_elsewhere_once_it_is_over() -> None:
     first = about("process_exit", job="j", rank=0, value=1)
     assert site.send("n7", first) == []
     site.over.add("j")
-    assert [one.kind for one in site.wait(1.0)] == ["job", "process_exit"], "nothing is lost"
+    assert [admitted_signal.kind for admitted_signal in site.wait(1.0)] == [
+        "job",
+        "process_exit",
+    ], "nothing is lost"
 
 
 def test_a_name_that_one_node_holds_gives_way_to_two() -> None:
@@ -176,7 +186,7 @@ def test_signals_wait_for_a_change_of_ranks_in_order() -> None:
     assert site.send("n3", membership(0, world=3, attempt=2))  # n3 has rank 0 now
     for step in (1, 2):
         assert site.send("n3", about("phase", job="j", rank=0, value=f"p{step}")) == []
-    assert [one.value for one in site.send("n1", again)] == [2, "p1", "p2"]
+    assert [admitted_signal.value for admitted_signal in site.send("n1", again)] == [2, "p1", "p2"]
 
 
 def test_agents_with_the_shared_token_are_not_limited() -> None:
@@ -207,7 +217,7 @@ def test_a_job_grows_by_a_node_of_its_user_once_a_member_has_room(
     site.send("n1", membership(0, 1, world=4, user=1000))
     assert site.send("n4", membership(4, world=5, user=user)) == []
     admitted = site.send("n1", membership(0, 1, world=5, user=1000))
-    assert ("n4" in [one.node for one in admitted]) == joins
+    assert ("n4" in [admitted_signal.node for admitted_signal in admitted]) == joins
 
 
 def test_a_live_member_that_has_not_reported_yet_keeps_its_rank() -> None:
@@ -241,7 +251,7 @@ def test_a_late_spare_joins_after_the_members_ranks_have_reported_too() -> None:
     again = description("n1", "n1", "n2", "n4", attempt=2)
     site.send("n1", again)
     site.send("n1", membership(0, 1, world=4, attempt=2))
-    assert [one.node for one in site.send("n4", again)] == ["n4", "n1"]
+    assert [admitted_signal.node for admitted_signal in site.send("n4", again)] == ["n4", "n1"]
 
 
 def lookups_at_a_resubmission(nodes, kept_share):
@@ -276,4 +286,7 @@ def test_a_rank_that_a_member_gives_up_is_free_for_a_node_that_has_waited():
     site = Site(TRAINING)
     site.send("n1", membership(0, 1, world=4, attempt=2))
     assert not site.send("n9", membership(1, world=4, attempt=2))
-    assert [one.node for one in site.send("n1", membership(0, world=4, attempt=2))] == ["n1", "n9"]
+    assert [
+        admitted_signal.node
+        for admitted_signal in site.send("n1", membership(0, world=4, attempt=2))
+    ] == ["n1", "n9"]

@@ -20,7 +20,7 @@ from detectors.operators import commands, terminal_output
 from detectors.witness.api import operators
 from detectors.witness.api.client import RefusedError
 from detectors.witness.api.operators import check_approval
-from detectors.witness.api.server import Access, Pages, Refusal, Role
+from detectors.witness.api.server import Access, HttpRoutes, Refusal, Role
 from detectors.witness.metrics import Histograms, Metrics
 from outrider.config.policy import Policy, ScopeRule
 from outrider.config.site import Config
@@ -69,11 +69,11 @@ async def write(ledger: SqliteLedger, *names: str) -> None:
     await ledger.commit(Commit(term=lease.term, fence_before=0, fence=0, incidents=writes), "w1-1")
 
 
-def pages(ledger: SqliteLedger, policy: Policy) -> Pages:
+def pages(ledger: SqliteLedger, policy: Policy) -> HttpRoutes:
     async def status() -> SiteStatus:
         return SiteStatus()
 
-    made = Pages(
+    made = HttpRoutes(
         Access({Role.OPERATOR: ("o" * 32,), Role.VIEWER: ("o" * 32,)}),
         Config({}, None),
         ledger,
@@ -160,7 +160,7 @@ async def test_finds_a_state_behind_any_number_of_others(client, ledger, monkeyp
     await ledger._write(lambda database: database.execute(resolve), "NORMAL")
     monkeypatch.setattr("detectors.witness.api.operators.LISTED_MAX", 2)
     async with client.get("/v1/incidents?state=confirmed&limit=1", headers=OPERATOR) as answer:
-        assert [one["incident"] for one in await answer.json()] == ["a"]
+        assert [incident["incident"] for incident in await answer.json()] == ["a"]
 
 
 async def test_refuses_an_unknown_state(client: Client, ledger: SqliteLedger) -> None:
@@ -293,8 +293,10 @@ async def test_lists_and_single_incidents_show_what_waits_for_approval(
     lease = await ledger.acquire("leader", "w1-1")
     assert lease is not None
     picture = incident_after(held(WAITS))
-    one = incident_write({**picture, "incident": "i1"}, picture["history"][-1], "confirmed")
-    await ledger.commit(Commit(term=lease.term, fence_before=0, fence=0, incidents=(one,)), "w1-1")
+    write = incident_write({**picture, "incident": "i1"}, picture["history"][-1], "confirmed")
+    await ledger.commit(
+        Commit(term=lease.term, fence_before=0, fence=0, incidents=(write,)), "w1-1"
+    )
     async with TestClient(TestServer(pages(ledger, ADVISE).application(10_000))) as client:
         async with client.get("/v1/incidents", headers=OPERATOR) as answer:
             (listed,) = await answer.json()

@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from detectors.witness.api.turns import BATCHES_A_TURN, Turns, has_fault
+from detectors.witness.api.batch_scheduler import BATCHES_PER_ITERATION, BatchScheduler, has_fault
 from detectors.witness.routine_queue import WARNING_SECONDS, RoutineQueue
 from outrider.signals import Signal, encode_batch
 
@@ -43,7 +43,7 @@ def test_a_burst_waits_and_nothing_is_lost(clock):
     busy.steps(1)
     assert len(busy.judged) < 30
     busy.work_off()
-    assert [one.node for one in busy.judged] == NODES
+    assert [signal.node for signal in busy.judged] == NODES
     assert busy.judged[-1].data["observed_s"] < busy.judged[-1].t - 1, "its age is kept"
     assert (busy.queue.shed, busy.queue.warnings()) == (0, [])
 
@@ -51,10 +51,10 @@ def test_a_burst_waits_and_nothing_is_lost(clock):
 def test_under_overload_each_step_of_the_job_and_the_newest_of_each_rank_are_judged(clock):
     busy = Busy(clock)
     busy.steps(*range(50))
-    assert {one.value for one in busy.judged} == set(range(50))
+    assert {signal.value for signal in busy.judged} == set(range(50))
     assert len(busy.queue) <= len(NODES)
     busy.work_off()
-    assert {one.node: one.value for one in busy.judged} == dict.fromkeys(NODES, 49)
+    assert {signal.node: signal.value for signal in busy.judged} == dict.fromkeys(NODES, 49)
     assert 0 < busy.queue.shed == 50 * len(NODES) - len(busy.judged)
     assert f"{busy.queue.shed} steps" in busy.queue.warnings()[0]
     clock.advance(WARNING_SECONDS)
@@ -67,7 +67,7 @@ def test_a_fault_waits_only_for_what_its_own_node_said_before(clock):
     busy.judged.clear()
     busy.send("n90", "xid", 79)
     busy.send("n91", "step", 2, loss=math.nan)
-    assert [(one.node, one.value) for one in busy.judged] == [
+    assert [(signal.node, signal.value) for signal in busy.judged] == [
         ("n90", 2),
         ("n90", 79),
         ("n91", 2),
@@ -77,7 +77,7 @@ def test_a_fault_waits_only_for_what_its_own_node_said_before(clock):
 
 async def test_a_turn_of_the_loop_handles_few_batches_in_their_order():
     done, each_turn = [], []
-    turns = Turns(done.extend)
+    turns = BatchScheduler(done.extend)
 
     for number in range(100):
         turns.add(number)
@@ -85,13 +85,13 @@ async def test_a_turn_of_the_loop_handles_few_batches_in_their_order():
         before = len(done)
         await asyncio.sleep(0)
         each_turn.append(len(done) - before)
-    assert max(each_turn) == BATCHES_A_TURN and done == sorted(done)
+    assert max(each_turn) == BATCHES_PER_ITERATION and done == sorted(done)
 
 
 @pytest.mark.parametrize(("before", "turns_after"), [(2, [["a"], ["b"]]), (40, [["a", "b"]])])
 async def test_batches_gather_only_after_many(before, turns_after, monkeypatch):
     handled, timers = [], []
-    turns = Turns(handled.append)
+    turns = BatchScheduler(handled.append)
     monkeypatch.setattr(asyncio.get_running_loop(), "call_later", lambda _, due: timers.append(due))
     for items in (range(before), "", "a", "b"):
         for item in items:

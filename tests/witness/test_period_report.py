@@ -15,15 +15,15 @@ from dashboards.report.command import report
 from detectors.ledger.protocol import Commit
 from detectors.operators import commands
 from detectors.witness.api import operators, reports
-from detectors.witness.api.server import Access, Pages
+from detectors.witness.api.server import Access, HttpRoutes
 from detectors.witness.history.coverage_log import CoverageSpan, period_coverage
-from detectors.witness.history.job_time import Spell
-from detectors.witness.history.node_log import NodeEntry
+from detectors.witness.history.job_time import UsageInterval
+from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.ledger_writes import LedgerWrites
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.recent_state import RecentState
-from detectors.witness.service import STANDING_SECONDS
+from detectors.witness.service import OUTAGE_REFRESH_SECONDS
 from outrider.config.policy import Policy
 from outrider.config.security import SecuritySection, write_secret
 from outrider.config.site import read_config
@@ -68,7 +68,7 @@ viewer_token_file = "team"
         """Add spells from hours ago and uses in turn, ending with hours ago."""
         walls = [self.now - ago * HOUR for ago in parts[::2]]
         for at, use in enumerate(parts[1::2]):
-            spell = Spell(job=job, begin=walls[at], end=walls[at + 1], gpus=gpus, use=use)
+            spell = UsageInterval(job=job, begin=walls[at], end=walls[at + 1], gpus=gpus, use=use)
             self.history.time.closed.append(spell)
 
     async def decide(self, ago, *events):
@@ -88,7 +88,7 @@ viewer_token_file = "team"
         await self.ledger.commit(Commit(term=term, fence_before=0, fence=0, **written), "w1-1")
 
     async def lose_node(self, name, ago, hours):
-        orders = [action(one, one + name, incident=name) for one in ("quarantine", "restart")]
+        orders = [action(kind, kind + name, incident=name) for kind in ("quarantine", "restart")]
         await self.decide(ago, change("confirmed", name), *orders)
         await self.decide(ago - hours, change("resolved", name))
 
@@ -116,7 +116,7 @@ async def site(ledger, tmp_path):
     await made.decide(1, change("resolved", "wrong"))
     config = made.configure(1)
     access = Access.from_section(config.get(SecuritySection), None)
-    pages = Pages(access, config, ledger, None, RecentState(FLEET, ledger.clock), made.history)
+    pages = HttpRoutes(access, config, ledger, None, RecentState(FLEET, ledger.clock), made.history)
     operators.add_routes(pages, Metrics(list, Histograms()), lambda: FLEET, Policy())
     reports.add_routes(pages)
     async with TestServer(pages.application(10_000)) as server:
@@ -128,7 +128,7 @@ async def site(ledger, tmp_path):
 async def test_sums_up_a_week(site):
     found = json.loads(await site.run(report, "--json"))
     assert [
-        (one["cause"][:9], round(one["gpu_hours"]), one["times"]) for one in found["causes"]
+        (cause["cause"][:9], round(cause["gpu_hours"]), cause["times"]) for cause in found["causes"]
     ] == [
         ("node.lost", 32, 2),
         ("no steps:", 16, 1),
@@ -137,19 +137,21 @@ async def test_sums_up_a_week(site):
     total = found["total"]
     assert total["goodput"] == pytest.approx(1 - 56 / 1760)
     assert (total["mtbf_hours"], total["unknown_gpu_hours"]) == pytest.approx((60, 24))
-    assert sum(one["lost_gpu_hours"] for one in found["columns"]) == pytest.approx(56)
-    assert [(one["name"], round(one["goodput"], 3)) for one in found["teams"]] == [("vision", 0.95)]
+    assert sum(column["lost_gpu_hours"] for column in found["columns"]) == pytest.approx(56)
+    assert [(team["name"], round(team["goodput"], 3)) for team in found["teams"]] == [
+        ("vision", 0.95)
+    ]
     assert found["jobs"][-1]["goodput"] is None
-    assert (found["incidents"], [one["incident"] for one in found["false_alarms"]]) == (
+    assert (found["incidents"], [alarm["incident"] for alarm in found["false_alarms"]]) == (
         3,
         ["wrong"],
     )
     assert found["detection"] == {"incidents": 2, "median_seconds": 2.0, "longest_seconds": 2.0}
     assert found["recovery"]["longest_seconds"] == pytest.approx(HOUR)
-    assert [(one["node"], one["faults"]) for one in found["offenders"]] == [
+    assert [(offender["node"], offender["faults"]) for offender in found["offenders"]] == [
         ("n2", {"node.lost": 2})
     ]
-    assert [one["incident"] for one in found["waiting"]] == ["second"]
+    assert [entry["incident"] for entry in found["waiting"]] == ["second"]
     repaired = found["outages"][0]
     assert repaired["end"] - repaired["begin"] == pytest.approx(19.99 * HOUR)
 
@@ -160,7 +162,7 @@ async def test_a_period_cuts_spells_and_selects_incidents_and_audit(site):
     assert (found["total"]["gpu_hours"], found["total"]["lost_gpu_hours"]) == pytest.approx(
         (152, 16), abs=0.5
     )
-    assert [one["cause"] for one in found["causes"]] == ["node.lost"]
+    assert [cause["cause"] for cause in found["causes"]] == ["node.lost"]
     lines = (await site.run(commands.incidents, *period)).splitlines()
     assert [json.loads(line)["incident"] for line in lines] == ["first"]
     lines = (
@@ -192,7 +194,7 @@ async def test_a_period_without_records_is_not_healthy(site):
 async def test_a_team_gets_its_own_jobs_only(site):
     site.configure(site.port, viewer="team")
     found = json.loads(await site.run(report, "--json"))
-    assert ([one["name"] for one in found["jobs"]], found["incidents"], found["waiting"]) == (
+    assert ([job["name"] for job in found["jobs"]], found["incidents"], found["waiting"]) == (
         [MARKUP],
         0,
         [],
@@ -203,9 +205,11 @@ async def test_a_team_gets_its_own_jobs_only(site):
 
 async def test_a_nodes_evidence_has_its_serial_number_however_old(site):
     entries = [
-        NodeEntry(node="n2", wall=site.now - 500 * HOUR, kind="gpu", values={"serial": "1650001"}),
-        NodeEntry(node="n2", wall=site.now - 400 * HOUR, kind="xid", values={"code": "13"}),
-        NodeEntry(node="n2", wall=site.now - 10 * HOUR, kind="xid", values={"code": "79"}),
+        NodeLogEntry(
+            node="n2", wall=site.now - 500 * HOUR, kind="gpu", values={"serial": "1650001"}
+        ),
+        NodeLogEntry(node="n2", wall=site.now - 400 * HOUR, kind="xid", values={"code": "13"}),
+        NodeLogEntry(node="n2", wall=site.now - 10 * HOUR, kind="xid", values={"code": "79"}),
     ]
     site.history.files.write([], entries, b"[]")
     text = await site.run(report, "--node", "n2")
@@ -215,7 +219,7 @@ async def test_a_nodes_evidence_has_its_serial_number_however_old(site):
 
 async def test_a_nodes_evidence_has_each_gpu_that_lacks_a_uuid(site):
     entries = [
-        NodeEntry(
+        NodeLogEntry(
             node="n2", wall=site.now - HOUR, kind="gpu", values={"gpu": gpu, "serial": serial}
         )
         for gpu, serial in (("0", "1650001"), ("1", "1650002"), ("1", "1650002"))
@@ -281,9 +285,9 @@ async def test_a_witness_samples_its_coverage_as_it_follows_the_ledger(witness, 
     try:
         for _ in range(3):
             await witness._read_controls()
-            clock.advance(STANDING_SECONDS + 1)
+            clock.advance(OUTAGE_REFRESH_SECONDS + 1)
     finally:
         await witness.ledger.close()
     watched = await witness.history.period_coverage(began, clock.wall())
-    assert watched.recorded_seconds == pytest.approx(2 * (STANDING_SECONDS + 1))
+    assert watched.recorded_seconds == pytest.approx(2 * (OUTAGE_REFRESH_SECONDS + 1))
     assert watched.complete_seconds == 0, "it watches no node"

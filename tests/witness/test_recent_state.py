@@ -39,7 +39,7 @@ def test_marks_a_new_attempt_and_ignores_steps_of_the_old_one(
     state.on_signal(step(10, attempt=1))
     history = state.jobs["j1"]
     assert [point.step for point in history.points] == [9, 7]
-    assert [(mark.kind, mark.text) for mark in history.marks] == [("attempt", "2")]
+    assert [(mark.kind, mark.text) for mark in history.events] == [("attempt", "2")]
 
 
 @pytest.mark.parametrize("loss", [float("nan"), float("inf"), "NaN", "-Infinity"])
@@ -82,7 +82,7 @@ def test_the_same_event_of_many_ranks_is_one_mark(state: RecentState) -> None:
                 data={"state": "committed", "cause": "periodic"},
             )
         )
-    (mark,) = state.jobs["j1"].marks
+    (mark,) = state.jobs["j1"].events
     assert (mark.count, mark.step, mark.cause) == (64, 5, "periodic")
 
 

@@ -15,7 +15,7 @@ from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import SiteStatus
 from detectors.witness.api import agents, operators
 from detectors.witness.api.agents import SignalIntake
-from detectors.witness.api.server import Access, Pages, Role
+from detectors.witness.api.server import Access, HttpRoutes, Role
 from detectors.witness.metrics import Histograms, Metrics
 from detectors.witness.routine_queue import RoutineQueue
 from outrider.config.policy import Policy
@@ -40,7 +40,7 @@ class Site:
         access = Access(
             {Role.AGENT: ("a" * 32,), Role.VIEWER: ("v" * 32,), Role.OPERATOR: ("o" * 32,)}
         )
-        self.pages = Pages(access, Config({}, None), ledger, self._status)
+        self.pages = HttpRoutes(access, Config({}, None), ledger, self._status)
         self.board = agents.OrderBoard(ledger)
         agents.add_routes(
             self.pages, SignalIntake(10), self.received.append, self.board, SystemClock(), RATE
@@ -254,7 +254,7 @@ async def test_metrics_are_compressed_on_request(client: Client, accepted, encod
 
 async def test_steps_beyond_the_rate_do_not_keep_a_fault_out(ledger: SqliteLedger, clock) -> None:
     received = []
-    pages = Pages(Access({Role.AGENT: ("a" * 32,)}), Config({}, None), ledger, None)
+    pages = HttpRoutes(Access({Role.AGENT: ("a" * 32,)}), Config({}, None), ledger, None)
     queue = RoutineQueue(partial(agents.pass_on, received.append, None), clock.monotonic)
     board = agents.OrderBoard(ledger)
     agents.add_routes(pages, SignalIntake(10), received.append, board, clock, 500, queue=queue)
@@ -269,4 +269,4 @@ async def test_steps_beyond_the_rate_do_not_keep_a_fault_out(ledger: SqliteLedge
         for body in bodies:
             async with client.post("/v1/signals", data=body, headers=AGENT) as answer:
                 assert (answer.status, answer.headers[FORMAT_HEADER]) == (200, "2")
-    assert [one.rank for one in received] == [*range(400)] * 3 + [None]
+    assert [signal.rank for signal in received] == [*range(400)] * 3 + [None]

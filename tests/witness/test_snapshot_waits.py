@@ -54,7 +54,7 @@ def report(site: Office, state: str = "writing", job: str = "j1", node=None, **d
 
 
 async def is_due(site: Office, row: str = "r") -> bool:
-    return row in {one.id for one in await site.ledger.due(site.clock.monotonic())}
+    return row in {row.id for row in await site.ledger.due(site.clock.monotonic())}
 
 
 async def seconds_until_due(
@@ -74,8 +74,10 @@ async def seconds_until_due(
 
 
 def outcomes(site: Office) -> dict[str, str]:
-    results = [one for one in site.council.heard if isinstance(one, ActionResult)]
-    return {one.decision_id: one.outcome for one in results if one.decision_id in ("s", "r")}
+    results = [event for event in site.council.heard if isinstance(event, ActionResult)]
+    return {
+        result.decision_id: result.outcome for result in results if result.decision_id in ("s", "r")
+    }
 
 
 @pytest.mark.parametrize(("writing", "due"), [(0, 5), (2, 7), (90, 95), (700, 600)])

@@ -78,7 +78,10 @@ async def stored(tmp_path: Path, clock: ManualClock) -> AsyncIterator[AtOnce]:
 
 
 async def states(stored: AtOnce) -> dict[str, tuple[str, str]]:
-    return {one["incident"]: (one["fault"], one["state"]) for one in await read_incidents(stored)}
+    return {
+        incident["incident"]: (incident["fault"], incident["state"])
+        for incident in await read_incidents(stored)
+    }
 
 
 async def test_shows_every_incident_in_its_state(stored: AtOnce) -> None:
@@ -94,7 +97,9 @@ async def test_reads_votes_claims_and_controls(stored: AtOnce) -> None:
     _, votes = await stored.read_votes(0)
     assert {"node.lost", "gpu.ecc_contained"} <= {v.fault for v in votes if isinstance(v, Vote)}
     assert (await stored.leader_state()).claims["n12"] == "183cd3dadf623965"
-    assert ("maintenance", "n8") in {(one.kind, one.key) for one in await stored.controls()}
+    assert ("maintenance", "n8") in {
+        (control.kind, control.key) for control in await stored.controls()
+    }
 
 
 async def test_writes_incidents_and_votes_with_the_same_keys(stored: AtOnce) -> None:
@@ -151,9 +156,9 @@ async def test_reads_the_entries_of_an_etcd_ledger(clock: ManualClock) -> None:
             replica.vote(value, value.encode())
     replica.decode_votes()
     assert replica.refused_entries == 0
-    [one] = incidents(replica.database, 10)
-    assert (one.view().fault, one.state) == ("node.lost", "acting")
-    assert leader_state(replica.database).claims == {"n10": one.incident}
+    [incident] = incidents(replica.database, 10)
+    assert (incident.view().fault, incident.state) == ("node.lost", "acting")
+    assert leader_state(replica.database).claims == {"n10": incident.incident}
     _, votes = read_votes(replica.database, 0, time.monotonic())
     assert len(votes) == 2
     replica.close()

@@ -82,7 +82,10 @@ class Site:
         }
 
     async def commands(self) -> set[tuple[str, str, str]]:
-        return {(one.kind, one.key, one.origin.who) for one in await self.witness.ledger.controls()}
+        return {
+            (control.kind, control.key, control.origin.who)
+            for control in await self.witness.ledger.controls()
+        }
 
 
 @pytest.fixture
@@ -119,7 +122,7 @@ async def attack(
 ) -> tuple[set[str], set[str]]:
     """Send random requests. Return the routes that showed a secret, and what got a command."""
     chance = random.Random(1)
-    routes = [one for one in site.witness.pages._routes if not one.path.endswith("/stream")]
+    routes = [route for route in site.witness.routes._routes if not route.path.endswith("/stream")]
     values = {
         "incident": [*INCIDENTS, "a", "a2", "a2-x", "%"],
         "job": ["vision-1", "secret-job", "vision-job", "vision-node", "n1", "vision-*"],
@@ -127,7 +130,7 @@ async def attack(
         "name": ["vision-1", "secret-job", "n1"],
         "on": [True, False],
     }
-    anything = [*(one for some in values.values() for one in some), None, "*", "", 1, ["n1"]]
+    anything = [*(value for some in values.values() for value in some), None, "*", "", 1, ["n1"]]
     leaks = set()
     statuses: Counter[int] = Counter()
     for _ in range(count):

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from witness_doubles import record
 
-from detectors.ledger.incident_record import detection_seconds, recovery_mark, recovery_seconds
+from detectors.ledger.incident_record import detection_seconds, recovery_milestone, recovery_seconds
 from detectors.witness.metrics import Histograms, Metrics
 from outrider.incidents import Evidence
 from outrider.signals import Signal, Subject
@@ -88,15 +88,15 @@ def test_marks_belong_to_the_new_attempt(
     signal = Signal(
         t=1.0, kind=kind, job="j1", data=data | ({"attempt": attempt} if attempt else {})
     )
-    assert recovery_mark(record(restarts={"j1": 1}), signal) == name
-    assert recovery_mark(record(restarts={"j2": 1}), signal) is None
+    assert recovery_milestone(record(restarts={"j1": 1}), signal) == name
+    assert recovery_milestone(record(restarts={"j2": 1}), signal) is None
 
 
 def test_histograms_are_on_the_metrics_page() -> None:
     histograms = Histograms()
     for seconds in (0.02, 4.0, 5000.0):
         histograms.add("outrider_detection_seconds", ("total",), seconds)
-    page = Metrics(list, histograms).page()[0].decode()
+    page = Metrics(list, histograms).render()[0].decode()
     assert 'outrider_detection_seconds_bucket{le="0.025",part="total"} 1.0' in page
     assert 'outrider_detection_seconds_bucket{le="+Inf",part="total"} 3.0' in page
     assert 'outrider_detection_seconds_sum{part="total"} 5004.02' in page

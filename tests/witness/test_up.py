@@ -140,9 +140,15 @@ async def test_confirms_a_killed_rank_and_survives_the_death_of_the_leader(
         )
         await send(client, path, job, dead)
         found = await until(
-            lambda: [one for one in client.get("/v1/incidents") if "confirmed" in one["times"]]
+            lambda: [
+                incident
+                for incident in client.get("/v1/incidents")
+                if "confirmed" in incident["times"]
+            ]
         )
-        assert [(one["fault"], one["subject"]["rank"]) for one in found] == [("job.rank_exit", 1)]
+        assert [(incident["fault"], incident["subject"]["rank"]) for incident in found] == [
+            ("job.rank_exit", 1)
+        ]
         whole = client.get(f"/v1/incidents/{found[0]['incident']}")
         assert {row["type"] for row in whole["actions"]} == {
             "incident.confirmed",
@@ -172,7 +178,7 @@ async def test_confirms_a_killed_rank_and_survives_the_death_of_the_leader(
         assert line.pop("condition")["state"] in ("saving", "recovering", "failed")
         assert answered["jobs"] == {"j1": {"attempt": 1, "ranks": 2, "ended": None, "spares": []}}
         assert (heard is None or heard < 60) and state in ("restarting", "standing")
-        assert found[0]["incident"] in [one["incident"] for one in answered["open"]]
+        assert found[0]["incident"] in [incident["incident"] for incident in answered["open"]]
     finally:
         children = children_of(up.pid)
         up.send_signal(signal.SIGINT)
@@ -233,7 +239,10 @@ async def test_a_stalled_witness_suspects_no_node(tmp_path: Path) -> None:
         beating = asyncio.create_task(beat())
         # Another witness answers while w1 is still starting.
         await until(
-            lambda: (one := client.get("/v1/status"))["witness"] == "w1" and one["heartbeats"] > 30
+            lambda: (
+                (status := client.get("/v1/status"))["witness"] == "w1"
+                and status["heartbeats"] > 30
+            )
         )
         (stopped,) = [
             pid
@@ -247,7 +256,9 @@ async def test_a_stalled_witness_suspects_no_node(tmp_path: Path) -> None:
             lambda: (answered := client.get("/v1/status"))["stalls"] and answered
         )
         assert answered["witness"] == "w1"
-        assert not [one for one in client.get("/v1/incidents") if "node" in one["subject"]]
+        assert not [
+            incident for incident in client.get("/v1/incidents") if "node" in incident["subject"]
+        ]
     finally:
         if beating is not None:
             beating.cancel()

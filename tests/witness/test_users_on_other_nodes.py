@@ -25,7 +25,7 @@ class Site:
         return list(self.rights.admit(node if self._own_credentials else None, signal, 0.0))
 
     def describe(self, node: str, user: int, *nodes: str, attempt: int = 2) -> list[Signal]:
-        data = {"slots": [[one, 0] for one in nodes], "user": user}
+        data = {"slots": [[node, 0] for node in nodes], "user": user}
         return self.send(node, "job", "launcher", attempt, data=data)
 
     def report_rank(self, node: str, user: int, rank: int) -> list[Signal]:

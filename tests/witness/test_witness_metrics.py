@@ -98,8 +98,8 @@ def test_every_node_is_in_one_state() -> None:
     council = Council(FLEET, Policy(), ("w1",))
     council.recovery.quarantined["n2"] = "b"
     council.recovery.spares.claimed = {"n3": "b"}
-    council.recovery.guard.hold_until = 20.0
-    council.recovery.guard.paused = True
+    council.recovery.limiter.hold_until = 20.0
+    council.recovery.limiter.paused = True
     found = state_of(council, records)
     assert {
         labels[0]: value

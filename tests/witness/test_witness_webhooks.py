@@ -130,9 +130,9 @@ def test_copies_in_memory_are_dropped_before_a_restart_from_the_last_good_snapsh
     def orders(rule):
         action = an_action("restart", job="j1", attempt=3, resume={"rule": rule})
         return {
-            (node, one.order.order, one.order.attempt)
-            for one in webhook_bodies.action_orders(action, JOBS)
-            for node in one.nodes
+            (node, addressed.order.order, addressed.order.attempt)
+            for addressed in webhook_bodies.action_orders(action, JOBS)
+            for node in addressed.nodes
         }
 
     assert orders("last_good") == {(node, "drop", 3) for node, _ in JOBS["j1"].slots}

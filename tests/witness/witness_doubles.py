@@ -65,7 +65,7 @@ class FakeEngine:
     def observe_ranks(self, ranks: NodeRanks, now: float) -> list[Decision]:
         return self.observe(ranks.first, now)
 
-    def note_steps(self, steps: NodeSteps, now: float) -> bool:
+    def record_steps_fast_path(self, steps: NodeSteps, now: float) -> bool:
         return False
 
     def advance(self, now: float) -> list[Decision]:

@@ -16,11 +16,11 @@ from dashboards.grafana.panels import (
     ZERO_EXPECTED,
     Board,
     Chart,
-    Column,
     Number,
+    TableColumn,
     table_panel,
 )
-from outrider.parsers.dcgm import field_names
+from outrider.parsers.scrapes.dcgm import field_names
 
 _STEP: Final = "$__rate_interval"
 _KEEP: Final = "&${cluster:queryparam}&${scope:queryparam}&${__url_time_range}"
@@ -208,14 +208,16 @@ def _gpu_nodes() -> Any:
         f"sum {_BY_GPU_NODE} {_gpu('ECC_DBE_VOL_TOTAL', _SCOPE)}",
     )
     columns = (
-        Column("cluster", "cluster"),
-        Column("instance", "instance", link=_TO_GPUS),
-        Column("Hostname", "Hostname"),
-        Column("hostname", "hostname"),
-        Column("Value #A", "GPUs"),
-        Column("Value #B", "hottest", "celsius", steps=((None, GREEN), (80, AMBER), (87, RED))),
-        Column("Value #C", "highest Xid shown", "none"),
-        Column("Value #D", "uncorrected ECC", steps=ZERO_EXPECTED),
+        TableColumn("cluster", "cluster"),
+        TableColumn("instance", "instance", link=_TO_GPUS),
+        TableColumn("Hostname", "Hostname"),
+        TableColumn("hostname", "hostname"),
+        TableColumn("Value #A", "GPUs"),
+        TableColumn(
+            "Value #B", "hottest", "celsius", steps=((None, GREEN), (80, AMBER), (87, RED))
+        ),
+        TableColumn("Value #C", "highest Xid shown", "none"),
+        TableColumn("Value #D", "uncorrected ECC", steps=ZERO_EXPECTED),
     )
     about = "An empty cell is unknown: the exporter has no such series."
     return table_panel("dcgm-exporters", about, queries, columns)
@@ -232,11 +234,11 @@ def _hosts() -> Any:
         f"sum by (cluster, instance) ({states} >= bool 4) {named}",
     )
     columns = (
-        Column("cluster", "cluster"),
-        Column("instance", "instance", link=_TO_HOST),
-        Column("nodename", "node"),
-        Column("Value #B", "RDMA ports"),
-        Column("Value #C", "active"),
+        TableColumn("cluster", "cluster"),
+        TableColumn("instance", "instance", link=_TO_HOST),
+        TableColumn("nodename", "node"),
+        TableColumn("Value #B", "RDMA ports"),
+        TableColumn("Value #C", "active"),
     )
     about = "A port without a cable is not active either. An empty cell is unknown."
     return table_panel("node_exporters", about, queries, columns)

@@ -18,9 +18,9 @@ from dashboards.grafana.panels import (
     ZERO_EXPECTED,
     Board,
     Chart,
-    Column,
     Number,
     Steps,
+    TableColumn,
     bar_gauge,
     table_panel,
 )
@@ -212,9 +212,9 @@ def _places(dashboard: Board) -> None:
     )
     columns = (
         SWITCH,
-        Column("Value #A", "nodes reporting", "percentunit", steps=FULL_SHARE),
-        Column("Value #B", "incidents", steps=ZERO_EXPECTED),
-        Column("Value #C", "ports up", "percentunit", steps=FULL_SHARE),
+        TableColumn("Value #A", "nodes reporting", "percentunit", steps=FULL_SHARE),
+        TableColumn("Value #B", "incidents", steps=ZERO_EXPECTED),
+        TableColumn("Value #C", "ports up", "percentunit", steps=FULL_SHARE),
     )
     about = "Leaf switches: share of their nodes that report, open incidents, ports that are up."
     dashboard.add(table_panel("Switches", about, switches, columns), 8, 9)
@@ -271,10 +271,12 @@ def _offenders(dashboard: Board) -> None:
 def _coverage(dashboard: Board) -> None:
     dashboard.row("Coverage")
     columns = (
-        Column("collector", "collector"),
-        Column("Value #A", "nodes with the source"),
-        Column("Value #B", "nodes where it works"),
-        Column("Value #C", "oldest reading", "s", steps=((None, GREEN), (120, AMBER), (600, RED))),
+        TableColumn("collector", "collector"),
+        TableColumn("Value #A", "nodes with the source"),
+        TableColumn("Value #B", "nodes where it works"),
+        TableColumn(
+            "Value #C", "oldest reading", "s", steps=((None, GREEN), (120, AMBER), (600, RED))
+        ),
     )
     oldest = f"max by (collector) (collector:outrider_collector_age_seconds:max{{{SITE}}})"
     about = (

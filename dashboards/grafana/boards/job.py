@@ -12,8 +12,8 @@ from dashboards.grafana.panels import (
     ZERO_EXPECTED,
     Board,
     Chart,
-    Column,
     Number,
+    TableColumn,
     table_panel,
 )
 
@@ -211,7 +211,7 @@ def board() -> Board:
     dashboard.row("Where the time goes")
     dashboard.charts(8, 8, *_TIME)
     about = "Time that ranks spent outside of training. `outrider report` breaks it down by fault."
-    columns = (Column("phase", "phase"), Column("Value #A", "rank time", "s"))
+    columns = (TableColumn("phase", "phase"), TableColumn("Value #A", "rank time", "s"))
     dashboard.add(table_panel("Lost time by phase", about, (_LOST,), columns), 8, 8)
     _ranks(dashboard)
     return dashboard
@@ -225,11 +225,13 @@ def _ranks(dashboard: Board) -> None:
         "Nodes with the longest compute time, relative to the job's median. All ranks wait for the "
         "slowest, so their step times are equal. The stages of a pipeline differ by design."
     )
-    slower = Column("Value #A", "times the median", steps=((None, GREEN), (1.1, AMBER), (1.3, RED)))
+    slower = TableColumn(
+        "Value #A", "times the median", steps=((None, GREEN), (1.1, AMBER), (1.3, RED))
+    )
     queries = (f"topk(15, {slow} / {middle})", f"topk(15, {slow})")
     dashboard.add(
         table_panel(
-            "Stragglers", about, queries, (NODE, slower, Column("Value #B", "compute", "s"))
+            "Stragglers", about, queries, (NODE, slower, TableColumn("Value #B", "compute", "s"))
         ),
         8,
         9,
@@ -241,7 +243,7 @@ def _ranks(dashboard: Board) -> None:
             "Ranks by node",
             about,
             (ranks,),
-            (NODE, Column("phase", "phase"), Column("Value #A", "ranks")),
+            (NODE, TableColumn("phase", "phase"), TableColumn("Value #A", "ranks")),
         ),
         8,
         9,

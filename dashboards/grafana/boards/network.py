@@ -13,8 +13,8 @@ from dashboards.grafana.panels import (
     ZERO_EXPECTED,
     Board,
     Chart,
-    Column,
     Number,
+    TableColumn,
     table_panel,
 )
 
@@ -204,7 +204,7 @@ def _module_table(title: str, about: str, expr: str, *more: str) -> Any:
         title,
         about,
         (expr,),
-        (NODE, *(Column(name, headings.get(name, name)) for name in ("nic", "port", *more))),
+        (NODE, *(TableColumn(name, headings.get(name, name)) for name in ("nic", "port", *more))),
     )
 
 
@@ -290,8 +290,8 @@ def board() -> Board:
     down = f"switch:outrider_port_up:count{{{_LEAF}}} - switch:outrider_port_up:sum{{{_LEAF}}}"
     columns = (
         SWITCH,
-        Column("Value #A", "ports down", steps=ZERO_EXPECTED),
-        Column("Value #B", "nodes reporting", "percentunit", steps=FULL_SHARE),
+        TableColumn("Value #A", "ports down", steps=ZERO_EXPECTED),
+        TableColumn("Value #B", "nodes reporting", "percentunit", steps=FULL_SHARE),
     )
     dashboard.add(table_panel("Leaves", about, (down, _ANSWER), columns), 12, 8)
     dashboard.add(
@@ -317,7 +317,7 @@ def board() -> Board:
     flaps = f"node:outrider_port_carrier_changes:increase1h{{{SITE}}}"
     about = "Nodes with the most carrier changes in an hour."
     dashboard.add(top_nodes("Link flaps", about, flaps, "changes"), 8, 8)
-    ports = (NODE, *(Column(name, name) for name in ("nic", "port", "switch")))
+    ports = (NODE, *(TableColumn(name, name) for name in ("nic", "port", "switch")))
     dashboard.add(
         table_panel(
             "Ports down",

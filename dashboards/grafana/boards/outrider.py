@@ -13,8 +13,8 @@ from dashboards.grafana.panels import (
     ZERO_EXPECTED,
     Board,
     Chart,
-    Column,
     Number,
+    TableColumn,
     state_timeline,
     table_panel,
 )
@@ -143,30 +143,30 @@ _TABLES: Final = (
         "Programs by version; there are two during an upgrade.",
         f"count by (component, version) (outrider_build_info{{{SITE}}})",
         (
-            Column("component", "component"),
-            Column("version", "version"),
-            Column("Value #A", "programs"),
+            TableColumn("component", "component"),
+            TableColumn("version", "version"),
+            TableColumn("Value #A", "programs"),
         ),
     ),
     (
         "Slowest agents",
         "The ten agents whose event loop has the largest delay.",
         f"topk(10, outrider_agent_lag_seconds{{{SITE}}})",
-        (NODE, Column("Value #A", "lag", "s", steps=((None, GREEN), (0.5, RED)))),
+        (NODE, TableColumn("Value #A", "lag", "s", steps=((None, GREEN), (0.5, RED)))),
     ),
     (
         "Agents without contact to a witness",
         "Agents whose last exchange with the witness failed, by witness.",
         f"count by (witness) (outrider_agent_witness_up{{{SITE}}} == 0)",
-        (Column("witness", "witness"), Column("Value #A", "agents", steps=ZERO_EXPECTED)),
+        (TableColumn("witness", "witness"), TableColumn("Value #A", "agents", steps=ZERO_EXPECTED)),
     ),
 )
 _CERTIFICATES: Final = "The ten TLS listeners whose certificates expire first. Empty without TLS."
 _ENDS: Final = f"bottomk(10, outrider_tls_not_after_timestamp_seconds{{{SITE}}} - time())"
 _LISTENERS: Final = (
-    Column("listener", "listener"),
-    Column("instance", "address"),
-    Column(
+    TableColumn("listener", "listener"),
+    TableColumn("instance", "address"),
+    TableColumn(
         "Value #A",
         "expires in",
         "s",

@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from dashboards.grafana.panels import GREEN, RED, Column, Steps, table_panel
+from dashboards.grafana.panels import GREEN, RED, Steps, TableColumn, table_panel
 
 #: Thresholds of a share that should be 100 %.
 FULL_SHARE: Final[Steps] = ((None, "red"), (0.95, "orange"), (0.99, "green"))
@@ -13,9 +13,9 @@ TO_NODE: Final = ("Node and GPU", "/d/outrider-node?var-node=${__data.fields.nod
 TO_JOB: Final = ("Job", "/d/outrider-job?var-job=${__data.fields.job}" + _KEEP)
 TO_NETWORK: Final = ("Network", "/d/outrider-network?var-switch=${__data.fields.switch}" + _KEEP)
 #: Columns with links.
-NODE: Final = Column("node", "node", link=TO_NODE)
-JOB: Final = Column("job", "job", link=TO_JOB)
-SWITCH: Final = Column("switch", "switch", link=TO_NETWORK)
+NODE: Final = TableColumn("node", "node", link=TO_NODE)
+JOB: Final = TableColumn("job", "job", link=TO_JOB)
+SWITCH: Final = TableColumn("switch", "switch", link=TO_NETWORK)
 
 
 def open_incidents(title: str, where: str, metric: str = "outrider_incident_open") -> Any:
@@ -32,12 +32,12 @@ def open_incidents(title: str, where: str, metric: str = "outrider_incident_open
         about,
         (expr,),
         (
-            Column("fault", "fault"),  # `site_dashboards` links it to the runbook
-            Column("culprit", "culprit"),
-            Column("response", "response"),
+            TableColumn("fault", "fault"),  # `site_dashboards` links it to the runbook
+            TableColumn("culprit", "culprit"),
+            TableColumn("response", "response"),
             NODE,
-            Column("gpu", "gpu"),
-            Column("nic", "nic"),
+            TableColumn("gpu", "gpu"),
+            TableColumn("nic", "nic"),
             SWITCH,
             JOB,
         ),
@@ -58,5 +58,5 @@ def top_nodes(
         title,
         about,
         (f"topk(10, {expr} > 0)",),
-        (NODE, Column("Value #A", heading, unit, decimals, steps=steps)),
+        (NODE, TableColumn("Value #A", heading, unit, decimals, steps=steps)),
     )

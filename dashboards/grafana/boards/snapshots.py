@@ -13,9 +13,9 @@ from dashboards.grafana.panels import (
     ZERO_EXPECTED,
     Board,
     Chart,
-    Column,
     Number,
     Steps,
+    TableColumn,
     table_panel,
 )
 
@@ -107,9 +107,9 @@ def board() -> Board:
         )
     columns = (
         JOB,
-        Column("Value #A", "step"),
-        Column("Value #B", "newest snapshot"),
-        Column("Value #C", "steps since"),
+        TableColumn("Value #A", "step"),
+        TableColumn("Value #B", "newest snapshot"),
+        TableColumn("Value #C", "steps since"),
     )
     about = "Newest snapshot, and the steps that a restart from it would repeat."
     dashboard.add(table_panel("Jobs", about, (_STEP, _NEWEST, _SINCE), columns), 12, 9)

@@ -13,6 +13,7 @@ from detectors.core.engine_memory import EngineMemory
 from detectors.core.state import ClusterState, JobState
 from detectors.core.suspicions import SuspicionTable
 from outrider.config.policy import Policy
+from outrider.deprecation import warn_renamed
 from outrider.incidents import Evidence
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import Signal, StepPayload
@@ -75,21 +76,21 @@ class Events:
     ) -> None:
         """Handle a finished step of a rank, a node or a job. This is the most frequent event."""
 
-    def can_note_steps(self, state: JobState, steps: NodeSteps) -> bool:
-        """Return whether `note_steps` would do all that the single signals of these steps do.
+    def can_record_steps_fast_path(self, state: JobState, steps: NodeSteps) -> bool:
+        """Return whether the fast path would do all that the single signals of these steps do.
 
         Most reports of a large job repeat a step that is known, and decide nothing. They are only
         noted if every rule that reads steps agrees; otherwise all rules get the single signals.
         """
         return False
 
-    def note_steps(self, state: JobState, steps: NodeSteps, now: float) -> None:
+    def record_steps_fast_path(self, state: JobState, steps: NodeSteps, now: float) -> None:
         """Keep the values of steps that every rule can note. It must not suspect or retract."""
 
     def rank_is_slow(self, node: str, index: int | None, text: str, now: float) -> None:
         """Handle a rank that holds up its job. `index`: its GPU; None if ranks take turns."""
 
-    def loss_is_spoiled(
+    def loss_is_corrupted(
         self, state: JobState, fault: str, response: str | None, now: float
     ) -> str | None:
         """Return a response in place of that of a NaN or a lasting spike; the first one counts."""
@@ -152,11 +153,25 @@ class RuleContext:
     deadline: Deadline = field(default_factory=Deadline)
 
 
+_RENAMED_METHODS = {
+    "can_note_steps": "can_record_steps_fast_path",
+    "note_steps": "record_steps_fast_path",
+}
+
+
 class Rule(Events):
     """One family of faults, judged for one witness."""
 
     #: Kinds of signals after which `job_stalled` is called again for jobs that are still stalled.
     explains_stalls: ClassVar[tuple[str, ...]] = ()
+
+    def __init_subclass__(cls) -> None:
+        """Keep calling the methods of a rule that has them under their names of release 0.2."""
+        super().__init_subclass__()
+        for old, new in _RENAMED_METHODS.items():
+            if old in vars(cls) and new not in vars(cls):
+                warn_renamed(f"{cls.__name__}.{old}", new)
+                setattr(cls, new, vars(cls)[old])
 
     def __init__(self, context: RuleContext) -> None:
         self.cluster = context.cluster

@@ -11,7 +11,7 @@ from msgspec import structs
 
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.state import GpuIndex
-from detectors.core.table_shares import TableReserve
+from detectors.core.table_quotas import TableReserve
 from outrider.incidents import confirmation
 from outrider.signals import PciePayload, Signal, Subject
 
@@ -72,7 +72,7 @@ class NetworkDevices(Protocol):
     def addresses(self, node: str) -> list[str]:
         """Return the addresses of a node's network devices that are known."""
 
-    def knows(self, signal: Signal) -> bool:
+    def has_device(self, signal: Signal) -> bool:
         """Return whether a signal's address is that of a known network device."""
 
     def pcie(self, signal: Signal, payload: PciePayload, now: float) -> None:
@@ -124,7 +124,7 @@ class PciePortRule(Rule):
         is_gpu = is_gpu or payload.driver == "nvidia"
         if is_gpu or self._gpus.has_address(signal.node, str(signal.pci)):
             self._of_gpu(signal, payload, now)
-        elif payload.driver != BUS or self._nics.knows(signal):
+        elif payload.driver != BUS or self._nics.has_device(signal):
             self._nics.pcie(signal, payload, now)
         elif payload.aer == "link_down":  # a device without a driver is gone
             self._error(signal, payload, now)

@@ -13,11 +13,11 @@ from typing import Final
 
 from detectors.core.collective_waits import (
     TRANSFER,
-    Call,
+    CollectiveCall,
+    CollectiveWait,
+    GroupProgress,
     Groups,
     Head,
-    Progress,
-    Wait,
     find_waits,
     head_of,
     progress_of,
@@ -102,21 +102,21 @@ def _newest(dumps: Iterable[DumpFile]) -> tuple[dict[int, DumpFile], bool]:
     return latest, moving
 
 
-def _read_groups(latest: dict[int, DumpFile]) -> tuple[dict[int, dict[str, Progress]], Groups]:
+def _read_groups(latest: dict[int, DumpFile]) -> tuple[dict[int, dict[str, GroupProgress]], Groups]:
     """Return how far each rank is in each group, and the members of the groups.
 
     Groups of one name with other members are other groups.
     """
     names: dict[tuple[str, tuple[int, ...]], str] = {}
     titles: Counter[str] = Counter()
-    progress: dict[int, dict[str, Progress]] = {rank: {} for rank in latest}
+    progress: dict[int, dict[str, GroupProgress]] = {rank: {} for rank in latest}
     for rank, dump_file in sorted(latest.items()):
         dump = dump_file.dump
         records = summarize(dump)
-        calls: dict[str, dict[int, Call]] = {}
+        calls: dict[str, dict[int, CollectiveCall]] = {}
         for call in dump.calls:
             if not call.p2p:
-                calls.setdefault(call.group, {})[call.seq] = Call(call.op, call.shape)
+                calls.setdefault(call.group, {})[call.seq] = CollectiveCall(call.op, call.shape)
         for key in sorted(dump.members.keys() | records.keys()):
             members = dump.members.get(key, ())
             name = names.get((key, members))
@@ -137,7 +137,9 @@ def _read_groups(latest: dict[int, DumpFile]) -> tuple[dict[int, dict[str, Progr
     return progress, groups
 
 
-def _without_matched_transfers(waits: list[Wait], latest: dict[int, DumpFile]) -> list[Wait]:
+def _without_matched_transfers(
+    waits: list[CollectiveWait], latest: dict[int, DumpFile]
+) -> list[CollectiveWait]:
     """Drop the sends and receives whose other end is called too: a running job has those."""
     unfinished = {
         (rank, other_end(call, dump_file.dump.members.get(call.group, ())), "recv" in call.op)
@@ -158,12 +160,12 @@ def _without_matched_transfers(waits: list[Wait], latest: dict[int, DumpFile]) -
     ]
 
 
-def _operation(wait: Wait) -> str:
+def _operation(wait: CollectiveWait) -> str:
     return f"a {TRANSFER}" if wait.op == TRANSFER else f"{wait.op} {wait.number}"
 
 
 def _lines(
-    ranks: Iterable[int], latest: dict[int, DumpFile], waits: list[Wait]
+    ranks: Iterable[int], latest: dict[int, DumpFile], waits: list[CollectiveWait]
 ) -> list[EvidenceLine]:
     """Return evidence: how far the named ranks are, and who waits for whom."""
     shown = []
@@ -203,7 +205,9 @@ def _names(ranks: tuple[int, ...]) -> str:
     return f"Ranks {', '.join(map(str, ranks[:8]))}{' ..' if len(ranks) > 8 else ''}"
 
 
-def _blame(head: Head, waits: list[Wait], latest: dict[int, DumpFile], context: Context) -> Finding:
+def _blame(
+    head: Head, waits: list[CollectiveWait], latest: dict[int, DumpFile], context: Context
+) -> Finding:
     """Return the finding about the ranks that all others wait for."""
     direct = [wait for wait in waits if set(wait.absent) & set(head.ranks)]
     direct = [wait for wait in direct if wait.stuck or not head.stuck]
@@ -243,7 +247,7 @@ def _blame(head: Head, waits: list[Wait], latest: dict[int, DumpFile], context: 
 
 
 def _left_behind(
-    progress: dict[int, dict[str, Progress]],
+    progress: dict[int, dict[str, GroupProgress]],
     groups: Groups,
     latest: dict[int, DumpFile],
     context: Context,
@@ -305,7 +309,7 @@ def _unknown_rank(why: str, lines: list[EvidenceLine], context: Context) -> Find
 
 
 def _without_dump(
-    head: Head, waits: list[Wait], latest: dict[int, DumpFile], context: Context
+    head: Head, waits: list[CollectiveWait], latest: dict[int, DumpFile], context: Context
 ) -> Finding:
     """Return the finding about ranks that have no dump, where all that have one wait for them."""
     ranks = head.ranks
@@ -336,7 +340,7 @@ def _without_dump(
 
 
 def _desync(
-    head: Head, waits: list[Wait], latest: dict[int, DumpFile], context: Context
+    head: Head, waits: list[CollectiveWait], latest: dict[int, DumpFile], context: Context
 ) -> Finding:
     """Return the finding about ranks that called different collectives."""
     first = next(wait for wait in waits if wait.mismatch)
@@ -352,7 +356,9 @@ def _desync(
     )
 
 
-def _all_joined(waits: list[Wait], latest: dict[int, DumpFile], context: Context) -> Finding:
+def _all_joined(
+    waits: list[CollectiveWait], latest: dict[int, DumpFile], context: Context
+) -> Finding:
     """Return the finding about collectives that no rank is late for."""
     if len(waits) > 1 and all(wait.absent for wait in waits):
         return finding(

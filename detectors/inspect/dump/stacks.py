@@ -137,7 +137,7 @@ def _read_kernel(section: KernelSection) -> KernelReport:
 
 
 #: The odd ones are at most this share of the processes (or all on one node).
-ODD_SHARE: Final = 0.26
+OUTLIER_SHARE: Final = 0.26
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +225,7 @@ def _outlier_ranks(
     ranks: list[RankState], waiting: list[RankState], others: list[RankState]
 ) -> list[RankState]:
     """Return the few that do something else than the many, or that wait at another location."""
-    share = max(1, int(len(ranks) * ODD_SHARE))
+    share = max(1, int(len(ranks) * OUTLIER_SHARE))
     if (
         others
         and len(waiting) > len(others)
@@ -390,7 +390,7 @@ def analyze_stacks(
         storage = []  # the server answers again, and no rank is blocked any more
     gpu = [state for state in ranks if _is_in_driver(state, kernel)]
     if gpu and (
-        len(gpu) <= max(1, len(ranks) * ODD_SHARE) or len({state.node for state in gpu}) == 1
+        len(gpu) <= max(1, len(ranks) * OUTLIER_SHARE) or len({state.node for state in gpu}) == 1
     ):
         return [_driver(gpu, kernel, context)]
     waiting = [state for state in ranks if state.activity in _WAITING]
@@ -566,7 +566,7 @@ def _together(
     if (
         missing
         and len(waiting) > len(ranks) * 0.6
-        and len(missing) <= max(1, len(context.ranks) * ODD_SHARE)
+        and len(missing) <= max(1, len(context.ranks) * OUTLIER_SHARE)
     ):
         return [_missing(missing, lines, context)]
     if len(waiting) == len(ranks):

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final
 
 from outrider.errors import InputError
-from outrider.parsers.hostlist import expand
+from outrider.parsers.text.hostlist import expand
 
 #: The name comes last: it may contain the delimiter.
 FIELDS: Final = "JobID,User,State,Start,End,NodeList,AllocTRES,JobName"

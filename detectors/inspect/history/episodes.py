@@ -16,8 +16,8 @@ from detectors.core.thresholds import HISTORY
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EVIDENCE_MAX
 from detectors.inspect.history.records import PastIncident
-from detectors.inspect.replayed import AFTER_SECONDS, ASSUMED_JOB, GPUS, LINES_MAX, WITNESS
-from detectors.prometheus.tracks import Reading
+from detectors.inspect.signal_replay import AFTER_SECONDS, ASSUMED_JOB, GPUS, LINES_MAX, WITNESS
+from detectors.prometheus.tracks import SampledSignal
 from detectors.replay.runner import Replay
 from outrider.catalogue import RESPONSES, Culprit, Repair, Response
 from outrider.catalogue.codes import CodeBook
@@ -53,7 +53,7 @@ class _Episode:
         #: Bad states that began in this episode and have not ended.
         self._lasting: set[object] = set()
 
-    def add(self, reading: Reading) -> None:
+    def add(self, reading: SampledSignal) -> None:
         # Each signal gets a time of its own, by which evidence is traced back to its sample.
         self._t = max(reading.signal.t - self._origin, self._t + 1e-6)
         if len(self._texts) >= 2 * LINES_MAX:
@@ -143,10 +143,10 @@ class NodeHistory:
         self._policy = Policy(mode="observe").with_limits(context.reading_limits)
         self._codes = codes
         self._episode: _Episode | None = None
-        self._counters: dict[object, Reading] = {}
+        self._counters: dict[object, SampledSignal] = {}
         self._incidents: list[PastIncident] = []
 
-    def add(self, readings: Iterable[Reading]) -> None:
+    def add(self, readings: Iterable[SampledSignal]) -> None:
         """Replay the next signals."""
         checked_t = 0.0
         for reading in readings:
@@ -194,7 +194,7 @@ class NodeHistory:
             for incident in self._incidents
             if incident.booted_t is None
             and (incident.repair in _NEED_A_BOOT or incident.fault == "gpu.missing")
-            and incident.height > RESPONSES.index("watch")
+            and incident.severity > RESPONSES.index("watch")
             and t - incident.t <= REPAIR_SECONDS
         ]
         for repaired_incident in repaired:
@@ -227,7 +227,7 @@ def _continues(known: PastIncident, new: PastIncident) -> bool:
 
 def _joined(known: PastIncident, new: PastIncident) -> PastIncident:
     return replace(
-        new if new.height > known.height and known.booted_t is None else known,
+        new if new.severity > known.severity and known.booted_t is None else known,
         t=known.t,
         last_t=max(known.last_t, new.last_t),
         evidence=sorted({*known.evidence, *new.evidence})[:EVIDENCE_MAX],

@@ -12,10 +12,10 @@ import msgspec
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
 from detectors.inspect.history.episodes import NodeHistory
-from detectors.inspect.history.records import Gap, History
+from detectors.inspect.history.records import History, HistoryGap
 from detectors.inspect.input.sources import Source
-from detectors.prometheus.answers import Answer, Result, Series
-from detectors.prometheus.channels import OF_GPUS, Form, channel_of
+from detectors.prometheus.answers import QueryResponse, QueryResult, ResultSeries
+from detectors.prometheus.channels import GPU_FORMS, Form, channel_of
 from detectors.prometheus.client import one_line
 from detectors.prometheus.exporter_gaps import EXPORTED_KINDS, KINDS_OF, holes
 from detectors.prometheus.labels import normalized
@@ -71,8 +71,8 @@ def read_files(sources: Sequence[Source], context: Context, fleet: Iterable[Node
             unknown[one_line(metric) or "results without a name"] += len(series.values)
             continue
         known.append(series)
-        if channel.form in OF_GPUS or channel.form is Form.NAME:
-            identifying.append((series, channel.form in OF_GPUS))
+        if channel.form in GPU_FORMS or channel.form is Form.NAME:
+            identifying.append((series, channel.form in GPU_FORMS))
     if not everything:
         raise InputError("holds no series: the store had none for that query and time", file=name)
     if len(known) == sum(not has_gpus for _, has_gpus in identifying):
@@ -94,23 +94,23 @@ def read_files(sources: Sequence[Source], context: Context, fleet: Iterable[Node
         signals = NodeSignals(node)
         found = NodeHistory(node, context, codes)
         if reason := name_conflict(own, is_raw=False):
-            gaps = [Gap(node, history.start, history.end, EXPORTED_KINDS, reason)]
+            gaps = [HistoryGap(node, history.start, history.end, EXPORTED_KINDS, reason)]
         else:
             found.add(signals.read(own, is_partial=is_partial))
             gaps = [
-                Gap(node, *hole, kinds)
+                HistoryGap(node, *hole, kinds)
                 for exporter, kinds in KINDS_OF.items()
                 if (times := signals.scrapes.get(exporter))
                 for hole in holes(sorted(times), history.start, history.end, from_samples=True)
             ]
         history.add_node(signals, found.finish(), gaps)
     if not history.samples:
-        raise InputError(history.why_nothing("holds no samples"), file=name)
+        raise InputError(history.why_no_data("holds no samples"), file=name)
     history.notes += names.notes(history.gpus)
     return history
 
 
-def _sampled_at(series: Series, probes: list[float]) -> Iterator[float]:
+def _sampled_at(series: ResultSeries, probes: list[float]) -> Iterator[float]:
     """Yield the probes shortly before which a series has a sample."""
     for t in probes:
         at = bisect_right(series.values, t, key=lambda sample: sample[0])
@@ -118,10 +118,10 @@ def _sampled_at(series: Series, probes: list[float]) -> Iterator[float]:
             yield t
 
 
-def _series(source: Source, history: History) -> Iterator[Series]:
+def _series(source: Source, history: History) -> Iterator[ResultSeries]:
     try:
         text = source.read(FILE_BYTES_MAX).removeprefix(b"\xef\xbb\xbf")
-        answer = msgspec.json.decode(text, type=Answer[Result])
+        answer = msgspec.json.decode(text, type=QueryResponse[QueryResult])
     except UNREADABLE as error:
         why = f"is not a whole answer of query_range: {one_line(str(error))}"
         raise InputError(why, file=source.name) from None

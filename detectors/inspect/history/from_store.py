@@ -12,11 +12,11 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.history.episodes import NodeHistory
-from detectors.inspect.history.pieces import Pieces, side_by_side, unread_text
-from detectors.inspect.history.raw_hours import MARGIN_SECONDS, RawHours
-from detectors.inspect.history.records import Gap, History, PastIncident, date_text
-from detectors.inspect.history.search import HOUR, Marks, Search
-from detectors.prometheus.answers import Series
+from detectors.inspect.history.query_chunks import QueryChunks, side_by_side, unread_text
+from detectors.inspect.history.records import History, HistoryGap, PastIncident, date_text
+from detectors.inspect.history.search import HOUR, FlaggedHours, Search
+from detectors.inspect.history.spot_checks import MARGIN_SECONDS, SpotChecks
+from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.client import PAUSES_SECONDS, Store, StoreError
 from detectors.prometheus.exporter_gaps import (
     EXPORTED_KINDS,
@@ -27,7 +27,12 @@ from detectors.prometheus.name_conflicts import name_conflict
 from detectors.prometheus.node_names import NodeNames
 from detectors.prometheus.node_signals import NodeSignals
 from detectors.prometheus.samples import SampleReader
-from detectors.prometheus.screens import GpuLimits, Metric, presence_metrics, without_gauges
+from detectors.prometheus.screening_queries import (
+    GpuLimits,
+    StoreMetric,
+    presence_metrics,
+    without_gauges,
+)
 from detectors.prometheus.survey import NO_KNOWN_SERIES, Survey, survey
 from outrider.catalogue.codes import CodeBook
 from outrider.cli.plurals import counted
@@ -48,7 +53,7 @@ class _NodeResult:
 
     signals: NodeSignals
     incidents: list[PastIncident] = field(default_factory=list)
-    gaps: list[Gap] = field(default_factory=list)
+    gaps: list[HistoryGap] = field(default_factory=list)
     unread: list[str] = field(default_factory=list)
 
 
@@ -73,7 +78,7 @@ class StoreHistory:
         self._history = History(store.name, start, end)
         self._hours = range(math.floor(start / HOUR) + 1, math.ceil(end / HOUR) + 1)
         self._survey = Survey()
-        self._nodes: dict[str, Marks] = {}
+        self._nodes: dict[str, FlaggedHours] = {}
         self._may_lack_names = False
 
     async def read(self) -> History:
@@ -100,7 +105,7 @@ class StoreHistory:
             left = len(self._judged()) - len(history.gpus) - len(history.unjudged)
             history.unread.append(f"{counted(left, 'node')}, because reading stopped: {error}")
         if not history.samples:
-            raise InputError(history.why_nothing(NO_KNOWN_SERIES), file=store.name)
+            raise InputError(history.why_no_data(NO_KNOWN_SERIES), file=store.name)
         history.unread += [
             f"what the store left out; it warns: {warning}" for warning in store.warnings
         ]
@@ -135,7 +140,7 @@ class StoreHistory:
             if node.gpus and name not in judged:
                 history.unjudged[name] = f"[fleet] has GPUs there, and {NO_SERIES} of them"
 
-    def _judged(self) -> dict[str, Marks]:
+    def _judged(self) -> dict[str, FlaggedHours]:
         """Return the nodes with GPUs; all machines, if the store has no series of GPUs."""
         nodes = self._nodes.items()
         with_gpus = {node: screened for node, screened in nodes if "gpus" in screened.exporters}
@@ -159,7 +164,7 @@ class StoreHistory:
         await side_by_side(jobs, self._store.section.concurrent_queries, add)
         self._history.measures |= {metric.channel.measure for metric in self._survey.metrics}
 
-    async def _replay(self, node: str, screened: Marks) -> _NodeResult:
+    async def _replay(self, node: str, screened: FlaggedHours) -> _NodeResult:
         result = _NodeResult(NodeSignals(node, self._names.fleet.get(node)))
         signals = result.signals
         found = NodeHistory(node, self._context, self._codes)
@@ -170,8 +175,8 @@ class StoreHistory:
             has_gauges = not screened.gauge_hours.isdisjoint(hours)
             metrics = self._survey.metrics if has_gauges else without_gauges(self._survey.metrics)
             ask = partial(self._ask_minutes, node, metrics, screened)
-            pieces = Pieces(self._store, SAMPLES_MINUTES_MAX, SAMPLES_MINUTES_MAX)
-            row = RawHours(self._span(self._minutes(hours)))
+            pieces = QueryChunks(self._store, SAMPLES_MINUTES_MAX, SAMPLES_MINUTES_MAX)
+            row = SpotChecks(self._span(self._minutes(hours)))
             partial_answers = self._store.partial_answers
             async for minutes, answer in pieces.read(ask, self._minutes(hours)):
                 is_partial = self._store.partial_answers > partial_answers
@@ -186,7 +191,7 @@ class StoreHistory:
                 else:
                     if conflict and answer:
                         result.gaps.append(
-                            Gap(node, conflict[0], start, EXPORTED_KINDS, conflict[1])
+                            HistoryGap(node, conflict[0], start, EXPORTED_KINDS, conflict[1])
                         )
                         conflict = None
                     found.add(signals.read(answer, with_gauges=has_gauges, is_partial=is_partial))
@@ -194,7 +199,7 @@ class StoreHistory:
             result.gaps += row.gaps(node, screened, hours)
         if conflict:
             result.gaps.append(
-                Gap(node, conflict[0], self._history.end, EXPORTED_KINDS, conflict[1])
+                HistoryGap(node, conflict[0], self._history.end, EXPORTED_KINDS, conflict[1])
             )
         for hours in _rows(screened.gap_hours - screened.hours):
             await self._find_holes(node, screened, hours, result)
@@ -207,7 +212,7 @@ class StoreHistory:
         return result
 
     async def _find_holes(
-        self, node: str, screened: Marks, hours: range, result: _NodeResult
+        self, node: str, screened: FlaggedHours, hours: range, result: _NodeResult
     ) -> None:
         """Add the gaps in the scrapes of some hours in which nothing else has changed."""
         metrics = [
@@ -216,8 +221,8 @@ class StoreHistory:
             for x in presence_metrics(self._survey.metrics, exporter)
         ]
         exporters = {metric.name.lower(): metric.channel.exporter for metric in metrics}
-        row = RawHours(self._span(self._minutes(hours)))
-        pieces = Pieces(self._store, SAMPLES_MINUTES_MAX, SAMPLES_MINUTES_MAX)
+        row = SpotChecks(self._span(self._minutes(hours)))
+        pieces = QueryChunks(self._store, SAMPLES_MINUTES_MAX, SAMPLES_MINUTES_MAX)
         ask = partial(self._ask_minutes, node, metrics, screened)
         async for minutes, answer in pieces.read(ask, self._minutes(hours)):
             if isinstance(answer, str):
@@ -229,8 +234,8 @@ class StoreHistory:
         result.gaps += row.gaps(node, screened, hours)
 
     async def _ask_minutes(
-        self, node: str, metrics: list[Metric], screened: Marks, minutes: range
-    ) -> list[Series]:
+        self, node: str, metrics: list[StoreMetric], screened: FlaggedHours, minutes: range
+    ) -> list[ResultSeries]:
         labels = self._survey.labels
         found = await self._samples.read(metrics, labels, screened.targets, *self._span(minutes))
         return self._names.split(found).get(node, [])
@@ -245,7 +250,7 @@ class StoreHistory:
         end = min(hours[-1] * HOUR + MARGIN_SECONDS, self._history.end)
         return range(math.floor(start / 60) + 1, math.ceil(end / 60) + 1)
 
-    def _hours_without_series(self, node: str, screened: Marks) -> Iterator[Gap]:
+    def _hours_without_series(self, node: str, screened: FlaggedHours) -> Iterator[HistoryGap]:
         """Yield the whole hours in which an exporter of a node has no series."""
         for exporter, seen in screened.seen.items():
             since = None
@@ -256,7 +261,9 @@ class StoreHistory:
                 if is_whole and not seen >> at & 1:
                     since = start if since is None else since
                 elif since is not None:
-                    yield Gap(node, max(since, self._history.start), start, KINDS_OF[exporter])
+                    yield HistoryGap(
+                        node, max(since, self._history.start), start, KINDS_OF[exporter]
+                    )
                     since = None
 
 

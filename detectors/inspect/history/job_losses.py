@@ -6,7 +6,7 @@ from functools import cache
 from typing import Final
 
 from detectors.inspect.history.accounting import JobRun
-from detectors.inspect.history.records import Gap, History, PastIncident
+from detectors.inspect.history.records import History, HistoryGap, PastIncident
 from outrider.catalogue import RESPONSES
 from outrider.host_names import HostNames
 
@@ -90,7 +90,7 @@ def job_losses(history: History, runs: Iterable[JobRun]) -> JobLosses:
     on_node: dict[str | None, list[int]] = {}
     for at, incident in enumerate(history.incidents):
         on_node.setdefault(incident.subject.node, []).append(at)
-    gaps: dict[str, list[Gap]] = {}
+    gaps: dict[str, list[HistoryGap]] = {}
     for gap in history.gaps:
         gaps.setdefault(gap.node, []).append(gap)
     runs = [run for run in runs if run.start <= history.end and _end(run) >= history.start]
@@ -108,7 +108,7 @@ def job_losses(history: History, runs: Iterable[JobRun]) -> JobLosses:
         found.guessed += not counts_gpus
         near = {at: history.incidents[at] for node in nodes for at in on_node.get(node, ())}
         causes = [at for at, incident in near.items() if _stopped(run, incident)]
-        cause = min(causes, key=lambda at: (-near[at].height, near[at].t), default=None)
+        cause = min(causes, key=lambda at: (-near[at].severity, near[at].t), default=None)
         for at, incident in near.items():
             if at == cause:
                 found.hits.setdefault(at, []).append(Hit(run, gpus, _loss(run, gpus, incident.t)))
@@ -140,7 +140,7 @@ def _stopped(run: JobRun, incident: PastIncident) -> bool:
         return run.state in FAILED and after <= SCRAPE_SECONDS
     if run.state in _ENDED_EARLY:
         return incident.response == "restart"
-    return run.state in FAILED and incident.height >= RESPONSES.index("page")
+    return run.state in FAILED and incident.severity >= RESPONSES.index("page")
 
 
 def _loss(run: JobRun, gpus: int, fault_t: float) -> Loss:

@@ -11,7 +11,7 @@ import msgspec
 
 from detectors.inspect.history.accounting import JobRun
 from detectors.inspect.history.job_losses import ASSUMPTIONS, Hit, JobLosses
-from detectors.inspect.history.records import Gap, History, PastIncident, date_text
+from detectors.inspect.history.records import History, HistoryGap, PastIncident, date_text
 from detectors.prometheus.exporter_gaps import KINDS_OF, NO_SERIES, unseen_faults
 from outrider.catalogue.codes import CodeBook, read_code
 from outrider.cli.plurals import counted
@@ -171,10 +171,10 @@ def _gap_notes(history: History, *, in_full: bool) -> Iterator[str]:
         yield f"Unknown: {len(spans) - LISTED} shorter gaps; --all lists them."
 
 
-def _gap_json(gap: Gap) -> JsonObject:
+def _gap_json(gap: HistoryGap) -> JsonObject:
     """Return a gap. Without `kinds` and `reason`, the node has no series of its GPUs."""
     shown: JsonObject = {"node": gap.node, "start_t": gap.start, "end_t": gap.end}
-    is_plain = gap == Gap(gap.node, gap.start, gap.end)
+    is_plain = gap == HistoryGap(gap.node, gap.start, gap.end)
     return shown if is_plain else shown | {"kinds": gap.kinds, "reason": gap.reason}
 
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Final
 
-from detectors.inspect.findings import EvidenceLine, Finding, FindingData, XidMark, finding
+from detectors.inspect.findings import EvidenceLine, Finding, FindingData, XidOccurrence, finding
 from detectors.prometheus.exporter_gaps import (
     HOLE_SECONDS,
     KINDS_OF,
@@ -53,13 +53,17 @@ class PastIncident:
     booted_t: float | None = None
 
     @property
-    def height(self) -> int:
+    def severity(self) -> int:
         """Rank of the response, from 0 (`ignore`) to 4 (`restart`)."""
         return RESPONSES.index(self.response)
 
     def finding(self) -> Finding:
         """Return it in the form of all findings. A sample has a date in place of a line."""
-        xids = [] if self.xid is None else [XidMark(xid=self.xid, pci=self.subject.pci, root=True)]
+        xids = (
+            []
+            if self.xid is None
+            else [XidOccurrence(xid=self.xid, pci=self.subject.pci, root=True)]
+        )
         return finding(
             self.fault,
             self.subject,
@@ -77,7 +81,7 @@ class PastIncident:
 
 
 @dataclass(frozen=True, slots=True)
-class Gap:
+class HistoryGap:
     """A time in which some kinds of signals of a node were not seen."""
 
     node: str
@@ -116,13 +120,13 @@ class History:
     unknown_interfaces: set[str] = field(default_factory=set)
     measures: set[str] = field(default_factory=set)
     samples: int = 0
-    gaps: list[Gap] = field(default_factory=list)
+    gaps: list[HistoryGap] = field(default_factory=list)
     old_xids: list[tuple[Subject, int]] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     unread: list[str] = field(default_factory=list)
 
     def add_node(
-        self, signals: NodeSignals, incidents: list[PastIncident], gaps: list[Gap]
+        self, signals: NodeSignals, incidents: list[PastIncident], gaps: list[HistoryGap]
     ) -> None:
         """Add a node whose series have been read to their end. Its `gaps` may overlap."""
         if not signals.samples:
@@ -131,7 +135,7 @@ class History:
             )
             return
         blind = (
-            Gap(signals.node, start, end, reason=reason)
+            HistoryGap(signals.node, start, end, reason=reason)
             for start, end, reason in signals.gpu_blind_spans()
         )
         self.gaps += _without_overlaps([*gaps, *blind])
@@ -144,7 +148,7 @@ class History:
         for gpu, code in signals.old_xids():
             self.old_xids.append((Subject(node=signals.node, gpu=gpu.gpu), code))
 
-    def why_nothing(self, otherwise: str) -> str:
+    def why_no_data(self, otherwise: str) -> str:
         """Return why no sample was judged."""
         if self.unread:
             return f"cannot be read: {self.unread[0]}"
@@ -166,7 +170,7 @@ class History:
         return watched.summarize(gaps.items())
 
 
-def _without_overlaps(gaps: list[Gap]) -> Iterator[Gap]:
+def _without_overlaps(gaps: list[HistoryGap]) -> Iterator[HistoryGap]:
     """Join the gaps of a node. One with a reason, or of its GPUs, stands for others at its time."""
     explained = _joined(gap for gap in gaps if gap.reason != NO_SERIES)
     yield from explained
@@ -186,8 +190,8 @@ def _without_overlaps(gaps: list[Gap]) -> Iterator[Gap]:
         explained = [*explained, *missing]
 
 
-def _joined(gaps: Iterable[Gap]) -> list[Gap]:
-    found: list[Gap] = []
+def _joined(gaps: Iterable[HistoryGap]) -> list[HistoryGap]:
+    found: list[HistoryGap] = []
     for gap in sorted(gaps, key=lambda gap: (gap.reason, gap.kinds, gap.start)):
         last = found[-1] if found else None
         if last and (last.reason, last.kinds) == (gap.reason, gap.kinds) and gap.start <= last.end:

@@ -15,12 +15,18 @@ from functools import lru_cache, partial
 from itertools import groupby
 from typing import Final
 
-from detectors.inspect.history.pieces import Pieces, side_by_side, unread_text
-from detectors.prometheus.answers import Series
+from detectors.inspect.history.query_chunks import QueryChunks, side_by_side, unread_text
+from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.client import Store, StoreError
-from detectors.prometheus.labels import Target
+from detectors.prometheus.labels import ScrapeTarget
 from detectors.prometheus.node_names import NodeNames
-from detectors.prometheus.screens import OUTLINE_HOURS, VALUE_MAX, GpuLimits, Screen, screens
+from detectors.prometheus.screening_queries import (
+    OUTLINE_HOURS,
+    VALUE_MAX,
+    GpuLimits,
+    ScreeningQuery,
+    screens,
+)
 from detectors.prometheus.survey import Survey, learn_machines, probe_machines, probe_times
 
 HOUR: Final = 3600
@@ -38,7 +44,7 @@ _Span = tuple[range, Collection[str]]
 
 
 @dataclass(slots=True)
-class Marks:
+class FlaggedHours:
     """What the screens found for one node or target.
 
     Attributes:
@@ -49,7 +55,7 @@ class Marks:
         expected: hours to read, each with a metric that must have samples in it.
     """
 
-    targets: set[Target] = field(default_factory=set)
+    targets: set[ScrapeTarget] = field(default_factory=set)
     hours: set[int] = field(default_factory=set)
     gauge_hours: set[int] = field(default_factory=set)
     gap_hours: set[int] = field(default_factory=set)
@@ -57,7 +63,7 @@ class Marks:
     seen: dict[str, int] = field(default_factory=lambda: defaultdict(int))
     expected: set[tuple[int, str]] = field(default_factory=set)
 
-    def add(self, other: "Marks") -> None:
+    def add(self, other: "FlaggedHours") -> None:
         """Merge the screening results of another target of the node."""
         self.targets |= other.targets
         self.hours |= other.hours
@@ -76,7 +82,7 @@ class _Outline:
     number: float = math.nan
     period: int = 0
     repeats: int = 0
-    highest: float = 0.0
+    maximum: float = 0.0
     steady: list[int] = field(default_factory=list)
 
     def is_steady(self, period: int, number: float, *, is_count: bool) -> bool:
@@ -85,8 +91,8 @@ class _Outline:
         self.repeats = self.repeats + 1 if is_same else 0
         self.period = period
         self.number = number
-        self.highest = max(self.highest, number)
-        is_plain = number == self.highest if is_count else abs(number) < VALUE_MAX
+        self.maximum = max(self.maximum, number)
+        is_plain = number == self.maximum if is_count else abs(number) < VALUE_MAX
         return self.repeats >= EQUAL_PERIODS and is_plain
 
 
@@ -120,17 +126,17 @@ class Search:
         self._names = names
         self._on_progress = on_progress
         self._done = [0.0] * len(self._screens())
-        self._screened: dict[Target, Marks] = {}
+        self._screened: dict[ScrapeTarget, FlaggedHours] = {}
         #: By their queries: two screens may have the same outline.
-        self._outlines: dict[str, tuple[list[_Span], dict[Target, _Outline]]] = {}
+        self._outlines: dict[str, tuple[list[_Span], dict[ScrapeTarget, _Outline]]] = {}
         self._outline_locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def run(self, start: float, end: float) -> dict[str, Marks]:
+    async def run(self, start: float, end: float) -> dict[str, FlaggedHours]:
         """Return each node's screening results. The hours were chosen for `start` to `end`."""
         jobs = [partial(self._search, number) for number in range(len(self._done))]
         jobs.append(partial(self._learn, start, end))
         await side_by_side(jobs, self._store.section.concurrent_queries, lambda _: None)
-        nodes: dict[str, Marks] = defaultdict(Marks)
+        nodes: dict[str, FlaggedHours] = defaultdict(FlaggedHours)
         # A node keeps the first of its names, which must not depend on the order of the answers.
         for target in sorted(
             self._screened, key=lambda x: ("gpus" not in self._screened[x].exporters, x)
@@ -141,7 +147,7 @@ class Search:
         return dict(nodes)
 
     async def _learn(self, start: float, end: float) -> None:
-        async def ask(hours: range) -> list[Series]:
+        async def ask(hours: range) -> list[ResultSeries]:
             span = range((hours[0] - 1) * HOUR, min(hours[-1] * HOUR, math.ceil(end)))
             await learn_machines(self._store, self._survey, self._names, span)
             return []
@@ -161,11 +167,11 @@ class Search:
         screen = self._screens()[number]
         async with self._outline_locks[screen.outline]:
             if screen.outline not in self._outlines:
-                found: dict[Target, _Outline] = defaultdict(_Outline)
+                found: dict[ScrapeTarget, _Outline] = defaultdict(_Outline)
                 self._outlines[screen.outline] = (await self._spans(number, found), found)
         spans, outlines = self._outlines[screen.outline]
         pieces = self._pieces(1)
-        last: dict[Target, tuple[int, float]] = {}
+        last: dict[ScrapeTarget, tuple[int, float]] = {}
         for span, instances in spans:
             ask = partial(self._ask_hours, self._screens(frozenset(instances))[number])
             async for hours, answer in pieces.read(ask, span):
@@ -182,7 +188,7 @@ class Search:
         for target, outline in outlines.items() if screen.counts_samples else ():
             self._repeat_seen(target, screen.metric.channel.exporter, outline.steady)
 
-    async def _spans(self, number: int, outlines: dict[Target, _Outline]) -> list[_Span]:
+    async def _spans(self, number: int, outlines: dict[ScrapeTarget, _Outline]) -> list[_Span]:
         """Return where a screen is needed for each hour, by its outline."""
         screen = self._screens()[number]
         first, last = (math.ceil(self._hours[at] / OUTLINE_HOURS) for at in (0, -1))
@@ -223,16 +229,16 @@ class Search:
             stop = min(periods[-1] * OUTLINE_HOURS + 1, self._hours.stop)
             yield range(start, stop), instances or ()
 
-    def _pieces(self, unit_hours: int) -> Pieces:
-        return Pieces(self._store, FIRST_HOURS // unit_hours, HOURS_MAX // unit_hours)
+    def _pieces(self, unit_hours: int) -> QueryChunks:
+        return QueryChunks(self._store, FIRST_HOURS // unit_hours, HOURS_MAX // unit_hours)
 
-    async def _ask_periods(self, expression: str, periods: range) -> list[Series]:
+    async def _ask_periods(self, expression: str, periods: range) -> list[ResultSeries]:
         step = OUTLINE_HOURS * HOUR
         return await self._store.query_range(
             expression, periods[0] * step, periods[-1] * step, step
         )
 
-    async def _ask_hours(self, screen: Screen, hours: range) -> list[Series]:
+    async def _ask_hours(self, screen: ScreeningQuery, hours: range) -> list[ResultSeries]:
         step = screen.step_seconds or HOUR
         start = (hours[0] - 1) * HOUR + step
         return await self._store.query_range(screen.expression, start, hours[-1] * HOUR, step)
@@ -242,10 +248,15 @@ class Search:
         self._done[number] = max(self._done[number], share)
         self._on_progress(sum(self._done) / len(self._done))
 
-    def _mark(self, screen: Screen, series: Series, last: dict[Target, tuple[int, float]]) -> None:
+    def _mark(
+        self,
+        screen: ScreeningQuery,
+        series: ResultSeries,
+        last: dict[ScrapeTarget, tuple[int, float]],
+    ) -> None:
         target = self._names.target(series.metric)
         exporter = screen.metric.channel.exporter
-        screened = self._screened.setdefault(target, Marks({target}))
+        screened = self._screened.setdefault(target, FlaggedHours({target}))
         screened.exporters.add(exporter)
         last_hour, before = last.get(target, (0, None))
         for t, text in series.values:
@@ -266,7 +277,7 @@ class Search:
             before = value
             last[target] = (hour, value)
 
-    def _repeat_seen(self, target: Target, exporter: str, steady: list[int]) -> None:
+    def _repeat_seen(self, target: ScrapeTarget, exporter: str, steady: list[int]) -> None:
         """Copy the hours with series to each steady period: it has as many samples as the last."""
         if (screened := self._screened.get(target)) is None:
             return

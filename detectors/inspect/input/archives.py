@@ -10,7 +10,7 @@ from pathlib import PurePosixPath
 from typing import IO, Final, NamedTuple, Self, cast
 
 from detectors.inspect.input.sources import CHUNK_BYTES, Source
-from detectors.inspect.input.spool import Extent, Spool
+from detectors.inspect.input.spool import Extent, InputSpool
 from outrider.errors import InputError
 
 #: Unpacked size of all archives of one call; they take that much temporary space.
@@ -26,7 +26,7 @@ _DAMAGE: Final = (
 )
 
 
-class Member(NamedTuple):
+class ArchiveMember(NamedTuple):
     """A file of an archive, with its relative name there."""
 
     name: str
@@ -36,12 +36,12 @@ class Member(NamedTuple):
 class ArchiveReader:
     """Copies the files of archives into a spool. Links and hidden files are left out."""
 
-    def __init__(self, spool: Spool) -> None:
+    def __init__(self, spool: InputSpool) -> None:
         self._spool = spool
         self._bytes_left = UNPACKED_BYTES_MAX
         self._entries_left = ENTRIES_MAX
 
-    def members(self, archive: Source) -> Iterator[Member]:
+    def members(self, archive: Source) -> Iterator[ArchiveMember]:
         """Yield the files of an archive.
 
         Raises:
@@ -57,16 +57,16 @@ class ArchiveReader:
             why = f"is an archive that cannot be read to its end: {error}"
             raise InputError(why, file=archive.name) from None
 
-    def _tar_members(self, archive: Source) -> Iterator[Member]:
+    def _tar_members(self, archive: Source) -> Iterator[ArchiveMember]:
         stream = _TarStream(archive.raw_chunks())
         with tarfile.open(fileobj=cast(IO[bytes], stream), mode="r|", tarinfo=_TarEntry) as tar:
             for entry in tar:
                 self._reserve(1, entry.size, archive)
                 stream.bytes_left = entry.size + _HEADER_BYTES_MAX
                 if entry.isfile() and (content := tar.extractfile(entry)):
-                    yield Member(entry.name, self._copy(content))
+                    yield ArchiveMember(entry.name, self._copy(content))
 
-    def _zip_members(self, archive: Source) -> Iterator[Member]:
+    def _zip_members(self, archive: Source) -> Iterator[ArchiveMember]:
         self._reserve(0, archive.size, archive)
         # The directory of a zip archive is at its end, and a pipe cannot go back from there.
         with self._spool.add(archive.raw_chunks()).open() as raw, zipfile.ZipFile(raw) as packed:
@@ -75,7 +75,7 @@ class ArchiveReader:
             for entry in entries:
                 if not entry.is_dir():
                     with packed.open(entry) as content:
-                        yield Member(entry.filename, self._copy(content))
+                        yield ArchiveMember(entry.filename, self._copy(content))
 
     def _reserve(self, entry_count: int, size_bytes: int, archive: Source) -> None:
         """Count entries against the limits, before any of them is unpacked."""

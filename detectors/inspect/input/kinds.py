@@ -17,18 +17,18 @@ from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unknown_lines import has_failure
 from outrider.catalogue.message_book import MESSAGES
 from outrider.errors import InputError
-from outrider.parsers.kernel.host_reports import read_host_report
 from outrider.parsers.kernel.kernel_log import BUG_REPORT, KernelLog, relevant_lines
-from outrider.parsers.text.host_outputs import host_lines, text_of
+from outrider.parsers.kernel.service_messages import read_host_report
 from outrider.parsers.text.kernel_log_prefix import (
     has_unknown_writer,
     is_kernel_log,
     is_program_report,
     split_wrapped,
 )
-from outrider.parsers.text.shell_reports import says_bad_exit
-from outrider.parsers.tools.reports import is_of_hosts, reader_of
-from outrider.parsers.tools.tool_outputs import tools_in
+from outrider.parsers.text.parallel_shell import host_lines, text_of
+from outrider.parsers.text.shell_reports import reports_bad_exit
+from outrider.parsers.tools.report_fields import is_of_hosts, reader_of
+from outrider.parsers.tools.tool_detection import tools_in
 from outrider.parsers.training.job_messages import is_machine_state
 from outrider.parsers.training.loss_history import is_history
 from outrider.parsers.training.scanner import parse_line
@@ -40,7 +40,7 @@ Analyzer = Callable[[Sequence[Source], Context], list[Finding]]
 KINDS: Final[dict[str, str]] = {
     "kmsg": "detectors.inspect.kernel.analysis:analyze",
     "train_log": "detectors.inspect.train_log:analyze",
-    "metrics": "detectors.inspect.metrics:analyze",
+    "metrics": "detectors.inspect.scrapes.analysis:analyze",
     "dump": "detectors.inspect.dump:analyze",
     "report": "detectors.inspect.reports.analysis:analyze",
     "trace": "detectors.inspect.trace:analyze",
@@ -159,7 +159,7 @@ def _is_of_tools(text: str) -> bool:
         return False
     lines = text.split("\n")
     prose = "\n".join(line for line in lines if not _TOOL_OUTPUT_PATTERN.search(line))
-    if has_failure(prose) or "%|" in text or any(map(is_machines, lines)):
+    if has_failure(prose) or "%|" in text or any(map(is_machine_report, lines)):
         return False
     kinds = {record.kind for record in map(parse_line, lines) if record}
     return kinds <= {"address", "process_place", "connected"} and not _has_kernel_report(text)
@@ -202,7 +202,7 @@ def guess_kind(source: Source) -> str | None:
     if _TRAIN.search(text) and not (is_journal and lines > _EXCERPT_LINES_MAX):
         return "train_log"
     if is_journal:
-        has_exit = lines <= _EXCERPT_LINES_MAX and any(map(says_bad_exit, filled[-1:]))
+        has_exit = lines <= _EXCERPT_LINES_MAX and any(map(reports_bad_exit, filled[-1:]))
         return "train_log" if has_exit or _shows_training(filled) else "kmsg"
     is_scrape = metrics and ("# " in text or '="' in text)  # `sum: 0` has the form of a sample too
     # The trouble of a long text is at its end, which is not read yet.
@@ -256,7 +256,7 @@ _SAME_DIGITS: Final = str.maketrans("023456789", "111111111")
 _FORM_CHARS_MAX: Final = 400
 
 
-def is_machines(line: str) -> bool:
+def is_machine_report(line: str) -> bool:
     """Return whether a line is the kernel's, or a service's in a journal."""
     return _JOURNAL.match(line) is not None or _is_kernel_line(line)
 
@@ -290,7 +290,7 @@ def program_report(source: Source) -> str | None:
     return None
 
 
-def doubt(source: Source, kind: str, *, guessed: bool) -> str | None:
+def reason_for_uncertainty(source: Source, kind: str, *, guessed: bool) -> str | None:
     """Return why the answer about a source may be wrong; None: there is no reason."""
     text = source.head_text
     if guessed and kind == "train_log" and not _TRAIN_LOG_PATTERN.search(text):

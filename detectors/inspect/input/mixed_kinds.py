@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import BinaryIO, Final
 
-from detectors.inspect.input.kinds import guess_kind, is_machines
+from detectors.inspect.input.kinds import guess_kind, is_machine_report
 from detectors.inspect.input.sources import Source
 from outrider.parsers.kernel.kernel_log import has_prefixes
 from outrider.parsers.text.rules import LINE_CHARS_MAX
@@ -59,7 +59,7 @@ class OtherLines:
 
     def _read_records(self, first: int, block: bytes) -> None:
         self._lines.extend(
-            numbered for numbered in _numbered(first, block) if is_machines(numbered[1])
+            numbered for numbered in _numbered(first, block) if is_machine_report(numbered[1])
         )
 
     def _read_output_of_tools(self, first: int, block: bytes) -> None:
@@ -76,7 +76,7 @@ class OtherLines:
         line = block[:LINE_CHARS_MAX].partition(b"\n")[0].decode("utf-8", "replace")
         if (
             not is_year
-            and is_machines(line)
+            and is_machine_report(line)
             and not re.search(rb"\n(?!%b|$)" % re.escape(start), block)
         ):
             self._in_job = False
@@ -84,7 +84,7 @@ class OtherLines:
         if not self._in_job and not any(map(_begins_job, _lines_with_words(block))):
             return
         for number, line in _numbered(first, block):
-            if is_machines(line):
+            if is_machine_report(line):
                 self._in_job = False
             elif self._in_job or _begins_job(line) or (self._lines and line[0].isalpha()):
                 self._in_job = True
@@ -107,7 +107,7 @@ class OtherLines:
 
 
 def _begins_job(line: str) -> bool:
-    return _JOB.search(line) is not None and not is_machines(line)
+    return _JOB.search(line) is not None and not is_machine_report(line)
 
 
 def _blames_hardware(line: str) -> bool:

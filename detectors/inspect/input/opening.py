@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from detectors.inspect.context import Context
 from detectors.inspect.input.kinds import KINDS, check_readable, kind_by_messages, kind_of
 from detectors.inspect.input.sources import HEAD_BYTES, TAIL_BYTES, Source
-from detectors.inspect.input.spool import Extent, Spool
+from detectors.inspect.input.spool import Extent, InputSpool
 from outrider.errors import InputError
 
 #: Of so many files, less of each beginning is kept, which decides about its kind: 320 MiB in all.
@@ -58,7 +58,7 @@ def open_inputs(
     paths: Sequence[Path],
     kind: str | None,
     context: Context,
-    spool: Spool,
+    spool: InputSpool,
     track: Callable[[list[InputFile]], Iterable[InputFile]] = iter,
 ) -> Inputs:
     """Open files, and the files in folders and archives.
@@ -120,7 +120,7 @@ def _is_archive(file: InputFile, source: Source) -> bool:
     return file.content is None and (source.is_tar or (source.is_zip and is_meant_as_zip))
 
 
-def _unpack(archives: list[Source], spool: Spool, errors: list[InputError]) -> list[InputFile]:
+def _unpack(archives: list[Source], spool: InputSpool, errors: list[InputError]) -> list[InputFile]:
     """Return the files in archives, each named as if its archive were a folder."""
     from detectors.inspect.input.archives import ArchiveReader  # slow to import
 

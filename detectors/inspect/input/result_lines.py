@@ -11,7 +11,7 @@ from typing import Final
 
 from detectors.inspect.input.sources import Source
 from outrider.parsers.text.prefixes import visible_text
-from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX, says_failure
+from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX, reports_failure
 
 #: Characters that a process holds back when its output goes to a file (`io.DEFAULT_BUFFER_SIZE`).
 #: What exceeds that after an error was printed by a process that lived on.
@@ -89,7 +89,7 @@ def ends_with_results(source: Source) -> bool:
     return has_series(lines) and not (_OPEN_BAR.search(lines[0]) or _GAVE_UP.search(lines[0]))
 
 
-def goes_on_after(source: Source, line: int) -> bool:
+def continues_after(source: Source, line: int) -> bool:
     """Return whether more results follow a line than a buffer holds, epochs, or the last step."""
     lines = list(_last_lines(source, line))
     results = [line for line in lines if _RESULT.search(line)]
@@ -103,15 +103,15 @@ def goes_on_after(source: Source, line: int) -> bool:
 def is_only_a_result(line: str) -> bool:
     """Return whether a line has the words of a failure only as the name of what it reports."""
     rest, count = _IS_MEASURE.subn("", line.lower())
-    return count > 0 and not says_failure(rest)
+    return count > 0 and not reports_failure(rest)
 
 
-def says_own_end(source: Source, after: int) -> bool:
+def script_reports_end(source: Source, after: int) -> bool:
     """Return whether the training script reports its regular end below line `after`."""
     return _last_lines_match(_OWN_END, source, after)
 
 
-def says_any_end(source: Source, after: int) -> bool:
+def wrapper_reports_end(source: Source, after: int) -> bool:
     """Return whether a job script or a logger reports an end below line `after`."""
     return _last_lines_match(_ANY_END, source, after)
 
@@ -120,4 +120,6 @@ def _last_lines_match(words: re.Pattern[str], source: Source, after: int) -> boo
     lines = list(_last_lines(source, after, _END_LINES_MAX))
     if any(map(_GAVE_UP.search, lines)):
         return False
-    return any(map(words.search, lines)) and all(map(is_only_a_result, filter(says_failure, lines)))
+    return any(map(words.search, lines)) and all(
+        map(is_only_a_result, filter(reports_failure, lines))
+    )

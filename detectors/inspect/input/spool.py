@@ -25,7 +25,7 @@ class Extent:
         return _ExtentReader(self)
 
 
-class Spool:
+class InputSpool:
     """One temporary file for all such inputs. No name from an archive reaches the file system."""
 
     def __init__(self) -> None:

@@ -13,15 +13,15 @@ from outrider.catalogue.message_book import MESSAGES, MessageBook
 from outrider.parsers.text.kernel_log_prefix import (
     is_kernel_log,
 )
-from outrider.parsers.text.shell_reports import fatal_signal, says_bad_exit
+from outrider.parsers.text.shell_reports import fatal_signal, reports_bad_exit
 from outrider.parsers.training.scanner import parse_line
 from outrider.parsers.training.trailing_errors import (
     LINE_CHARS_MAX,
-    OF_THE_END,
-    entry_of_last_words,
+    REGULAR_END_KINDS,
+    entry_of_trailing_error,
     is_own_failure,
-    says_failure,
-    says_fatal,
+    reports_failure,
+    reports_fatal_end,
 )
 
 #: Different lines that are read at the end of a log.
@@ -34,10 +34,10 @@ def has_failure(text: str) -> bool:
     """Return whether one of the last lines of a text reports that something failed."""
     lines = text.split("\n")[-JOB_LINES_MAX:]
     return any(
-        says_failure(line)
+        reports_failure(line)
         or fatal_signal(line)
-        or says_bad_exit(line)
-        or entry_of_last_words(line, MESSAGES)
+        or reports_bad_exit(line)
+        or entry_of_trailing_error(line, MESSAGES)
         for line in lines
     )
 
@@ -57,7 +57,7 @@ def unknown_before(
         record = parse_line(line.text, book=book)
         if record is None:
             found += [] if is_kernel_log(line.text) else [line]
-        elif record.kind in OF_THE_END:
+        elif record.kind in REGULAR_END_KINDS:
             return found if has_failed and record.kind in ("finished", "done") else []
         elif record.kind in ("step", "progress"):
             break
@@ -66,7 +66,7 @@ def unknown_before(
 
 def is_fatal(line: EvidenceLine) -> bool:
     """Return whether a line reports that a process has ended."""
-    return says_fatal(line.text)
+    return reports_fatal_end(line.text)
 
 
 def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
@@ -77,14 +77,14 @@ def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
     found = []
     for line in islice(different_lines(source), JOB_LINES_MAX):
         record = parse_line(line.text, book=book)
-        if (record is None or record.kind == "task_exit") and says_bad_exit(line.text):
+        if (record is None or record.kind == "task_exit") and reports_bad_exit(line.text):
             found.append(line)
         elif record is None:
-            if not is_kernel_log(line.text) and says_failure(line.text):
+            if not is_kernel_log(line.text) and reports_failure(line.text):
                 found.append(line)
         elif record.kind == "ignored_traceback":  # it excuses its own lines, not those above it
-            found = [line for line in found if says_bad_exit(line.text)]
-        elif record.kind in OF_THE_END:
+            found = [line for line in found if reports_bad_exit(line.text)]
+        elif record.kind in REGULAR_END_KINDS:
             return []
         elif record.kind in ("step", "progress"):
             break
@@ -104,7 +104,7 @@ def failures_before(
     for line in islice(earlier, JOB_LINES_MAX):
         record = parse_line(line.text, book=book)
         if record is None and (
-            is_own_failure(line.text) or (or_complaint and entry_of_last_words(line.text, book))
+            is_own_failure(line.text) or (or_complaint and entry_of_trailing_error(line.text, book))
         ):
             yield line
         if record is not None and record.kind in ("step", "progress"):

@@ -8,27 +8,26 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.rules.network.nic_events import is_refused_rightly
+from detectors.core.rules.network.nic_events import is_legitimate_refusal
 from detectors.core.rules.network.port_links import BOOT_SECONDS
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding, message_finding, part_finding
+from detectors.inspect.input.machine_labels import NO_NAMES, MachineLabels
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unread import LineSample
 from detectors.inspect.kernel.address_ranges import unassigned_ranges
 from detectors.inspect.kernel.advice import with_advice
 from detectors.inspect.kernel.boots import Boots, without_explained_reboots
-from detectors.inspect.kernel.gpu_faults import one_by_gpu, with_failed_retirement, with_reasons
-from detectors.inspect.kernel.nvlink_echoes import without_echoes
+from detectors.inspect.kernel.gpu_faults import merge_by_gpu, with_failed_retirement, with_reasons
+from detectors.inspect.kernel.nvlink_echoes import without_secondary_errors
 from detectors.inspect.kernel.oops_traces import ModuleFrame, module_frame, with_module
 from detectors.inspect.kernel.program_xids import as_seen_in_file, stopped_program
 from detectors.inspect.kernel.unknown_lines import is_excerpt
 from detectors.inspect.kernel.unused_links import lines_without_bridge, without_unused_ports
-from detectors.inspect.kernel.warning_signs import as_open_signs
-from detectors.inspect.machine_labels import NO_NAMES, MachineLabels
-from detectors.inspect.replayed import CodeKey, Recording, code_key
+from detectors.inspect.kernel.warning_signs import as_unresolved_warnings
+from detectors.inspect.signal_replay import CodeKey, Recording, code_key
 from outrider.catalogue import FAULTS
-from outrider.catalogue.codes import CodeBook, Reading, read_code
-from outrider.parsers.kernel.host_reports import read_host_report
+from outrider.catalogue.codes import CodeBook, CodeMeaning, read_code
 from outrider.parsers.kernel.kernel_log import (
     BUG_REPORT,
     KernelLog,
@@ -39,6 +38,7 @@ from outrider.parsers.kernel.kernel_log import (
     other_devices,
     relevant_lines,
 )
+from outrider.parsers.kernel.service_messages import read_host_report
 from outrider.parsers.text.kernel_log_prefix import is_unread_report, split_record, split_wrapped
 from outrider.parsers.text.mentions import without_mentions
 from outrider.parsers.text.prefixes import origin, visible_text
@@ -224,7 +224,9 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     if not found and len(sources) == 1 and is_chosen:
         return unassigned_ranges(sources[0], context)
     signals = (pair for machine in machines.values() for pair in machine.signals)
-    return without_echoes(found, {line: signal for signal, line in signals if signal.kind == "xid"})
+    return without_secondary_errors(
+        found, {line: signal for signal, line in signals if signal.kind == "xid"}
+    )
 
 
 def _service_report(line: str, context: Context) -> Signal | None:
@@ -264,7 +266,7 @@ def _analyze_machine(node: str | None, machine: _Machine, context: Context) -> l
         _with_detail(found, machine, context)
         for found in _replayed(node, machine, signals, context)
     ]
-    found = with_reasons(one_by_gpu(found), machine.signals, context)
+    found = with_reasons(merge_by_gpu(found), machine.signals, context)
     found = _without_consequences(found) + _refused_commands(node, machine.signals, context)
     found = _with_withdrawn_gpus(found, node, machine.signals, context)
     codes = CodeBook(context.overrides)
@@ -279,7 +281,7 @@ def _analyze_machine(node: str | None, machine: _Machine, context: Context) -> l
         ]
         found = [candidate for candidate in found if candidate.fault != "gpu.slow"] + narrow
     found.sort(key=lambda found: found.fault == "nic.degraded")  # a stuck CPU makes a card time out
-    found = as_open_signs(found or _few_corrected(node, machine), machine.signals, context)
+    found = as_unresolved_warnings(found or _few_corrected(node, machine), machine.signals, context)
     return _by_boot(found, machine, context)
 
 
@@ -293,7 +295,7 @@ def _by_boot(findings: list[Finding], machine: _Machine, context: Context) -> li
         line: machine.newest.get(_event_key(signal), line) for signal, line in machine.signals
     }
     findings = [
-        boots.place(found, [repeated.get(line, line) for line in found.evidence], context)
+        boots.mark_age(found, [repeated.get(line, line) for line in found.evidence], context)
         for found in findings
     ]
     return without_explained_reboots(findings, context)
@@ -434,7 +436,7 @@ def _counted(
         is_alone: no other code has a finding, so these do not follow from one.
     """
     codes = CodeBook(context.overrides)
-    groups: dict[str, list[tuple[Signal, EvidenceLine, Reading]]] = {}
+    groups: dict[str, list[tuple[Signal, EvidenceLine, CodeMeaning]]] = {}
     for signal, line in signals:
         reading = read_code(signal, codes)
         if reading.response == "ignore" and not reading.recovered:
@@ -499,7 +501,7 @@ def _refused_commands(node: str | None, signals: SignalLines, context: Context) 
     """Return the invalid commands that network devices refused; there is nothing to do."""
     devices: dict[str, SignalLines] = {}
     for signal, line in signals:
-        if signal.data.get("event") == "nic_command" and is_refused_rightly(signal.data):
+        if signal.data.get("event") == "nic_command" and is_legitimate_refusal(signal.data):
             devices.setdefault(signal.pci or signal.nic or "", []).append((signal, line))
     found = []
     for pci, lines in devices.items():

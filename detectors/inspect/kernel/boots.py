@@ -28,7 +28,9 @@ class Boots:
         self._starts = list({stamp(line.text) or line: line for line in starts}.values())
         self._is_in_order = is_in_order
 
-    def place(self, found: Finding, repeats: Sequence[EvidenceLine], context: Context) -> Finding:
+    def mark_age(
+        self, found: Finding, repeats: Sequence[EvidenceLine], context: Context
+    ) -> Finding:
         """Return a finding, marked with its age if it is of an earlier boot.
 
         Args:

@@ -17,7 +17,7 @@ from outrider.signals import Signal
 _RETIREMENT_FAILED: Final = 64
 
 
-def one_by_gpu(found: list[Finding]) -> list[Finding]:
+def merge_by_gpu(found: list[Finding]) -> list[Finding]:
     """Add a tool's report of a lost GPU to the Xid of that GPU, which a paste may show later."""
     lost = [
         candidate

@@ -19,7 +19,7 @@ from outrider.signals import Signal
 _DAY_AND_TIME: Final = re.compile(r" (\d\d?) (\d\d):(\d\d):(\d\d)\b")
 
 
-def without_echoes(
+def without_secondary_errors(
     found: Sequence[Finding], signals: Mapping[EvidenceLine, Signal]
 ) -> list[Finding]:
     """Drop errors without a link of their own that come with a failed link of another machine.

@@ -9,7 +9,7 @@ Source: scope, action and notes of NVIDIA's Xid catalog, as collected in `xids.j
 from dataclasses import replace
 from typing import Final
 
-from detectors.inspect.findings import Finding, XidMark
+from detectors.inspect.findings import Finding, XidOccurrence
 from outrider.catalogue import FAULTS
 from outrider.catalogue.codes import UNKNOWN_SOURCE, Code, CodeBook
 
@@ -80,7 +80,7 @@ def stopped_program(counted: Finding, numbers: list[int], codes: CodeBook) -> Fi
     stopped = replace(
         counted,
         explanation=f"Xid {_STOPPED}: {code.meaning}",
-        xids=(XidMark(xid=_STOPPED, pci=counted.subject.pci, root=True),),
+        xids=(XidOccurrence(xid=_STOPPED, pci=counted.subject.pci, root=True),),
         culprit="app",
         response="watch",
         repair=code.repair,
@@ -88,7 +88,7 @@ def stopped_program(counted: Finding, numbers: list[int], codes: CodeBook) -> Fi
     return _with_both_causes(stopped, code)
 
 
-def says_only_stopped(found: Finding) -> bool:
+def reports_only_stop(found: Finding) -> bool:
     """Return whether a finding explains less of a program's end than the program's own log does."""
     return _root(found) == _STOPPED
 

@@ -21,7 +21,11 @@ from outrider.parsers.text.kernel_log_prefix import (
 )
 from outrider.parsers.text.mentions import without_mentions
 from outrider.parsers.text.prefixes import stamp
-from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX, says_failure, says_fatal
+from outrider.parsers.training.trailing_errors import (
+    LINE_CHARS_MAX,
+    reports_failure,
+    reports_fatal_end,
+)
 
 #: Different lines that are read at the end of a log, besides one line of each form before.
 LAST_LINES_MAX: Final = 2000
@@ -140,8 +144,8 @@ def fatal_lines_of_tools(source: Source) -> list[EvidenceLine]:
         line
         for line in _sampled_lines(source)
         if not (split_record(line.text) or stamp(line.text))
-        and says_fatal(line.text)
-        and says_failure(line.text)
+        and reports_fatal_end(line.text)
+        and reports_failure(line.text)
         and not split_wrapped(line.text)
     ]
 
@@ -165,7 +169,9 @@ def _is_trouble(message: str, *, is_chosen: bool, is_probing: bool) -> bool:
     if _ALWAYS.search(message):
         return True
     if not _TROUBLE.search(message):
-        return (is_chosen or not is_probing) and bool(_STACK.search(message) or says_fatal(message))
+        return (is_chosen or not is_probing) and bool(
+            _STACK.search(message) or reports_fatal_end(message)
+        )
     if is_chosen or _MAIN_PART.search(message):
         return True
-    return not is_probing and bool(_OTHER_PART.search(message) or says_fatal(message))
+    return not is_probing and bool(_OTHER_PART.search(message) or reports_fatal_end(message))

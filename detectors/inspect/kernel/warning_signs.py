@@ -19,7 +19,7 @@ CRASHES_MANY: Final = 3
 _POSSIBLY_INTENDED_FAULTS: Final = ("node.reboot", "gpu.slow")
 
 
-def as_open_signs(
+def as_unresolved_warnings(
     found: list[Finding], signals: Sequence[tuple[Signal, EvidenceLine]], context: Context
 ) -> list[Finding]:
     """Mark the findings of one machine that are only watched, and give each its next step."""

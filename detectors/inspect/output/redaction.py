@@ -51,7 +51,7 @@ _USER: Final = re.compile(r"/(?:home|[Uu]sers?)/([\w.-]{2,40})/|\b([\w.-]{2,40})
 _HOST: Final = re.compile(r"(?:\w@|srun: error: |host +: )([\w.-]{2,63})")
 
 
-class Redactor:
+class LogRedactor:
     """Redacts the lines of one input.
 
     Args:

@@ -9,7 +9,7 @@ import outrider
 from detectors.inspect.answer import Answer
 from detectors.inspect.context import Context
 from detectors.inspect.findings import TEXT_MAX, Finding
-from detectors.inspect.output.redaction import Redactor
+from detectors.inspect.output.redaction import LogRedactor
 from outrider.parsers.training.tracebacks import TracebackFrame
 
 _FINDINGS_SHOWN: Final = 3
@@ -34,7 +34,7 @@ def excerpt(answer: Answer, context: Context) -> list[str]:
     sample = [*_sample(answer), *(line.text for found in findings for line in found.evidence)]
     sample = [line[:_LINE_CHARS_MAX] for line in sample]
     nodes = (found.subject.node for found in answer.findings)
-    redactor = Redactor(sample, filter(None, (context.node, *context.nodes, *nodes)))
+    redactor = LogRedactor(sample, filter(None, (context.node, *context.nodes, *nodes)))
     versions = {name.lower(): number for line in sample for name, number in _VERSION.findall(line)}
     lines = [
         f"outrider {outrider.__version__}, input: {', '.join(answer.kinds)}",
@@ -57,7 +57,7 @@ def _sample(answer: Answer) -> Iterator[str]:
         yield from (text for _, text in islice(source.last_lines(), _LINES_READ))
 
 
-def _describe(found: Finding, redactor: Redactor) -> Iterator[str]:
+def _describe(found: Finding, redactor: LogRedactor) -> Iterator[str]:
     entry = f", {found.data.message}" if found.data.message else ""
     earlier = f", {found.data.earlier}" if found.data.earlier else ""
     yield f"finding{earlier}: {redactor.redact(found.title)} ({found.fault}{entry})"

@@ -49,7 +49,7 @@ def print_answer(answer: Answer, *, show_all: bool) -> None:
         click.echo()
     if shown or (answer.file_count and answer.abstention is None):
         _print_summary(shown, answer)
-    caveats = answer.doubts()
+    caveats = answer.caveats()
     for caveat in caveats[:_CAVEATS_SHOWN]:
         click.echo(f"outrider: note: {caveat}", err=True)
     if len(caveats) > _CAVEATS_SHOWN:
@@ -78,7 +78,7 @@ def _print_findings(findings: list[Finding]) -> None:
         else:
             _print_unread(found)
     for found in earlier:
-        location = f"; {found.evidence[0].place}" if found.evidence else ""
+        location = f"; {found.evidence[0].location}" if found.evidence else ""
         facts = f"({found.fault}, {found.response}{location})"
         click.echo(on_one_line(f"{_heading(found)} {facts}".translate(_CONTROL)))
     if earlier:
@@ -240,7 +240,7 @@ def _with_names(step: str, subject: Subject) -> str:
 def _print_evidence(found: Finding, label: str = "") -> None:
     for number, line in enumerate(found.evidence[:_LINES_SHOWN]):
         text = line.text[:200].expandtabs(8).translate(_CONTROL)
-        _print_field("" if number else label, f"{line.place}  {text}", dim=True)
+        _print_field("" if number else label, f"{line.location}  {text}", dim=True)
     count = found.data.unread_lines or len(found.evidence)
     if (more := count - _LINES_SHOWN) > 0:
         _print_field("", f".. {more} more line{'s' * (more != 1)}", dim=True)

@@ -8,13 +8,13 @@ from typing import Final
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, message_finding, soften
 from detectors.inspect.input.sources import HEAD_BYTES, Source
-from detectors.inspect.reports.machines import Report, by_files, by_prompts, reports_of
+from detectors.inspect.reports.machines import ToolReport, by_files, by_prompts, reports_of
 from outrider.catalogue import RESPONSES
-from outrider.catalogue.message_book import Message
+from outrider.catalogue.message_book import KnownMessage
 from outrider.errors import InputError
-from outrider.parsers.text.host_outputs import HostLine, outputs_by_host, text_of
 from outrider.parsers.text.kernel_log_prefix import begins_as_kernel_message, is_kernel_log
-from outrider.parsers.tools.reports import (
+from outrider.parsers.text.parallel_shell import HostLine, outputs_by_host, text_of
+from outrider.parsers.tools.report_fields import (
     ATTACHED_GPUS,
     Field,
     Reader,
@@ -22,7 +22,7 @@ from outrider.parsers.tools.reports import (
     is_of_hosts,
     reader_of,
 )
-from outrider.parsers.tools.tool_outputs import read_tools, tools_in
+from outrider.parsers.tools.tool_detection import read_tools, tools_in
 from outrider.signals import Subject
 
 #: A report of eight GPUs has 250 kB, and the accounting of 100,000 steps 10 MB.
@@ -35,7 +35,7 @@ _AROUND_OUTPUT: Final = re.compile(
 )
 
 #: The entry of a field that is not healthy, what the field is about, and its line.
-Reported = tuple[Message, Subject, EvidenceLine]
+Reported = tuple[KnownMessage, Subject, EvidenceLine]
 
 
 def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
@@ -47,7 +47,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     return judge([report for source in sources for report in _reports(source, context)], context)
 
 
-def judge(reports: Sequence[Report], context: Context) -> list[Finding]:
+def judge(reports: Sequence[ToolReport], context: Context) -> list[Finding]:
     """Return the findings of reports; those of one file and one subject are joined."""
     reports = [_with_gpu_count(report, context) for report in reports]
     if not any(_faulty(report.fields, context) for report in reports):
@@ -79,7 +79,7 @@ def by_subject(reported: Iterable[Reported], context: Context) -> list[Finding]:
     return found
 
 
-def _reports(source: Source, context: Context) -> list[Report]:
+def _reports(source: Source, context: Context) -> list[ToolReport]:
     if is_of_hosts(source.head_text):
         outputs = outputs_by_host(_text(source))
         source.is_understood = True
@@ -109,7 +109,7 @@ def _fields(read: Reader, text: str) -> tuple[list[Field], str | None]:
     return fields, None
 
 
-def _reports_of_host(lines: list[HostLine], source: Source) -> list[Report]:
+def _reports_of_host(lines: list[HostLine], source: Source) -> list[ToolReport]:
     """Return the reports in one machine's part of a file; warn of what else it has."""
     host = lines[0].host
     text = text_of(lines)
@@ -126,7 +126,7 @@ def _reports_of_host(lines: list[HostLine], source: Source) -> list[Report]:
     return [report.on(host) for report in reports_of(fields, source)]
 
 
-def _with_gpu_count(report: Report, context: Context) -> Report:
+def _with_gpu_count(report: ToolReport, context: Context) -> ToolReport:
     """Compare the GPUs that a report lists with those of the driver and of the site."""
     source, fields = report
     expected = context.expected_gpus or 0
@@ -145,7 +145,9 @@ def _with_gpu_count(report: Report, context: Context) -> Report:
         )
     if count is None or attached is None or attached >= expected:
         return report
-    return Report(source, [*fields, count._replace(text=f"{count.text} of {expected} expected")])
+    return ToolReport(
+        source, [*fields, count._replace(text=f"{count.text} of {expected} expected")]
+    )
 
 
 def _kernel_line_above(text: str) -> str | None:
@@ -156,13 +158,15 @@ def _kernel_line_above(text: str) -> str | None:
     return None
 
 
-def with_prompts(fields: list[Field], text: str, source: Source, context: Context) -> list[Report]:
+def with_prompts(
+    fields: list[Field], text: str, source: Source, context: Context
+) -> list[ToolReport]:
     """Return the reports of a text, with the machines that its prompts name."""
     faulty = {field.line for _, field in _faulty(fields, context)}
     return reports_of(by_prompts(fields, faulty, text, source, context), source)
 
 
-def _faulty(fields: Iterable[Field], context: Context) -> list[tuple[Message, Field]]:
+def _faulty(fields: Iterable[Field], context: Context) -> list[tuple[KnownMessage, Field]]:
     """Return the fields that are not healthy, each after its entry."""
     matches = ((context.messages.find("report", field.text), field) for field in fields)
     return [

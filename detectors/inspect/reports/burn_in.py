@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from detectors.inspect.context import make_context
-from detectors.inspect.replayed import Recording
+from detectors.inspect.signal_replay import Recording
 from outrider.errors import OutriderError
 from outrider.signals import Signal
 from outrider.system.site_commands import run_command

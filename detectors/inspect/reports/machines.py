@@ -5,12 +5,12 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from detectors.inspect.context import Context
+from detectors.inspect.input.machine_labels import MachineLabels, file_names, listed
 from detectors.inspect.input.sources import Source
-from detectors.inspect.machine_labels import MachineLabels, file_names, listed
-from outrider.parsers.tools.reports import Field
+from outrider.parsers.tools.report_fields import Field
 
 
-class Report(NamedTuple):
+class ToolReport(NamedTuple):
     """The fields of one run of a tool on one machine; there is at least one."""
 
     source: Source
@@ -21,19 +21,19 @@ class Report(NamedTuple):
         """The UUID of each GPU by its address."""
         return {field.pci: field.text for field in self.fields if "uuid: GPU-" in field.text}
 
-    def on(self, node: str | None) -> "Report":
+    def on(self, node: str | None) -> "ToolReport":
         """Return the report with a machine for the fields that name none."""
-        return Report(
+        return ToolReport(
             self.source, [field._replace(node=field.node or node) for field in self.fields]
         )
 
 
-def reports_of(fields: Sequence[Field], source: Source) -> list[Report]:
+def reports_of(fields: Sequence[Field], source: Source) -> list[ToolReport]:
     """Return the reports that the fields of one text belong to."""
     by_title: dict[int, list[Field]] = {}
     for field in fields:
         by_title.setdefault(field.title_line, []).append(field)
-    return [Report(source, own) for own in by_title.values()]
+    return [ToolReport(source, own) for own in by_title.values()]
 
 
 def by_prompts(
@@ -59,7 +59,7 @@ def by_prompts(
     return [field._replace(node=hosts.get(field.title_line or field.line)) for field in fields]
 
 
-def by_files(reports: Sequence[Report], context: Context) -> list[Report]:
+def by_files(reports: Sequence[ToolReport], context: Context) -> list[ToolReport]:
     """Name machines by their files, where several reports of one tool name none."""
     by_tool: dict[str, list[int]] = {}
     for at, report in enumerate(reports):
@@ -80,7 +80,7 @@ def by_files(reports: Sequence[Report], context: Context) -> list[Report]:
     return [report.on(names[at]) if at in names else report for at, report in enumerate(reports)]
 
 
-def _are_of_one_machine(reports: Sequence[Report], context: Context) -> bool:
+def _are_of_one_machine(reports: Sequence[ToolReport], context: Context) -> bool:
     uuids = [report.uuids for report in reports]
     gpus = {gpu for own in uuids for gpu in own.items()}
     if len(gpus) > len(dict(gpus)):  # one address has two GPUs
@@ -89,7 +89,7 @@ def _are_of_one_machine(reports: Sequence[Report], context: Context) -> bool:
     return len(reports) == 1 or context.node is not None or have_same_gpus
 
 
-def _names(reports: Sequence[Report]) -> list[str]:
+def _names(reports: Sequence[ToolReport]) -> list[str]:
     """Return each report's file, with the line of its title if the file has several."""
     files = file_names([report.source for report in reports])
     shared = {report.source for report, after in pairwise(reports) if report.source is after.source}

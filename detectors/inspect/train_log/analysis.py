@@ -7,22 +7,22 @@ from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding, message_finding
 from detectors.inspect.input.result_lines import ends_with_results
 from detectors.inspect.input.sources import Source
-from detectors.inspect.reports.captures import Capture
+from detectors.inspect.reports.nvidia_smi_sections import NvidiaSmiSections
+from detectors.inspect.train_log.candidate_ranking import rank_candidates, refuted_reports
 from detectors.inspect.train_log.candidates import find_candidates
-from detectors.inspect.train_log.figures import Figures
 from detectors.inspect.train_log.first_failure import work_back
 from detectors.inspect.train_log.log_ends import (
     ends_with_full_bar,
     find_silent_exit,
     with_fatal_signal,
 )
-from detectors.inspect.train_log.loss_regressions import End
-from detectors.inspect.train_log.rank import rank_candidates, refuted_reports
+from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.records import (
     TrainingLog,
     read_log,
 )
-from detectors.inspect.train_log.trailing_errors import with_known_last_words
+from detectors.inspect.train_log.step_metrics import LogStepMetrics
+from detectors.inspect.train_log.trailing_errors import with_known_trailing_errors
 from outrider.signals import Subject
 
 
@@ -35,15 +35,15 @@ class JobAnalyzer:
 
     def __init__(self) -> None:
         self.has_finished = False
-        self._step_metrics: Figures | None = None
+        self._step_metrics: LogStepMetrics | None = None
 
     def __call__(self, sources: Sequence[Source], context: Context) -> list[Finding]:
         """Return the findings of the next attempt."""
-        captures = [Capture(source) for source in sources]
+        captures = [NvidiaSmiSections(source) for source in sources]
         log = _parse(sources, context, self._step_metrics)
         findings = _find_incidents(log, captures, context)
-        self._step_metrics = log.figures
-        self.has_finished = log.end() is End.REACHED
+        self._step_metrics = log.metrics
+        self.has_finished = log.end() is RunEnding.REACHED
         return findings
 
 
@@ -52,11 +52,13 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     return JobAnalyzer()(sources, context)
 
 
-def _find_incidents(log: TrainingLog, captures: list[Capture], context: Context) -> list[Finding]:
+def _find_incidents(
+    log: TrainingLog, captures: list[NvidiaSmiSections], context: Context
+) -> list[Finding]:
     candidates = find_candidates(log, context)
     findings = rank_candidates(candidates, log, context)
     findings = _add_preceding_errors(findings, log, context)
-    if not (findings or log.episodes or log.figures.has_steps()):  # it is no job's log after all
+    if not (findings or log.episodes or log.metrics.has_steps()):  # it is no job's log after all
         findings = [found for capture in captures for found in capture.findings(context)]
     if any(found.severity for found in findings):
         for note in log.machines.notes(is_node_known=context.node is not None):
@@ -64,7 +66,9 @@ def _find_incidents(log: TrainingLog, captures: list[Capture], context: Context)
     return findings + refuted_reports(candidates, log, context) + _notes(log)
 
 
-def _parse(sources: Sequence[Source], context: Context, earlier: Figures | None) -> TrainingLog:
+def _parse(
+    sources: Sequence[Source], context: Context, earlier: LogStepMetrics | None
+) -> TrainingLog:
     log = read_log(sources, context, earlier)
     has_finished = log.has_ended_well()
     for source in sources:
@@ -79,7 +83,9 @@ def _add_preceding_errors(
     findings: list[Finding], log: TrainingLog, context: Context
 ) -> list[Finding]:
     """Look above the end of the first process that died, and above the end of the log."""
-    findings = with_known_last_words([work_back(found, log) for found in findings], log, context)
+    findings = with_known_trailing_errors(
+        [work_back(found, log) for found in findings], log, context
+    )
     if not any(found.needs_operator for found in findings):
         findings = with_fatal_signal(findings, log, context) or find_silent_exit(log, context)
     return findings

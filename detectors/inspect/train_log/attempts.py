@@ -12,9 +12,9 @@ from itertools import islice, pairwise
 from typing import Final
 
 from detectors.inspect.input.sources import Source
-from detectors.inspect.input.spool import Spool
+from detectors.inspect.input.spool import InputSpool
 from outrider.parsers.text.prefixes import Stamp, seconds_between, stamp
-from outrider.parsers.training.run_marks import Mark, find_marks
+from outrider.parsers.training.run_boundaries import RunBoundary, find_boundaries
 
 #: torchrun's report may quote a whole traceback above the line that closes it.
 _REPORT_LINES_MAX: Final = 200
@@ -42,14 +42,14 @@ class LogOutline:
     period: tuple[Stamp, Stamp] | None = None
 
 
-def outline_log(source: Source, spool: Spool) -> LogOutline:
+def outline_log(source: Source, spool: InputSpool) -> LogOutline:
     """Read a file once, and return its outline. The parts of a split file go to the spool."""
     outline = LogOutline(source)
     if not source.can_read_again:
         source = source.part(spool.add(source.blocks()), source.first_line)
     finder = _BoundaryFinder(outline)
     for number, block in source.numbered_blocks():
-        for marker in find_marks(block, number):
+        for marker in find_boundaries(block, number):
             finder.add(marker)
     outline.period = _period(source)
     outline.parts = list(_cut(source, finder.boundaries, spool)) if finder.boundaries else [source]
@@ -68,32 +68,32 @@ class _BoundaryFinder:
         self._first_dead_rank: str | None = None
         #: Whether that rank had died when the launcher reported an exit.
         self._is_death_reported = False
-        self._exit: Mark | None = None
+        self._exit: RunBoundary | None = None
         self._exit_stamp: Stamp | None = None
         self._last_task_line = 0
         self._outline.deaths.clear()
 
-    def add(self, mark: Mark) -> None:
-        if (boundary := self._boundary(mark)) is not None:
+    def add(self, line: RunBoundary) -> None:
+        if (boundary := self._boundary(line)) is not None:
             self.boundaries.append(boundary)
             self._begin_attempt()
-        if mark.kind == "job_id":
-            self._outline.job_id = mark.subject
-        elif mark.kind == "traceback":
-            self._first_dead_rank = self._first_dead_rank or mark.subject
-        elif mark.kind == "error":
-            self._note_death(mark, mark.text.partition(f"[{mark.subject}]")[2].strip())
-        elif mark.kind == "exit":
-            self._exit = mark
-            if mark.subject.startswith("task"):
-                self._last_task_line = mark.line
-            self._exit_stamp = stamp(mark.text) or self._exit_stamp
+        if line.kind == "job_id":
+            self._outline.job_id = line.subject
+        elif line.kind == "traceback":
+            self._first_dead_rank = self._first_dead_rank or line.subject
+        elif line.kind == "error":
+            self._note_death(line, line.text.partition(f"[{line.subject}]")[2].strip())
+        elif line.kind == "exit":
+            self._exit = line
+            if line.subject.startswith("task"):
+                self._last_task_line = line.line
+            self._exit_stamp = stamp(line.text) or self._exit_stamp
             self._is_death_reported = self._first_dead_rank in self._outline.deaths
-            self._note_death(mark, self._outline.source.name)  # no other file has a copy of it
-        elif mark.kind == "rule" and self._is_in_report(mark):
-            self._exit = mark
+            self._note_death(line, self._outline.source.name)  # no other file has a copy of it
+        elif line.kind == "rule" and self._is_in_report(line):
+            self._exit = line
 
-    def _boundary(self, marker: Mark) -> int | None:
+    def _boundary(self, marker: RunBoundary) -> int | None:
         """Return the first line of a new attempt, if a marker proves that one has begun."""
         if self._exit is None or marker.line == self._exit.line:
             return None
@@ -106,13 +106,13 @@ class _BoundaryFinder:
         dies_again = marker.kind == "traceback" and marker.subject == self._first_dead_rank
         return self._exit.line + 1 if dies_again and self._is_death_reported else None
 
-    def _is_in_report(self, marker: Mark) -> bool:
+    def _is_in_report(self, marker: RunBoundary) -> bool:
         """Return whether a line is shortly below the last rank that torchrun's report lists."""
         last = self._exit
         is_near = last is not None and marker.line - last.line <= _REPORT_LINES_MAX
         return last is not None and is_near and last.subject.startswith("rank")
 
-    def _note_death(self, marker: Mark, identity: str) -> None:
+    def _note_death(self, marker: RunBoundary, identity: str) -> None:
         if marker.subject and len(self._outline.deaths) < _DEATHS_MAX:
             self._outline.deaths.setdefault(marker.subject, identity)
 
@@ -125,7 +125,7 @@ def _period(source: Source) -> tuple[Stamp, Stamp] | None:
     return (first, last) if first and last else None
 
 
-def _cut(source: Source, boundaries: list[int], spool: Spool) -> Iterator[Source]:
+def _cut(source: Source, boundaries: list[int], spool: InputSpool) -> Iterator[Source]:
     """Yield the parts of a file that begin at its first line and at each boundary."""
     lines = (line for block in source.blocks() for line in io.BytesIO(block))
     for first, end in pairwise([source.first_line, *boundaries, None]):

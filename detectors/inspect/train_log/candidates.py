@@ -6,18 +6,19 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import MACHINE_PARTS, Finding
-from detectors.inspect.input.result_lines import goes_on_after
-from detectors.inspect.kernel.program_xids import says_only_stopped
-from detectors.inspect.ranking import as_fixed_since, is_program_error
+from detectors.inspect.input.result_lines import continues_after
+from detectors.inspect.kernel.program_xids import reports_only_stop
+from detectors.inspect.ranking import as_already_fixed, is_program_error
 from detectors.inspect.train_log.causes import (
-    tier,
+    CauseStrength,
+    cause_strength,
     without_caught,
 )
 from detectors.inspect.train_log.episodes import explain_episode
 from detectors.inspect.train_log.log_ends import (
     failed_nccl_call,
 )
-from detectors.inspect.train_log.loss_regressions import End
+from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.machine_faults import (
     is_refuted,
     is_tool_report,
@@ -27,7 +28,7 @@ from detectors.inspect.train_log.machine_faults import (
 from detectors.inspect.train_log.records import (
     EXITS,
     LATE_STEPS_MAX,
-    Episode,
+    ErrorEpisode,
     LogRecord,
     TrainingLog,
 )
@@ -83,10 +84,10 @@ def _find_failures(log: TrainingLog, of_kernel: list[Finding], context: Context)
     others = [found for found in of_kernel if not _is_broken_part(found)]
     host_faults = _host_faults(others)
     failures: list[Finding] = []
-    caused_by_parts: list[Episode] = []
-    unexplained: list[Episode] = []
+    caused_by_parts: list[ErrorEpisode] = []
+    unexplained: list[ErrorEpisode] = []
     for episode in log.episodes:
-        location = episode.records[0].evidence().place
+        location = episode.records[0].evidence().location
         if _is_noise(episode, log):
             context.explain(f"the errors from {location} on are dropped: the run reached its goal")
             continue
@@ -120,33 +121,35 @@ def _host_faults(of_kernel: list[Finding]) -> list[Finding]:
         replace(found, response="page")
         for found in of_kernel
         if (found.response, found.fault) == ("watch", "job.app_error")
-        and not says_only_stopped(found)
+        and not reports_only_stop(found)
     ]
 
 
 def _resolve_if_earlier_run(
-    found: Finding, episode: Episode, log: TrainingLog, context: Context
+    found: Finding, episode: ErrorEpisode, log: TrainingLog, context: Context
 ) -> Finding:
     """Resolve an error if a later run follows it without a launcher's lines, as in `nohup.out`."""
     is_fatal = any(map(ends_its_process, episode.records))
     if is_fatal or not is_program_error(found) or not _has_later_run(episode, log):
         return found
-    return as_fixed_since(found, context)
+    return as_already_fixed(found, context)
 
 
-def _has_later_run(episode: Episode, log: TrainingLog) -> bool:
+def _has_later_run(episode: ErrorEpisode, log: TrainingLog) -> bool:
     """Return whether the log's last run follows an episode, and seems to have come to its end."""
     last = log.episodes[-1].records[-1]
     is_long = log.records - last.order > LATE_STEPS_MAX
     if not episode.recovered:
         is_alone = len(log.sources) == 1 and not episode.of(*EXITS)
-        has_results = is_alone and goes_on_after(log.sources[0], last.line)
-        return has_results and not log.has_work_left() and not log.figures.has_steps()
+        has_results = is_alone and continues_after(log.sources[0], last.line)
+        return has_results and not log.has_work_left() and not log.metrics.has_steps()
     end = log.end()
-    return episode.restarted and (end is End.REACHED or (end is End.UNKNOWN and is_long))
+    return episode.restarted and (
+        end is RunEnding.REACHED or (end is RunEnding.UNKNOWN and is_long)
+    )
 
 
-def _is_noise(episode: Episode, log: TrainingLog) -> bool:
+def _is_noise(episode: ErrorEpisode, log: TrainingLog) -> bool:
     """Return whether trouble did not matter to a run that has reached its goal.
 
     A failed save matters, and so do an attempt that ended and a link that needs a look.
@@ -158,7 +161,7 @@ def _is_noise(episode: Episode, log: TrainingLog) -> bool:
     return not (has_ended or of_link or any(map(is_failed_save, episode.records)))
 
 
-def _join_across_late_steps(episodes: list[Episode]) -> None:
+def _join_across_late_steps(episodes: list[ErrorEpisode]) -> None:
     """Join a job's end to the uncaught error before it, if it has no cause of its own.
 
     Launchers copy standard output and standard error separately, so steps may follow the error.
@@ -166,7 +169,9 @@ def _join_across_late_steps(episodes: list[Episode]) -> None:
     if len(episodes) < 2:
         return
     before, end = episodes[-2:]
-    is_unexplained = bool(end.of(*EXITS)) and all(tier(event) < 2 for event in end.records)
+    is_unexplained = bool(end.of(*EXITS)) and all(
+        cause_strength(event) < CauseStrength.NAMES_CAUSE for event in end.records
+    )
     is_near = end.records[0].order - before.records[-1].order <= LATE_STEPS_MAX
     is_uncaught = any(_UNCAUGHT.search(event.record.text) for event in before.records)
     if is_unexplained and is_near and is_uncaught and not before.of(*EXITS):
@@ -175,7 +180,7 @@ def _join_across_late_steps(episodes: list[Episode]) -> None:
         del episodes[-2]
 
 
-def _keep_unread(log: TrainingLog, silent: list[Episode]) -> None:
+def _keep_unread(log: TrainingLog, silent: list[ErrorEpisode]) -> None:
     """Keep serious lines about which there is no finding.
 
     Args:

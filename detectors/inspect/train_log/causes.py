@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from enum import IntEnum
 from math import inf
 from signal import Signals
 from typing import Final
@@ -15,20 +16,20 @@ from detectors.inspect.findings import EvidenceLine, Finding, finding, message_f
 from detectors.inspect.input.unknown_lines import failures_before
 from detectors.inspect.train_log.features import advice_on_feature
 from detectors.inspect.train_log.frame_advice import (
+    advice_in_message,
     advice_on_packages,
-    own_advice,
     where_raised,
 )
 from detectors.inspect.train_log.later_errors import later_error, uncaught_error
 from detectors.inspect.train_log.missing_names import advice_on_names
 from detectors.inspect.train_log.records import (
     FRAMES,
-    Episode,
+    ErrorEpisode,
     LogRecord,
     TrainingLog,
     rank_of_file,
 )
-from outrider.catalogue.message_book import MESSAGES, Message
+from outrider.catalogue.message_book import MESSAGES, KnownMessage
 from outrider.parsers.text.prefixes import Stamp, seconds_between
 from outrider.parsers.training.tracebacks import TracebackFrame
 from outrider.signals import Subject
@@ -37,20 +38,31 @@ from outrider.signals import Subject
 SECONDARY_EXITS: Final = VICTIM_CODES | {0}
 #: Segmentation fault, bus error, illegal instruction, floating point exception.
 CRASHES: Final = frozenset({-11, -7, -4, -8, 139, 135, 132, 136})
-#: Kinds that are causes without an entry in the catalogue, and how strong they are: 2 names the
-#: cause, 1 only that this rank ended by itself.
-_CAUSE_STRENGTH: Final = {
-    "pod_pressure": 2,
-    "start_failed": 2,
-    "port_in_use": 2,
-    "peer_lost": 1,
-    "config_network": 2,
-    "config_version": 2,
-    "node_failure": 2,
-    "killed": 1,
-    "elastic_exit": 1,
-    "task_exit": 1,
-    "pod_exit": 1,
+
+
+class CauseStrength(IntEnum):
+    """How strongly a record of a log points to the cause of a failure."""
+
+    #: It can follow from a failure elsewhere.
+    CONSEQUENCE = 0
+    #: A rank ended by itself, but the record does not give the reason.
+    OWN_EXIT = 1
+    NAMES_CAUSE = 2
+
+
+#: Of the kinds of records that are more than a consequence.
+_STRENGTHS: Final = {
+    "pod_pressure": CauseStrength.NAMES_CAUSE,
+    "start_failed": CauseStrength.NAMES_CAUSE,
+    "port_in_use": CauseStrength.NAMES_CAUSE,
+    "peer_lost": CauseStrength.OWN_EXIT,
+    "config_network": CauseStrength.NAMES_CAUSE,
+    "config_version": CauseStrength.NAMES_CAUSE,
+    "node_failure": CauseStrength.NAMES_CAUSE,
+    "killed": CauseStrength.OWN_EXIT,
+    "elastic_exit": CauseStrength.OWN_EXIT,
+    "task_exit": CauseStrength.OWN_EXIT,
+    "pod_exit": CauseStrength.OWN_EXIT,
 }
 #: Signals, and the entries for a rank that one of them has ended.
 SIGNAL_OUTCOMES: Final = {
@@ -85,18 +97,23 @@ _REASONS: Final = (
 Evidence = Sequence[EvidenceLine]
 
 
-def tier(event: LogRecord) -> int:
-    """Return how strongly a record names a cause.
-
-    2: it names the cause; 1: it shows a rank ended by itself; 0: it is a consequence.
-    """
+def cause_strength(event: LogRecord) -> CauseStrength:
+    """Return how strongly a record names a cause."""
     if event.cause is not None:
-        return 2
+        return CauseStrength.NAMES_CAUSE
     if event.kind in ("elastic_exit", "task_exit", "pod_exit"):
-        return 0 if exit_code(event) in SECONDARY_EXITS else 1
+        return (
+            CauseStrength.CONSEQUENCE
+            if exit_code(event) in SECONDARY_EXITS
+            else CauseStrength.OWN_EXIT
+        )
     if event.kind == "cancelled":
-        return 2 if event.details.kind in ("node_failure", "oom") else 0
-    return _CAUSE_STRENGTH.get(event.kind, 0)
+        return (
+            CauseStrength.NAMES_CAUSE
+            if event.details.kind in ("node_failure", "oom")
+            else CauseStrength.CONSEQUENCE
+        )
+    return _STRENGTHS.get(event.kind, CauseStrength.CONSEQUENCE)
 
 
 def exit_code(event: LogRecord) -> int | None:
@@ -136,10 +153,14 @@ def _may_be_caught(event: LogRecord) -> bool:
     """
     file = event.file or ""
     is_own_file = rank_of_file(file) is not None and "err" in file.rpartition("/")[2]
-    return is_own_file and tier(event) == 2 and bool(_PRINTED_EXCEPTION.match(event.record.text))
+    return (
+        is_own_file
+        and cause_strength(event) == CauseStrength.NAMES_CAUSE
+        and bool(_PRINTED_EXCEPTION.match(event.record.text))
+    )
 
 
-def without_caught(episode: Episode) -> list[LogRecord]:
+def without_caught(episode: ErrorEpisode) -> list[LogRecord]:
     """Return the records without exceptions after which a rank lived until another one ended."""
     uncaught = (
         event for event in episode.of("gloo_closed") if event.record.text.startswith("[rank")
@@ -162,8 +183,8 @@ def first_cause(causes: list[LogRecord]) -> LogRecord:
     Of exits, one that names a signal comes before a plain 1, and torchrun's `Root Cause` before
     the other failures that it lists above that.
     """
-    best = max(tier(event) for event in causes)
-    strongest = [event for event in causes if tier(event) == best]
+    best = max(cause_strength(event) for event in causes)
+    strongest = [event for event in causes if cause_strength(event) == best]
     # No other failure makes a GPU report an uncorrectable error.
     broken = [
         event
@@ -212,7 +233,9 @@ def _is_reason_for(event: LogRecord, first: LogRecord) -> bool:
     return event.kind == "slurm_oom" or (is_wrapped and event.record.rank == first.record.rank)
 
 
-def place(event: LogRecord, episode: Episode, log: TrainingLog, context: Context) -> Subject:
+def subject_of(
+    event: LogRecord, episode: ErrorEpisode, log: TrainingLog, context: Context
+) -> Subject:
     """Return job, rank, node and GPU of a record.
 
     They come from its line, the context and other lines of the same process.
@@ -255,7 +278,7 @@ def place(event: LogRecord, episode: Episode, log: TrainingLog, context: Context
 _NEARBY_LINES: Final = 25
 
 
-def _node_beside(event: LogRecord, episode: Episode) -> str | None:
+def _node_beside(event: LogRecord, episode: ErrorEpisode) -> str | None:
     """Return the machine that a launcher names in a line of its own near a record."""
     near = [
         other
@@ -302,7 +325,11 @@ def is_before(event: LogRecord, other: LogRecord, slack: float = 0.0) -> bool:
 
 
 def is_root(
-    event: LogRecord, waits: list[LogRecord], episode: Episode, log: TrainingLog, context: Context
+    event: LogRecord,
+    waits: list[LogRecord],
+    episode: ErrorEpisode,
+    log: TrainingLog,
+    context: Context,
 ) -> bool:
     """Return whether the time-outs follow from a cause.
 
@@ -318,7 +345,7 @@ def is_root(
         return False  # it compares what a collective that timed out has left
     if not waits or is_before(event, waits[0]):
         return True
-    rank = place(event, episode, log, context).rank
+    rank = subject_of(event, episode, log, context).rank
     if rank is None:
         return False
     own = [wait for wait in waits if wait.record.rank == rank]
@@ -359,14 +386,25 @@ def independent_error(event: LogRecord) -> str | None:
     if "uncorrectable ecc" in (event.details.error or "").lower():
         return "ecc"
     errno = event.details.errno or ""
-    return "space" if tier(event) == 2 and ("space left" in errno or "quota" in errno) else None
+    return (
+        "space"
+        if cause_strength(event) == CauseStrength.NAMES_CAUSE
+        and ("space left" in errno or "quota" in errno)
+        else None
+    )
 
 
-def _on_other_ranks(event: LogRecord, rank: int | None, episode: Episode) -> dict[int, LogRecord]:
+def _on_other_ranks(
+    event: LogRecord, rank: int | None, episode: ErrorEpisode
+) -> dict[int, LogRecord]:
     """Return the first record of each other rank that has the same error."""
     kind = independent_error(event)
     same: dict[int, LogRecord] = {}
-    for other in episode.of(event.kind) if rank is not None and tier(event) == 2 else ():
+    for other in (
+        episode.of(event.kind)
+        if rank is not None and cause_strength(event) == CauseStrength.NAMES_CAUSE
+        else ()
+    ):
         is_same = (
             independent_error(other) == kind
             if kind
@@ -378,7 +416,7 @@ def _on_other_ranks(event: LogRecord, rank: int | None, episode: Episode) -> dic
 
 
 def cause_finding(
-    event: LogRecord, episode: Episode, log: TrainingLog, context: Context
+    event: LogRecord, episode: ErrorEpisode, log: TrainingLog, context: Context
 ) -> Finding:
     """Return the finding about the record that is the cause."""
     if (uncaught := uncaught_error(event, episode, log)) is not None:
@@ -387,7 +425,7 @@ def cause_finding(
     chain = _chain(event, episode)
     if event.cause is not None:
         event = min(chain, key=_vagueness)
-    subject = place(event, episode, log, context)
+    subject = subject_of(event, episode, log, context)
     same = _on_other_ranks(event, subject.rank, episode)
     shown = {id(other) for other in (event, *same.values())}
     others = [other for other in episode.records if id(other) not in shown]
@@ -396,14 +434,14 @@ def cause_finding(
     count = "1 other line follows" if len(follow) == 1 else f"{len(follow)} other lines follow"
     cascade = f" {count} from it." if follow else ""
     if apart := [other for other in others if not _is_close_in_time(event, other)]:
-        other_location = apart[0].evidence().place
+        other_location = apart[0].evidence().location
         cascade += f" The error in {other_location} is hours apart, and may have another cause."
-    if not others and _may_be_caught(event) and log.figures.has_steps():
+    if not others and _may_be_caught(event) and log.metrics.has_steps():
         cascade = " No line shows that the job ended: the program may have caught this error."
     if (later := later_error(chain, episode)) and later.cause:
         cascade = (
             f" If the program caught it, or the file has several runs, the error in line "
-            f"{later.line} counts: {own_words(later)}. {later.cause.headline}."
+            f"{later.line} counts: {quoted_message(later)}. {later.cause.headline}."
         )
     if same:
         ranks = ", ".join(map(str, sorted(same)[:_RANKS_NAMED]))
@@ -446,21 +484,23 @@ def _is_close_in_time(cause: LogRecord, other: LogRecord) -> bool:
     return abs(seconds or 0.0) <= _FOLLOWS_SECONDS_MAX
 
 
-def _advice(entry: Message, message: str, frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
+def _advice(entry: KnownMessage, message: str, frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
     """Return the advice of a general entry with what the exception and its frames add to it."""
     known = MESSAGES.named(entry.name)
     is_of_site = known is None or known.advice != entry.advice
     if entry.name in _MISSING_NAME_ENTRIES and not is_of_site:
         named = advice_on_names(message, frames)
-        return (*named, *entry.advice[1:]) if named else (*own_advice(message), *entry.advice)
+        return (
+            (*named, *entry.advice[1:]) if named else (*advice_in_message(message), *entry.advice)
+        )
     if not entry.is_catch_all and entry.name != "value_is_none":
         return entry.advice
     of_feature = advice_on_feature(frames)
     of_packages = advice_on_packages(frames) if entry.fault == "job.app_error" else ()
     is_internal = any("/torch/_" in frame.path for frame in frames[:1])
     if (is_internal or entry.name in _SOURCE_LINE_ENTRIES) and not is_of_site:
-        return (*own_advice(message), *of_feature, *entry.advice, *of_packages)
-    return (*own_advice(message), *entry.advice, *of_feature, *of_packages)
+        return (*advice_in_message(message), *of_feature, *entry.advice, *of_packages)
+    return (*advice_in_message(message), *entry.advice, *of_feature, *of_packages)
 
 
 def outcome_finding(
@@ -470,7 +510,7 @@ def outcome_finding(
     return message_finding(context.messages.outcome(name), subject, evidence, more)
 
 
-def _within(entry: Message, outer: Message | None) -> Message:
+def _within(entry: KnownMessage, outer: KnownMessage | None) -> KnownMessage:
     """Give a general error of the program the culprit of its wrapper, such as a loader's data."""
     is_open = entry.is_general and entry.fault == "job.app_error" and entry.culprit is None
     if outer is None or not (outer.is_wrapper and is_open):
@@ -497,9 +537,9 @@ def _about_traceback(
     first = chain[1] if is_wrapper and event is chain[0] and len(chain) > 1 else event
     frames = first.frames if first.kind == "exception" else ()
     where = where_raised(frames)
-    if own_words(chain[-1]) == own_words(event):
+    if quoted_message(chain[-1]) == quoted_message(event):
         return where, frames
-    end = f" Its traceback ends with {own_words(chain[-1])}."
+    end = f" Its traceback ends with {quoted_message(chain[-1])}."
     return (end + where if first is chain[-1] else where + end), frames
 
 
@@ -511,7 +551,7 @@ def _announces(event: LogRecord) -> bool:
     return event.cause.is_wrapper or (is_unknown and event.record.text.rstrip().endswith(":"))
 
 
-def _chain(first: LogRecord, episode: Episode) -> list[LogRecord]:
+def _chain(first: LogRecord, episode: ErrorEpisode) -> list[LogRecord]:
     """Return an exception, those that were raised while handling it, and those that it wraps."""
     chain = [first]
     is_announced = _announces(first)
@@ -533,7 +573,7 @@ def _chain(first: LogRecord, episode: Episode) -> list[LogRecord]:
     return chain
 
 
-def own_words(event: LogRecord) -> str:
+def quoted_message(event: LogRecord) -> str:
     """Return a line's message, without its prefixes, as a quotation."""
     details = event.details
     message = details.error or details.message or event.record.text.strip()
@@ -549,21 +589,21 @@ def own_words(event: LogRecord) -> str:
 
 
 def entry_finding(
-    event: LogRecord, entry: Message, subject: Subject, evidence: Evidence, cascade: str = ""
+    event: LogRecord, entry: KnownMessage, subject: Subject, evidence: Evidence, cascade: str = ""
 ) -> Finding:
     """Return the finding of a line's entry; a general one quotes the line."""
-    quoted = f" Its own words: {own_words(event)}." if entry.is_general else ""
+    quoted = f" Its own words: {quoted_message(event)}." if entry.is_general else ""
     subject |= Subject(nic=event.details.nic, pci=event.details.pci)
     return message_finding(entry, subject, evidence, quoted + cascade)
 
 
 def _by_entry(
     event: LogRecord,
-    entry: Message,
+    entry: KnownMessage,
     subject: Subject,
     evidence: Evidence,
     cascade: str,
-    episode: Episode,
+    episode: ErrorEpisode,
     log: TrainingLog,
     context: Context,
 ) -> Finding:
@@ -577,7 +617,7 @@ def _by_entry(
         entry.is_general and event.details.type in _ERRORS_OF_SAVES
     )
     if is_of_save and _is_in_save(event, episode):
-        why = f"A checkpoint could not be written: {own_words(event)}.{cascade}"
+        why = f"A checkpoint could not be written: {quoted_message(event)}.{cascade}"
         failed = finding("job.snapshot_failed", subject, why, evidence=evidence)
         if _PROGRAM_WRITE_ERROR.search(event.record.text):
             failed = replace(failed, next_steps=(_CHECK_FOLDER,))
@@ -591,7 +631,7 @@ def _lost_node(
     event: LogRecord,
     evidence: Evidence,
     cascade: str,
-    episode: Episode,
+    episode: ErrorEpisode,
     log: TrainingLog,
     context: Context,
 ) -> Finding:
@@ -599,7 +639,7 @@ def _lost_node(
     # names the dead one.
     named = [other for other in episode.of("node_failure") if other.record.node]
     subject = Subject(node=(named[0] if named else event).record.node, job=context.job_name)
-    if "daemon" in event.record.text and not log.figures.has_steps():
+    if "daemon" in event.record.text and not log.metrics.has_steps():
         why = "MPI lost its daemon there. Before any step a firewall does that too." + cascade
         return finding(
             "node.lost",
@@ -644,7 +684,7 @@ def _with_culprit_of_storage(
     found: Finding,
     event: LogRecord,
     cascade: str,
-    episode: Episode,
+    episode: ErrorEpisode,
     log: TrainingLog,
     context: Context,
 ) -> Finding:
@@ -652,7 +692,7 @@ def _with_culprit_of_storage(
     nodes = {
         where
         for other in episode.of("storage_error")
-        if (where := place(other, episode, log, context).node)
+        if (where := subject_of(other, episode, log, context).node)
     }
     if (
         len(nodes) == 1
@@ -695,7 +735,7 @@ def _with_culprit_of_save(found: Finding, event: LogRecord) -> Finding:
     )
 
 
-def _is_in_save(event: LogRecord, episode: Episode) -> bool:
+def _is_in_save(event: LogRecord, episode: ErrorEpisode) -> bool:
     """Return whether an error comes from a save, by its traceback, or from safetensors.
 
     The callers of an error of storage may appear below it, in the traceback of what it caused.
@@ -713,7 +753,7 @@ def _is_in_save(event: LogRecord, episode: Episode) -> bool:
 
 def _nan(
     event: LogRecord,
-    episode: Episode,
+    episode: ErrorEpisode,
     subject: Subject,
     evidence: Evidence,
     context: Context,
@@ -737,7 +777,7 @@ def _nan(
     )
 
 
-def _trailing_error(end: LogRecord, episode: Episode, log: TrainingLog) -> EvidenceLine | None:
+def _trailing_error(end: LogRecord, episode: ErrorEpisode, log: TrainingLog) -> EvidenceLine | None:
     """Return the error that was printed before a rank's exit, where no entry matches it."""
     for event in episode.of("exception", "nccl_error", "teardown"):
         if event.order < end.order and event.details.type not in _LAUNCHER_EXCEPTIONS:
@@ -749,7 +789,7 @@ def _trailing_error(end: LogRecord, episode: Episode, log: TrainingLog) -> Evide
     )
 
 
-def _other_roots(subject: Subject, episode: Episode) -> str:
+def _other_roots(subject: Subject, episode: ErrorEpisode) -> str:
     """Return a sentence on the ranks that the job's other launchers name as their first failure."""
     named = {event.record.rank for event in episode.of("elastic_exit") if event.root_at is not None}
     ranks = sorted(rank for rank in named if rank is not None and rank != subject.rank)

@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Final, cast
 
 from detectors.core.collective_waits import (
+    CollectiveWait,
     Head,
-    Wait,
     find_waits,
     head_of,
     read_records,
@@ -24,7 +24,7 @@ from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
 from detectors.inspect.train_log.causes import outcome_finding, start_finding
 from detectors.inspect.train_log.records import (
-    Episode,
+    ErrorEpisode,
     LogRecord,
     TrainingLog,
     last_lines,
@@ -128,7 +128,7 @@ _CHECK_INTERFACE: Final = (
 _COMPLETED_LESS: Final = "it completed fewer collectives than the others"
 
 
-def find_hang(episode: Episode, log: TrainingLog, context: Context) -> Finding | None:
+def find_hang(episode: ErrorEpisode, log: TrainingLog, context: Context) -> Finding | None:
     """Return the finding about a collective that did not end; None if nothing timed out."""
     waits = episode.of(*_TIMEOUTS)
     reports = episode.of(*(kind for kinds, _ in _REPORTS for kind in kinds))
@@ -165,7 +165,9 @@ def find_hang(episode: Episode, log: TrainingLog, context: Context) -> Finding |
     return replace(blamed, explanation=blamed.explanation + hint)
 
 
-def _collective_waits(waits: list[LogRecord], log: TrainingLog, context: Context) -> list[Wait]:
+def _collective_waits(
+    waits: list[LogRecord], log: TrainingLog, context: Context
+) -> list[CollectiveWait]:
     """Return who waits for whom, by what the ranks' watchdogs print."""
     records: dict[int, dict[str, GroupRecord]] = {}
     for event in waits:
@@ -197,7 +199,9 @@ def _collective_waits(waits: list[LogRecord], log: TrainingLog, context: Context
     silent = sorted(ranks - printed)
     if silent and len(printed) >= len(ranks) * PRINTED_PART_MIN:
         waiting = tuple(sorted(rank for rank in printed if rank is not None))
-        found.append(Wait(group="the job", number=0, op="", waiting=waiting, unknown=tuple(silent)))
+        found.append(
+            CollectiveWait(group="the job", number=0, op="", waiting=waiting, unknown=tuple(silent))
+        )
     return found
 
 
@@ -221,7 +225,7 @@ def _last_phases(suspects: list[int], log: TrainingLog) -> list[LogRecord]:
 
 
 def _suspects(
-    episode: Episode,
+    episode: ErrorEpisode,
     reports: list[LogRecord],
     stuck: list[LogRecord],
     head: Head | None,
@@ -311,7 +315,7 @@ def _no_suspect(
     operations = Counter(event.details.op for event in waits if event.details.op)
     is_first = {event.details.seq for event in waits} - {None} == {
         1
-    } and not log.figures.has_steps()
+    } and not log.metrics.has_steps()
     inside = f" They waited in {operations.most_common(1)[0][0]}." if operations else ""
     name = "first_collective_timed_out" if is_first else "collective_timed_out"
     return outcome_finding(name, context.job_subject, evidence, context, inside + _hint(waits))
@@ -415,7 +419,7 @@ _NEXT: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Complaint:
+class PeerError:
     """One end reports that it cannot reach another.
 
     Unknown ends are None; `remote` may be an address without a known name.
@@ -430,7 +434,7 @@ class Complaint:
     status: int | None
 
 
-def complaints(episode: Episode, log: TrainingLog, context: Context) -> list[Complaint]:
+def complaints(episode: ErrorEpisode, log: TrainingLog, context: Context) -> list[PeerError]:
     """Return all complaints about a peer, with names in place of addresses where they are known."""
     found = []
     for event in episode.of(
@@ -449,7 +453,7 @@ def complaints(episode: Episode, log: TrainingLog, context: Context) -> list[Com
         )
         nic = event.details.nic or _local_nic(event, context)
         found.append(
-            Complaint(
+            PeerError(
                 event,
                 event.record.node,
                 nic,
@@ -484,7 +488,9 @@ def _local_nic(event: LogRecord, context: Context) -> str | None:
     return part.nic if part else None
 
 
-def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) -> list[Finding]:
+def find_recovered_errors(
+    episode: ErrorEpisode, log: TrainingLog, context: Context
+) -> list[Finding]:
     """Return findings about transport errors that the library survived.
 
     The link needs a look, the job no restart.
@@ -499,7 +505,7 @@ def find_recovered_errors(episode: Episode, log: TrainingLog, context: Context) 
     ]
     if not serious:
         return []
-    slower = log.figures.slowdown()
+    slower = log.metrics.slowdown()
     degraded = slower is not None and slower >= SLOWER_RATIO
     subject = _local_endpoint(serious, context)
     speed = (
@@ -557,7 +563,7 @@ def _port_of(nic: str | None, events: list[LogRecord]) -> int | None:
     return next((port for port in named if port is not None), None)
 
 
-def find_network_fault(episode: Episode, log: TrainingLog, context: Context) -> Finding | None:
+def find_network_fault(episode: ErrorEpisode, log: TrainingLog, context: Context) -> Finding | None:
     """Return the fault of the transport; None: no rank reports errors of the transport."""
     lines = complaints(episode, log, context)
     hard = [
@@ -604,14 +610,14 @@ def find_network_fault(episode: Episode, log: TrainingLog, context: Context) -> 
 
 
 def _is_starting(
-    episode: Episode, hard: list[Complaint], log: TrainingLog, context: Context
+    episode: ErrorEpisode, hard: list[PeerError], log: TrainingLog, context: Context
 ) -> bool:
     """Return whether connections failed that never worked, as they do with wrong settings.
 
     Complaints of several machines about one other do show a part.
     """
     if (
-        log.figures.has_steps()
+        log.metrics.has_steps()
         or len({complaint.local for complaint in hard}) > 2
         or context.inventory
     ):
@@ -620,17 +626,17 @@ def _is_starting(
     return is_connecting or bool(episode.of("connecting_frame"))
 
 
-def _can_blame(lines: list[Complaint], log: TrainingLog, context: Context) -> bool:
+def _can_blame(lines: list[PeerError], log: TrainingLog, context: Context) -> bool:
     """Return whether complaints show more than a job with wrong settings would.
 
     They do after a step, at a site that the context describes, and about more than two paths.
     """
     is_known_site = bool(context.ranks or context.inventory or context.addresses)
     paths = {(complaint.local, complaint.remote) for complaint in lines}
-    return log.figures.has_steps() or is_known_site or len(paths) > 2
+    return log.metrics.has_steps() or is_known_site or len(paths) > 2
 
 
-def _never_worked(broken: Finding, lines: list[Complaint], context: Context) -> Finding:
+def _never_worked(broken: Finding, lines: list[PeerError], context: Context) -> Finding:
     """Blame no part for a path that no line shows at work: wrong settings look the same."""
     peers = ", ".join(sorted({complaint.remote for complaint in lines if complaint.remote}))
     name = "rdma_path_never_worked"
@@ -650,7 +656,7 @@ def _never_worked(broken: Finding, lines: list[Complaint], context: Context) -> 
     return replace(found, fault=broken.fault, layers=broken.layers)
 
 
-def _refused_memory(lines: list[Complaint], context: Context) -> Finding:
+def _refused_memory(lines: list[PeerError], context: Context) -> Finding:
     status = IB_STATUS[LOCAL_PROTECTION]
     return finding(
         "job.rank_exit",
@@ -666,7 +672,7 @@ def _refused_memory(lines: list[Complaint], context: Context) -> Finding:
     )
 
 
-def _code_bug(lines: list[Complaint], context: Context) -> Finding:
+def _code_bug(lines: list[PeerError], context: Context) -> Finding:
     status = IB_STATUS[lines[0].status or 0]
     return finding(
         "job.app_error",
@@ -683,7 +689,7 @@ def _code_bug(lines: list[Complaint], context: Context) -> Finding:
     )
 
 
-def _by_counting(hard: list[Complaint], events: list[LogRecord], context: Context) -> Finding:
+def _by_counting(hard: list[PeerError], events: list[LogRecord], context: Context) -> Finding:
     """Return the finding about the end that most complaints share.
 
     The event of a port decides before all counting.
@@ -764,7 +770,7 @@ def _nic(
 
 
 def _blamed_peer(
-    peer: str, lines: list[Complaint], evidence: Sequence[EvidenceLine], context: Context
+    peer: str, lines: list[PeerError], evidence: Sequence[EvidenceLine], context: Context
 ) -> Finding:
     """Return the finding about one node that many complain about.
 
@@ -807,7 +813,7 @@ def _stalled_peer(peer: str, evidence: Sequence[EvidenceLine], context: Context)
     )
 
 
-def _common_leaf(hard: list[Complaint], context: Context) -> str | None:
+def _common_leaf(hard: list[PeerError], context: Context) -> str | None:
     """Return the leaf switch that all complaining devices share.
 
     They are on several nodes, and the site has other leaves.
@@ -826,7 +832,7 @@ def _common_leaf(hard: list[Complaint], context: Context) -> str | None:
     )
 
 
-def _most_reported(lines: list[Complaint]) -> str | None:
+def _most_reported(lines: list[PeerError]) -> str | None:
     """Return the end that most complaints share; an unnamed complainer is its own machine."""
     return most_reported(
         (complaint.local or "(this machine)", complaint.remote)
@@ -835,7 +841,7 @@ def _most_reported(lines: list[Complaint]) -> str | None:
     )
 
 
-def _lost_peer(lines: list[Complaint], log: TrainingLog, context: Context) -> Finding | None:
+def _lost_peer(lines: list[PeerError], log: TrainingLog, context: Context) -> Finding | None:
     """Return the finding about connections that were closed: the peer is dead.
 
     Survivors that give up look dead too, so the earliest line decides where the complaints do not.
@@ -847,7 +853,7 @@ def _lost_peer(lines: list[Complaint], log: TrainingLog, context: Context) -> Fi
     if not closed:
         return None
     # A rank that cannot connect closes its other connections, and their peers report that.
-    if _was_never_open(closed[0]) and not log.figures.has_steps():
+    if _was_never_open(closed[0]) and not log.metrics.has_steps():
         subject = Subject(job=context.job_name, node=closed[0].local)
         evidence = [complaint.record.evidence() for complaint in closed]
         return start_finding(closed[0].record, subject, evidence, context)
@@ -874,12 +880,12 @@ def _lost_peer(lines: list[Complaint], log: TrainingLog, context: Context) -> Fi
         repair="investigate",
         next_steps=(
             f"Read the log and the kernel log of {peer}: it failed first.",
-            *(() if log.figures.has_steps() else (_CHECK_INTERFACE,)),
+            *(() if log.metrics.has_steps() else (_CHECK_INTERFACE,)),
         ),
     )
 
 
-def _was_never_open(line: Complaint) -> bool:
+def _was_never_open(line: PeerError) -> bool:
     """Return whether a connection failed at its start. Some NCCLs see that at the first read."""
     return line.record.kind == "peer_connect" or "Connection refused" in line.record.record.text
 

@@ -16,7 +16,9 @@ from detectors.inspect.context import Context
 from detectors.inspect.findings import MACHINE_PARTS, Finding, FirstFailure, finding
 from detectors.inspect.train_log.causes import (
     LATE_SECONDS,
+    CauseStrength,
     cause_finding,
+    cause_strength,
     entry_finding,
     exit_code,
     first_cause,
@@ -25,10 +27,9 @@ from detectors.inspect.train_log.causes import (
     is_crash,
     is_root,
     outcome_finding,
-    own_words,
-    place,
+    quoted_message,
     start_finding,
-    tier,
+    subject_of,
 )
 from detectors.inspect.train_log.collectives import (
     NETWORK_KINDS,
@@ -42,7 +43,7 @@ from detectors.inspect.train_log.planned_stops import find_planned_stop
 from detectors.inspect.train_log.rank_comparison import compare_ranks
 from detectors.inspect.train_log.records import (
     EXITS,
-    Episode,
+    ErrorEpisode,
     LogRecord,
     TrainingLog,
 )
@@ -84,7 +85,7 @@ _ASK_NCCL: Final = "Run the job with NCCL_DEBUG=INFO, so that NCCL prints its re
 
 
 def explain_episode(
-    episode: Episode, log: TrainingLog, context: Context, host_faults: list[Finding]
+    episode: ErrorEpisode, log: TrainingLog, context: Context, host_faults: list[Finding]
 ) -> list[Finding]:
     """Return a finding for each independent cause of an episode.
 
@@ -104,13 +105,13 @@ def explain_episode(
 
 
 def _analyze_episode(
-    episode: Episode,
+    episode: ErrorEpisode,
     trouble: list[LogRecord],
     log: TrainingLog,
     context: Context,
     host: list[Finding],
 ) -> Finding | None:
-    causes = [event for event in trouble if tier(event) > 0]
+    causes = [event for event in trouble if cause_strength(event) > CauseStrength.CONSEQUENCE]
     if planned := find_planned_stop(episode, causes, trouble, log, context):
         unsaved = [event for event in causes if is_failed_save(event)]
         return cause_finding(first_cause(unsaved), episode, log, context) if unsaved else planned
@@ -137,7 +138,7 @@ def _is_of_a_line(found: Finding, context: Context) -> bool:
 
 
 def _by_setup(
-    found: Finding | None, episode: Episode, log: TrainingLog, context: Context
+    found: Finding | None, episode: ErrorEpisode, log: TrainingLog, context: Context
 ) -> Finding | None:
     """Return what a message means before any step, unless the log shows a cause or a part."""
     entries = [
@@ -145,7 +146,7 @@ def _by_setup(
         for event in episode.records
         if (entry := event.record.entry) is not None and entry.before_steps
     ]
-    if not entries or log.figures.has_steps():
+    if not entries or log.metrics.has_steps():
         return None
     if found is not None and not found.is_vague:
         is_open = found.culprit == "none" and found.fault != "job.hang"
@@ -156,7 +157,7 @@ def _by_setup(
     if found is not None and _is_own_failure(found) and is_before(_first(found, episode), logged):
         return None  # the others wait in vain for a rank that has failed
     lines = [other.evidence() for other, same in entries if same is entry]
-    return entry_finding(logged, entry, place(logged, episode, log, context), lines)
+    return entry_finding(logged, entry, subject_of(logged, episode, log, context), lines)
 
 
 def _is_own_failure(found: Finding) -> bool:
@@ -167,7 +168,7 @@ def _is_own_failure(found: Finding) -> bool:
     return is_own and bool(found.data.message)
 
 
-def _with_reason(found: Finding, episode: Episode, context: Context) -> Finding:
+def _with_reason(found: Finding, episode: ErrorEpisode, context: Context) -> Finding:
     """Put NCCL's own reason first, where no entry matches it and the finding names no cause."""
     has_entry = _is_of_a_line(found, context)
     if not (found.is_vague or (found.fault == "job.start_failed" and not has_entry)):
@@ -187,14 +188,14 @@ def _with_reason(found: Finding, episode: Episode, context: Context) -> Finding:
     is_wrapper = first.kind == "exception" and "NCCL error" in first.record.text
     evidence = tuple(dict.fromkeys((reason.evidence(), *found.evidence)))
     if has_entry and not is_wrapper:
-        explanation = f"{found.explanation} Before that, NCCL warned: {own_words(reason)}."
+        explanation = f"{found.explanation} Before that, NCCL warned: {quoted_message(reason)}."
         is_earlier = is_before(reason, first)
         return replace(found, explanation=explanation, evidence=evidence) if is_earlier else found
     headline = "NCCL gives a reason that Outrider does not know"
     unknown = finding(
         found.fault if is_wrapper or found.fault == "job.start_failed" else "job.rank_exit",
         found.subject,
-        f"{headline}. Its own words: {own_words(reason)}.",
+        f"{headline}. Its own words: {quoted_message(reason)}.",
         evidence=evidence,
         culprit="none",
         response="page",
@@ -206,7 +207,7 @@ def _with_reason(found: Finding, episode: Episode, context: Context) -> Finding:
     return replace(unknown, headline=headline)
 
 
-def _first_warnings(episode: Episode) -> list[LogRecord]:
+def _first_warnings(episode: ErrorEpisode) -> list[LogRecord]:
     """Return NCCL's unknown warnings, except those after a known failure of their process."""
     failed = set()
     first = []
@@ -219,14 +220,14 @@ def _first_warnings(episode: Episode) -> list[LogRecord]:
     return first
 
 
-def _first(found: Finding, episode: Episode) -> LogRecord:
+def _first(found: Finding, episode: ErrorEpisode) -> LogRecord:
     """Return the record that a finding quotes first."""
     quoted = (event for event in episode.records if event.evidence() in found.evidence[:1])
     return next(quoted, episode.records[0])
 
 
 def _by_cause(
-    found: Finding, episode: Episode, log: TrainingLog, context: Context
+    found: Finding, episode: ErrorEpisode, log: TrainingLog, context: Context
 ) -> list[Finding]:
     """Split the finding about an episode in which ranks failed for independent reasons.
 
@@ -240,7 +241,7 @@ def _by_cause(
     groups: dict[tuple[str, str | None], list[LogRecord]] = defaultdict(list)
     for event in firsts.values():
         if kind := independent_error(event):
-            node = place(event, episode, log, context).node if kind == "ecc" else None
+            node = subject_of(event, episode, log, context).node if kind == "ecc" else None
             groups[kind, node].append(event)
     causes = [first_cause(group) for group in groups.values()]
     main = next((event for event in causes if event.evidence() in found.evidence[:1]), None)
@@ -259,7 +260,7 @@ def _by_cause(
 
 
 def _survived(
-    episode: Episode, trouble: list[LogRecord], log: TrainingLog, context: Context
+    episode: ErrorEpisode, trouble: list[LogRecord], log: TrainingLog, context: Context
 ) -> Finding | None:
     """Return findings about trouble after which the job continued.
 
@@ -268,7 +269,7 @@ def _survived(
     network = find_recovered_errors(episode, log, context)
     if network:
         return network[0]
-    causes = [event for event in trouble if tier(event) > 1]
+    causes = [event for event in trouble if cause_strength(event) > CauseStrength.OWN_EXIT]
     if not causes:
         return None
     cause = cause_finding(first_cause(causes), episode, log, context)
@@ -297,7 +298,7 @@ def _survived(
 
 
 def _find_fatal_cause(
-    episode: Episode,
+    episode: ErrorEpisode,
     trouble: list[LogRecord],
     causes: list[LogRecord],
     log: TrainingLog,
@@ -308,8 +309,12 @@ def _find_fatal_cause(
     First a cause that a rank names, then a collective that one rank missed, then the transport.
     """
     waits = [event for event in trouble if event.kind in _WAITS]
-    sure = [event for event in causes if tier(event) == 2]
-    strong = [event for event in causes if tier(event) == 2 or is_crash(event)]
+    sure = [event for event in causes if cause_strength(event) == CauseStrength.NAMES_CAUSE]
+    strong = [
+        event
+        for event in causes
+        if cause_strength(event) == CauseStrength.NAMES_CAUSE or is_crash(event)
+    ]
     roots = [event for event in strong if is_root(event, waits, episode, log, context)]
     network = [event for event in trouble if event.kind in _HARD_NETWORK]
     if roots:
@@ -357,7 +362,7 @@ def _find_fatal_cause(
     return _stall(episode, log, context) or _teardown_only(episode, trouble, log, context)
 
 
-def _runtime_error(episode: Episode) -> str:
+def _runtime_error(episode: ErrorEpisode) -> str:
     """Return the outcome for an `unhandled cuda error`; RCCL uses these words for HIP, too."""
     nccl_events = episode.of("nccl_error", "nccl_warn")
     return (
@@ -372,7 +377,7 @@ def _is_unordered(event: LogRecord, other: LogRecord) -> bool:
     return event.file != other.file and None in (event.stamp, other.stamp)
 
 
-def _failed_setup(episode: Episode, log: TrainingLog, context: Context) -> Finding | None:
+def _failed_setup(episode: ErrorEpisode, log: TrainingLog, context: Context) -> Finding | None:
     """Find a job without any step whose transport could not be set up, or was used wrongly."""
     for event in episode.of("nccl_error"):
         if str(event.details.code).startswith("Invalid"):
@@ -390,32 +395,32 @@ def _failed_setup(episode: Episode, log: TrainingLog, context: Context) -> Findi
         failed += [
             event for event in episode.of("nccl_error") if _is_internal_of_setup(event, episode)
         ]
-    if not failed or log.figures.has_steps():
+    if not failed or log.metrics.has_steps():
         return None
     evidence = [event.evidence() for event in failed[:8]]
     of_nccl = episode.of("nccl_error")
     if failed[0].kind == "nccl_error" or (of_nccl and failed[0].kind == "exception"):
-        quote = f" Its own words: {own_words(of_nccl[0])}."
+        quote = f" Its own words: {quoted_message(of_nccl[0])}."
         is_of_cuda = of_nccl[0].details.code in _CUDA_FAILURE_CODES
         name = _runtime_error(episode) if is_of_cuda else "nccl_failed_without_reason"
         return outcome_finding(name, context.job_subject, evidence, context, quote)
     return start_finding(failed[0], context.job_subject, evidence, context)
 
 
-def _is_internal_of_setup(event: LogRecord, episode: Episode) -> bool:
+def _is_internal_of_setup(event: LogRecord, episode: ErrorEpisode) -> bool:
     """Return whether NCCL has met an internal error, and gives no reason such as a lost peer."""
     is_of_test = "NCCL failure " in event.record.text
     return event.details.code == "internal" and (is_of_test or not episode.of("nccl_warn"))
 
 
 def _is_blamed(
-    cause: LogRecord, first: LogRecord, episode: Episode, log: TrainingLog, context: Context
+    cause: LogRecord, first: LogRecord, episode: ErrorEpisode, log: TrainingLog, context: Context
 ) -> bool:
     """Return whether a cause is on the node that the others complain about.
 
     It was only printed late.
     """
-    where = place(cause, episode, log, context).node
+    where = subject_of(cause, episode, log, context).node
     if where is None or (
         cause.stamp is not None
         and first.stamp is not None
@@ -426,7 +431,7 @@ def _is_blamed(
     return bool(named) and sum(complaint.remote == where for complaint in named) * 2 > len(named)
 
 
-def _stall(episode: Episode, log: TrainingLog, context: Context) -> Finding | None:
+def _stall(episode: ErrorEpisode, log: TrainingLog, context: Context) -> Finding | None:
     """Find data loaders that keep the job waiting, if there is no other fault."""
     stalls = episode.of("loader_stall")
     if not stalls or max(event.details.seconds or 0.0 for event in stalls) < STALL_SECONDS:
@@ -447,7 +452,7 @@ def _stall(episode: Episode, log: TrainingLog, context: Context) -> Finding | No
 
 
 def _teardown_only(
-    episode: Episode, trouble: list[LogRecord], log: TrainingLog, context: Context
+    episode: ErrorEpisode, trouble: list[LogRecord], log: TrainingLog, context: Context
 ) -> Finding | None:
     """Analyze a log that has only consequences."""
     fatal = [
@@ -489,7 +494,9 @@ def _teardown_only(
     elif first.kind == "teardown" or _PEER_FAILURE_PATTERN.search(first.record.text):
         why += "."
     else:
-        why = f"The job broke down, and no known line says why. First error: {own_words(first)}."
+        why = (
+            f"The job broke down, and no known line says why. First error: {quoted_message(first)}."
+        )
     return finding(
         "job.rank_exit",
         subject,

@@ -8,7 +8,7 @@ import math
 import re
 from typing import Final, NamedTuple
 
-from detectors.core.loss_course import HEALING_SHARE, LASTING_RISE
+from detectors.core.loss_trend import HEALING_SHARE, LASTING_RISE
 from outrider.parsers.text.rules import Record
 
 #: An evaluation has followed a rise if it rose by this part of the training loss's relative rise.
@@ -31,26 +31,26 @@ _STALE_LOSS_PATTERN: Final = re.compile(r"best|lowest|(?<![a-z])m(?:in|ax)(?![a-
 _NO_LETTERS: Final = re.compile(r"[^a-z]+")
 
 
-class Result(NamedTuple):
+class EvaluationResult(NamedTuple):
     """The loss of an evaluation, and the letters of its line, which tell data sets apart."""
 
     kind: str
     loss: float
 
 
-def read_result(record: Record) -> Result | None:
+def read_result(record: Record) -> EvaluationResult | None:
     """Return the loss that a line, which is no step of the training, reports of an evaluation."""
     words = record.text.lower()
-    loss = record.step.figures.loss if record.step else None
+    loss = record.step.metrics.loss if record.step else None
     if match := _LOSS.search(words):
         words = words[: match.start(1)]
         loss = float(match[1])
     if type(loss) is not float or _STALE_LOSS_PATTERN.search(words):
         return None
-    return Result(_NO_LETTERS.sub("", words), loss)
+    return EvaluationResult(_NO_LETTERS.sub("", words), loss)
 
 
-def read_accuracy(record: Record) -> Result | None:
+def read_accuracy(record: Record) -> EvaluationResult | None:
     """Return an evaluation's share of wrong answers as its loss.
 
     That of a model which may only guess is infinite: it does not show that a rise did no harm.
@@ -61,7 +61,7 @@ def read_accuracy(record: Record) -> Result | None:
         return None
     share = float(match[1]) / (100 if match[2] or float(match[1]) > 1 else 1)
     kind = _NO_LETTERS.sub("", words[: match.start(1)])
-    return Result(kind, 1 - share if share > ACCURACY_MIN else math.inf)
+    return EvaluationResult(kind, 1 - share if share > ACCURACY_MIN else math.inf)
 
 
 class _Evaluation(NamedTuple):
@@ -77,7 +77,7 @@ class Evaluations:
     def __init__(self) -> None:
         self._kinds: dict[str, tuple[_Evaluation, _Evaluation]] = {}
 
-    def add(self, result: Result, level: float) -> None:
+    def add(self, result: EvaluationResult, level: float) -> None:
         """Add an evaluation that was made while the training loss was at `level`."""
         kind, loss = result
         if level <= 0 or loss <= 0:
@@ -88,7 +88,7 @@ class Evaluations:
         elif len(self._kinds) < KINDS_MAX:
             self._kinds[kind] = (new, new)
 
-    def have_followed(self, level: float) -> bool:
+    def has_risen_with_loss(self, level: float) -> bool:
         """Return whether one of them has followed the training loss up to `level`."""
         return any(
             not after.loss / before.loss - 1
@@ -100,10 +100,10 @@ class Evaluations:
         """Return whether the newest accuracy of one of them is no better than a guess may be."""
         return any(math.isinf(after.loss) for _, after in self._kinds.values())
 
-    def without_harm(self, level: float) -> str:
+    def why_rise_is_harmless(self, level: float) -> str:
         """Return a sentence if they did not follow the training loss up to `level`; else empty."""
         pairs = self._around_rise(level)
-        if not pairs or self.have_followed(level):
+        if not pairs or self.has_risen_with_loss(level):
             return ""
         before, after = pairs[-1]
         return (

@@ -50,17 +50,17 @@ def _with_stack(found: Finding, death: EvidenceLine, source: Source, log: Traini
     near = range(first, death.line + _STACK_LINES_MAX)
     lines = [text[:LINE_CHARS_MAX] for number, text in source.last_lines() if number in near]
     stack = first_crash_stack(reversed(lines))
-    if stack is None or not stack.place:
+    if stack is None or not stack.location:
         return found
     subject = found.subject
     if stack.host and stack.host != subject.node:
         rank = None if subject.node else subject.rank  # a rank of another node is not this one
         subject = Subject(job=subject.job, node=stack.host, rank=rank)
-    step = f"Begin with {stack.place}: check its build and its settings, and what it is given."
+    step = f"Begin with {stack.location}: check its build and its settings, and what it is given."
     return replace(
         found,
         subject=subject,
-        explanation=f"{found.explanation} Its stack ends in {stack.place}.",
+        explanation=f"{found.explanation} Its stack ends in {stack.location}.",
         next_steps=(step, *found.next_steps),
         failure=replace(found.failure, frames=tuple(stack.frames)),
     )

@@ -28,8 +28,8 @@ def where_raised(frames: Sequence[TracebackFrame]) -> str:
         return ""
     last = frames[0]
     own = next((frame for frame in frames if frame.is_own), last)
-    called = "" if own is last else f", called from {own.place}"
-    sentence = f" It was raised in {last.place}{called}."
+    called = "" if own is last else f", called from {own.location}"
+    sentence = f" It was raised in {last.location}{called}."
     if last.code and not last.code.startswith("raise "):  # that only repeats the message
         sentence += f" The line that failed is `{last.code}`."
     if own is not last and own.code:
@@ -46,7 +46,7 @@ def exception_of(frame: TracebackFrame) -> str | None:
     return None
 
 
-def own_advice(message: str) -> tuple[str, ...]:
+def advice_in_message(message: str) -> tuple[str, ...]:
     """Return the sentence in which an exception explains how to avoid it, as a quotation."""
     found = _INSTRUCTION.search(message)
     return (f'Follow the message itself: "{found["said"].strip()}"',) if found else ()
@@ -66,7 +66,7 @@ def advice_on_packages(frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
             f"It was raised in the package {package}, which {caller.package} called: check that "
             f"their versions fit each other.",
         )
-    passed = f"what {caller.place} passes to it" if caller else "what it is given"
+    passed = f"what {caller.location} passes to it" if caller else "what it is given"
     return (
         f"It was raised in the package {package}: check {passed}, and that {package} has the "
         "version that the program was written for.",

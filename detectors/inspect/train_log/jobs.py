@@ -14,7 +14,7 @@ from pathlib import PurePath
 from typing import Final, NamedTuple
 
 from detectors.inspect.input.sources import Source
-from detectors.inspect.input.spool import Spool
+from detectors.inspect.input.spool import InputSpool
 from detectors.inspect.train_log.attempts import LogOutline, outline_log
 
 #: torchrun's `RUN/attempt_0/5/stderr.log`.
@@ -34,7 +34,7 @@ _PROCESS_IN_NAME: Final = re.compile(r"(?:rank|node|worker|host|task)[-_.]?\d+|s
 _APART_SECONDS: Final = 27 * 3600.0
 
 
-class Attempt(NamedTuple):
+class AttemptLog(NamedTuple):
     """The lines of one start of a job, and its name for a reader, such as `attempt 2`."""
 
     name: str
@@ -45,7 +45,7 @@ class JobLogs(NamedTuple):
     """The attempts of one job, the earliest first. Its name is its id, or one of its files."""
 
     name: str
-    attempts: list[Attempt]
+    attempts: list[AttemptLog]
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ class _File:
     attempt: int | None
 
 
-def split_jobs(sources: Sequence[Source], spool: Spool) -> list[JobLogs]:
+def split_jobs(sources: Sequence[Source], spool: InputSpool) -> list[JobLogs]:
     """Return the jobs that some logs are of, in the order of their first files."""
     files = [_describe(outline_log(source, spool)) for source in sources]
     has_several_ids = len({file.job_id for file in files} - {None}) > 1
@@ -128,7 +128,7 @@ def _have_a_gap(outlines: list[LogOutline]) -> bool:
     return False
 
 
-def _attempts(files: list[_File]) -> list[Attempt]:
+def _attempts(files: list[_File]) -> list[AttemptLog]:
     """Return a job's attempts. Each file's last part, without other evidence, is of the newest."""
     numbers = sorted({file.attempt for file in files if file.attempt is not None}, reverse=True)
     ages = {number: age for age, number in enumerate(numbers)}
@@ -139,4 +139,4 @@ def _attempts(files: list[_File]) -> list[Attempt]:
             by_age[age].append(part)
     count = len(by_age)
     names = numbers if len(numbers) == count else range(count, 0, -1)
-    return [Attempt(f"attempt {names[age]}", by_age[age]) for age in reversed(range(count))]
+    return [AttemptLog(f"attempt {names[age]}", by_age[age]) for age in reversed(range(count))]

@@ -7,14 +7,14 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from detectors.inspect.train_log.records import Episode, LogRecord, TrainingLog
+from detectors.inspect.train_log.records import ErrorEpisode, LogRecord, TrainingLog
 
 _FULL_BAR: Final = re.compile(r"\b100%\|")
 _RAISED: Final = ("exception", "cuda_oom", "cuda_error")
 _CHAIN_LINES_MAX: Final = 100
 
 
-def later_error(chain: Sequence[LogRecord], episode: Episode) -> LogRecord | None:
+def later_error(chain: Sequence[LogRecord], episode: ErrorEpisode) -> LogRecord | None:
     """Return the last other known error below a chain of the program's exceptions, or None."""
     first = chain[0]
     if first.kind != "exception" or not all(map(_is_of_program, chain)):
@@ -31,10 +31,10 @@ def later_error(chain: Sequence[LogRecord], episode: Episode) -> LogRecord | Non
         and event.cause.name not in seen
         and not (event.cause.is_wrapper or event.cause.fault == "job.rank_exit")
     ]
-    return max(later, key=lambda event: (event.is_of_a_part, event.line), default=None)
+    return max(later, key=lambda event: (event.names_hardware, event.line), default=None)
 
 
-def uncaught_error(first: LogRecord, episode: Episode, log: TrainingLog) -> LogRecord | None:
+def uncaught_error(first: LogRecord, episode: ErrorEpisode, log: TrainingLog) -> LogRecord | None:
     """Return the error that counts in place of a program's first exception, or None.
 
     That is an error of a device, or the one that ended a rank if the job had worked on. PyTorch
@@ -60,7 +60,7 @@ def uncaught_error(first: LogRecord, episode: Episode, log: TrainingLog) -> LogR
     return last if has_worked else None
 
 
-def _later_device_error(first: LogRecord, episode: Episode) -> LogRecord | None:
+def _later_device_error(first: LogRecord, episode: ErrorEpisode) -> LogRecord | None:
     """Return a later error of a disk or a GPU that a program's exception cannot have caused.
 
     Only the rank's own GPU counts: the kernels of other ranks fail when their peer's memory goes.
@@ -80,7 +80,7 @@ def _later_device_error(first: LogRecord, episode: Episode) -> LogRecord | None:
     return None
 
 
-def _is_chained(first: LogRecord, later: LogRecord, episode: Episode) -> bool:
+def _is_chained(first: LogRecord, later: LogRecord, episode: ErrorEpisode) -> bool:
     """Return whether an exception was raised while an earlier one was handled."""
     is_near = later.line - first.line <= _CHAIN_LINES_MAX
     return is_near and any(

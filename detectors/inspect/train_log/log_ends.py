@@ -11,7 +11,7 @@ from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unknown_lines import unknown_of_job
 from detectors.inspect.train_log.causes import SIGNAL_OUTCOMES, outcome_finding
 from detectors.inspect.train_log.first_failure import work_back
-from detectors.inspect.train_log.loss_regressions import End
+from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.planned_stops import PLANS, hangup_finding
 from detectors.inspect.train_log.records import LogRecord, TrainingLog
 from outrider.parsers.text.prefixes import origin, visible_text
@@ -78,7 +78,7 @@ def _last_signal(source: Source, log: TrainingLog) -> tuple[Signals, EvidenceLin
 def find_silent_exit(log: TrainingLog, context: Context) -> list[Finding]:
     """Return the finding of a log that shows only the clean-up after an early end."""
     source = log.sources[0]
-    if log.end() is End.REACHED or source.unread.job.count or log.unread:
+    if log.end() is RunEnding.REACHED or source.unread.job.count or log.unread:
         return []
     if line := _stop_by_launcher(log):
         why = "The launcher has stopped the ranks, and this log does not say why."

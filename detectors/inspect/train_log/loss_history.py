@@ -8,10 +8,10 @@ from msgspec import UNSET
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
 from detectors.inspect.input.sources import Source
-from detectors.inspect.train_log.figures import Figures
-from detectors.inspect.train_log.loss_regressions import End
+from detectors.inspect.train_log.loss_regressions import RunEnding
+from detectors.inspect.train_log.step_metrics import LogStepMetrics
 from outrider.errors import InputError
-from outrider.parsers.text.rules import Record, Step
+from outrider.parsers.text.rules import Record, StepLine
 from outrider.parsers.training.loss_history import (
     HISTORY_BYTES_MAX,
     Point,
@@ -37,7 +37,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
             errors.append(error)
             continue
         source.is_understood = True
-        end = End.REACHED if is_finished(content) else End.UNKNOWN
+        end = RunEnding.REACHED if is_finished(content) else RunEnding.UNKNOWN
         for name, points in runs.items():
             found += _judge(name, points, end, source, context)
     if len(errors) == len(sources):
@@ -48,9 +48,9 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
 
 
 def _judge(
-    name: str, points: list[Point], end: End, source: Source, context: Context
+    name: str, points: list[Point], end: RunEnding, source: Source, context: Context
 ) -> list[Finding]:
-    metrics = Figures(context, "history")
+    metrics = LogStepMetrics(context, "history")
     for point in points:
         metrics.step(_record(point), point.line, source.file)
     prefix = f"Run {name}: " if name else ""
@@ -69,5 +69,5 @@ def _record(point: Point) -> Record:
     text = f"step {point.step}: {point.name} {point.loss:.6g}"
     if point.grad_norm is not None:
         text += f", gradient norm {point.grad_norm:.4g}"
-    step = Step(number=point.step, figures=payload)
+    step = StepLine(number=point.step, metrics=payload)
     return Record(kind="step", text=text, step=step)

@@ -12,7 +12,7 @@ from enum import Enum, auto
 from statistics import median
 from typing import Final
 
-from detectors.core.loss_course import LASTING_RISE
+from detectors.core.loss_trend import LASTING_RISE
 from detectors.inspect.findings import Finding
 
 #: Losses whose median is a level.
@@ -35,7 +35,7 @@ _COMPARE_SNAPSHOTS_ADVICE: Final = (
 _RUN_CONTINUED_TEXT: Final = "The run went on to its last step"
 
 
-class End(Enum):
+class RunEnding(Enum):
     """What a file shows of its run's end. `UNKNOWN`: neither a failure nor steps left to make."""
 
     NOT_REACHED = auto()
@@ -87,7 +87,7 @@ class Levels:
         held, count = self._held
         return count >= LONG_RUN_LEVELS and last - held <= LASTING_RISE * abs(held)
 
-    def keeps_most(self, last: float) -> bool:
+    def keeps_most_progress(self, last: float) -> bool:
         """Return whether a loss that ends at the level `last` has kept most of its fall."""
         return last - self.best < LOST_SHARE_MAX * (self.first - self.best)
 
@@ -126,12 +126,14 @@ def as_usual(found: Finding, levels: Levels, last: float) -> Finding | None:
     return None
 
 
-def in_hindsight(found: Finding, end: End) -> Finding:
+def in_hindsight(found: Finding, end: RunEnding) -> Finding:
     """Make a note of what has healed, and of a trend, where nothing is left to watch."""
-    if found.response != "watch" or found.prevents_healthy_verdict or end is End.NOT_REACHED:
+    if found.response != "watch" or found.prevents_healthy_verdict or end is RunEnding.NOT_REACHED:
         return found
     is_healed = found.state == "resolved" and found.fault in ("job.loss_spike", "job.loss_stagnant")
-    if end is End.REACHED and (is_healed or found.fault in ("job.loss_stagnant", "job.straggler")):
+    if end is RunEnding.REACHED and (
+        is_healed or found.fault in ("job.loss_stagnant", "job.straggler")
+    ):
         return replace(
             found, response="ignore", explanation=f"{found.explanation} {_RUN_CONTINUED_TEXT}."
         )
@@ -145,7 +147,7 @@ def at_the_end(found: Finding, levels: Levels, last: float) -> Finding:
     """
     is_rise = found.fault == "job.loss_spike"
     has_paged = found.response == "page"
-    if not levels.keeps_most(last):
+    if not levels.keeps_most_progress(last):
         why = f"{found.explanation} {_RUN_CONTINUED_TEXT}, but its last weights may be of no use."
         steps = (_COMPARE_SNAPSHOTS_ADVICE, *found.next_steps) if is_rise else found.next_steps
     else:

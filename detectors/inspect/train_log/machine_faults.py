@@ -11,13 +11,13 @@ from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.kernel.embedded_lines import AS_KERNEL, KernelLines
 from detectors.inspect.train_log.causes import (
     is_crash,
-    place,
+    subject_of,
 )
 from detectors.inspect.train_log.collectives import (
     find_hang,
 )
 from detectors.inspect.train_log.records import (
-    Episode,
+    ErrorEpisode,
     TrainingLog,
 )
 from detectors.inspect.train_log.trouble import (
@@ -74,7 +74,7 @@ def is_tool_report(found: Finding) -> bool:
 
 
 def with_victims(
-    broken: Finding, episodes: list[Episode], log: TrainingLog, context: Context
+    broken: Finding, episodes: list[ErrorEpisode], log: TrainingLog, context: Context
 ) -> Finding:
     """Add what the ranks print to the kernel's finding that explains it.
 
@@ -96,7 +96,7 @@ def with_victims(
 
 
 def _rank_hit(
-    broken: Finding, episodes: list[Episode], log: TrainingLog, context: Context
+    broken: Finding, episodes: list[ErrorEpisode], log: TrainingLog, context: Context
 ) -> int | None:
     """Return the rank that a broken part hit.
 
@@ -111,7 +111,7 @@ def _rank_hit(
         if not hit and broken.fault == "job.app_error" and len(crashed) == 1:
             hit = crashed  # the kernel names the thread that crashed, the launcher its process
         for logged in hit:
-            rank = place(logged, episode, log, context).rank
+            rank = subject_of(logged, episode, log, context).rank
             if rank is None and logged.record.local_rank is not None:
                 rank = context.rank_at(node, logged.record.local_rank)
             if rank is not None:

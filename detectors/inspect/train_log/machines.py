@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from detectors.inspect.machine_labels import MachineLabels, listed
+from detectors.inspect.input.machine_labels import MachineLabels, listed
 from outrider.parsers.text.rules import Record
 
 #: Kinds of records that may report a fault of the machine that printed them.

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from detectors.inspect.answer import Batch, JobOutcome, Verdict
-from detectors.inspect.bugs import analyze_despite_bugs
+from detectors.inspect.answer import FileBatch, FilesVerdict, JobOutcome
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
 from detectors.inspect.input.sources import Progress
-from detectors.inspect.ranking import as_fixed_since, is_program_error, report
+from detectors.inspect.internal_errors import analyze_despite_bugs
+from detectors.inspect.ranking import as_already_fixed, is_program_error, report
 from detectors.inspect.train_log.analysis import JobAnalyzer
 from detectors.inspect.train_log.jobs import JobLogs
 from detectors.inspect.verdict import judge
@@ -20,7 +20,7 @@ _REPETITIONS_NAMED: Final = 5
 
 def judge_job(
     job: JobLogs,
-    beside: Sequence[Batch],
+    beside: Sequence[FileBatch],
     context: Context,
     progress: Progress,
     *,
@@ -37,7 +37,7 @@ def judge_job(
         for source in attempt.sources:
             source.on_progress(progress)
         analyzed = analyze_despite_bugs(analyzer, "train_log", attempt.sources, context)
-        batches.append(Batch("train_log", attempt.sources, *analyzed))
+        batches.append(FileBatch("train_log", attempt.sources, *analyzed))
     newest = judge([*beside, batches[-1]], context, is_kind_guessed=is_kind_guessed)
     earlier = [
         found.with_data(earlier=attempt.name)
@@ -47,12 +47,12 @@ def judge_job(
     findings = _without_repetitions(newest.findings, earlier, context)
     if analyzer.has_finished and not any(found.needs_operator for found in newest.findings):
         findings = [
-            as_fixed_since(found, context) if is_program_error(found) else found
+            as_already_fixed(found, context) if is_program_error(found) else found
             for found in findings
         ]
     return JobOutcome(
         name=job.name,
-        verdict=Verdict(findings, newest.abstention),
+        verdict=FilesVerdict(findings, newest.abstention),
         has_finished=analyzer.has_finished,
         batches=batches,
     )

@@ -9,18 +9,19 @@ from detectors.inspect.input.unknown_lines import unknown_before
 from detectors.inspect.train_log.causes import (
     HARD,
     SLACK_SECONDS,
+    CauseStrength,
+    cause_strength,
     exit_code,
     is_before,
     is_crash,
     outcome_finding,
-    tier,
 )
-from detectors.inspect.train_log.records import Episode, LogRecord, TrainingLog
+from detectors.inspect.train_log.records import ErrorEpisode, LogRecord, TrainingLog
 from outrider.parsers.training.trailing_errors import (
     LINES_AFTER_MAX,
-    entry_of_last_words,
+    entry_of_trailing_error,
     is_own_failure,
-    says_fatal,
+    reports_fatal_end,
 )
 from outrider.signals import Subject
 
@@ -62,7 +63,7 @@ def _is_of_another_job(record: LogRecord, context: Context) -> bool:
     return named.isdecimal() and known.isdecimal() and named != known
 
 
-def _plans(episode: Episode, context: Context) -> list[LogRecord]:
+def _plans(episode: ErrorEpisode, context: Context) -> list[LogRecord]:
     """Return the orders to stop, unless Slurm gives the failure of a node as its reason."""
     plans = [
         event
@@ -80,7 +81,7 @@ def _plans(episode: Episode, context: Context) -> list[LogRecord]:
 
 
 def find_planned_stop(
-    episode: Episode,
+    episode: ErrorEpisode,
     causes: list[LogRecord],
     trouble: list[LogRecord],
     log: TrainingLog,
@@ -97,7 +98,10 @@ def find_planned_stop(
     if episode.records and (end := episode.records[0]).kind == "finished":
         return _after_the_end(end, causes, trouble, log, context)
     plans = _plans(episode, context)
-    has_failed = any(tier(event) == 2 or exit_code(event) not in (None, 1) for event in causes)
+    has_failed = any(
+        cause_strength(event) == CauseStrength.NAMES_CAUSE or exit_code(event) not in (None, 1)
+        for event in causes
+    )
     if has_failed or episode.of("watchdog_timeout"):
         # The end of training explains lost peers, but not a failure of the last save.
         plans = [event for event in plans if event.kind != "done"]
@@ -256,8 +260,8 @@ def _follows_error_report(plan: LogRecord, log: TrainingLog) -> bool:
         return False
     has_reason = plan.details.kind not in ("cancelled", *_UNREQUESTED_CANCELLATIONS)
     return any(
-        (says_fatal(line.text) and is_own_failure(line.text))
-        or (not has_reason and entry_of_last_words(line.text, log.messages))
+        (reports_fatal_end(line.text) and is_own_failure(line.text))
+        or (not has_reason and entry_of_trailing_error(line.text, log.messages))
         for source in log.sources
         if source.file == plan.file
         for line in unknown_before(source, plan.line, LINES_AFTER_MAX + 1, log.messages)
@@ -269,7 +273,7 @@ def _silent_before(plan: LogRecord, log: TrainingLog, context: Context) -> Findi
 
     The time limit only uncovered a hang.
     """
-    progress = log.figures.last_progress()
+    progress = log.metrics.last_progress()
     if plan.stamp is None or plan.kind == "done" or progress is None:
         return None
     last, usual = progress

@@ -7,8 +7,8 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
-from detectors.inspect.train_log.causes import exit_code, is_crash, tier
-from detectors.inspect.train_log.records import EXITS, Episode, LogRecord, TrainingLog
+from detectors.inspect.train_log.causes import cause_strength, exit_code, is_crash
+from detectors.inspect.train_log.records import EXITS, ErrorEpisode, LogRecord, TrainingLog
 from detectors.inspect.train_log.trouble import is_trouble
 
 #: With fewer ranks that agree, one that differs or is silent does not stand out.
@@ -19,7 +19,9 @@ _COMPARED: Final = ("job.rank_exit", "job.start_failed", "job.app_error")
 _NO_DIGITS: Final = str.maketrans("", "", "0123456789")
 
 
-def compare_ranks(found: Finding, episode: Episode, log: TrainingLog, context: Context) -> Finding:
+def compare_ranks(
+    found: Finding, episode: ErrorEpisode, log: TrainingLog, context: Context
+) -> Finding:
     """Add what the comparison shows to a finding that names no specific cause."""
     firsts: dict[int, LogRecord] = {}
     for record in episode.records:
@@ -50,7 +52,7 @@ def compare_ranks(found: Finding, episode: Episode, log: TrainingLog, context: C
     if len(by_size) == 2 and len(by_size[1]) == 1:
         return _with_suspects(found, by_size[1], "failed in another way than the others", context)
     silent = _silent_ranks(firsts.keys(), log, context)
-    has_own_errors = any(tier(record) for record in firsts.values())
+    has_own_errors = any(cause_strength(record) for record in firsts.values())
     if not has_own_errors and 0 < len(silent) <= len(firsts) // _MAJORITY_MIN:
         return _with_suspects(found, silent, "reported no error, unlike the others", context)
     is_alike = len(by_size) == 1 and has_own_errors and not silent
@@ -80,7 +82,7 @@ def _signature(record: LogRecord) -> tuple[str, ...]:
     return record.kind, record.details.type or "", message
 
 
-def _crashed_alike(episode: Episode) -> int:
+def _crashed_alike(episode: ErrorEpisode) -> int:
     """Return the number of nodes if there are several, and all report the same crash; else 0."""
     exits = [record for record in episode.of(*EXITS) if record.record.node]
     nodes = {record.record.node for record in exits}

@@ -19,17 +19,21 @@ import msgspec
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine
-from detectors.inspect.input.result_lines import BUFFER_CHARS, says_any_end, says_own_end
+from detectors.inspect.input.result_lines import (
+    BUFFER_CHARS,
+    script_reports_end,
+    wrapper_reports_end,
+)
 from detectors.inspect.input.sources import Source
 from detectors.inspect.kernel.embedded_lines import AS_KERNEL
 from detectors.inspect.train_log.epochs import is_next_epoch, with_epoch_headings
-from detectors.inspect.train_log.figures import FILES_MAX, Figures, is_of_last_epoch
-from detectors.inspect.train_log.loss_regressions import End
+from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.machines import Machines
-from detectors.inspect.train_log.stages import with_headings
-from outrider.catalogue.message_book import MESSAGES, Message, MessageBook
-from outrider.parsers.kernel.host_reports import read_host_report
+from detectors.inspect.train_log.step_metrics import FILES_MAX, LogStepMetrics, is_of_last_epoch
+from detectors.inspect.train_log.training_stages import with_headings
+from outrider.catalogue.message_book import MESSAGES, KnownMessage, MessageBook
 from outrider.parsers.kernel.kernel_log import new_filter, relevant_lines
+from outrider.parsers.kernel.service_messages import read_host_report
 from outrider.parsers.text.kernel_log_prefix import (
     is_unread_report,
     split_record,
@@ -38,14 +42,14 @@ from outrider.parsers.text.kernel_log_prefix import (
 from outrider.parsers.text.line_filter import LineFilter
 from outrider.parsers.text.mentions import without_mentions
 from outrider.parsers.text.prefixes import YEAR_UNKNOWN, last_message, origin, stamp, with_year
-from outrider.parsers.text.rules import LINE_CHARS_MAX, Details, Record, Step, make_record
+from outrider.parsers.text.rules import LINE_CHARS_MAX, Details, Record, StepLine, make_record
 from outrider.parsers.training.job_messages import is_machine_state
-from outrider.parsers.training.multiline_errors import with_own_reasons
+from outrider.parsers.training.multiline_errors import with_multiline_reasons
 from outrider.parsers.training.scanner import Scanner, parse_line
 from outrider.parsers.training.tracebacks import Traceback, TracebackFrame, parse_tracebacks
 
 #: Records of one kind that an episode keeps: causes are early, and floods repeat.
-KEEP_OF_A_KIND: Final = 2000
+KEPT_PER_KIND: Final = 2000
 #: Episodes kept; of a log with more, the first, the last and those about a part are analyzed.
 EPISODES_MAX: Final = 200
 #: Ranks, and nodes with their addresses, that are remembered.
@@ -214,13 +218,13 @@ class LogRecord(msgspec.Struct, gc=False):
         return self.record.wall
 
     @property
-    def cause(self) -> Message | None:
+    def cause(self) -> KnownMessage | None:
         """The entry by which the line names a cause, whatever else the log shows."""
         entry = self.record.entry
         return entry if entry and entry.role == "cause" and not entry.before_steps else None
 
     @property
-    def is_of_a_part(self) -> bool:
+    def names_hardware(self) -> bool:
         """Whether it names a fault of hardware or storage, or a failed save."""
         return self.cause is not None and (self.cause.fault or "").startswith(
             _INFRASTRUCTURE_FAULTS
@@ -232,11 +236,11 @@ class LogRecord(msgspec.Struct, gc=False):
 
 
 @dataclass(slots=True)
-class Episode:
+class ErrorEpisode:
     """Trouble without progress in between.
 
     `recovered`: the job stepped on afterwards; `restarted`: in a new attempt. `progress`: what
-    ranks reported of their phases. `is_at_start`: no progress came before it. `is_of_a_part`: a
+    ranks reported of their phases. `is_at_start`: no progress came before it. `names_hardware`: a
     record may be about hardware or storage.
     """
 
@@ -245,7 +249,7 @@ class Episode:
     recovered: bool = False
     restarted: bool = False
     is_at_start: bool = False
-    is_of_a_part: bool = False
+    names_hardware: bool = False
     progress: list[LogRecord] = field(default_factory=list)
 
     def is_of_preparation(self) -> bool:
@@ -260,8 +264,8 @@ class Episode:
     def add(self, event: LogRecord) -> None:
         """Keep a record, up to a limit for each kind."""
         self.counts[event.kind] += 1
-        self.is_of_a_part |= event.is_of_a_part or event.kind == "cuda_error"
-        if self.counts[event.kind] <= KEEP_OF_A_KIND:
+        self.names_hardware |= event.names_hardware or event.kind == "cuda_error"
+        if self.counts[event.kind] <= KEPT_PER_KIND:
             self.records.append(event)
 
     def of(self, *kinds: str) -> list[LogRecord]:
@@ -273,10 +277,10 @@ class Episode:
 class TrainingLog:
     """All that was read of one job's logs."""
 
-    figures: Figures
+    metrics: LogStepMetrics
     sources: Sequence[Source] = ()
     messages: MessageBook = MESSAGES
-    episodes: list[Episode] = field(default_factory=list)
+    episodes: list[ErrorEpisode] = field(default_factory=list)
     progress: list[LogRecord] = field(default_factory=list)
     results: list[LogRecord] = field(default_factory=list)
     #: IP address -> node, as the log itself names them.
@@ -295,7 +299,7 @@ class TrainingLog:
     #: Lines with a step or a finite loss since the last report of a NaN.
     losses_since_nan: int = 0
     #: The newest overflows that name their loss scale, and the reports of progress since the last.
-    overflows: deque[LogRecord] = field(default_factory=lambda: deque(maxlen=KEEP_OF_A_KIND))
+    overflows: deque[LogRecord] = field(default_factory=lambda: deque(maxlen=KEPT_PER_KIND))
     losses_since_overflow: int = 0
     #: The newest result of an epoch, or the script's final message, unless a step has followed it.
     last_epoch: LogRecord | None = None
@@ -313,7 +317,7 @@ class TrainingLog:
         has_finish_line = bool(self.episodes) and bool(self.episodes[-1].of("finished"))
         if has_finish_line or self._only_done_follows():
             return True
-        if self.figures.has_made_last_step() and not any(map(_has_keras_epochs_left, self.sources)):
+        if self.metrics.has_made_last_step() and not any(map(_has_keras_epochs_left, self.sources)):
             return True
         last = self.last_epoch
         is_last = last is not None and (
@@ -321,26 +325,26 @@ class TrainingLog:
         )
         return (is_last or self.has_own_end) and all(episode.recovered for episode in self.episodes)
 
-    def end(self) -> End:
+    def end(self) -> RunEnding:
         """Return how far the run has come. That judges its metrics, and excuses no error."""
         if self.has_ended_well():
-            return End.REACHED
+            return RunEnding.REACHED
         if not all(episode.recovered for episode in self.episodes):
-            return End.NOT_REACHED
-        if self.figures.has_printed_all_steps():
-            return End.REACHED
-        if self.figures.has_steps_left():
-            return End.NOT_REACHED
+            return RunEnding.NOT_REACHED
+        if self.metrics.has_printed_all_steps():
+            return RunEnding.REACHED
+        if self.metrics.has_steps_left():
+            return RunEnding.NOT_REACHED
         is_over = any(
-            says_any_end(source, self.last_progress_in(source)) for source in self.sources
+            wrapper_reports_end(source, self.last_progress_in(source)) for source in self.sources
         )
-        return End.REACHED if is_over and not self.has_work_left() else End.UNKNOWN
+        return RunEnding.REACHED if is_over and not self.has_work_left() else RunEnding.UNKNOWN
 
     def last_progress_in(self, source: Source) -> int:
         """Return the number of a file's last line with a step or an epoch; 0 if it has none."""
         last = self.last_epoch
         epoch = last.line if last is not None and last.file == source.file else 0
-        return max(epoch, self.figures.last_line(source.file))
+        return max(epoch, self.metrics.last_line(source.file))
 
     def has_work_left(self) -> bool:
         """Return whether the log names steps or epochs that the run has not made."""
@@ -349,7 +353,7 @@ class TrainingLog:
         if self.has_own_end:
             return False
         epochs = filter(None, map(_newest_epoch, self.sources))
-        return self.figures.has_steps_left() or any(
+        return self.metrics.has_steps_left() or any(
             int(match[1]) < int(match[2]) for match in epochs
         )
 
@@ -357,9 +361,9 @@ class TrainingLog:
         """Return whether a step or an epoch follows a line; never, among several files."""
         last = self.last_epoch
         has_epoch = last is not None and last.kind == "progress" and last.line > line.line
-        return len(self.sources) == 1 and (has_epoch or self.figures.healthy_after(line.line))
+        return len(self.sources) == 1 and (has_epoch or self.metrics.healthy_after(line.line))
 
-    def ends_soon_after(self, episode: Episode) -> bool:
+    def ends_soon_after(self, episode: ErrorEpisode) -> bool:
         """Return whether the log stops within as many steps after trouble as a buffer holds."""
         is_near = self.records - episode.records[-1].order <= LATE_STEPS_MAX
         is_last = episode is self.episodes[-1] and not episode.is_at_start
@@ -396,14 +400,14 @@ def _has_keras_epochs_left(source: Source) -> bool:
 
 
 def read_log(
-    sources: Sequence[Source], context: Context, earlier: Figures | None = None
+    sources: Sequence[Source], context: Context, earlier: LogStepMetrics | None = None
 ) -> TrainingLog:
     """Read all sources: each in its own order, several merged by their stamps.
 
     Args:
         earlier: the metrics of the attempt before, from which this one may resume.
     """
-    log = TrainingLog(Figures(context, earlier=earlier), sources, context.messages)
+    log = TrainingLog(LogStepMetrics(context, earlier=earlier), sources, context.messages)
     years = [_year_in(source) for source in sources]
     known = next((year for year in years if year != YEAR_UNKNOWN), YEAR_UNKNOWN)
     years = [known if year == YEAR_UNKNOWN else year for year in years]
@@ -420,7 +424,7 @@ def read_log(
         builder.add(event)
     builder.close()
     ends = ((source, log.last_progress_in(source)) for source in sources[:FILES_MAX])
-    log.has_own_end = any(line and says_own_end(source, line) for source, line in ends)
+    log.has_own_end = any(line and script_reports_end(source, line) for source, line in ends)
     return log
 
 
@@ -429,7 +433,7 @@ class _Builder:
 
     def __init__(self, log: TrainingLog) -> None:
         self._log = log
-        self._open: Episode | None = None
+        self._open: ErrorEpisode | None = None
         self._steps_since = 0
         self._losses_since = 0
         self._chars_since = 0
@@ -469,7 +473,7 @@ class _Builder:
         if self._is_ignored(event):
             return
         if kind == "unread":
-            if len(log.unread) < KEEP_OF_A_KIND:
+            if len(log.unread) < KEPT_PER_KIND:
                 log.unread.append(event)
             self._steps_unread = 0
             self._chars_since = 0
@@ -502,7 +506,7 @@ class _Builder:
         elif kind in RESULTS:
             if kind == "nan_text":
                 log.losses_since_nan = 0
-            if len(log.results) < KEEP_OF_A_KIND:
+            if len(log.results) < KEPT_PER_KIND:
                 log.results.append(event)
         elif kind in PROGRESS:
             self._progress(event)
@@ -523,14 +527,14 @@ class _Builder:
             self._log.unread.clear()  # the first line of its traceback
             return True
         is_of_traceback = event.kind in ("unread", "exception", "cause")
-        return event.is_ignored and is_of_traceback and not event.is_of_a_part
+        return event.is_ignored and is_of_traceback and not event.names_hardware
 
-    def _step(self, found: Step, text: str) -> None:
+    def _step(self, found: StepLine, text: str) -> None:
         step = found.number
         if found.is_evaluation:
             return
         if step == self._last_step:
-            if found.is_bare_count and step == found.figures.total:  # each epoch's last batch
+            if found.is_bare_count and step == found.metrics.total:  # each epoch's last batch
                 self._further_loss()
                 if text != self._last_progress and _KERAS_EPOCH_END_PATTERN.search(text):
                     self._last_progress = text
@@ -642,12 +646,12 @@ class _Builder:
 
     def _progress(self, event: LogRecord) -> None:
         keep = self._open.progress if self._open else self._log.progress
-        if len(keep) < KEEP_OF_A_KIND:
+        if len(keep) < KEPT_PER_KIND:
             keep.append(event)
         if event.kind in STARTS:
             is_first = self._open is not None and self._open.is_of_preparation()
             self._restart_since |= event.kind == "attempt" or not is_first
-            self._log.figures.started(event.kind, event.details.step, event.file)
+            self._log.metrics.started(event.kind, event.details.step, event.file)
 
     def _trouble(self, event: LogRecord) -> None:
         log = self._log
@@ -658,9 +662,9 @@ class _Builder:
         if log.unread and event.kind not in ("nccl_warn", *FRAMES):
             log.unread.clear()  # what comes below a traceback's first line shows what it is
         if self._open is None:
-            self._open = Episode(is_at_start=not self._has_advanced)
+            self._open = ErrorEpisode(is_at_start=not self._has_advanced)
             self._restart_since = False
-            log.figures.trouble_began()
+            log.metrics.trouble_began()
         self._steps_since = 0
         self._losses_since = 0
         self._chars_since = 0
@@ -690,7 +694,7 @@ class _Builder:
         episodes.append(self._open)
         if len(episodes) > EPISODES_MAX:
             middle = range(EPISODES_MAX // 2, EPISODES_MAX - 1)
-            del episodes[next((at for at in middle if not episodes[at].is_of_a_part), middle[0])]
+            del episodes[next((at for at in middle if not episodes[at].names_hardware), middle[0])]
         self._open = None
         self._steps_since = 0
         self._restart_since = False
@@ -754,7 +758,7 @@ def _thinned(stream: Iterable[LogRecord]) -> Iterator[LogRecord]:
             continue
         left = STEPS_KEPT
         kept[event.kind] += 1
-        if kept[event.kind] <= KEEP_OF_A_KIND:
+        if kept[event.kind] <= KEPT_PER_KIND:
             yield event
 
 
@@ -789,7 +793,7 @@ def _year_in(source: Source) -> int:
 
 def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
     """Yield the records of a file; its metrics are analyzed at once, in the file's own order."""
-    metrics = log.figures
+    metrics = log.metrics
     last = None
     before = b""
     scanner = Scanner(book=log.messages)
@@ -802,7 +806,7 @@ def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
         records = scanner.feed(block, before)
         outline = scanner.outline()
         tracebacks = parse_tracebacks(block, outline, before)
-        records = with_own_reasons(block, outline, records, year, log.messages, tracebacks)
+        records = with_multiline_reasons(block, outline, records, year, log.messages, tracebacks)
         if any(word in outline for word in _SERIOUS_WORDS):
             records = _with_serious(block, records, year)
         _keep_tracebacks(tracebacks, number, file, log)

@@ -6,7 +6,7 @@ from statistics import median
 from typing import Final
 
 from detectors.inspect.findings import Finding
-from detectors.inspect.train_log.loss_regressions import End
+from detectors.inspect.train_log.loss_regressions import RunEnding
 
 #: Stamps may have whole seconds, so lines that are closer than this are measured together.
 _INTERVAL_SECONDS_MIN: Final = 5.0
@@ -47,11 +47,11 @@ class StampedStepTimes:
         """Leave out the time until the next line: the steps count from elsewhere."""
         self._starts.clear()
 
-    def confirm(self, slowdown: Finding, end: End) -> Finding:
+    def confirm(self, slowdown: Finding, end: RunEnding) -> Finding:
         """Return the rules' finding of a slowdown; a note if it rests on stamps, and is weak."""
         if not self._first:
             return slowdown
         is_large = median(self._newest) >= _SLOWDOWN_MIN * median(self._first)
-        if not is_large or end is End.REACHED or slowdown.state != "open":
+        if not is_large or end is RunEnding.REACHED or slowdown.state != "open":
             return replace(slowdown, response="ignore")
         return replace(slowdown, prevents_healthy_verdict=True, next_steps=(_FIND_CHANGE_ADVICE,))

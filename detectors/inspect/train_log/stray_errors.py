@@ -6,7 +6,7 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.input.sources import Source
-from detectors.inspect.train_log.records import FRAMES, Episode, LogRecord, TrainingLog
+from detectors.inspect.train_log.records import FRAMES, ErrorEpisode, LogRecord, TrainingLog
 
 _TRACEBACK_KINDS: Final = FRAMES | {"exception", "cause", "teardown", "peer_reset", "peer_connect"}
 
@@ -25,7 +25,7 @@ def drop_stray_errors(log: TrainingLog, context: Context) -> None:
             _excuse(episode, source, log.strays.get(source.file, []))
         dropped = [event for event in episode.records if event.line in excused[event.file]]
         if dropped:
-            location = dropped[0].evidence().place
+            location = dropped[0].evidence().location
             context.explain(f"the traceback at {location} is dropped: it did not end its process")
         episode.counts -= Counter(event.kind for event in dropped)
         episode.records = kept(episode.records)
@@ -33,24 +33,24 @@ def drop_stray_errors(log: TrainingLog, context: Context) -> None:
     log.episodes = [episode for episode in log.episodes if episode.records]
 
 
-def _is_survived(episode: Episode, log: TrainingLog) -> bool:
+def _is_survived(episode: ErrorEpisode, log: TrainingLog) -> bool:
     """Return whether a run continued after an episode, or had nothing left to do."""
     if episode.of("elastic_exit", "task_exit", "pod_exit"):
         return False
     if episode.recovered or episode.of("finished", "done"):
         return True
     has_trained = not episode.is_at_start or log.losses_since_nan > 1
-    return has_trained and (log.figures.has_printed_all_steps() or not log.has_work_left())
+    return has_trained and (log.metrics.has_printed_all_steps() or not log.has_work_left())
 
 
-def _excuse(episode: Episode, source: Source, strays: list[range]) -> None:
+def _excuse(episode: ErrorEpisode, source: Source, strays: list[range]) -> None:
     own = [event for event in episode.records if event.file == source.file] if strays else []
     own.sort(key=lambda event: event.line)
     numbers = [event.line for event in own]
     for lines in strays if own else ():
         inside = own[bisect_left(numbers, lines.start) : bisect_left(numbers, lines.stop)]
         is_harmless = all(
-            event.kind in _TRACEBACK_KINDS and not event.is_of_a_part for event in inside
+            event.kind in _TRACEBACK_KINDS and not event.names_hardware for event in inside
         )
         if is_harmless and (inside or not episode.recovered):
             source.unread.excused.update(lines)

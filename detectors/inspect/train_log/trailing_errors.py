@@ -20,10 +20,10 @@ from outrider.parsers.training.trailing_errors import (
     LINE_CHARS_MAX,
     LINES_AFTER_FAILURE_MAX,
     LINES_AFTER_MAX,
-    Complaint,
-    entry_of_last_words,
+    TrailingError,
     entry_of_lost_worker,
-    most_telling,
+    entry_of_trailing_error,
+    most_informative,
 )
 from outrider.signals import Subject
 
@@ -38,7 +38,7 @@ _TRACE: Final = re.compile(
 )
 
 
-def with_known_last_words(
+def with_known_trailing_errors(
     found: list[Finding], log: TrainingLog, context: Context
 ) -> list[Finding]:
     """Name the cause of an exit that has none, or of a log's end without any finding."""
@@ -60,7 +60,7 @@ def with_known_last_words(
 def _destructor_finding(source: Source, log: TrainingLog, context: Context) -> Finding | None:
     """Return the finding of a destructor's error which shows that its object was never built."""
     for number, text in islice(source.last_lines(), LINES_AFTER_MAX):
-        if log.figures.has_steps():
+        if log.metrics.has_steps():
             continue
         record = parse_line(text, book=log.messages)
         if record and record.entry and any(map(text.__contains__, record.entry.even_if_ignored)):
@@ -87,7 +87,7 @@ def _raised_by_last_line(source: Source, log: TrainingLog, context: Context) -> 
     if record is None or record.entry is None or record.entry.role != "cause":
         return None
     line = EvidenceLine(line=end, text=last.strip()[:LINE_CHARS_MAX], file=source.file)
-    more = f" The traceback is cut off below `{frames[0].code}` in {frames[0].place}."
+    more = f" The traceback is cut off below `{frames[0].code}` in {frames[0].location}."
     return message_finding(record.entry, context.rank_subject(rank), [line], more)
 
 
@@ -164,13 +164,13 @@ def _trailing_error_finding(
 ) -> Finding | None:
     """Return the finding of the most specific, then the first error report shortly above a line."""
     # After the training's regular end, the job script is in control again, as it is before a step.
-    is_training = log.figures.has_steps() and not (exit_found and log.has_ended_well())
-    complaint = most_telling(
-        Complaint(entry, line.line, line.text)
+    is_training = log.metrics.has_steps() and not (exit_found and log.has_ended_well())
+    complaint = most_informative(
+        TrailingError(entry, line.line, line.text)
         for line in unknown_before(
             source, end, LINES_AFTER_MAX + 1, log.messages, has_failed=exit_found is not None
         )
-        if (entry := entry_of_last_words(line.text, log.messages)) is not None
+        if (entry := entry_of_trailing_error(line.text, log.messages)) is not None
         and not (entry.before_steps and is_training)
     )
     if complaint is None:

@@ -4,12 +4,13 @@ import re
 from typing import Final
 
 from detectors.inspect.train_log.causes import (
-    tier,
+    CauseStrength,
+    cause_strength,
 )
 from detectors.inspect.train_log.planned_stops import PLANS
 from detectors.inspect.train_log.records import (
     FRAMES,
-    Episode,
+    ErrorEpisode,
     LogRecord,
 )
 
@@ -64,7 +65,7 @@ def ends_its_process(event: LogRecord) -> bool:
     return event.kind == "segfault" or _CONTEXT_LOST.search(event.record.text) is not None
 
 
-def has_continued(episode: Episode) -> bool:
+def has_continued(episode: ErrorEpisode) -> bool:
     """Return whether the job stepped on after the trouble, in the same attempt.
 
     Steps after a launcher's report of a failure were only printed late: standard output is
@@ -72,4 +73,7 @@ def has_continued(episode: Episode) -> bool:
     """
     if not episode.recovered or episode.restarted or episode.of("elastic_exit"):
         return False
-    return not (episode.of("task_exit") and any(tier(event) == 2 for event in episode.records))
+    return not (
+        episode.of("task_exit")
+        and any(cause_strength(event) == CauseStrength.NAMES_CAUSE for event in episode.records)
+    )

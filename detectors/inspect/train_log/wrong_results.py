@@ -13,9 +13,9 @@ from detectors.inspect.findings import (
     strongest_first,
 )
 from detectors.inspect.input.sources import Source
-from detectors.inspect.train_log.figures import SPOILED_STEPS
-from detectors.inspect.train_log.loss_regressions import End
+from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.records import LOSSES_TO_RECOVER, LogRecord, TrainingLog
+from detectors.inspect.train_log.step_metrics import CORRUPTED_STEPS
 from outrider.catalogue import Repair, Response
 from outrider.catalogue.libraries import libraries
 from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX
@@ -50,7 +50,7 @@ def find_wrong_results(log: TrainingLog, context: Context) -> list[Finding]:
         return attributed
     if dropped := _dropped_labels(log, context):
         return dropped
-    found = log.figures.findings(log.end())
+    found = log.metrics.findings(log.end())
     if found and found[0].fault == "job.loss_nan" and found[0].severity:
         return found
     in_words = _reported_non_finite(log, context)
@@ -101,7 +101,7 @@ def _reported_non_finite(log: TrainingLog, context: Context) -> list[Finding]:
 
     The step lines do not show them.
     """
-    if (line := log.figures.bad_evaluation) is not None:
+    if (line := log.metrics.bad_evaluation) is not None:
         return [
             finding(
                 "job.loss_nan",
@@ -110,7 +110,7 @@ def _reported_non_finite(log: TrainingLog, context: Context) -> list[Finding]:
                 "weights, or the evaluation's data or arithmetic, are corrupted.",
                 evidence=[line],
                 response="page",
-                next_steps=SPOILED_STEPS,
+                next_steps=CORRUPTED_STEPS,
             )
         ]
     if lowest := [event for event in log.results if event.kind == "scale_minimum"]:
@@ -121,7 +121,7 @@ def _reported_non_finite(log: TrainingLog, context: Context) -> list[Finding]:
                 "Steps are skipped at the lowest loss scale: gradients overflow at every scale.",
                 evidence=[event.evidence() for event in lowest[-6:]],
                 response="page",
-                next_steps=SPOILED_STEPS,
+                next_steps=CORRUPTED_STEPS,
             )
         ]
     if overflows := _collapse_of_loss_scale(log):
@@ -133,7 +133,7 @@ def _reported_non_finite(log: TrainingLog, context: Context) -> list[Finding]:
                 "gradients overflow in every step, and the steps are skipped.",
                 evidence=[overflow.evidence() for overflow in overflows[-6:]],
                 response="page",
-                next_steps=(_AVOID_OVERFLOWS, *SPOILED_STEPS[1:]),
+                next_steps=(_AVOID_OVERFLOWS, *CORRUPTED_STEPS[1:]),
             )
         ]
     lines = [event for event in log.results if event.kind == "nan_text"]
@@ -151,7 +151,7 @@ def _reported_non_finite(log: TrainingLog, context: Context) -> list[Finding]:
             culprit="data" if on_data else "app",
             repair="fix_data" if on_data else "fix_app",
             response=_response_to_nan_reports(lines, log),
-            next_steps=SPOILED_STEPS,
+            next_steps=CORRUPTED_STEPS,
         )
     ]
 
@@ -172,8 +172,8 @@ def _collapse_of_loss_scale(log: TrainingLog) -> list[LogRecord]:
 def _response_to_nan_reports(lines: list[LogRecord], log: TrainingLog) -> Response:
     """Judge reports of a NaN by the losses after them: corrupted weights give no finite one."""
     if log.losses_since_nan >= max(LOSSES_TO_RECOVER, len(lines)):
-        return "ignore" if log.end() is End.REACHED else "watch"
-    return "watch" if log.figures.healthy_after(lines[-1].line) else "page"
+        return "ignore" if log.end() is RunEnding.REACHED else "watch"
+    return "watch" if log.metrics.healthy_after(lines[-1].line) else "page"
 
 
 def _reruns(log: TrainingLog, context: Context) -> list[Finding]:
@@ -230,7 +230,7 @@ def _non_finite_finding(
     context: Context,
     *,
     repair: Repair | None = None,
-    next_steps: tuple[str, ...] = SPOILED_STEPS,
+    next_steps: tuple[str, ...] = CORRUPTED_STEPS,
 ) -> Finding:
     """Return a finding about a rank whose result is not finite.
 
@@ -250,7 +250,7 @@ def _non_finite_finding(
 class _Transient(NamedTuple):
     """A device with results that did not repeat, and the steps that had them."""
 
-    place: Subject
+    subject: Subject
     steps: set[int | None]
 
 

@@ -17,8 +17,8 @@ import msgspec
 import structlog
 
 from detectors.ledger.protocol import LedgerError
-from detectors.witness.api.agents import ACKNOWLEDGEMENT_HEADERS, WAIT_MAX, AgentRoutes, Batch
-from detectors.witness.api.server import INTERNAL_ERROR, Caller, Pages, Refusal
+from detectors.witness.api.agents import ACKNOWLEDGEMENT_HEADERS, WAIT_MAX, AgentRoutes, SignalBatch
+from detectors.witness.api.server import INTERNAL_ERROR, Caller, HttpRoutes, Refusal
 from outrider.protocol.wire import BOOT_HEADER, NODE_HEADER, SENT_HEADER
 
 log = structlog.get_logger()
@@ -61,8 +61,8 @@ _ORDERS_HEAD: Final = _head(200, _JSON)
 class AgentConnections:
     """The connections that the framework has not got yet. `bytes_max`: longest body."""
 
-    def __init__(self, pages: Pages, routes: AgentRoutes, bytes_max: int) -> None:
-        self.pages = pages
+    def __init__(self, http_routes: HttpRoutes, routes: AgentRoutes, bytes_max: int) -> None:
+        self.http_routes = http_routes
         self.routes = routes
         self.bytes_max = bytes_max
         self.open: set[asyncio.Transport] = set()
@@ -163,7 +163,9 @@ class _AgentProtocol(asyncio.Protocol):
         body = bytes(self._received[head.end() : end])
         node, boot, sent = head["node"].decode(), head["boot"].decode(), head["sent"].decode()
         self._begin(end)
-        self._shared.routes.submit(Batch(body, caller.node, node, boot, sent), self._acknowledge)
+        self._shared.routes.submit(
+            SignalBatch(body, caller.node, node, boot, sent), self._acknowledge
+        )
         return True
 
     def _begin_orders(self) -> bool:
@@ -182,7 +184,7 @@ class _AgentProtocol(asyncio.Protocol):
 
     def _agent(self, authorization: bytes) -> Caller | None:
         """Return the agent that a header proves; it is verified again after each revocation."""
-        routes, proven = self._shared.pages, self._proven
+        routes, proven = self._shared.http_routes, self._proven
         if proven is not None and proven[0] == authorization and proven[1] == routes.revocations:
             return proven[2]
         if (caller := routes.agent(authorization.decode(), self._transport)) is not None:
@@ -209,7 +211,7 @@ class _AgentProtocol(asyncio.Protocol):
 
     def _refuse(self, path: str, error: Exception) -> None:
         if isinstance(error, Refusal | LedgerError):
-            refusal = self._shared.pages.count_refusal(error)
+            refusal = self._shared.http_routes.count_refusal(error)
             head, text = _head(refusal.status, _JSON | (refusal.headers or {})), str(refusal)
         else:  # a bug: its details are for the log, not for the caller
             log.error("http_error", path=path, exc_info=error)

@@ -9,8 +9,8 @@ from functools import partial
 import msgspec
 from aiohttp import web
 
-from detectors.witness.api.server import Pages, Refusal, Role, answer, number
-from detectors.witness.api.turns import Turns, has_fault
+from detectors.witness.api.batch_scheduler import BatchScheduler, has_fault
+from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer, number
 from detectors.witness.job_descriptions import BatchDecoder
 from detectors.witness.node_rights import NodeRights
 from detectors.witness.order_board import OrderBoard
@@ -221,7 +221,7 @@ Reply = Callable[[bytes | Exception], None]
 WhenStored = Callable[[str | None, Callable[[bool], None]], None]
 
 
-class Batch(msgspec.Struct, gc=False):
+class SignalBatch(msgspec.Struct, gc=False):
     """A request with signals.
 
     Attributes:
@@ -243,7 +243,7 @@ def _at_once(_node: str | None, then: Callable[[bool], None]) -> None:
 class _Request(msgspec.Struct):
     """A batch on its way. `last`: the id of its last signal; `error`: why it was not taken."""
 
-    batch: Batch
+    batch: SignalBatch
     arrived_t: float
     reply: Reply
     signals: Sequence[Signal] = ()
@@ -281,17 +281,17 @@ class AgentRoutes:
         self._can_shed = queue is not None
         self._limit = RateLimit(float(rate_max), clock.monotonic())
         self._node_rates = NodeRates(rate_max)
-        self._turns = Turns(self._process_requests)
+        self._scheduler = BatchScheduler(self._process_requests)
 
-    def submit(self, batch: Batch, reply: Reply) -> None:
+    def submit(self, batch: SignalBatch, reply: Reply) -> None:
         """Pass on a batch of signals, and reply. A task would cost as much as judging steps."""
         request = _Request(batch, self._clock.monotonic(), reply)
         if has_fault(batch.body):
             self._process_requests([request])
         else:
-            self._turns.add(request)
+            self._scheduler.add(request)
 
-    async def receive(self, batch: Batch) -> bytes:
+    async def receive(self, batch: SignalBatch) -> bytes:
         """Pass on a batch of signals, and return its acknowledgement. Raises Refusal."""
         replies: asyncio.Queue[bytes | Exception] = asyncio.Queue()
         self.submit(batch, replies.put_nowait)
@@ -354,7 +354,7 @@ class AgentRoutes:
 
 
 def add_routes(
-    pages: Pages,
+    http_routes: HttpRoutes,
     intake: SignalIntake,
     sink: Callable[[Signal], None],
     board: OrderBoard,
@@ -375,16 +375,16 @@ def add_routes(
     routes = AgentRoutes(intake, sink, board, clock, rate_max, rights, when_stored, queue)
 
     async def post_signals(request: web.Request) -> web.Response:
-        sender = pages.caller(request).node
+        sender = http_routes.caller(request).node
         node, boot, sent = map(request.headers.get, (NODE_HEADER, BOOT_HEADER, SENT_HEADER))
-        body = await routes.receive(Batch(await request.read(), sender, node, boot, sent))
+        body = await routes.receive(SignalBatch(await request.read(), sender, node, boot, sent))
         return web.Response(body=body, headers=ACKNOWLEDGEMENT_HEADERS)
 
     async def get_orders(request: web.Request) -> web.Response:
         node = request.query.get("node", "")
         if not 0 < len(node) <= NAME_MAX:
             raise Refusal(400, "query", "node is missing or too long")
-        if pages.caller(request).node not in (None, node):
+        if http_routes.caller(request).node not in (None, node):
             raise Refusal(403, "node", "this credential is another node's")
         after = int(number(request, "after", 0, 0, 2**53))
         wait = number(request, "wait", 0.0, 0.0, WAIT_MAX)
@@ -394,11 +394,11 @@ def add_routes(
 
     async def get_copy_key(request: web.Request) -> web.Response:
         """Answer with the key for copies of a rank that the caller's node has."""
-        sender = pages.caller(request).node
+        sender = http_routes.caller(request).node
         partner = request.query.get("node", "")
         job = request.query.get("job", "")
         rank = int(number(request, "rank", -1, 0, 2**31))
-        credential = pages.newest_credential(partner)
+        credential = http_routes.newest_credential(partner)
         if sender is None or rights is None or not rights.may_copy(sender, partner, job, rank):
             raise Refusal(403, "node", "this credential is not of the rank's node")
         if credential is None:
@@ -406,12 +406,12 @@ def add_routes(
         return answer({"key": credential.copy_key(sender, job, rank).hex()})
 
     async def get_launcher_keys(request: web.Request) -> web.Response:
-        if (wrapped := pages.launcher_keys(request)) is None:
+        if (wrapped := http_routes.launcher_keys(request)) is None:
             raise Refusal(403, "node", "this needs a node's own credential")
         return answer({"keys": b64encode(wrapped).decode()})
 
-    pages.add("GET", "/v1/launcher-keys", get_launcher_keys, Role.AGENT)
-    pages.add("GET", "/v1/copy-key", get_copy_key, Role.AGENT)
-    pages.add("POST", "/v1/signals", post_signals, Role.AGENT)
-    pages.add("GET", "/v1/orders", get_orders, Role.AGENT)
+    http_routes.add("GET", "/v1/launcher-keys", get_launcher_keys, Role.AGENT)
+    http_routes.add("GET", "/v1/copy-key", get_copy_key, Role.AGENT)
+    http_routes.add("POST", "/v1/signals", post_signals, Role.AGENT)
+    http_routes.add("GET", "/v1/orders", get_orders, Role.AGENT)
     return routes

@@ -3,18 +3,18 @@
 from aiohttp import web
 
 from detectors.ledger.views import read_leader_state
-from detectors.witness.api.server import Pages, Refusal, Role, answer
+from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer
 
 
-def add_route(pages: Pages) -> None:
+def add_route(routes: HttpRoutes) -> None:
     """Add the route."""
 
     async def coverage(request: web.Request) -> web.Response:
         node = request.query.get("node")
-        council = read_leader_state((await pages.ledger.leader_state()).council)
-        found = pages.coverage.summary(council, node)
+        council = read_leader_state((await routes.ledger.leader_state()).council)
+        found = routes.coverage.summary(council, node)
         if node is not None and not found.nodes:
             raise Refusal(404, "unknown", "the configuration has no such node")
         return answer(found)
 
-    pages.add("GET", "/v1/coverage", coverage, Role.VIEWER)
+    routes.add("GET", "/v1/coverage", coverage, Role.VIEWER)

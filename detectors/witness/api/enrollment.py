@@ -12,7 +12,7 @@ from typing import Final
 
 from aiohttp import web
 
-from detectors.witness.api.server import Pages, Refusal, Role, answer
+from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer
 from outrider.errors import InputError
 from outrider.protocol.credentials import NodeKeys
 from outrider.system import pod_api
@@ -24,7 +24,7 @@ NODE_NAME: Final = "authentication.kubernetes.io/node-name"
 REVIEWS_MAX: Final = 8
 
 
-def add_route(pages: Pages, keys: NodeKeys, account: str) -> None:
+def add_route(routes: HttpRoutes, keys: NodeKeys, account: str) -> None:
     """Add the route. `account`: the agents' service account, as `NAMESPACE/NAME`."""
     user = f"system:serviceaccount:{account.replace('/', ':')}"
     asking: set[str | None] = set()
@@ -50,7 +50,7 @@ def add_route(pages: Pages, keys: NodeKeys, account: str) -> None:
             raise Refusal(403, "node", f"{node} is revoked: delete its Node and let it join again")
         return answer({"credential": credential.to_line()})
 
-    pages.add("POST", "/v1/enroll", enroll, Role.ANYONE)
+    routes.add("POST", "/v1/enroll", enroll, Role.ANYONE)
 
 
 def _review(token: str, user: str) -> tuple[str, int]:

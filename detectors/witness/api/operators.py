@@ -12,14 +12,14 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from detectors.core.action_limits import Guard
+from detectors.core.action_limits import ActionLimiter
 from detectors.core.recovery import is_pending
 from detectors.ledger.incident_record import PendingApproval, iso
 from detectors.ledger.protocol import (
     AuditRecord,
+    CommandOrigin,
     Control,
     Ledger,
-    Origin,
     StoredIncident,
     encode_body,
 )
@@ -33,7 +33,7 @@ from detectors.ledger.views import (
 )
 from detectors.witness.api.server import (
     Caller,
-    Pages,
+    HttpRoutes,
     Refusal,
     Role,
     answer,
@@ -68,25 +68,27 @@ WALL_MAX: Final = 1e11
 CAN_WAIT: Final = (State.CONFIRMED, State.ACTING)
 
 
-def add_routes(pages: Pages, metrics: Metrics, fleet: Callable[[], Fleet], policy: Policy) -> None:
+def add_routes(
+    routes: HttpRoutes, metrics: Metrics, fleet: Callable[[], Fleet], policy: Policy
+) -> None:
     """Add all routes. `fleet` returns the one in force; `policy` is the witness's own."""
-    ledger = pages.ledger
+    ledger = routes.ledger
 
     async def healthz(_request: web.Request) -> web.Response:
         return answer({"ok": True})
 
     async def metrics_page(request: web.Request) -> web.Response:
-        return metrics_answer(request, *metrics.page())
+        return metrics_answer(request, *metrics.render())
 
     async def status(request: web.Request) -> web.Response:
-        return answer(pages.scope(request).of_status(await pages.status()))
+        return answer(routes.scope(request).of_status(await routes.status()))
 
     async def incidents(request: web.Request) -> web.Response:
         wanted = request.query.get("state")
         if wanted is not None and wanted not in tuple(State):
             raise Refusal(400, "format", f"state: {wanted!r} is not one of {', '.join(State)}")
         limit = int(number(request, "limit", 200, 1, LISTED_MAX))
-        scope = pages.scope(request)
+        scope = routes.scope(request)
         found = await ledger.incidents(
             limit if scope.is_site else LISTED_MAX, state=wanted or "", **_period(request)
         )
@@ -94,13 +96,13 @@ def add_routes(pages: Pages, metrics: Metrics, fleet: Callable[[], Fleet], polic
         return answer([with_approval(incident, policy) for incident in chosen[:limit]])
 
     async def incident(request: web.Request) -> web.Response:
-        found = await find_incident(ledger, request.match_info["incident"], pages.scope(request))
+        found = await find_incident(ledger, request.match_info["incident"], routes.scope(request))
         return answer(with_approval(found, policy))
 
     async def audit(request: web.Request) -> web.Response:
         limit = int(number(request, "limit", 200, 1, 10_000))
         name = request.query.get("incident")
-        if not (scope := pages.scope(request)).is_site:
+        if not (scope := routes.scope(request)).is_site:
             if name is None:
                 raise Refusal(403, "role", "a team reads the audit by incident: name one")
             name = (await find_incident(ledger, name, scope)).incident
@@ -112,12 +114,12 @@ def add_routes(pages: Pages, metrics: Metrics, fleet: Callable[[], Fleet], polic
             )
         return answer(entries)
 
-    pages.add("GET", "/healthz", healthz, Role.ANYONE)
-    pages.add("GET", "/metrics", metrics_page, Role.VIEWER)
-    pages.add("GET", "/v1/status", status, Role.VIEWER, teams=True)
-    pages.add("GET", "/v1/incidents", incidents, Role.VIEWER, teams=True)
-    pages.add("GET", "/v1/incidents/{incident}", incident, Role.VIEWER, teams=True)
-    pages.add("GET", "/v1/audit", audit, Role.VIEWER, teams=True)
+    routes.add("GET", "/healthz", healthz, Role.ANYONE)
+    routes.add("GET", "/metrics", metrics_page, Role.VIEWER)
+    routes.add("GET", "/v1/status", status, Role.VIEWER, teams=True)
+    routes.add("GET", "/v1/incidents", incidents, Role.VIEWER, teams=True)
+    routes.add("GET", "/v1/incidents/{incident}", incident, Role.VIEWER, teams=True)
+    routes.add("GET", "/v1/audit", audit, Role.VIEWER, teams=True)
     for kind, key in (
         ("ack", "incident"),
         ("approve", "incident"),
@@ -128,9 +130,9 @@ def add_routes(pages: Pages, metrics: Metrics, fleet: Callable[[], Fleet], polic
         ("save", "job"),
         ("reset_brake", ""),
     ):
-        _add_once(pages, fleet, policy, kind, key)
-    _add_lasting(pages, fleet)
-    _add_revocation(pages, fleet)
+        _add_once(routes, fleet, policy, kind, key)
+    _add_lasting(routes, fleet)
+    _add_revocation(routes, fleet)
 
 
 def _period(request: web.Request) -> dict[str, str]:
@@ -185,7 +187,7 @@ def pause_of(controls: Iterable[Control]) -> PauseView | None:
 
 
 def _add_once(
-    routes: Pages, fleet: Callable[[], Fleet], policy: Policy, kind: str, key: str
+    routes: HttpRoutes, fleet: Callable[[], Fleet], policy: Policy, kind: str, key: str
 ) -> None:
     """Add a command that is carried out once. `key`: names its target in the body."""
     ledger = routes.ledger
@@ -223,7 +225,7 @@ def _add_once(
     routes.add("POST", f"/v1/{kind}", post, Role.OPERATOR, teams=key in ("incident", "job"))
 
 
-def _add_lasting(routes: Pages, fleet: Callable[[], Fleet]) -> None:
+def _add_lasting(routes: HttpRoutes, fleet: Callable[[], Fleet]) -> None:
     """Add the commands that last until they end or are taken back: maintenance and pause."""
     ledger = routes.ledger
 
@@ -285,7 +287,7 @@ def _add_lasting(routes: Pages, fleet: Callable[[], Fleet]) -> None:
     routes.add("POST", "/v1/pause", pause, Role.OPERATOR)
 
 
-def _add_revocation(routes: Pages, fleet: Callable[[], Fleet]) -> None:
+def _add_revocation(routes: HttpRoutes, fleet: Callable[[], Fleet]) -> None:
     """Add the command that refuses the credentials issued to a node so far."""
     ledger = routes.ledger
 
@@ -331,13 +333,13 @@ def _text(body: JsonObject, name: str) -> str:
     return value
 
 
-def _origin(body: JsonObject, caller: Caller) -> Origin:
+def _origin(body: JsonObject, caller: Caller) -> CommandOrigin:
     """Return who gave a command and why, for the audit."""
     who, reason = (str(body.get(name, ""))[:TEXT_MAX] for name in ("who", "reason"))
     who = caller.person or who
     if Role.OPERATOR not in caller.roles:
         who += f" (team {', '.join(team.name for team in caller.teams(Role.OPERATOR))})"
-    return Origin(who=who, reason=reason)
+    return CommandOrigin(who=who, reason=reason)
 
 
 # --- checks ---
@@ -431,7 +433,8 @@ def check_restart(status: SiteStatus, policy: Policy, job: str, verb: str = "res
     known = status.jobs.get(job)
     obstacles = {
         "it has ended": known is not None and known.ended and known.standstill is msgspec.UNSET,
-        "its mode is observe": Guard(policy).mode("job.planned_stop", [job], []) == "observe",
+        "its mode is observe": ActionLimiter(policy).mode("job.planned_stop", [job], [])
+        == "observe",
         "all actions are paused": status.paused,
         "it is under maintenance": job in status.maintenance,
     }
@@ -471,11 +474,11 @@ def check_approval(incident: IncidentView, policy: Policy) -> None:
         raise Refusal(
             409, "approval", f"incident {name}: the time to approve is over: nothing was done"
         )
-    guard = Guard(policy)
+    limiter = ActionLimiter(policy)
     subject = incident.subject
     targets = [(line.target.job, line.target.node) for line in refused]
     modes = {
-        guard.mode(
+        limiter.mode(
             incident.fault,
             [job] if job else [],
             [name for name in dict.fromkeys((subject.node, node)) if name],

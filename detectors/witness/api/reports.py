@@ -11,10 +11,10 @@ from detectors.ledger.incident_record import iso, read_records
 from detectors.ledger.protocol import AuditRecord
 from detectors.ledger.views import read_leader_state
 from detectors.witness.api.operators import WALL_MAX, check_node
-from detectors.witness.api.server import Pages, Refusal, Role, answer, number
+from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer, number
 from detectors.witness.api.teams import JobScope
-from detectors.witness.history.of_leader import GOODPUT_PATH, SPELLS_PATH
-from detectors.witness.history.report import Period, Report, node_report, site_report
+from detectors.witness.history.leader_history import GOODPUT_PATH, INTERVALS_PATH
+from detectors.witness.history.report import Period, SiteReport, node_report, site_report
 from outrider.config.security import SecuritySection
 from outrider.config.site import SiteSection
 
@@ -25,22 +25,22 @@ DEFAULT_SECONDS: Final = 7 * 86_400.0
 OUTAGE_SECONDS_MAX: Final = 90 * 86_400.0
 
 
-def add_routes(pages: Pages) -> None:
+def add_routes(routes: HttpRoutes) -> None:
     """Add the routes. One report is computed at a time, beside the event loop."""
-    teams = pages.config.get(SecuritySection).teams
+    teams = routes.config.get(SecuritySection).teams
     lock = asyncio.Lock()
 
     def team_of(job: str) -> str | None:
-        own = (team.name for team in teams if JobScope((team,), pages.namespaces).has_job(job))
+        own = (team.name for team in teams if JobScope((team,), routes.namespaces).has_job(job))
         return next(own, None)
 
     async def report(request: web.Request) -> web.Response:
-        scope = pages.scope(request)
+        scope = routes.scope(request)
         async with lock:
-            period, notes = await _read_period(pages, request, scope)
-            intervals, more = await pages.leader_history.spells(period.since)
+            period, notes = await _read_period(routes, request, scope)
+            intervals, more = await routes.leader_history.intervals(period.since)
 
-            def compute() -> Report:
+            def compute() -> SiteReport:
                 shown = {
                     job for job in {interval.job for interval in intervals} if scope.has_job(job)
                 }
@@ -49,9 +49,9 @@ def add_routes(pages: Pages) -> None:
                 )
 
             made = await asyncio.to_thread(compute)
-            watched = await pages.history.period_coverage(period.since, period.until)
-        council = read_leader_state((await pages.ledger.leader_state()).council)
-        coverage = pages.coverage.summary(council)
+            watched = await routes.history.period_coverage(period.since, period.until)
+        council = read_leader_state((await routes.ledger.leader_state()).council)
+        coverage = routes.coverage.summary(council)
         notes += [*more, *watched.notes(period.until - period.since)]
         return answer(
             msgspec.structs.replace(made, notes=notes, coverage=coverage, period_coverage=watched)
@@ -60,27 +60,27 @@ def add_routes(pages: Pages) -> None:
     async def node(request: web.Request) -> web.Response:
         name = request.query.get("name", "")
         async with lock:
-            entries = await pages.history.entries(name)
+            entries = await routes.history.entries(name)
             if not entries:
-                await check_node(pages.ledger, pages.recent_state.fleet, name)
-            period, _ = await _read_period(pages, request, pages.scope(request))
+                await check_node(routes.ledger, routes.recent_state.fleet, name)
+            period, _ = await _read_period(routes, request, routes.scope(request))
             return answer(await asyncio.to_thread(node_report, period, name, entries))
 
     async def goodputs(_request: web.Request) -> web.Response:
-        return answer(pages.leader_history.own_goodputs())
+        return answer(routes.leader_history.own_goodputs())
 
     async def own_spells(request: web.Request) -> web.Response:
-        intervals = await pages.history.spells(number(request, "since", 0, 0, WALL_MAX))
+        intervals = await routes.history.intervals(number(request, "since", 0, 0, WALL_MAX))
         return await asyncio.to_thread(answer, intervals)
 
-    pages.add("GET", GOODPUT_PATH, goodputs, Role.VIEWER)
-    pages.add("GET", SPELLS_PATH, own_spells, Role.VIEWER)
-    pages.add("GET", "/v1/report", report, Role.VIEWER, teams=True)
-    pages.add("GET", "/v1/report/node", node, Role.VIEWER)
+    routes.add("GET", GOODPUT_PATH, goodputs, Role.VIEWER)
+    routes.add("GET", INTERVALS_PATH, own_spells, Role.VIEWER)
+    routes.add("GET", "/v1/report", report, Role.VIEWER, teams=True)
+    routes.add("GET", "/v1/report/node", node, Role.VIEWER)
 
 
 async def _read_period(
-    routes: Pages, request: web.Request, scope: JobScope
+    routes: HttpRoutes, request: web.Request, scope: JobScope
 ) -> tuple[Period, list[str]]:
     """Return what the ledger has of the requested period, and notes on what it may lack."""
     ledger = routes.ledger

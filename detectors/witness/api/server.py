@@ -1,10 +1,8 @@
 """The witness's HTTP server: routes, roles and bounded input.
 
 Other packages add routes by an entry point of the group `outrider.http`: a function
-`(pages: Pages) -> None` that calls `pages.add`. Bad input is answered with a 4xx status and one
+`(routes: HttpRoutes) -> None` that calls `routes.add`. Bad input gets a 4xx status and one
 line of JSON, `{"error": ..}`, and counted.
-
-Connections that have not presented a credential are limited.
 
 A connection is `proven` once a request with a valid token arrived on it. Others are closed after a
 few seconds, whether they are idle or send a request slowly, and there is room for a limited number,
@@ -36,16 +34,17 @@ from detectors.ledger.protocol import Ledger, LedgerError
 from detectors.ledger.views import SiteStatus
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
 from detectors.witness.fleet_coverage import FleetCoverage
-from detectors.witness.history.of_leader import LeaderHistory
+from detectors.witness.history.leader_history import LeaderHistory
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.recent_state import RecentState
 from outrider.config.security import SecuritySection, Team, read_secrets
 from outrider.config.site import Config
+from outrider.deprecation import renamed_names
 from outrider.errors import OutriderError
 from outrider.fleet import Fleet
 from outrider.protocol.credentials import EVERY_NODE, NodeCredential, NodeKeys
 from outrider.protocol.wire import UNREADABLE, JsonObject
-from outrider.system.gzip_pages import accepts_gzip, to_gzip
+from outrider.system.gzip_responses import accepts_gzip, to_gzip
 
 log = structlog.get_logger()
 
@@ -62,13 +61,13 @@ INTERNAL_ERROR: Final = "internal error; see the witness's log"
 #: opens another one afterwards.
 UNPROVEN_SECONDS: Final = 10.0
 #: Connections without proof, from one address and in all.
-UNPROVEN_OF_ADDRESS: Final = 64
+UNPROVEN_PER_ADDRESS: Final = 64
 UNPROVEN_MAX: Final = 2_048
 #: Longest TLS handshake, seconds.
 HANDSHAKE_SECONDS: Final = 5.0
 BACKLOG: Final = 1_024
 #: Connections accepted in one turn of the event loop. A decision takes dozens of turns.
-ACCEPTS_A_TURN: Final = 8
+ACCEPTS_PER_ITERATION: Final = 8
 
 
 class Connections:
@@ -96,7 +95,7 @@ class Connections:
         self._unproven[transport] = (timer, address)
         same = self._by_address.setdefault(address, OrderedDict())
         same[transport] = None
-        if len(same) > UNPROVEN_OF_ADDRESS:
+        if len(same) > UNPROVEN_PER_ADDRESS:
             self._drop(next(iter(same)))
         elif len(self._unproven) > UNPROVEN_MAX:
             self._drop(next(iter(self._unproven)))
@@ -238,7 +237,7 @@ class GuardedSite(web.BaseSite):
             lambda: guarded() if tls is None else _Handshake(guarded, tls, self._connections),
             self._address,
             self._port,
-            backlog=ACCEPTS_A_TURN,
+            backlog=ACCEPTS_PER_ITERATION,
         )
         for sock in listener.sockets:  # asyncio has one number for both
             with sock.dup() as same:
@@ -446,7 +445,7 @@ class Refusal(Exception):
         self.headers = headers
 
 
-class Pages:
+class HttpRoutes:
     """The routes of one witness.
 
     Other packages may use `config`, `ledger` (to read), `status`, `recent_state`, `coverage` and
@@ -616,7 +615,7 @@ async def serve(
     connections: Connections | None = None,
     front: Front | None = None,
 ) -> web.AppRunner:
-    """Start to listen. `connections`: of `Pages`, which tracks which are proven.
+    """Start to listen. `connections`: of `HttpRoutes`, which tracks which are proven.
 
     Raises:
         OutriderError: the address or port is not available.
@@ -694,3 +693,6 @@ def number(request: web.Request, name: str, default: float, low: float, high: fl
     if not low <= value <= high:
         raise Refusal(400, "query", f"{name} must be {low:g}..{high:g}")
     return value
+
+
+__getattr__ = renamed_names(__name__, Pages="HttpRoutes")

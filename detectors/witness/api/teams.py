@@ -10,7 +10,7 @@ import msgspec
 import structlog
 from msgspec import UNSET
 
-from detectors.ledger.views import IncidentView, SiteStatus, Training, read_view
+from detectors.ledger.views import IncidentView, SiteStatus, TrainingTotals, read_view
 from outrider.config.security import Team
 from outrider.config.targets import KubernetesTarget
 from outrider.errors import InputError
@@ -71,7 +71,7 @@ class JobScope:
         return msgspec.structs.replace(
             status,
             jobs=jobs,
-            training=Training.of(jobs.values()),
+            training=TrainingTotals.of(jobs.values()),
             warnings=[warning for warning in status.warnings if _is_about_site_or(jobs, warning)],
             open=UNSET if status.open is UNSET else [*filter(self.is_touched_by, status.open)],
             maintenance=[*filter(self.has_job, status.maintenance)],

@@ -4,13 +4,13 @@ from collections.abc import Callable
 
 from aiohttp import web
 
-from detectors.witness.api.server import Pages, Role, answer
+from detectors.witness.api.server import HttpRoutes, Role, answer
 
 
-def add_route(pages: Pages, outcome_of: Callable[[str], str | None]) -> None:
+def add_route(routes: HttpRoutes, outcome_of: Callable[[str], str | None]) -> None:
     """Add the route. `outcome_of`: returns the outcome of a trial by its id; None: not arrived."""
 
     async def trial(request: web.Request) -> web.Response:
         return answer({"outcome": outcome_of(request.query.get("id", ""))})
 
-    pages.add("GET", "/v1/heartbeat-trial", trial, Role.AGENT)
+    routes.add("GET", "/v1/heartbeat-trial", trial, Role.AGENT)

@@ -14,14 +14,14 @@ from typing import Final, TypeVar
 import msgspec
 
 from detectors.witness.history.coverage_log import CoverageSpan
-from detectors.witness.history.job_time import Account, Spell
-from detectors.witness.history.node_log import NodeEntry
+from detectors.witness.history.job_time import Account, UsageInterval
+from detectors.witness.history.node_log import NodeLogEntry
 from outrider.formats import check_format
 from outrider.protocol.wire import UNREADABLE
 from outrider.system.atomic_files import replace_file
 
 FORMAT: Final = 1
-Row = TypeVar("Row", Spell, NodeEntry, CoverageSpan)
+Row = TypeVar("Row", UsageInterval, NodeLogEntry, CoverageSpan)
 
 
 class HistoryFiles:
@@ -42,8 +42,8 @@ class HistoryFiles:
 
     def write(
         self,
-        spells: Iterable[Spell],
-        entries: Iterable[NodeEntry],
+        intervals: Iterable[UsageInterval],
+        entries: Iterable[NodeLogEntry],
         accounts: bytes,
         spans: Iterable[CoverageSpan] = (),
     ) -> None:
@@ -52,7 +52,7 @@ class HistoryFiles:
         if not (self.folder / "FORMAT").exists():
             replace_file(self.folder / "FORMAT", b"%d\n" % FORMAT)
         rows: dict[str, list[bytes]] = {}
-        for interval in spells:
+        for interval in intervals:
             rows.setdefault(f"jobs-{_day(interval.end)}", []).append(msgspec.json.encode(interval))
         for entry in entries:
             rows.setdefault(f"nodes-{_day(entry.wall)}", []).append(msgspec.json.encode(entry))
@@ -69,17 +69,17 @@ class HistoryFiles:
             if path.stem.partition("-")[2] < _day(wall):
                 path.unlink(missing_ok=True)
 
-    def spells(self, since: float) -> Iterator[Spell]:
+    def intervals(self, since: float) -> Iterator[UsageInterval]:
         """Yield the spells that ended on the day of a time or later, in the order of writing."""
-        return self._rows("jobs", since, Spell, b"")
+        return self._rows("jobs", since, UsageInterval, b"")
 
     def coverage_spans(self, since: float) -> Iterator[CoverageSpan]:
         """Yield the spans that ended on the day of a time or later."""
         return self._rows("coverage", since, CoverageSpan, b"")
 
-    def entries(self, node: str) -> Iterator[NodeEntry]:
+    def entries(self, node: str) -> Iterator[NodeLogEntry]:
         """Yield all entries of a node, oldest first."""
-        return self._rows("nodes", 0.0, NodeEntry, b'"node":' + msgspec.json.encode(node))
+        return self._rows("nodes", 0.0, NodeLogEntry, b'"node":' + msgspec.json.encode(node))
 
     def _rows(self, name: str, since: float, kind: type[Row], wanted: bytes) -> Iterator[Row]:
         decoder = msgspec.json.Decoder(kind)

@@ -20,7 +20,7 @@ PAUSE_MARGIN_SECONDS: Final = 1.0
 #: Recent intervals of steps whose median is the usual one.
 INTERVALS_MAX: Final = 21
 #: A longer time of one use is written in pieces.
-SPELL_SECONDS_MAX: Final = 3600.0
+INTERVAL_SECONDS_MAX: Final = 3600.0
 #: A job that neither runs nor stands for this long has given its GPUs back.
 RELEASE_SECONDS: Final = 60.0
 #: Such a job is a new one if it comes back later than this, and so many are remembered.
@@ -28,7 +28,7 @@ FORGET_SECONDS: Final = 86_400.0
 RELEASED_MAX: Final = 1_000
 
 
-class Spell(msgspec.Struct, kw_only=True, tag="job"):
+class UsageInterval(msgspec.Struct, kw_only=True, tag="job"):
     """A time in which a job used its GPUs in one way."""
 
     job: str
@@ -75,17 +75,17 @@ class Account(msgspec.Struct, kw_only=True):
     is_released: bool = False
     is_finished: bool = False
     released_at: float | None = None
-    spell: Spell | None = None
+    spell: UsageInterval | None = None
     trained: float = 0.0
     counted: float = 0.0
 
-    def gap(self) -> Spell | None:
+    def gap(self) -> UsageInterval | None:
         """Return the time since the last step, if that is more than a step takes."""
         use: Use = "unknown" if self.step < 0 else "restart" if self.is_restarted else "pause"
         seconds = self.seen - self.until
         if seconds <= 0 or (use == "pause" and not _is_pause(seconds, self.usual_seconds())):
             return None
-        return Spell(job=self.job, begin=self.until, end=self.seen, gpus=self.gpus, use=use)
+        return UsageInterval(job=self.job, begin=self.until, end=self.seen, gpus=self.gpus, use=use)
 
     def usual_seconds(self) -> float | None:
         """Return the usual time from one step to the next."""
@@ -103,7 +103,7 @@ class JobTime:
 
     def __init__(self) -> None:
         self.accounts: dict[str, Account] = {}
-        self.closed: list[Spell] = []
+        self.closed: list[UsageInterval] = []
 
     def add_step(
         self, job: str, now: JobNow, wall: float, step: int, step_seconds: float | None
@@ -177,7 +177,7 @@ class JobTime:
             if account.released_at is not None:
                 account.released_at += seconds
 
-    def open_spells(self) -> Iterable[Spell]:
+    def open_intervals(self) -> Iterable[UsageInterval]:
         """Yield copies of the spells that may still grow."""
         for account in self.accounts.values():
             for interval in (account.spell, account.gap()):
@@ -219,12 +219,14 @@ class JobTime:
         account.trained += account.gpus * (end - begin) * (use == "train")
         interval = account.spell
         is_same = interval is not None and (interval.use, interval.gpus) == (use, account.gpus)
-        if interval is not None and is_same and end - interval.begin <= SPELL_SECONDS_MAX:
+        if interval is not None and is_same and end - interval.begin <= INTERVAL_SECONDS_MAX:
             interval.end = end
             return
         if interval is not None:
             self.closed.append(interval)
-        account.spell = Spell(job=account.job, begin=begin, end=end, gpus=account.gpus, use=use)
+        account.spell = UsageInterval(
+            job=account.job, begin=begin, end=end, gpus=account.gpus, use=use
+        )
 
 
 def _is_pause(seconds: float, usual_seconds: float | None) -> bool:

@@ -18,7 +18,7 @@ _COUNTS: Final = ("corrected", "uncorrected", "pending", "failed")
 _IDENTITY: Final = ("gpu", "uuid", "pci", "serial", "model", "vbios", "driver")
 
 
-class NodeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="node"):
+class NodeLogEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="node"):
     """One entry of a node's log.
 
     Attributes:
@@ -45,7 +45,7 @@ class NodeLog:
     """
 
     def __init__(self, nodes: frozenset[str]) -> None:
-        self.new: list[NodeEntry] = []
+        self.new: list[NodeLogEntry] = []
         self.nodes = nodes
         self._day = 0
         self._counts: Counter[tuple[str, str]] = Counter()
@@ -129,11 +129,11 @@ class NodeLog:
         count = self._counts[node, kind]
         if count == DAILY_MAX + 1:
             text = f"further entries of kind {kind} are left out until midnight UTC"
-            self.new.append(NodeEntry(node=node, wall=wall, kind="more", text=text))
+            self.new.append(NodeLogEntry(node=node, wall=wall, kind="more", text=text))
         if count > DAILY_MAX:
             return False
         self.new.append(
-            NodeEntry(
+            NodeLogEntry(
                 node=node,
                 wall=round(wall, 3),
                 kind=kind,

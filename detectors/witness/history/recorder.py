@@ -13,11 +13,11 @@ from detectors.ledger.views import JobStatus
 from detectors.witness.history import node_log
 from detectors.witness.history.coverage_log import CoverageLog, PeriodCoverage, period_coverage
 from detectors.witness.history.files import HistoryFiles
-from detectors.witness.history.job_time import JobNow, JobTime, Spell
-from detectors.witness.history.node_log import NodeEntry, NodeLog
+from detectors.witness.history.job_time import JobNow, JobTime, UsageInterval
+from detectors.witness.history.node_log import NodeLog, NodeLogEntry
 from detectors.witness.recent_state import JobHistory, RecentState, StepPoint
 from outrider.fleet import Fleet
-from outrider.incidents import Standstill
+from outrider.incidents import JobOutage
 from outrider.signals import Signal
 from outrider.system.clock import Clock
 
@@ -36,7 +36,7 @@ class HistoryRecorder:
         folder: None: nothing is written.
 
     Attributes:
-        standing: the jobs that are down; their GPUs count as held.
+        down_jobs: the jobs that are down; their GPUs count as held.
         error: why the last write failed; empty: it did not.
     """
 
@@ -45,7 +45,7 @@ class HistoryRecorder:
     ) -> None:
         self.time = JobTime()
         self.coverage = CoverageLog()
-        self.standing: Container[str] = ()
+        self.down_jobs: Container[str] = ()
         self.error = ""
         self.files = HistoryFiles(folder) if folder else None
         self._log = NodeLog(frozenset(node.node for node in recent.fleet.nodes))
@@ -75,7 +75,7 @@ class HistoryRecorder:
         jobs = {history.job: self._job_now(history) for history in self._recent.listed()}
         self.time.advance(jobs, self._clock.wall())
 
-    def job_states(self, standing: Mapping[str, Standstill]) -> dict[str, JobStatus]:
+    def job_states(self, standing: Mapping[str, JobOutage]) -> dict[str, JobStatus]:
         """Return the state of each listed job, with its age and goodput."""
         states = self._recent.job_states(standing)
         for job in states.keys() & self.time.accounts.keys():
@@ -85,13 +85,13 @@ class HistoryRecorder:
             )
         return states
 
-    async def spells(self, since: float) -> list[Spell]:
+    async def intervals(self, since: float) -> list[UsageInterval]:
         """Return the spells that end after a time, by their beginning."""
         self.advance()
-        unwritten = [*self.time.closed, *self.time.open_spells()]
-        written = self.files.spells(since) if self.files else ()
+        unwritten = [*self.time.closed, *self.time.open_intervals()]
+        written = self.files.intervals(since) if self.files else ()
 
-        def merge() -> list[Spell]:
+        def merge() -> list[UsageInterval]:
             once = {
                 (interval.begin, interval.job): interval
                 for interval in (*written, *unwritten)
@@ -107,7 +107,7 @@ class HistoryRecorder:
         spans = itertools.chain(self.coverage.unwritten(), written)
         return await asyncio.to_thread(period_coverage, spans, since, until)
 
-    async def entries(self, node: str) -> list[NodeEntry]:
+    async def entries(self, node: str) -> list[NodeLogEntry]:
         """Return all entries of a node, oldest first."""
         unwritten = [entry for entry in self._log.new if entry.node == node]
         written = await asyncio.to_thread(list, self.files.entries(node)) if self.files else []
@@ -167,6 +167,6 @@ class HistoryRecorder:
             launch=history.launch,
             attempt=history.attempt,
             gpus=len(history.slots),
-            holds=state == "running" or (state != "ended" and history.job in self.standing),
+            holds=state == "running" or (state != "ended" and history.job in self.down_jobs),
             finished=state == "ended",
         )

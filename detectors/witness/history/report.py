@@ -12,11 +12,11 @@ import msgspec
 
 from detectors.ledger.incident_record import IncidentRecord
 from detectors.witness.history.coverage_log import PeriodCoverage
-from detectors.witness.history.job_time import Spell
-from detectors.witness.history.node_log import NodeEntry
+from detectors.witness.history.job_time import UsageInterval
+from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.ledger_writes import NOTIFY
 from outrider.coverage import Coverage
-from outrider.incidents import CONFIRMED, OF_A_MACHINE
+from outrider.incidents import CONFIRMED, MACHINE_CULPRITS
 
 #: How long before the last step an incident may have been opened that stopped the job, seconds.
 EARLY_SECONDS: Final = 2.0
@@ -53,7 +53,7 @@ class Share(msgspec.Struct, kw_only=True):
     mtbf_hours: float | None = None
 
 
-class Cause(msgspec.Struct, kw_only=True):
+class LostTimeCause(msgspec.Struct, kw_only=True):
     """GPU-hours lost to a fault class, or to one of `OTHER_CAUSES`. `times`: how often."""
 
     cause: str
@@ -78,7 +78,7 @@ class Offender(msgspec.Struct, frozen=True, kw_only=True):
     last: float
 
 
-class Outage(msgspec.Struct, frozen=True, kw_only=True):
+class NodeDowntime(msgspec.Struct, frozen=True, kw_only=True):
     """A node that is out of service or needs a repair. `end` None: it still does."""
 
     node: str
@@ -100,7 +100,7 @@ class IncidentLine(msgspec.Struct, frozen=True, kw_only=True):
     false_alarm: str | None = None
 
 
-class Column(msgspec.Struct, kw_only=True):
+class ChartColumn(msgspec.Struct, kw_only=True):
     """One column of the chart."""
 
     begin: float
@@ -108,7 +108,7 @@ class Column(msgspec.Struct, kw_only=True):
     lost_gpu_hours: float = 0.0
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
+class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     """The report of a site. Times are seconds since 1970.
 
     Attributes:
@@ -129,16 +129,16 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     total: Share
     teams: list[Share]
     jobs: list[Share]
-    causes: list[Cause]
+    causes: list[LostTimeCause]
     column_seconds: float
-    columns: list[Column]
+    columns: list[ChartColumn]
     incidents: int
     refuted: int
     detection: Durations | None
     recovery: Durations | None
     offenders: list[Offender]
-    waiting: list[Outage]
-    outages: list[Outage]
+    waiting: list[NodeDowntime]
+    outages: list[NodeDowntime]
     false_alarms: list[IncidentLine]
     notes: list[str] = []
     coverage: Coverage | None = None
@@ -152,10 +152,10 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     since: float
     until: float
-    gpus: list[NodeEntry]
-    entries: list[NodeEntry]
+    gpus: list[NodeLogEntry]
+    entries: list[NodeLogEntry]
     incidents: list[IncidentLine]
-    outages: list[Outage]
+    outages: list[NodeDowntime]
 
 
 class Period(msgspec.Struct, frozen=True, kw_only=True):
@@ -184,21 +184,21 @@ class Period(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def site_report(
-    period: Period, spells: Sequence[Spell], team_of: Callable[[str], str | None]
-) -> Report:
+    period: Period, intervals: Sequence[UsageInterval], team_of: Callable[[str], str | None]
+) -> SiteReport:
     """Return the report of a period. `spells`: by their beginning."""
-    spells = [
+    intervals = [
         interval
-        for interval in spells
+        for interval in intervals
         if interval.end > period.since and interval.begin < period.until
     ]
-    first = max(period.since, spells[0].begin) if spells else None
+    first = max(period.since, intervals[0].begin) if intervals else None
     total = Share(name=period.site)
     jobs: dict[str, Share] = {}
     teams: dict[str, Share] = {}
-    causes: dict[str, Cause] = {}
+    causes: dict[str, LostTimeCause] = {}
     chart = _Chart(period.until if first is None else first, period.until)
-    for interval, fault in _with_faults(spells, period.records):
+    for interval, fault in _with_faults(intervals, period.records):
         if interval.job not in jobs:
             jobs[interval.job] = Share(name=interval.job, team=team_of(interval.job))
         shares = [total, jobs[interval.job]]
@@ -211,14 +211,14 @@ def site_report(
         chart.add(interval, begin, end)
         if interval.use in OTHER_CAUSES:
             name = fault or OTHER_CAUSES[interval.use]
-            cause = causes.setdefault(name, Cause(cause=name, is_fault=bool(fault)))
+            cause = causes.setdefault(name, LostTimeCause(cause=name, is_fault=bool(fault)))
             cause.gpu_hours += interval.gpus * hours
             cause.times += interval.use != "redo"
     opened = period.opened_in()
     confirmed = [record for record in opened if "confirmed" in record.times]
     real = [record for record in confirmed if not record.false_alarm]
     outages = _outages(period)
-    return Report(
+    return SiteReport(
         site=period.site,
         since=period.since,
         until=period.until,
@@ -241,7 +241,7 @@ def site_report(
     )
 
 
-def node_report(period: Period, node: str, entries: Iterable[NodeEntry]) -> NodeReport:
+def node_report(period: Period, node: str, entries: Iterable[NodeLogEntry]) -> NodeReport:
     """Return the evidence on a node. `entries`: all of it, oldest first."""
     known = [entry for entry in entries if entry.wall <= period.until]
     gpus = {_which_gpu(entry): entry for entry in known if entry.kind == "gpu"}
@@ -258,13 +258,13 @@ def node_report(period: Period, node: str, entries: Iterable[NodeEntry]) -> Node
     )
 
 
-def _which_gpu(entry: NodeEntry) -> object:
+def _which_gpu(entry: NodeLogEntry) -> object:
     """Return what tells a GPU from the others of its node, and from one that replaces it."""
     values = entry.values
     return values.get("uuid") or (values.get("serial"), values.get("pci"), values.get("gpu"))
 
 
-def _add(share: Share, interval: Spell, hours: float, *, is_interruption: bool) -> None:
+def _add(share: Share, interval: UsageInterval, hours: float, *, is_interruption: bool) -> None:
     if interval.use == "unknown":
         share.unknown_gpu_hours += interval.gpus * hours
         return
@@ -287,21 +287,21 @@ class _Chart:
         self.seconds = float(next(fitting, (until - since) / COLUMNS_MAX))
         self._first = since // self.seconds * self.seconds
         count = math.ceil((until - self._first) / self.seconds) if until > since else 0
-        self.columns = [Column(begin=self._first + at * self.seconds) for at in range(count)]
+        self.columns = [ChartColumn(begin=self._first + at * self.seconds) for at in range(count)]
 
-    def add(self, spell: Spell, begin: float, end: float) -> None:
+    def add(self, interval: UsageInterval, begin: float, end: float) -> None:
         first, last = (int((wall - self._first) // self.seconds) for wall in (begin, end))
         for column in self.columns[first : last + 1]:
             seconds = min(end, column.begin + self.seconds) - max(begin, column.begin)
-            if spell.use == "train":
-                column.trained_gpu_hours += spell.gpus * seconds / 3600
-            elif spell.use != "unknown":
-                column.lost_gpu_hours += spell.gpus * seconds / 3600
+            if interval.use == "train":
+                column.trained_gpu_hours += interval.gpus * seconds / 3600
+            elif interval.use != "unknown":
+                column.lost_gpu_hours += interval.gpus * seconds / 3600
 
 
 def _with_faults(
-    intervals: Sequence[Spell], records: Iterable[IncidentRecord]
-) -> Iterable[tuple[Spell, str | None]]:
+    intervals: Sequence[UsageInterval], records: Iterable[IncidentRecord]
+) -> Iterable[tuple[UsageInterval, str | None]]:
     """Yield each spell with the fault that stopped its job.
 
     That is the first whose restart was ordered during the spell, or else the first serious one that
@@ -327,7 +327,7 @@ def _with_faults(
         yield interval, last.get(interval.job) if interval.use in OTHER_CAUSES else None
 
 
-def _first_in(times: list[tuple[float, str]], interval: Spell) -> str | None:
+def _first_in(times: list[tuple[float, str]], interval: UsageInterval) -> str | None:
     """Return the first fault during a spell, or else the last just before it."""
     at = bisect_left(times, (interval.begin,))
     if at < len(times) and times[at][0] <= interval.end:
@@ -358,9 +358,9 @@ def _offenders(records: Iterable[IncidentRecord]) -> list[Offender]:
     ]
 
 
-def _outages(period: Period) -> list[Outage]:
+def _outages(period: Period) -> list[NodeDowntime]:
     """Return the times from a quarantine or drain to the node's next release, oldest first."""
-    found: dict[tuple[str, float | None], Outage] = {}
+    found: dict[tuple[str, float | None], NodeDowntime] = {}
     records = {record.incident: record for record in period.records}
     for begin, node, incident in period.taken_out:
         later = period.releases.get(node, ())
@@ -371,7 +371,7 @@ def _outages(period: Period) -> list[Outage]:
     return list(found.values())
 
 
-def _within(period: Period, outages: Iterable[Outage]) -> list[Outage]:
+def _within(period: Period, outages: Iterable[NodeDowntime]) -> list[NodeDowntime]:
     return [
         outage
         for outage in outages
@@ -379,7 +379,7 @@ def _within(period: Period, outages: Iterable[Outage]) -> list[Outage]:
     ]
 
 
-def _waiting(period: Period, outages: Iterable[Outage]) -> list[Outage]:
+def _waiting(period: Period, outages: Iterable[NodeDowntime]) -> list[NodeDowntime]:
     """Return the nodes that are quarantined or drained, or have an open fault that pages."""
     waiting = {outage.node: outage for outage in outages if outage.end is None}
     for record in sorted(period.records, key=_opened):
@@ -390,8 +390,8 @@ def _waiting(period: Period, outages: Iterable[Outage]) -> list[Outage]:
     return sorted(waiting.values(), key=lambda outage: (outage.begin, outage.node))
 
 
-def _outage(record: IncidentRecord, node: str, begin: float, end: float | None) -> Outage:
-    return Outage(
+def _outage(record: IncidentRecord, node: str, begin: float, end: float | None) -> NodeDowntime:
+    return NodeDowntime(
         node=node,
         begin=begin,
         end=end,
@@ -413,7 +413,7 @@ def _line(record: IncidentRecord) -> IncidentLine:
 
 
 def _is_of_machine(record: IncidentRecord) -> bool:
-    return record.culprit in OF_A_MACHINE
+    return record.culprit in MACHINE_CULPRITS
 
 
 def _nodes_of(record: IncidentRecord) -> list[str]:

@@ -38,6 +38,8 @@ DECISIONS_BYTES_MAX = 256 << 20
 #: Largest buffer while a disk hangs; further lines are dropped and counted.
 WAITING_BYTES_MAX = 64 << 20
 
+#: Classes of decisions that have another name in the format.
+_STORED_TYPES = {"OutageChange": "StandstillChange"}
 _encoder = msgspec.json.Encoder()
 
 
@@ -94,7 +96,8 @@ class Journal:
 
     def decision(self, now: float, decision: Any) -> None:
         """Add a decision; `type` names its class."""
-        line = {"t": now, "type": type(decision).__name__, "decision": decision}
+        name = type(decision).__name__
+        line = {"t": now, "type": _STORED_TYPES.get(name, name), "decision": decision}
         self.decisions.add(_encoder.encode(line) + b"\n")
 
     async def run(self) -> None:

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from detectors.ledger.protocol import Control, Ledger, Origin, encode_body
+from detectors.ledger.protocol import CommandOrigin, Control, Ledger, encode_body
 from detectors.witness.operator_input import REVOKED
 from outrider.config.security import replace_secret
 from outrider.errors import InputError
@@ -30,7 +30,7 @@ WRITE_SECONDS: Final = 1.0
 class _Copy(msgspec.Struct, frozen=True):
     receipt: str
     #: Kind, key and origin of each command.
-    commands: list[tuple[str, str, Origin]]
+    commands: list[tuple[str, str, CommandOrigin]]
 
 
 class KeptCommands:
@@ -40,7 +40,7 @@ class KeptCommands:
         self._path = path
         self._witness = witness
         self._ledger = ledger
-        self._commands: list[tuple[str, str, Origin]] = []
+        self._commands: list[tuple[str, str, CommandOrigin]] = []
         self.error = ""
 
     async def restore(self) -> None:
@@ -62,7 +62,7 @@ class KeptCommands:
             if other is None or (other.origin.generation or 0) < (origin.generation or 0):
                 log.warning("command_restored", kind=kind, key=key)
                 await self._put(kind, key, origin)
-        await self._put(RECEIPT, self._witness, Origin(reason=copy.receipt))
+        await self._put(RECEIPT, self._witness, CommandOrigin(reason=copy.receipt))
 
     async def save(self, controls: list[Control]) -> None:
         """Copy the commands among the ledger's entries if they changed. Raises LedgerError."""
@@ -74,7 +74,7 @@ class KeptCommands:
         if commands == self._commands:
             return
         copy = _Copy(secrets.token_hex(8), commands)
-        await self._put(RECEIPT, self._witness, Origin(reason=copy.receipt))
+        await self._put(RECEIPT, self._witness, CommandOrigin(reason=copy.receipt))
         self._commands = commands
         text = json.dumps(msgspec.to_builtins(copy))
         try:
@@ -84,5 +84,5 @@ class KeptCommands:
         except (InputError, TimeoutError) as error:
             self.error = str(error) or "the disk is slow"
 
-    async def _put(self, kind: str, key: str, origin: Origin) -> None:
+    async def _put(self, kind: str, key: str, origin: CommandOrigin) -> None:
         await self._ledger.put_control(Control(kind=kind, key=key, body=encode_body(origin)))

@@ -11,7 +11,7 @@ from drills.chaos.weeks.machines import Machine
 from drills.chaos.weeks.on_call import DOWN_JOB
 from drills.chaos.weeks.scheduler_model import SchedulerModel
 from drills.chaos.weeks.story import FAULTS, JOB_NODES, Kind
-from drills.chaos.weeks.training import Training
+from drills.chaos.weeks.training import TrainingModel
 from outrider.config.alerts import AlertsConfig
 
 TRAINS_AGAIN: Final = "trains again"
@@ -40,7 +40,7 @@ class WeekJudge:
 
     def __init__(
         self,
-        trainings: dict[str, Training],
+        trainings: dict[str, TrainingModel],
         machines: dict[str, Machine],
         scheduler: SchedulerModel,
         lasting: Counter[tuple[Kind, str]],

@@ -17,7 +17,7 @@ from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
 from alerts.schedulers.kube_objects import map_name
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from drills.chaos.invariants import Violation
-from drills.chaos.weeks.machines import Machine, Process, TaskEnvironment
+from drills.chaos.weeks.machines import Machine, ProcessModel, TaskEnvironment
 from drills.chaos.weeks.scheduler_model import (
     KILL_SECONDS,
     NODE_TIMEOUT_SECONDS,
@@ -57,7 +57,7 @@ class KubernetesModel:
         self._note = note
         self._numbers = itertools.count(1)
         self._submissions: dict[str, Submission] = {}
-        self._processes: dict[str, Process] = {}
+        self._processes: dict[str, ProcessModel] = {}
         self._seen_t = dict.fromkeys(machines, time.monotonic())
         self._kill_t: dict[str, float] = {}
         self._backoff_t: dict[str, float] = {}

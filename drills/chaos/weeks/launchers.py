@@ -7,10 +7,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from drills.chaos.weeks.machines import Machine, Process, TaskEnvironment
+from drills.chaos.weeks.machines import Machine, ProcessModel, TaskEnvironment
 from drills.chaos.weeks.story import JOB_NODES
-from drills.chaos.weeks.training import AttemptKey, Rank, Training
-from outrider.launcher.checkpoint_use import Evidence
+from drills.chaos.weeks.training import AttemptKey, RankModel, TrainingModel
+from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.coordinator import SILENT_SECONDS, Coordinator, JobPlan, Phase
 from outrider.launcher.messages import (
     Checkpoints,
@@ -31,22 +31,22 @@ from outrider.protocol.wire import Order
 from outrider.rank_environment import first_attempt_in
 from outrider.signals import Signal
 
-_USES_SDK: Final = Checkpoints(evidence=Evidence.SNAPSHOTS)
+_USES_SDK: Final = Checkpoints(evidence=CheckpointEvidence.SNAPSHOTS)
 
 
 class Launchers:
     """All launchers of one training. `fence`: the number in its folder of snapshots."""
 
-    def __init__(self, training: Training) -> None:
+    def __init__(self, training: TrainingModel) -> None:
         self.training = training
         self.fence = 0
         self.ports = itertools.count(1)
         self._groups: dict[str, LauncherGroup] = {}
 
-    def start(self, machine: Machine, environment: TaskEnvironment) -> "Launcher":
+    def start(self, machine: Machine, environment: TaskEnvironment) -> "LauncherModel":
         """Start a launcher; a `Program`."""
         group = self._groups.setdefault(environment.allocation, LauncherGroup(self))
-        return Launcher(group, machine, environment)
+        return LauncherModel(group, machine, environment)
 
     def advance(self, seconds: float) -> None:
         """Let `seconds` pass."""
@@ -61,9 +61,11 @@ class LauncherGroup:
 
     def __init__(self, job: Launchers) -> None:
         self.job = job
-        self.members: list[Launcher] = []
-        self.inbox: deque[tuple[Launcher, FromLauncher | None]] = deque()  # None: it has closed
-        self._host: Launcher | None = None
+        self.members: list[LauncherModel] = []
+        self.inbox: deque[tuple[LauncherModel, FromLauncher | None]] = (
+            deque()
+        )  # None: it has closed
+        self._host: LauncherModel | None = None
         self._coordinator: Coordinator | None = None
         self._now = 0.0  # does not count suspensions, as the launchers' own clock
         self._host_seen_t = 0.0
@@ -127,7 +129,7 @@ class LauncherGroup:
                     member.handle(message)
 
 
-class Launcher(Process):
+class LauncherModel(ProcessModel):
     """The launcher of one node. `is_over`: it only waits for its rank to end."""
 
     def __init__(self, group: LauncherGroup, machine: Machine, environment: TaskEnvironment):
@@ -145,7 +147,7 @@ class Launcher(Process):
         self._group = group
         self._port = next(group.job.ports)
         self._start: Start | None = None
-        self._rank: Rank | None = None
+        self._rank: RankModel | None = None
         self._order: RestartOrder | None = None
         self._hold = (0, 0.0)  # attempt, and until when
         self._is_new = True
@@ -222,7 +224,7 @@ class Launcher(Process):
                 key = AttemptKey(message.launch, message.attempt, message.fence, "")
                 index = message.first_rank(message.slots.index(self.node))
                 training = self._group.job.training
-                self._rank = Rank(training, self.machine, key, index, self._on_exit)
+                self._rank = RankModel(training, self.machine, key, index, self._on_exit)
             case Stop() if self._start is None or self._start.attempt > message.attempt:
                 self._send(Ended(attempt=message.attempt, master_port=1))
             case Stop():
@@ -304,7 +306,7 @@ class Launcher(Process):
             self._kill_t = time.monotonic() + grace_seconds
             self._rank.terminate()
 
-    def _on_exit(self, rank: Rank) -> None:
+    def _on_exit(self, rank: RankModel) -> None:
         is_ended = self._is_stopping or self.is_over
         why = {"reason": "cancelled"} if is_ended else {"error": rank.error} if rank.error else {}
         rank.report("process_exit", rank.code, seen_by="launcher", **why)
@@ -326,7 +328,7 @@ class Launcher(Process):
         self._group.inbox.append((self, message))
 
 
-def _exit_message(rank: Rank) -> RankExit:
+def _exit_message(rank: RankModel) -> RankExit:
     return RankExit(
         attempt=rank.key.attempt,
         local_rank=0,

@@ -38,7 +38,7 @@ class TaskEnvironment:
     batch_host: str = ""
 
 
-class Process(abc.ABC):
+class ProcessModel(abc.ABC):
     """A rank or a launcher. `code`: its exit status; None: it has not ended."""
 
     def __init__(self, machine: "Machine") -> None:
@@ -74,7 +74,7 @@ class Process(abc.ABC):
 
 
 #: Starts a job's process on a node.
-Program = Callable[["Machine", TaskEnvironment], Process]
+Program = Callable[["Machine", TaskEnvironment], ProcessModel]
 
 
 class Machine:
@@ -92,7 +92,7 @@ class Machine:
         self.flaw: Flaw | None = None
         self.was_flawed = False
         self.rank_failures = 0
-        self.processes: list[Process] = []
+        self.processes: list[ProcessModel] = []
         self.copies: dict[str, int] = {}
         self.stop_order: Order | None = None
         self.stopped_t = 0.0

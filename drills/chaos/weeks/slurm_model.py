@@ -15,7 +15,7 @@ from alerts.schedulers.ranks import DamagedError, read_map
 from alerts.schedulers.slurm import SlurmScheduler
 from alerts.schedulers.slurm_api import SlurmJob, SlurmNode, parse_error
 from drills.chaos.invariants import Violation
-from drills.chaos.weeks.machines import Machine, Process, TaskEnvironment
+from drills.chaos.weeks.machines import Machine, ProcessModel, TaskEnvironment
 from drills.chaos.weeks.scheduler_model import (
     KILL_SECONDS,
     MAINTENANCE,
@@ -50,7 +50,7 @@ class _Job:
     number: int
     submission: Submission
     state: str = "PENDING"
-    tasks: dict[str, Process] = field(default_factory=dict)
+    tasks: dict[str, ProcessModel] = field(default_factory=dict)
     batch_host: str = ""
     restarts: int = 0
     comment: str = ""

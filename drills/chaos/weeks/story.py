@@ -60,7 +60,7 @@ _WEIGHTS: Final = {Kind.RANK_KILLED: 3.0, Kind.GPU_LOST: 4.0, Kind.POWER_LOST: 2
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class WeekEvent:
     """An event at `t` seconds after the jobs first train. Some last for `seconds`."""
 
     t: float
@@ -86,7 +86,7 @@ class Story:
     seed: int
     scheduler: str
     jobs: dict[str, bool]
-    events: tuple[Event, ...]
+    events: tuple[WeekEvent, ...]
     lists_spares: bool = False
     checks_spares: bool = False
     survivors_exit: bool = True
@@ -107,7 +107,7 @@ def make_story(seed: int) -> Story:
         t += round(chance.choice(GAP_SECONDS) * chance.uniform(0.7, 1.3), 1)
         job = chance.choice(names)
         rank = chance.randrange(JOB_NODES)
-        events.append(Event(round(t, 1), kind, job, rank, chance.choice(LASTS_SECONDS)))
+        events.append(WeekEvent(round(t, 1), kind, job, rank, chance.choice(LASTS_SECONDS)))
     return Story(
         seed=seed,
         scheduler=scheduler,

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from drills.chaos.invariants import Violation
-from drills.chaos.weeks.machines import Flaw, Machine, Process, TaskEnvironment
+from drills.chaos.weeks.machines import Flaw, Machine, ProcessModel, TaskEnvironment
 from drills.chaos.weeks.story import JOB_NODES
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
@@ -29,7 +29,7 @@ TERMINATED: Final = -15
 
 
 @dataclass(slots=True)
-class Storage:
+class StorageModel:
     """The shared file system."""
 
     hangs: bool = False
@@ -46,18 +46,18 @@ class AttemptKey:
 
 
 @dataclass(slots=True)
-class Attempt:
+class AttemptModel:
     """A process group. `step`: its last finished one; None: it has not resumed yet."""
 
     began_t: float
-    ranks: dict[int, "Rank"] = field(default_factory=dict)
+    ranks: dict[int, "RankModel"] = field(default_factory=dict)
     step: int | None = None
     step_t: float = 0.0
     is_hung: bool = False
     alive_t: float = math.inf
 
 
-class Training:
+class TrainingModel:
     """One run, over all of its submissions and attempts.
 
     Attributes:
@@ -70,7 +70,7 @@ class Training:
         self,
         name: str,
         machines: dict[str, Machine],
-        storage: Storage,
+        storage: StorageModel,
         note: Callable[[str], None],
         *,
         survivors_exit: bool,
@@ -81,26 +81,26 @@ class Training:
         self.saved = 0
         self.discarded = 0
         self.step_t = self.steady_t = float("-inf")
-        self.attempts: dict[AttemptKey, Attempt] = {}
+        self.attempts: dict[AttemptKey, AttemptModel] = {}
         self.attempt_count = 0
         self.violations: list[Violation] = []
         self.on_start: Callable[[Machine], None] = lambda machine: None
         self._machines = machines
         self._survivors_exit = survivors_exit
 
-    def start_plain(self, machine: Machine, environment: TaskEnvironment) -> "Rank":
+    def start_plain(self, machine: Machine, environment: TaskEnvironment) -> "RankModel":
         """Start a rank without a launcher; a `Program`."""
         key = AttemptKey(
             environment.launch, environment.start, environment.fence, environment.allocation
         )
-        rank = Rank(self, machine, key, environment.index)
+        rank = RankModel(self, machine, key, environment.index)
         rank.report_membership("processes")  # the agent finds it before it attaches
         return rank
 
-    def join(self, rank: "Rank") -> Attempt:
+    def join(self, rank: "RankModel") -> AttemptModel:
         """Return the process group of a rank that starts."""
         if rank.key not in self.attempts:
-            self.attempts[rank.key] = Attempt(time.monotonic())
+            self.attempts[rank.key] = AttemptModel(time.monotonic())
             self.attempt_count += 1
         attempt = self.attempts[rank.key]
         attempt.ranks[rank.index] = rank
@@ -108,7 +108,7 @@ class Training:
         self.on_start(rank.machine)
         return attempt
 
-    def live_ranks(self) -> list["Rank"]:
+    def live_ranks(self) -> list["RankModel"]:
         """Return its ranks that exist."""
         groups = self.attempts.values()
         return [rank for group in groups for rank in group.ranks.values() if rank.is_alive]
@@ -137,7 +137,7 @@ class Training:
             elif now > attempt.alive_t + ORDER_SECONDS:
                 del self.attempts[key]
 
-    def _work(self, attempt: Attempt, now: float) -> None:
+    def _work(self, attempt: AttemptModel, now: float) -> None:
         ranks = attempt.ranks.values()
         if attempt.step is None:
             if (
@@ -156,7 +156,7 @@ class Training:
                 self.saved = attempt.step
                 attempt.ranks[0].report("snapshot", self.saved, state="committed", cause="periodic")
 
-    def _resume(self, attempt: Attempt, now: float) -> None:
+    def _resume(self, attempt: AttemptModel, now: float) -> None:
         """Resume from storage, or from a copy in the memory of one of the attempt's nodes."""
         own = (rank.machine.copies.get(self.name, 0) for rank in attempt.ranks.values())
         step = max(self.saved, *own)
@@ -173,16 +173,16 @@ class Training:
         attempt.step_t = now
 
 
-class Rank(Process):
+class RankModel(ProcessModel):
     """A rank with the SDK. `on_exit`: its launcher, which then reports the exit."""
 
     def __init__(
         self,
-        training: Training,
+        training: TrainingModel,
         machine: Machine,
         key: AttemptKey,
         index: int,
-        on_exit: Callable[["Rank"], None] | None = None,
+        on_exit: Callable[["RankModel"], None] | None = None,
     ) -> None:
         super().__init__(machine)
         self.key = key

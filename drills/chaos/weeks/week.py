@@ -21,7 +21,7 @@ from alerts.schedulers.base import SchedulerSender
 from alerts.schedulers.slurm_suspensions import SuspensionReporter
 from alerts.sender import Sender
 from alerts.webhook_schema import read_message
-from detectors.ledger.protocol import Control, Ledger, LedgerError, Origin, encode_body
+from detectors.ledger.protocol import CommandOrigin, Control, Ledger, LedgerError, encode_body
 from detectors.witness.operator_input import put_command
 from drills.chaos.agents import EmulatedAgents
 from drills.chaos.invariants import Violation
@@ -34,8 +34,8 @@ from drills.chaos.weeks.machines import Flaw, Machine
 from drills.chaos.weeks.on_call import OnCall
 from drills.chaos.weeks.scheduler_model import SchedulerModel, Submission
 from drills.chaos.weeks.slurm_model import SlurmModel
-from drills.chaos.weeks.story import NODES, Event, Kind, Story
-from drills.chaos.weeks.training import Storage, Training
+from drills.chaos.weeks.story import NODES, Kind, Story, WeekEvent
+from drills.chaos.weeks.training import StorageModel, TrainingModel
 from drills.harness.settings import free_members, make_secrets, node_settings, watch_settings
 from drills.harness.virtual_time import VirtualLoop
 from outrider.config.alerts import AlertsConfig
@@ -50,7 +50,7 @@ PROBE_SECONDS: Final = 10.0
 #: Until the site's own routine finds a flaw that no signal shows, seconds. A job that has enough
 #: healthy nodes must be back before.
 ROUTINE_SECONDS: Final = 900.0
-OPERATOR: Final = Origin(who="operator", reason="generated week")
+OPERATOR: Final = CommandOrigin(who="operator", reason="generated week")
 PAGE: Final = "incident.confirmed"
 _OUTAGES: Final = {
     Kind.LEADER_KILLED: (FailureKind.KILLED, ("w1", "w2", "d1")),
@@ -145,14 +145,14 @@ class _Week:
         self._began = time.monotonic()
         self._agents = EmulatedAgents(site, NODES, tasks)
         self._machines = {name: Machine(name, self._agents) for name in NODES}
-        self._storage = Storage()
+        self._storage = StorageModel()
         self._scheduler: SchedulerModel = (
             SlurmModel(self._machines, rank_maps, self.note)
             if story.scheduler == "slurm"
             else KubernetesModel(self._machines, self.note)
         )
         self.trainings = {
-            name: Training(
+            name: TrainingModel(
                 name, self._machines, self._storage, self.note, survivors_exit=story.survivors_exit
             )
             for name in story.jobs
@@ -277,7 +277,7 @@ class _Week:
             await asyncio.sleep(1.0)
         await asyncio.gather(*map(self._play_event, self._story.events))
 
-    async def _play_event(self, event: Event) -> None:
+    async def _play_event(self, event: WeekEvent) -> None:
         await asyncio.sleep(event.t)
         ranks = self.trainings[event.job].live_ranks()
         rank = ranks[event.rank % len(ranks)] if ranks else None
@@ -326,7 +326,7 @@ class _Week:
             self._tasks.create_task(find_by_routine())
 
     @contextlib.asynccontextmanager
-    async def _during(self, event: Event, node: str) -> AsyncIterator[None]:
+    async def _during(self, event: WeekEvent, node: str) -> AsyncIterator[None]:
         """Keep up an event that lasts. Those that overlap count as one."""
         of_node = event.kind in (Kind.DRAIN, Kind.LATE_REPORTS)
         of_job = event.kind in (Kind.SUSPEND, Kind.CANCEL)

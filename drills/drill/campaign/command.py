@@ -26,9 +26,9 @@ from drills.drill.campaign.pods.images import build_images
 from drills.drill.campaign.pods.needs import NOT_IN_PODS, check_images, check_machine
 from drills.drill.campaign.pods.site import PodSite
 from drills.drill.campaign.results import (
+    FaultOutcome,
     KindSummary,
-    Outcome,
-    Training,
+    TrainedSteps,
     compare,
     draw_picture,
     read_outcomes,
@@ -61,7 +61,7 @@ CALM_SECONDS: Final = 1.5
 #: A busy machine may take this many times as long as a kind's limit.
 LENIENCY: Final = 3.0
 #: States of an incident that is not confirmed.
-DOUBTED: Final = ("suspected", "refuted")
+UNVERIFIED: Final = ("suspected", "refuted")
 
 
 def draw(count: int, seed: int, names: list[str]) -> list[str]:
@@ -113,7 +113,9 @@ class Campaign:
             try:
                 outcome = await self._play(number, kind, chance)
             except DrillError as error:
-                outcome = Outcome(number=number, kind=kind.name, step=-1, failures=(str(error),))
+                outcome = FaultOutcome(
+                    number=number, kind=kind.name, step=-1, failures=(str(error),)
+                )
             if outcome.failures and not await self._wait_for_steps(3, 5.0):
                 self.log("the job does not continue: it is started again by hand")
                 with contextlib.suppress(DrillError):
@@ -129,7 +131,7 @@ class Campaign:
                 file.write(msgspec.json.encode(outcome) + b"\n")
             self.log(_line(outcome, len(self.plan)))
 
-    async def _play(self, number: int, kind: FaultKind, chance: random.Random) -> Outcome:
+    async def _play(self, number: int, kind: FaultKind, chance: random.Random) -> FaultOutcome:
         cluster = self.cluster
         before = cluster.attempt
         last = cluster.last_step(before)
@@ -169,7 +171,7 @@ class Campaign:
             f"{other.fault} was confirmed as well ({other.response})"
             for other in seen
             if other.needs_attention
-            and other.state not in DOUBTED
+            and other.state not in UNVERIFIED
             and other.fault not in (*kind.faults, *kind.also)
             # An exit may be reported before its cause, and must then become part of that incident.
             and not (
@@ -179,7 +181,7 @@ class Campaign:
             )
         ]
         confirm_t = incident.times.get("confirmed") if incident is not None else None
-        return Outcome(
+        return FaultOutcome(
             number=number,
             kind=kind.name,
             step=step,
@@ -210,7 +212,7 @@ class Campaign:
                 if (
                     incident.incident not in self._known
                     and incident.fault in kind.faults
-                    and incident.state not in DOUBTED
+                    and incident.state not in UNVERIFIED
                 ):
                     return incident
             if time.monotonic() > deadline:
@@ -236,7 +238,7 @@ class Campaign:
         return False
 
 
-def _line(outcome: Outcome, count: int) -> str:
+def _line(outcome: FaultOutcome, count: int) -> str:
     parts = [f"{outcome.number + 1}/{count} {outcome.kind}"]
     if outcome.confirm_s is not None:
         parts.append(f"{outcome.incident} after {outcome.confirm_s} s")
@@ -291,7 +293,7 @@ class CampaignReport(msgspec.Struct, frozen=True, kw_only=True):
     steps: int
     differences: list[str]
     kinds: list[KindSummary]
-    outcomes: list[Outcome]
+    outcomes: list[FaultOutcome]
 
     @property
     def ok(self) -> bool:
@@ -329,7 +331,7 @@ def choose_kinds(
             raise InputError(f"{name} needs {NOT_IN_PODS[name]}: not in pods", key="--fault")
         if KINDS[name].needs_own_site and (in_pods or slurm):
             raise InputError(f"{name} needs the drill's own scheduler", key="--fault")
-        if KINDS[name].needs_replays and "nan-loss" in wanted:
+        if KINDS[name].needs_reruns and "nan-loss" in wanted:
             raise InputError(f"{name} needs replays, and nan-loss a site without", key="--fault")
     return wanted or [
         name
@@ -343,7 +345,7 @@ def _missing(kind: FaultKind, network: Namespaces | Loopback, disk: bool, job: J
     """Return what this machine or job lacks for a kind; empty: nothing."""
     if kind.needs_early_loss and job.read != "before":
         return "a script that reports its loss before the optimizer (--read before)"
-    if kind.needs_replays and job.parallel not in ("ddp", "fsdp2", "hsdp"):
+    if kind.needs_reruns and job.parallel not in ("ddp", "fsdp2", "hsdp"):
         return "a loss of its own on each rank (--parallel ddp, fsdp2 or hsdp)"
     if kind.needs_links and network.kind == "loopback":
         return "network namespaces"
@@ -395,7 +397,7 @@ async def run_campaign(
         kinds = choose_kinds(
             settings.kinds, network, disk is not None, settings.job, in_pods=in_pods, slurm=slurm
         )
-        site.replays = any(KINDS[name].needs_replays for name in kinds)
+        site.has_reruns = any(KINDS[name].needs_reruns for name in kinds)
         site.checks_nodes = any(KINDS[name].needs_node_checks for name in kinds)
         plan = _Plan(
             settings.count,
@@ -441,7 +443,7 @@ async def _play(
     disk: Disk | None,
     plan: _Plan,
     log: Callable[[str], None],
-) -> list[Outcome]:
+) -> list[FaultOutcome]:
     """Play the faults that are left, let the job end, and return all outcomes."""
     results = site.folder.parent / "results.jsonl"
     done = len(read_outcomes(results))
@@ -460,7 +462,9 @@ async def _play(
     return read_outcomes(results)
 
 
-async def _run_fault_free(site: CampaignSite, plan: _Plan, log: Callable[[str], None]) -> Training:
+async def _run_fault_free(
+    site: CampaignSite, plan: _Plan, log: Callable[[str], None]
+) -> TrainedSteps:
     """Run the same steps on one node without a site, unless that was done; return the training."""
     folder = site.folder.parent / "calm"
     if len(read_training(folder).digests) < WORLD:

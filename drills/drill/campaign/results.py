@@ -15,7 +15,7 @@ from drills.harness.training.records import StepRecord
 from outrider.system.atomic_files import replace_file
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class FaultOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """What followed one fault. Times are seconds after it; None where they do not apply.
 
     Attributes:
@@ -39,12 +39,12 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     failures: tuple[str, ...] = ()
 
 
-def read_outcomes(path: Path) -> list[Outcome]:
+def read_outcomes(path: Path) -> list[FaultOutcome]:
     """Return the outcomes of an interrupted campaign; an incomplete last line is left out."""
     if not path.exists():
         return []
     lines = path.read_bytes().split(b"\n")[:-1]
-    return [msgspec.json.decode(line, type=Outcome) for line in lines]
+    return [msgspec.json.decode(line, type=FaultOutcome) for line in lines]
 
 
 def percentile(values: Iterable[float], percent: int) -> float | None:
@@ -67,7 +67,7 @@ class KindSummary(msgspec.Struct, frozen=True, kw_only=True):
     lost_steps_max: int
 
 
-def summarize(outcomes: list[Outcome]) -> list[KindSummary]:
+def summarize(outcomes: list[FaultOutcome]) -> list[KindSummary]:
     """Return one line for each kind, in the order in which they first came."""
     found = []
     for kind in dict.fromkeys(outcome.kind for outcome in outcomes):
@@ -91,7 +91,7 @@ def summarize(outcomes: list[Outcome]) -> list[KindSummary]:
 
 
 @dataclass
-class Training:
+class TrainedSteps:
     """What a run trained, without the steps that it ran again.
 
     Attributes:
@@ -117,9 +117,9 @@ class _End(msgspec.Struct, frozen=True):
     digest: str
 
 
-def read_training(folder: Path) -> Training:
+def read_training(folder: Path) -> TrainedSteps:
     """Read the records of all attempts; what a later attempt ran counts."""
-    found = Training()
+    found = TrainedSteps()
     paths = [(_numbers(path), path) for path in folder.glob("rank-*.attempt-*.jsonl")]
     for (_, rank), path in sorted(paths):
         steps = found.ranks.setdefault(rank, {})
@@ -140,7 +140,7 @@ def _numbers(path: Path) -> tuple[int, int]:
     return attempt, rank
 
 
-def compare(campaign: Training, calm: Training) -> tuple[int, list[str]]:
+def compare(campaign: TrainedSteps, calm: TrainedSteps) -> tuple[int, list[str]]:
     """Return how many steps were compared, and a sentence for each difference: at most five.
 
     A rank that is killed at the very end of a step leaves no record of it, while the others finish
@@ -197,7 +197,7 @@ def smooth(losses: dict[int, float]) -> tuple[list[int], list[float]]:
 
 def draw_picture(
     path: Path,
-    outcomes: list[Outcome],
+    outcomes: list[FaultOutcome],
     losses: dict[int, float],
     calm: dict[int, float],
     *,
@@ -264,7 +264,7 @@ def draw_picture(
     _write(path, figure)
 
 
-def _group(outcome: Outcome) -> Group:
+def _group(outcome: FaultOutcome) -> Group:
     return KINDS[outcome.kind].group
 
 

@@ -32,9 +32,9 @@ SAVE_EVERY_STEPS: Final = 20
 #: More steps than a campaign has: the campaign decides when the job ends.
 STEPS_MAX: Final = 10_000_000
 #: Shortest time of a step, seconds: it leaves two cores time for six nodes and three witnesses.
-PACE_SECONDS: Final = 0.3
+STEP_SECONDS: Final = 0.3
 #: The same on the simulated device, whose kernels cost Python's time.
-SIMULATED_PACE_SECONDS: Final = 1.0
+SIMULATED_STEP_SECONDS: Final = 1.0
 #: The job is smaller than the drill's, for the same reason.
 MODEL: Final = {"DRILL_BATCH": "2", "DRILL_LAYERS": "1"}
 
@@ -59,7 +59,7 @@ class CampaignCluster(DrillCluster):
         scheduler = SlurmDaemons if site.slurm else LocalScheduler
         super().__init__(site, seed, job=job, scheduler=scheduler)
         self.disk = disk
-        self.pace_seconds = SIMULATED_PACE_SECONDS if job.device == DEVICE_TYPE else PACE_SECONDS
+        self.step_seconds = SIMULATED_STEP_SECONDS if job.device == DEVICE_TYPE else STEP_SECONDS
         self.paths: dict[tuple[str, str], Relay] = {}
         hub = site.network.hub_address()
         self.monitoring = Monitoring(

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from drills.harness.emulated_node import KernelLog
+from drills.harness.emulated_node import EmulatedKernelLog
 from drills.harness.settings import node_settings, watch_settings
 from drills.harness.training.site import JOB, Site
 from drills.harness.wall_clock import WallClock
@@ -30,7 +30,7 @@ class CampaignSite(Site):
     hung_after_seconds: float = HANG_SECONDS
     slurm: bool = False
     #: Whether a corrupted loss gets a verdict by rerun.
-    replays: bool = False
+    has_reruns: bool = False
     #: Whether waiting spares are tested.
     checks_nodes: bool = False
 
@@ -68,7 +68,7 @@ class CampaignSite(Site):
 
     def write_kernel_log(self, node: str, text: str) -> None:
         """Append a message to a node's kernel log."""
-        KernelLog(self.kernel_log(node)).write(text)
+        EmulatedKernelLog(self.kernel_log(node)).write(text)
 
     def hidden_fault(self, node: str) -> Path:
         """Return the file that names a fault of a node which only its test shows."""
@@ -165,7 +165,7 @@ switch_actions_per_hour = 0
 lemon_count = 0
 node_failure_seconds = 0.0
 brake_nodes = 100
-verdict_by_replay = {str(self.replays).lower()}
+verdict_by_replay = {str(self.has_reruns).lower()}
 node_check_seconds = {NODE_CHECK_SECONDS if self.checks_nodes else 0.0}
 
 [policy.jobs.{JOB}]

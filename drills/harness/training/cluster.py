@@ -27,7 +27,7 @@ STEPS = 220
 SPLIT_STEPS = 90
 #: Where all faults are over at once: the job need not outlast them.
 SHORT_STEPS = 70
-PACE_SECONDS = 0.1
+STEP_SECONDS = 0.1
 
 
 class DrillCluster:
@@ -36,11 +36,11 @@ class DrillCluster:
     Attributes:
         job: what is trained, and on which device.
         steps: of the whole job.
-        pace_seconds: shortest time of a step.
+        step_seconds: shortest time of a step.
         services: witnesses and deliverer.
         relays: witness -> relay of the heartbeats of `relayed_node`.
         frozen: pids that a fault froze; `frozen_service`: those that are not ranks.
-        frozen_pages: progress pages of the frozen ranks.
+        frozen_progress_pages: progress pages of the frozen ranks.
     """
 
     def __init__(
@@ -63,8 +63,8 @@ class DrillCluster:
         self.nodes = {name: DrillNode(site, name) for name in site.nodes}
         self.frozen: list[int] = []
         self.frozen_service: list[int] = []
-        self.frozen_pages: list[Path] = []
-        self.pace_seconds = PACE_SECONDS
+        self.frozen_progress_pages: list[Path] = []
+        self.step_seconds = STEP_SECONDS
         self.services = SiteProcesses(site.config_path(), site.folder / "logs")
         self._client: SiteClient | None = None
         self.scheduler = scheduler(site, self.nodes)
@@ -150,7 +150,7 @@ class DrillCluster:
             "DRILL_SEED": str(self.seed),
             "DRILL_OUT": str(self.site.records()),
             "DRILL_BATCH": "2",
-            "DRILL_PACE": str(self.pace_seconds),
+            "DRILL_PACE": str(self.step_seconds),
             **self.job.environment(),
         }
 

@@ -68,9 +68,9 @@ def record_fault(
 
     Args:
         accept: other classes that are right for it.
-        more: other fields of `InjectedFault`; `place` and `nodes` are the victim's by default.
+        more: other fields of `InjectedFault`; `location` and `nodes` are the victim's by default.
     """
-    more.setdefault("place", {"node": victim.node})
+    more.setdefault("location", {"node": victim.node})
     more.setdefault("nodes", (victim.node,))
     accepted = frozenset((fault, *accept))
     episode.add_fault(InjectedFault(fault=fault, t=t, accept=accepted, stops=stops, **more))

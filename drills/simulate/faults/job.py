@@ -26,7 +26,7 @@ def storage_hang(episode: Episode, victim: Victim, t: float) -> None:
         "storage.hang",
         t,
         victim,
-        place={"mount": "/data", "server": "fs1"},
+        location={"mount": "/data", "server": "fs1"},
         poisoned=True,
         nodes=tuple(episode.cell.members),
     )
@@ -64,7 +64,7 @@ def storage_full(episode: Episode, victim: Victim, t: float) -> None:
         victim,
         accept=("job.snapshot_failed",),
         stops=False,
-        place={"mount": "/data", "node": victim.node},
+        location={"mount": "/data", "node": victim.node},
     )
     data = {"operation": "write", "seconds": 0.01, "ok": False, "error": "ENOSPC"}
     for number in range(3):
@@ -87,7 +87,7 @@ def rank_exit(episode: Episode, victim: Victim, t: float) -> None:
         t,
         victim,
         accept=("job.app_error",),
-        place={"rank": rank, "node": victim.node},
+        location={"rank": rank, "node": victim.node},
     )
     end_rank(episode, victim, t, -11 if episode.rng.random() < 0.5 else 1)
 
@@ -95,7 +95,9 @@ def rank_exit(episode: Episode, victim: Victim, t: float) -> None:
 @fault_script("job.app_error")
 def app_error(episode: Episode, victim: Victim, t: float) -> None:
     """End all ranks within two seconds, as after a bug that every rank runs into."""
-    record_fault(episode, "job.app_error", t, victim, accept=("job.rank_exit",), place={"job": JOB})
+    record_fault(
+        episode, "job.app_error", t, victim, accept=("job.rank_exit",), location={"job": JOB}
+    )
     for rank in range(len(episode.cell.fleet.jobs[0].slots)):
         episode.rank_exit(t + episode.uniform(0, 2), rank, 1)
 
@@ -109,7 +111,7 @@ def oom(episode: Episode, victim: Victim, t: float) -> None:
         t,
         victim,
         accept=("job.rank_exit",),
-        place={"rank": rank, "node": victim.node},
+        location={"rank": rank, "node": victim.node},
     )
     episode.send(
         t + 0.2,
@@ -129,7 +131,7 @@ def hang(episode: Episode, victim: Victim, t: float) -> None:
     rank = rank_of(episode, victim)
     accept = ("job.desync", "job.dataloader_stall")
     record_fault(
-        episode, "job.hang", t, victim, accept=accept, place={"rank": rank, "node": victim.node}
+        episode, "job.hang", t, victim, accept=accept, location={"rank": rank, "node": victim.node}
     )
     episode.at(t, episode.job.hold, ("app", ""))
     _send_flight_records(episode, rank, t + episode.uniform(30, 34))
@@ -172,7 +174,7 @@ def dataloader_stall(episode: Episode, victim: Victim, t: float) -> None:
         t,
         victim,
         accept=("job.hang",),
-        place={"rank": rank, "node": victim.node},
+        location={"rank": rank, "node": victim.node},
     )
     episode.at(t, episode.job.hold, ("app", ""))
     episode.send(
@@ -201,7 +203,7 @@ def straggler(episode: Episode, victim: Victim, t: float) -> None:
         victim,
         accept=accept,
         stops=False,
-        place={"rank": rank, "node": victim.node},
+        location={"rank": rank, "node": victim.node},
     )
     episode.at(t, slow_down_rank, episode, rank, 1.3)
 
@@ -215,7 +217,7 @@ def loss_nan(episode: Episode, victim: Victim, t: float) -> None:
         victim,
         accept=("job.loss_spike",),
         stops=False,
-        place={"job": JOB},
+        location={"job": JOB},
         poisoned=True,
     )
 
@@ -234,7 +236,7 @@ def loss_spike(episode: Episode, victim: Victim, t: float) -> None:
         victim,
         accept=("job.loss_nan",),
         stops=False,
-        place={"job": JOB},
+        location={"job": JOB},
     )
 
     def spoil() -> None:

@@ -65,7 +65,7 @@ def switch_down(episode: Episode, victim: Victim, t: float) -> None:
         t,
         victim,
         accept=("domain.lost",),
-        place={"switch": leaf},
+        location={"switch": leaf},
         nodes=behind,
     )
     episode.at(t, episode.job.hold, ("switch", leaf))
@@ -95,7 +95,7 @@ def domain_lost(episode: Episode, victim: Victim, t: float) -> None:
         t,
         victim,
         accept=("switch.down",),
-        place=location,
+        location=location,
         shard_lost=True,
         nodes=victim.rack,
     )

@@ -63,7 +63,7 @@ _ALLOCATING_OPCODES: Final = ("BYTEARRAY8",)
 _NAMES: Final = {opcode.code.encode("latin-1")[0]: opcode.name for opcode in pickletools.opcodes}
 
 
-class Call(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class RecordedCall(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """One collective or point-to-point call of one rank.
 
     `state` is scheduled, started or completed.
@@ -104,7 +104,7 @@ class RankDump(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     members: dict[str, tuple[int, ...]]
     names: dict[str, str]
     status: dict[str, Status]
-    calls: tuple[Call, ...]
+    calls: tuple[RecordedCall, ...]
 
 
 class _DataUnpickler(pickle._Unpickler):
@@ -231,7 +231,7 @@ def make_dump(raw: Any, rank: int | None = None, file: str | None = None) -> Ran
 class _Entry:
     """A call, and the counters of its group when it was recorded. None: the entry lacks one."""
 
-    call: Call
+    call: RecordedCall
     collectives: int | None
     transfers: int | None
 
@@ -250,7 +250,7 @@ class _Entry:
         return previous.call.p2p and previous.collectives in (None, self.collectives)
 
 
-def _calls(entries: list[dict[Any, Any]], status: dict[str, Status]) -> tuple[Call, ...]:
+def _calls(entries: list[dict[Any, Any]], status: dict[str, Status]) -> tuple[RecordedCall, ...]:
     """Return the calls of a dump. Those of a batch get the state of the batch."""
     numbers = [
         number for entry in entries if (number := _integer(entry.get("record_id"))) is not None
@@ -326,7 +326,7 @@ def _by_name(
     return {names[key]: group_status for key, group_status in status.items() if key in names}
 
 
-def _call(entry: dict[Any, Any]) -> Call | None:
+def _call(entry: dict[Any, Any]) -> RecordedCall | None:
     name = _text(entry.get("profiling_name"))
     p2p = bool(entry.get("is_p2p")) or bool(re.search(r":(?:send|recv) \d", name))
     seq = _counter(entry, "p2p_seq_id" if p2p else "collective_seq_id")
@@ -342,7 +342,7 @@ def _call(entry: dict[Any, Any]) -> Call | None:
             (int(ends[1]), int(ends[3])) if ends[2] == "->" else (int(ends[3]), int(ends[1]))
         )
     created = _integer(entry.get("time_created_ns"))
-    return Call(
+    return RecordedCall(
         group=_group_name(entry),
         seq=seq,
         op=name.partition(":")[2].partition(" ")[0] or name,

@@ -6,7 +6,7 @@ Agents send this to the witnesses, and `outrider inspect` judges saved dumps by 
 from collections import defaultdict
 from typing import Final
 
-from outrider.parsers.dumps.flight import Call, RankDump, Status
+from outrider.parsers.dumps.flight import RankDump, RecordedCall, Status
 from outrider.signals import GroupRecord
 
 #: Peers that are named for one group of one rank; with more, none is.
@@ -15,7 +15,7 @@ PEERS_MAX: Final = 16
 
 def summarize(dump: RankDump) -> dict[str, GroupRecord]:
     """Return how far the rank was in each group."""
-    calls: dict[str, list[Call]] = defaultdict(list)
+    calls: dict[str, list[RecordedCall]] = defaultdict(list)
     for call in dump.calls:
         calls[call.group].append(call)
     # Unless TORCH_NCCL_ENABLE_TIMING is set, PyTorch does not record what a device has started.
@@ -30,7 +30,7 @@ def summarize(dump: RankDump) -> dict[str, GroupRecord]:
 
 
 def _summarize_group(
-    dump: RankDump, group: str, calls: list[Call], is_timed: bool, has_transfers: bool
+    dump: RankDump, group: str, calls: list[RecordedCall], is_timed: bool, has_transfers: bool
 ) -> GroupRecord:
     collectives = [call for call in calls if not call.p2p]
     status = dump.status.get(group)
@@ -61,12 +61,12 @@ def _summarize_group(
     )
 
 
-def other_end(transfer: Call, members: tuple[int, ...]) -> int | None:
+def other_end(transfer: RecordedCall, members: tuple[int, ...]) -> int | None:
     """Return the peer of a send or receive as a rank of the job; None if it is not named."""
     end = transfer.source if "recv" in transfer.op else transfer.target
     return members[end] if end is not None and end < len(members) else end
 
 
-def _peers(transfers: list[Call], members: tuple[int, ...]) -> tuple[int, ...]:
+def _peers(transfers: list[RecordedCall], members: tuple[int, ...]) -> tuple[int, ...]:
     peers = {peer for call in transfers if (peer := other_end(call, members)) is not None}
     return tuple(sorted(peers)) if len(peers) <= PEERS_MAX else ()

@@ -17,7 +17,7 @@ from outrider.parsers.kernel.host_kernel_messages import (
     FirmwareRecord,
     kernel_signal,
 )
-from outrider.parsers.kernel.host_reports import HOST_TEXTS
+from outrider.parsers.kernel.service_messages import HOST_TEXTS
 from outrider.parsers.kernel.sxid import parse_sxid
 from outrider.parsers.kernel.xid import parse_xid
 from outrider.parsers.text.kernel_log_prefix import names_program, split_record, split_wrapped

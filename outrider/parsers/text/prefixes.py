@@ -34,7 +34,7 @@ class Stamp(NamedTuple):
     yearless: bool
 
 
-class Origin(NamedTuple):
+class LineOrigin(NamedTuple):
     """Who printed a line, as far as its prefix says; None is unknown."""
 
     rank: int | None = None
@@ -228,7 +228,7 @@ _NOT_HOSTS: Final = frozenset(
 )
 
 
-def origin(line: str) -> Origin:
+def origin(line: str) -> LineOrigin:
     """Return who printed the line.
 
     An explicit `[rankN]` has priority over Slurm's task label. A rank inside a process-group prefix
@@ -255,7 +255,7 @@ def origin(line: str) -> Origin:
         rank = int(match[1])
     if match := _LOCAL_TAG.match(head):
         local = int(match[1]) if not match[0].startswith("[rank") else None
-    return Origin(rank, local, node, pid, gpu if gpu is None or gpu >= 0 else None)
+    return LineOrigin(rank, local, node, pid, gpu if gpu is None or gpu >= 0 else None)
 
 
 def _is_word(text: str) -> bool:

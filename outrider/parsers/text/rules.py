@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from outrider.catalogue.message_book import Message
+from outrider.catalogue.message_book import KnownMessage
 from outrider.parsers.text.mentions import without_mentions
 from outrider.parsers.text.prefixes import origin, stamp, visible_text
 from outrider.signals import StepPayload
@@ -97,7 +97,7 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
 NO_DETAILS: Final = Details()
 
 
-class Step(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+class StepLine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The metrics of a step line.
 
     Attributes:
@@ -107,7 +107,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     """
 
     number: int | None
-    figures: StepPayload
+    metrics: StepPayload
     is_evaluation: bool = False
     is_bare_count: bool = False
     stage: int | None = None
@@ -132,8 +132,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     wall: float | None = None
     yearless: bool = False
     details: Details = NO_DETAILS
-    step: Step | None = None
-    entry: Message | None = None
+    step: StepLine | None = None
+    entry: KnownMessage | None = None
 
     @property
     def what(self) -> str:
@@ -146,7 +146,7 @@ Groups = dict[str, str]
 
 
 @dataclass(frozen=True)
-class Rule:
+class LineRule:
     """A named pattern with a literal that its line must contain.
 
     The pattern's named groups become the record's `details`; groups called rank, node, gpu, pid or
@@ -167,7 +167,7 @@ class Rule:
 
 
 #: A literal, and the rules that are tried on lines with it.
-Gate = tuple[str, tuple[Rule, ...]]
+Gate = tuple[str, tuple[LineRule, ...]]
 Gates = tuple[Gate, ...]
 
 #: Fields of `Details` that are lists of ranks, whole numbers, and other numbers. `code` is a number
@@ -207,13 +207,13 @@ def rule(
     *,
     flags: int = 0,
     convert: Callable[[Groups], Groups | None] | None = None,
-) -> Rule:
+) -> LineRule:
     """Return a rule; without a pattern, the literal alone decides."""
     expression = re.escape(literal) if pattern is None else pattern
-    return Rule(kind, literal, expression, flags, convert)
+    return LineRule(kind, literal, expression, flags, convert)
 
 
-def gate(literal: str, *rules: Rule) -> tuple[str, tuple[Rule, ...]]:
+def gate(literal: str, *rules: LineRule) -> tuple[str, tuple[LineRule, ...]]:
     """Return rules that are tried only on lines with `literal`, in order."""
     return literal, rules
 
@@ -231,7 +231,7 @@ def first_record(line: str, gates: Gates, year: int) -> Record | None:
     return None
 
 
-def _apply(matched: Rule, line: str, year: int) -> Record | None:
+def _apply(matched: LineRule, line: str, year: int) -> Record | None:
     line = visible_text(line[:LINE_CHARS_MAX])
     match = matched.pattern.search(line)
     if match is not None and (stripped := without_mentions(line)) != line:

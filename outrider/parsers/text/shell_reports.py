@@ -83,6 +83,6 @@ def fatal_signal(line: str) -> Signals | None:
     return None
 
 
-def says_bad_exit(line: str) -> bool:
+def reports_bad_exit(line: str) -> bool:
     """Return whether a line reports an exit status other than 0, or an end by force."""
     return _BAD_EXIT.search(visible_text(line).strip()[-_LINE_CHARS_MAX:]) is not None

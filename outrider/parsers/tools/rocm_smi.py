@@ -23,7 +23,7 @@ _ERROR_WORDS: Final = re.compile(
 )
 
 
-class Reading(NamedTuple):
+class RocmReading(NamedTuple):
     """One value of a GPU, and the number of its line."""
 
     gpu: int
@@ -38,12 +38,12 @@ class Reading(NamedTuple):
         return int(whole[1]) or None if whole and self.name.startswith("Temperature") else None
 
     @property
-    def is_doubtful(self) -> bool:
+    def has_errors(self) -> bool:
         """Whether it reports errors."""
         return bool(_ERROR_WORDS.search(self.name)) and self.value.partition(" ")[0] != "0"
 
 
-def read_rocm_smi(text: str) -> tuple[list[Reading], set[int]]:
+def read_rocm_smi(text: str) -> tuple[list[RocmReading], set[int]]:
     """Return the values of all GPUs, and the numbers of the lines that are rocm-smi's."""
     lines = [line.strip() for line in text.split("\n")]
     if '"card' in text and "{" in text:
@@ -58,11 +58,11 @@ def read_rocm_smi(text: str) -> tuple[list[Reading], set[int]]:
             header = _cells(line)
         elif header and (card := _CARD.match(line)):
             cells = zip(header, _cells(line), strict=False)
-            readings += [Reading(int(card[1]), *cell, number) for cell in cells]
+            readings += [RocmReading(int(card[1]), *cell, number) for cell in cells]
         elif listed := _LISTED.fullmatch(short):
-            readings.append(Reading(int(listed[1]), listed[2], listed[3].strip(), number))
+            readings.append(RocmReading(int(listed[1]), listed[2], listed[3].strip(), number))
         elif is_in_table and (row := _ROW.fullmatch(short)):
-            readings.append(Reading(int(row[1]), "Temperature", row[2] or "N/A", number))
+            readings.append(RocmReading(int(row[1]), "Temperature", row[2] or "N/A", number))
         elif _FRAME.fullmatch(short):
             is_in_table = " Temp " in short or (is_in_table and "End of" not in short)
         else:
@@ -75,7 +75,7 @@ def _cells(line: str) -> list[str]:
     return next(csv.reader([line.replace("\r", "")]))
 
 
-def _from_json(text: str) -> tuple[list[Reading], set[int]]:
+def _from_json(text: str) -> tuple[list[RocmReading], set[int]]:
     start = text.index("{")
     try:
         cards, end = json.JSONDecoder().raw_decode(text, start)
@@ -88,10 +88,10 @@ def _from_json(text: str) -> tuple[list[Reading], set[int]]:
     return readings, set(own)
 
 
-def _card_readings(key: str, values: object, text: str) -> Iterator[Reading]:
+def _card_readings(key: str, values: object, text: str) -> Iterator[RocmReading]:
     if not ((card := _CARD.fullmatch(key)) and isinstance(values, dict)):
         return
     start = text.find(f'"{key}"')
     for name, value in values.items():
         line = text.count("\n", 0, max(start, text.find(f'"{name}"', start))) + 1
-        yield Reading(int(card[1]), name, str(value), line)
+        yield RocmReading(int(card[1]), name, str(value), line)

@@ -39,10 +39,10 @@ class CrashStack(NamedTuple):
     is_native: bool
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """The innermost frame outside the runtime, for a reader; empty: there is none."""
         if not self.is_native:
-            return self.frames[0].place
+            return self.frames[0].location
         frame = next((frame for frame in self.frames if not _RUNTIME.search(frame.path)), None)
         if frame is None:
             return ""

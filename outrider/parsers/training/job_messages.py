@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from outrider.catalogue.message_book import Message, MessageBook, MessageMatch, MessageRole
+from outrider.catalogue.message_book import KnownMessage, MessageBook, MessageMatch, MessageRole
 from outrider.parsers.text.mentions import is_source_code, without_mentions
 from outrider.parsers.text.prefixes import visible_text
 from outrider.parsers.text.rules import TEXT_CHARS_MAX, Record, make_record
@@ -63,7 +63,7 @@ def with_entry(
     return msgspec.structs.replace(record, entry=entry)
 
 
-def _is_about_the_job(entry: Message) -> bool:
+def _is_about_the_job(entry: KnownMessage) -> bool:
     return entry.fault.startswith("job.") and "ib_completion" not in entry.forms
 
 

@@ -39,7 +39,7 @@ _NO_MESSAGE: Final = re.compile(r'File "|(?i:warn)|\bINFO\b|\d:\d\d:\d\d')
 _RANK_TAGS: Final = re.compile(r"^(?:\[\w{1,20}\]:? ?|\(\w{1,60} pid=[^)]{1,60}\) ?){1,3}")
 
 
-def with_own_reasons(
+def with_multiline_reasons(
     block: bytes,
     outline: bytes,
     records: Records,

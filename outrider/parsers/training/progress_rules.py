@@ -20,7 +20,7 @@ from outrider.parsers.text.rules import (
     Gates,
     Groups,
     Record,
-    Step,
+    StepLine,
     gate,
     rule,
 )
@@ -188,7 +188,7 @@ class _StepMetrics:
     `may_have_prefix`: the line has something that may be a rank's tag or a time stamp.
     """
 
-    places: tuple[_MetricSpan, ...]
+    spans: tuple[_MetricSpan, ...]
     is_evaluation: bool
     is_in_milliseconds: bool
     is_bare_count: bool
@@ -209,7 +209,7 @@ def parse_step(line: str, year: int) -> Record | None:
     found = _find_metrics(low)
     if found is None:
         return None
-    values = {field.name: low[field.start : field.end] for field in found.places}
+    values = {field.name: low[field.start : field.end] for field in found.spans}
     return _step_record(line, tuple(map(values.get, _NAMES)), year, found)
 
 
@@ -226,9 +226,9 @@ def parse_unnamed_loss(line: str) -> Record | None:
     if (match := _UNNAMED_LOSS.fullmatch(line)) is None:
         return None
     number, training, evaluation = match.groups()
-    step = Step(
+    step = StepLine(
         number=int(number),
-        figures=StepPayload(loss=float(training or evaluation)),
+        metrics=StepPayload(loss=float(training or evaluation)),
         is_evaluation=training is None,
         is_bare_count=True,
     )
@@ -315,9 +315,9 @@ def _step_record(line: str, values: _Values, year: int, form: _StepMetrics) -> R
         rank=rank,
         wall=wall,
         yearless=yearless,
-        step=Step(
+        step=StepLine(
             number=None if number is None else int(number),
-            figures=metrics,
+            metrics=metrics,
             is_evaluation=form.is_evaluation,
             is_bare_count=form.is_bare_count,
             stage=None if stage is None else int(stage),
@@ -406,7 +406,7 @@ class StepParser:
             return
         found = _find_metrics(line.lower())
         assert found is not None
-        fields = sorted(found.places, key=lambda field: field.start)
+        fields = sorted(found.spans, key=lambda field: field.start)
         parts = []
         at = 0
         for name, start, end in fields:

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from outrider.catalogue.message_book import MESSAGES, MessageBook
-from outrider.parsers.kernel.host_reports import HOST_GATES, host_signal
+from outrider.parsers.kernel.service_messages import HOST_GATES, host_signal
 from outrider.parsers.text.line_filter import LineFilter
 from outrider.parsers.text.prefixes import YEAR_UNKNOWN, last_message
 from outrider.parsers.text.rules import (
@@ -247,7 +247,7 @@ def to_signal(
     if record.step is not None:
         if record.step.is_evaluation or record.step.number is None or record.step.is_bare_count:
             return None
-        metrics: SignalData = msgspec.to_builtins(record.step.figures)
+        metrics: SignalData = msgspec.to_builtins(record.step.metrics)
         data = {key: value for key, value in metrics.items() if value is not None}
     else:
         details = record.details

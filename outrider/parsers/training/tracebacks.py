@@ -93,7 +93,7 @@ class TracebackFrame(NamedTuple):
         return found[1] if found else ""
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """Its function, file and line, for a reader."""
         where = ":".join(filter(None, ("/".join(self.path.split("/")[-2:]), self.line)))
         return f"{self.function} ({where})" if self.function else where

@@ -11,7 +11,7 @@ from functools import cache
 from itertools import islice
 from typing import Final, NamedTuple
 
-from outrider.catalogue.message_book import Message, MessageBook
+from outrider.catalogue.message_book import KnownMessage, MessageBook
 from outrider.parsers.text.kernel_log_prefix import is_kernel_log
 from outrider.parsers.text.mentions import is_source_code, without_mentions
 from outrider.parsers.text.prefixes import origin
@@ -32,8 +32,8 @@ _LINES_READ: Final = LINES_AFTER_MAX + LINES_AFTER_FAILURE_MAX + 1
 #: A literal of this length does not occur in a line by chance.
 _DISTINCTIVE_CHARS_MIN: Final = 24
 #: Records of a run's regular end, and of what Python prints when it exits.
-OF_THE_END: Final = ("finished", "done", "ignored_traceback", "ignored_exception")
-_PROGRESS: Final = ("step", "progress", *OF_THE_END)
+REGULAR_END_KINDS: Final = ("finished", "done", "ignored_traceback", "ignored_exception")
+_PROGRESS: Final = ("step", "progress", *REGULAR_END_KINDS)
 #: Records in which a launcher reports an exit.
 _EXITS: Final = ("elastic_exit", "task_exit", "pod_exit")
 #: Records of a rank's own failure. After one, its workers' pipes close as a matter of course.
@@ -77,12 +77,12 @@ _HARMLESS: Final = re.compile(
 )
 
 
-def says_fatal(line: str) -> bool:
+def reports_fatal_end(line: str) -> bool:
     """Return whether a line says that a process has ended."""
     return _FATAL.search(_normalized(line)) is not None
 
 
-def says_failure(line: str) -> bool:
+def reports_failure(line: str) -> bool:
     """Return whether a line has the words of a failure, and none that excuse them."""
     message = _normalized(line)
     return bool(_FATAL.search(message) or _FAILED.search(message)) and not _HARMLESS.search(message)
@@ -97,17 +97,17 @@ def is_only_a_notice(line: str) -> bool:
 def is_own_failure(line: str) -> bool:
     """Return whether a line says that something failed, and is no report of an exit."""
     # The heading of torchrun's report, and the shell's report of another process.
-    return says_failure(line) and not (line.endswith(".py FAILED") or fatal_signal(line))
+    return reports_failure(line) and not (line.endswith(".py FAILED") or fatal_signal(line))
 
 
 def _normalized(line: str) -> str:
     return without_mentions(line[:LINE_CHARS_MAX]).lower()
 
 
-def entry_of_last_words(line: str, book: MessageBook) -> Message | None:
+def entry_of_trailing_error(line: str, book: MessageBook) -> KnownMessage | None:
     """Return the entry of a complaint, or of an exception that a program logs without its type."""
     message = without_mentions(as_printed(line[:LINE_CHARS_MAX]))
-    is_failure = says_failure(line) or _WITH_MODULE.match(message) or _has_type(message)
+    is_failure = reports_failure(line) or _WITH_MODULE.match(message) or _has_type(message)
     readings = [("exception.code", message), ("last_words", message)]
     if is_failure and "[Errno " in message:
         readings.append(("exception.code", _ERRNO.sub(_with_type, message, count=1)))
@@ -120,7 +120,7 @@ def entry_of_last_words(line: str, book: MessageBook) -> Message | None:
     return None
 
 
-def entry_of_lost_worker(line: str, above: Iterable[str], book: MessageBook) -> Message | None:
+def entry_of_lost_worker(line: str, above: Iterable[str], book: MessageBook) -> KnownMessage | None:
     """Return the entry of an exception which says only that a helper process has ended.
 
     Args:
@@ -145,7 +145,7 @@ def _has_type(line: str) -> bool:
     return bool(_TYPE.search(line)) and not (_HARMLESS.search(line.lower()) or is_source_code(line))
 
 
-def _is_whole_message(line: str, entry: Message) -> bool:
+def _is_whole_message(line: str, entry: KnownMessage) -> bool:
     """Return whether a line without the words of a failure has enough of an exception's text."""
     known = [text for text in entry.literals if text in line]
     if matched := re.search(entry.pattern, line):
@@ -154,15 +154,15 @@ def _is_whole_message(line: str, entry: Message) -> bool:
     return is_distinctive and not (_HARMLESS.search(line.lower()) or is_source_code(line))
 
 
-class Complaint(NamedTuple):
+class TrailingError(NamedTuple):
     """A line that has an entry as last words, and its number in the log."""
 
-    entry: Message
+    entry: KnownMessage
     line: int
     text: str
 
 
-def most_telling(complaints: Iterable[Complaint]) -> Complaint | None:
+def most_informative(complaints: Iterable[TrailingError]) -> TrailingError | None:
     """Return the most specific, then the first of some complaints."""
     return min(
         complaints,
@@ -175,17 +175,17 @@ def most_telling(complaints: Iterable[Complaint]) -> Complaint | None:
     )
 
 
-class LastWords:
+class TrailingErrorFinder:
     """Follows a growing log, and reports whenever the complaint at its end changes."""
 
     def __init__(self, book: MessageBook) -> None:
         self._book = book
         self._lines = 0
-        self._recent: deque[Complaint] = deque(maxlen=_LINES_READ)
+        self._recent: deque[TrailingError] = deque(maxlen=_LINES_READ)
         self._last_failure: int | None = None
-        self._reported: Complaint | None = None
+        self._reported: TrailingError | None = None
         self._has_failed = False
-        self._lost_worker: Complaint | None = None
+        self._lost_worker: TrailingError | None = None
 
     def feed(self, block: bytes, records: Sequence[tuple[int, Record]], t: float) -> list[Signal]:
         """Return the signals `rank_error` that withdraw an old complaint and report a new one.
@@ -222,19 +222,19 @@ class LastWords:
         """Keep the first failure since the last progress, if it is the loss of a worker."""
         for at, record in records:
             if record.kind in _PROGRESS:
-                self._has_failed = record.kind in OF_THE_END
+                self._has_failed = record.kind in REGULAR_END_KINDS
                 self._lost_worker = None
             elif record.kind in _FAILURES and not self._has_failed:
                 self._has_failed = True
                 above = (lines[index].decode("utf-8", "replace") for index in reversed(range(at)))
                 if entry := entry_of_lost_worker(record.text, above, self._book):
-                    self._lost_worker = Complaint(entry, self._lines + at, record.text)
+                    self._lost_worker = TrailingError(entry, self._lines + at, record.text)
 
-    def _complaint_above(self, end: int) -> Complaint | None:
+    def _complaint_above(self, end: int) -> TrailingError | None:
         failure = self._last_failure
         if failure is not None and end - failure <= LINES_AFTER_FAILURE_MAX:
             end = failure + 1
-        return most_telling(
+        return most_informative(
             complaint
             for complaint in self._recent
             if 0 < end - complaint.line <= LINES_AFTER_MAX + 1
@@ -244,11 +244,11 @@ class LastWords:
         text = line[:LINE_CHARS_MAX].strip()
         if is_own_failure(text):
             self._last_failure = number
-        if (entry := entry_of_last_words(text, self._book)) and not is_kernel_log(text):
-            self._recent.append(Complaint(entry, number, text))
+        if (entry := entry_of_trailing_error(text, self._book)) and not is_kernel_log(text):
+            self._recent.append(TrailingError(entry, number, text))
 
 
-def _signal(complaint: Complaint, t: float, *, is_withdrawn: bool) -> Signal:
+def _signal(complaint: TrailingError, t: float, *, is_withdrawn: bool) -> Signal:
     return Signal(
         t=t,
         kind="rank_error",

@@ -37,7 +37,7 @@ _WITHOUT_STREAMS: Final = ("cpu", "meta")
 _MODULE_CALLS: Final = ("Event", "Stream", "current_stream", "device", "stream")
 
 
-class Mark:
+class StreamEvents:
     """An event in a stream of each device. No device is queried while a graph is captured."""
 
     def __init__(self, events: Iterable[tuple["_CopyStream", Any]]) -> None:
@@ -63,7 +63,7 @@ class Mark:
             time.sleep(max(_PAUSE_SECONDS[0], min(waited / 10, _PAUSE_SECONDS[1])))
         return True
 
-    def seconds_since(self, earlier: "Mark") -> float:
+    def seconds_since(self, earlier: "StreamEvents") -> float:
         """Return the devices' longest time between two events that have passed; NaN: unknown."""
         # A kind of device need not be able to time its events.
         with graph_captures.held_off() as is_free, contextlib.suppress(RuntimeError, ValueError):
@@ -96,7 +96,7 @@ class CopyDevice(Protocol):
         """Return the UUID of the first device as NVML writes it; None: it has none."""
         ...
 
-    def mark(self, *, timed: bool = True) -> Mark:
+    def record_events(self, *, timed: bool = True) -> StreamEvents:
         """Record an event after the training thread's queued work; an untimed one costs less."""
         ...
 
@@ -165,8 +165,8 @@ class CpuDevice:
     def uuid(self) -> str | None:
         return None
 
-    def mark(self, *, timed: bool = True) -> Mark:
-        return Mark(())
+    def record_events(self, *, timed: bool = True) -> StreamEvents:
+        return StreamEvents(())
 
     def is_capturing(self) -> bool:
         return False
@@ -242,7 +242,7 @@ class StreamDevice:
         self._streams = {device: _CopyStream(module, device) for device in devices}
         self._pinnings: list[Pinning] = []
         self._pinned_bytes: weakref.WeakKeyDictionary[CopyArea, int] = weakref.WeakKeyDictionary()
-        self._last_event = Mark(())
+        self._last_event = StreamEvents(())
         self.first = next(iter(self._streams))
 
     def as_current(self) -> contextlib.AbstractContextManager[object]:
@@ -258,10 +258,12 @@ class StreamDevice:
             return None
         return text if text.startswith(("GPU-", "MIG-")) else f"GPU-{text}"
 
-    def mark(self, *, timed: bool = True) -> Mark:
+    def record_events(self, *, timed: bool = True) -> StreamEvents:
         if self.is_capturing():  # the event would belong to the graph
             return self._last_event
-        event = Mark((stream, stream.record(timed=timed)) for stream in self._streams.values())
+        event = StreamEvents(
+            (stream, stream.record(timed=timed)) for stream in self._streams.values()
+        )
         if timed:
             self._last_event = event
         return event
@@ -318,7 +320,7 @@ class StreamDevice:
             stream.order_after_copy()
 
     def finish(self) -> None:
-        if not Mark((stream, stream.copied) for stream in self._streams.values()).wait(
+        if not StreamEvents((stream, stream.copied) for stream in self._streams.values()).wait(
             _COPY_SECONDS_MAX
         ):
             raise SnapshotError("the device is not responding: the copy was abandoned")

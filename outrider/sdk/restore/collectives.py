@@ -12,16 +12,16 @@ def has_process_group(world: int) -> bool:
 
 def on_all_ranks(condition: bool, world: int) -> bool:
     """Return whether a condition holds on every rank. Collective, if there is a process group."""
-    return bool(extremes(condition, world)[0])
+    return bool(all_reduce_min_max(condition, world)[0])
 
 
-def extremes(value: int, world: int) -> tuple[int, int]:
+def all_reduce_min_max(value: int, world: int) -> tuple[int, int]:
     """Return the lowest and the highest of all ranks' values."""
-    negated, largest = highest([-value, value], world)
+    negated, largest = all_reduce_max([-value, value], world)
     return -negated, largest
 
 
-def highest(values: Sequence[int], world: int) -> list[int]:
+def all_reduce_max(values: Sequence[int], world: int) -> list[int]:
     """Return the highest of all ranks' values at each index."""
     import torch
     import torch.distributed as dist

@@ -8,7 +8,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from outrider.sdk.restore.collectives import collective_device, extremes, highest
+from outrider.sdk.restore.collectives import all_reduce_max, all_reduce_min_max, collective_device
 from outrider.sdk.settings import RankIdentity
 from outrider.snapshots.replicas import Records
 
@@ -23,7 +23,7 @@ def state_classes(identity: RankIdentity, held: Records) -> list[int] | None:
     Args:
         held: this slot's fingerprints in the attempt before.
     """
-    step, _ = extremes(max(held, default=_NONE), identity.world)
+    step, _ = all_reduce_min_max(max(held, default=_NONE), identity.world)
     own = _NONE
     if step in held:
         own = int.from_bytes(hashlib.blake2s(held[step].encode(), digest_size=7).digest())
@@ -55,7 +55,7 @@ def share_newest(
     Args:
         copies: step -> this rank's own copy.
     """
-    _, step = extremes(max(copies, default=_NONE), identity.world)
+    _, step = all_reduce_min_max(max(copies, default=_NONE), identity.world)
     while step != _NONE:
         own = copies.get(step)
         lengths = _all_gather(identity, 0 if own is None else own.nbytes)
@@ -63,7 +63,7 @@ def share_newest(
         if senders is not None:
             return step, _transfer(identity, senders, own, lengths)
         earlier = max((other for other in copies if other < step), default=_NONE)
-        _, step = extremes(earlier, identity.world)
+        _, step = all_reduce_min_max(earlier, identity.world)
     return None
 
 
@@ -94,4 +94,4 @@ def _transfer(
 def _all_gather(identity: RankIdentity, own: int) -> list[int]:
     values = [_NONE] * identity.world
     values[identity.slot] = own
-    return highest(values, identity.world)
+    return all_reduce_max(values, identity.world)

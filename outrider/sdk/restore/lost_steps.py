@@ -1,7 +1,7 @@
 """Log at start-up which training steps were lost, and why."""
 
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.restore.collectives import extremes
+from outrider.sdk.restore.collectives import all_reduce_min_max
 from outrider.sdk.save.recorder import RECORD_SECONDS
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.rank_states import RankStates
@@ -32,7 +32,7 @@ def report_start(
     own = states.last_step() if ran_before else None
     seen = -1 if own is None else own
     if together:
-        seen = extremes(seen, identity.world)[1]
+        seen = all_reduce_min_max(seen, identity.world)[1]
     finished = record is not None and record.finished and seen <= record.step
     last = max(seen, record.step if record else -1)
     # The attempt before need not have come to a later run of the script.

@@ -1,11 +1,11 @@
 """Assemble a rank's resume state: a shard, possibly a replica's, and its RNG and loader state."""
 
 from outrider.sdk.log import warn_once
-from outrider.sdk.restore.collectives import extremes, has_process_group, on_all_ranks
-from outrider.sdk.restore.restoring import SavedState
+from outrider.sdk.restore.collectives import all_reduce_min_max, has_process_group, on_all_ranks
+from outrider.sdk.restore.state_finder import SavedState
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.frozen import tensor_bytes, thaw
-from outrider.sdk.state.loop_state import End, Moment, Resume, read_moments
+from outrider.sdk.state.loop_state import Moment, RestoredLoop, StepEndState, read_moments
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.rank_states import Parts, RankStates
 from outrider.snapshots.errors import RestoreError
@@ -18,7 +18,7 @@ def find_own_state(
     contents: ShardContents,
     states: RankStates,
     generators: RandomGenerators,
-) -> tuple[Resume, Parts]:
+) -> tuple[RestoredLoop, Parts]:
     """Return what was recorded around the saved step, and this rank's own parts. Collective.
 
     Raises:
@@ -30,7 +30,9 @@ def find_own_state(
     own = states.find(saved.step, facts.get("held", {})) | (in_shard if is_own else {})
     own = own if in_shard and "end" in own else {}
     try:
-        end: End = thaw((own or in_shard)["end"]) if in_shard else {"epoch": facts["sampler_epoch"]}
+        end: StepEndState = (
+            thaw((own or in_shard)["end"]) if in_shard else {"epoch": facts["sampler_epoch"]}
+        )
         position = thaw(end["position"]) if "position" in end else tree.get("data")
         # A replica's schedulers and counters are this rank's too; its generators are not.
         moments = {
@@ -49,7 +51,7 @@ def find_own_state(
         if "torch" not in alike:
             end["orders"] = []
     world = identity.world
-    gone = extremes(identity.slot if is_gone else -1, world)[1]
+    gone = all_reduce_min_max(identity.slot if is_gone else -1, world)[1]
     if gone >= 0 and (identity.slot == 0 or not has_process_group(world)):
         warn_once(
             "random state gone",
@@ -60,4 +62,4 @@ def find_own_state(
     common = [name for name in ("next", "pass") if on_all_ranks(name in moments, world)]
     has_rng_state = on_all_ranks("next" in own or generators.reseeds or is_gone, world)
     moments = {name: moments[name] for name in common}
-    return Resume(saved.step, position, end, moments, has_rng_state), own
+    return RestoredLoop(saved.step, position, end, moments, has_rng_state), own

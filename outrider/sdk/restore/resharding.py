@@ -111,7 +111,7 @@ class OldShards(contextlib.ExitStack):
         stored = metadata.TensorStorageMetadata(
             metadata.TensorProperties(dtype=result.dtype),
             torch.Size(saved.shape),
-            [chunk(*self._shard(slot).place(name)) for slot in slots],
+            [chunk(*self._shard(slot).extent(name)) for slot in slots],
         )
         count = 0
         for item in create_read_items_for_chunk_list(name, stored, [chunk(offset, size)]):
@@ -130,7 +130,7 @@ class OldShards(contextlib.ExitStack):
 
         FSDP2 cuts one dimension as `torch.chunk` does, and gives the parts to consecutive ranks.
         """
-        _, first = self._shard(0).place(name)
+        _, first = self._shard(0).extent(name)
         axis = next((axis for axis in range(len(shape)) if first[axis] != shape[axis]), None)
         if axis is None:
             yield 0
@@ -158,7 +158,7 @@ class _Shard:
         self._header = read_header(data, "shard")
         self._offsets = dict(_part_offsets(json.loads(self._header.metadata)["tree"]))
 
-    def place(self, name: str) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    def extent(self, name: str) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """Return offset and size of this shard's part of a tensor."""
         if name not in self._offsets:
             raise RestoreError(f"not every rank had a part of {name}: {EXPORT_ADVICE}")

@@ -34,7 +34,7 @@ from outrider.sdk.state.host_values import HostValues
 from outrider.sdk.state.stamp import Role
 from outrider.sdk.state.state_check import position_digest
 from outrider.sdk.state.training_state import TrainingState
-from outrider.sdk.watch.progress import Boundary, Progress
+from outrider.sdk.watch.progress import Boundary, RankProgress
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.layout_cache import LayoutCache, TargetCache
@@ -74,7 +74,7 @@ class StateChangedError(StateChangingError):
         )
 
 
-class DoubtedStepError(SnapshotError):
+class UnverifiedStepError(SnapshotError):
     """The step may come from an aborted collective. After a slow step that is no failure."""
 
 
@@ -103,7 +103,7 @@ class Copier:
         self,
         *,
         state: TrainingState,
-        progress: Progress,
+        progress: RankProgress,
         device: CopyDevice,
         steps: DeviceSteps,
         facts: Callable[[], RankFacts],
@@ -129,7 +129,7 @@ class Copier:
         self._layouts = LayoutCache()
         self._targets: dict[int, TargetCache] = {}
         #: The last copy that is complete, but of an unverified step.
-        self._doubted: Label | None = None
+        self._unverified: Label | None = None
         self.requested = ""
         self._request_done = threading.Event()
         self.not_saved = ""
@@ -206,7 +206,7 @@ class Copier:
         """Discard what another `attach` of this process has left in an area."""
         for label in area.whole():
             if label.attempt == self._attempt:
-                area.mark(Label(half=label.half))
+                area.set_label(Label(half=label.half))
         return area
 
     def copy(
@@ -238,7 +238,7 @@ class Copier:
             seconds or self.steps.wait_for(self._progress.boundary.step, self.patience_seconds())
         ):
             raise SnapshotError("the device has not finished the step")
-        if is_last and not self._device.mark().wait(self.patience_seconds()):
+        if is_last and not self._device.record_events().wait(self.patience_seconds()):
             raise SnapshotError("the device has not finished what followed the step")
         began = time.monotonic()
         deadline = began + seconds
@@ -251,7 +251,7 @@ class Copier:
                 # A rank may hang in a collective of its optimizer, with a copy from before.
                 if (label := self.newest(self._progress.boundary.step)) is not None:
                     return label
-                motion = self._progress.page.motion
+                motion = self._progress.progress_page.motion
                 if not motion & 1 and self.steps.settled():
                     label = self._copy_once(cause, motion, ignored=_AVERAGES if is_last else ())
                 elif seconds and (left := self.steps.left_behind()) is not None:
@@ -287,7 +287,7 @@ class Copier:
         with self._lock:
             self._accept_unverified()
             for _ in range(_ATTEMPTS):
-                motion = self._progress.page.motion
+                motion = self._progress.progress_page.motion
                 label = self.newest(step)
                 if label is None and not motion & 1 and self._progress.boundary.step == step:
                     label = self._copy_once(cause, motion, on_launched)
@@ -297,7 +297,7 @@ class Copier:
                     label = self._copy_left_behind(cause, left, outliving=True)
                 if label is not None and label.cause != cause and self._area is not None:
                     label = replace(label, cause=cause)  # or `drop` would discard it
-                    self._area.mark(label)
+                    self._area.set_label(label)
                 if label is not None or not self.steps.holds(step):
                     return label
                 time.sleep(_CHANGING_PAUSE_SECONDS)
@@ -346,7 +346,7 @@ class Copier:
         area = self._area
         for half in (0, 1):
             if area and half not in self._pinned and area.label(half).cause != EACH_STEP:
-                area.mark(Label(half=half))
+                area.set_label(Label(half=half))
 
     def end_each_step(self) -> None:
         """Discard the copies of each step, when no newer ones will follow.
@@ -354,13 +354,13 @@ class Copier:
         Otherwise the agent would have them written for this rank, however much later it is lost.
         """
         with self.same_area, self._lock:
-            self._doubted = None
+            self._unverified = None
             if (area := self._area) is not None:
                 for label in area.whole():
                     if label.cause == EACH_STEP:
                         is_pinned = label.half in self._pinned
                         kept = replace(label, cause="copy") if is_pinned else Label(half=label.half)
-                        area.mark(kept)
+                        area.set_label(kept)
 
     def pin(self, half: int) -> None:
         """Protect a half from being overwritten."""
@@ -403,7 +403,9 @@ class Copier:
         if not self._is_untouched(boundary, motion, ignored):
             return None
         area = self._area_for(layout.total_bytes, cause, outliving=on_launched is not None)
-        if self._progress.page.motion != motion:  # the older copy need not be given up for this
+        if (
+            self._progress.progress_page.motion != motion
+        ):  # the older copy need not be given up for this
             return None
         label = self._begin(area, boundary.step, layout, cause)
         half = label.half
@@ -462,7 +464,7 @@ class Copier:
             except RuntimeError:  # a dict grew during iteration
                 return False
             why = stamp.why_replaced(groups, ignored) or stamp.why_written(groups, ignored)
-        if self._progress.page.motion != motion:
+        if self._progress.progress_page.motion != motion:
             return False
         if why:
             raise self._refusal(boundary.step, why)
@@ -529,24 +531,24 @@ class Copier:
                 cause=cause,
             )
             self._begun_ns[label.half] = label.taken_ns
-        area.mark(label)
+        area.set_label(label)
         return label
 
     def _complete(self, area: CopyArea, label: Label) -> Label:
-        self._doubted = label if label.cause == EACH_STEP else None
+        self._unverified = label if label.cause == EACH_STEP else None
         self._check_trusted(label.step)  # the stall may have come while the copy waited
-        self._doubted = None
+        self._unverified = None
         whole = replace(label, state="whole")
-        area.mark(whole)
+        area.set_label(whole)
         return whole
 
     def _accept_unverified(self) -> None:
         """Label the copy of an unverified step as whole if it is trusted now. Under the lock."""
-        label = self._doubted
+        label = self._unverified
         if label is not None and self.steps.trusts(label.step):
-            self._doubted = None
+            self._unverified = None
             if self._area is not None and self._area.label(label.half) == label:
-                self._area.mark(replace(label, state="whole"))
+                self._area.set_label(replace(label, state="whole"))
 
     def _check_worth_copying(self, step: int, *, each_step: bool) -> None:
         if not (each_step and self.steps.may_be_trusted(step)):
@@ -554,7 +556,7 @@ class Copier:
 
     def _check_trusted(self, step: int) -> None:
         if not self.steps.trusts(step):
-            raise DoubtedStepError(
+            raise UnverifiedStepError(
                 "the last step ended after a stall or an error, perhaps by an aborted collective: "
                 "it is not saved until later steps have shown that the ranks still work together"
             )
@@ -564,7 +566,7 @@ class Copier:
         if self._device.first is not None:
             with contextlib.suppress(SnapshotError):  # nothing is copied from a broken device
                 self.steps.check_groups()
-                if self._doubted is not None and self._lock.acquire(blocking=False):
+                if self._unverified is not None and self._lock.acquire(blocking=False):
                     try:
                         self._accept_unverified()
                     finally:

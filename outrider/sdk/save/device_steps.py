@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from outrider.sdk.devices.device import CopyDevice, Mark
+from outrider.sdk.devices.device import CopyDevice, StreamEvents
 from outrider.sdk.state.host_values import HostValues, HostValuesReader
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.watch.progress import Boundary
@@ -36,18 +36,18 @@ class LeftBehind(NamedTuple):
     """A step that the host has left by queueing the next optimizer, which begins at `touched`."""
 
     boundary: Boundary
-    touched: Mark
+    touched: StreamEvents
     values: HostValues
 
 
 @dataclass(slots=True)
 class _Step:
-    """The device had ended the step `vouches_for` before the host began this one."""
+    """The device had ended the step `verifies` before the host began this one."""
 
     number: int
-    ended: Mark
-    vouches_for: int
-    touched: Mark | None = None
+    ended: StreamEvents
+    verifies: int
+    touched: StreamEvents | None = None
     left: LeftBehind | None = None
 
 
@@ -82,7 +82,7 @@ class DeviceSteps:
 
     # On the training thread.
 
-    def step_ended(self, number: int, ended: Mark) -> None:
+    def step_ended(self, number: int, ended: StreamEvents) -> None:
         """Note the end of a step that can be saved."""
         self._steps.append(_Step(number, ended, self._ended_before))
 
@@ -106,7 +106,7 @@ class DeviceSteps:
         last = self._steps[-1] if self._steps else None
         if last is None or last.touched is not None or last.number != boundary.step:
             return
-        touched = self.device.mark()
+        touched = self.device.record_events()
         values = None
         if (stamp := boundary.stamp) is not None:
             groups = self._state.tensor_groups()
@@ -124,7 +124,7 @@ class DeviceSteps:
         return not self._steps or self._steps[-1].ended.has_passed()
 
     def wait_for(self, number: int, seconds: float, unless: Callable[[], bool] = bool) -> bool:
-        """Return whether the device is past a step within `seconds`; see `Mark.wait`."""
+        """Return whether the device is past a step within `seconds`; see `StreamEvents.wait`."""
         step = self._find(number)
         return step is None or step.ended.wait(seconds, unless)
 
@@ -171,7 +171,7 @@ class DeviceSteps:
         if self._unverified is not None and (later := self._find(self._before_errors)) is not None:
             with self._unverified_lock:
                 if (unverified := self._unverified) is not None:
-                    verified = max(unverified.verified, later.vouches_for)
+                    verified = max(unverified.verified, later.verifies)
                     self._unverified = (
                         unverified._replace(verified=verified)
                         if verified < unverified.in_flight

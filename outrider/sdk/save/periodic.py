@@ -18,14 +18,14 @@ from typing import Final
 from outrider import reliability
 from outrider.protocol.area import EACH_STEP, Label
 from outrider.sdk.log import NO_SNAPSHOTS, info, warn_once
-from outrider.sdk.save.copier import DoubtedStepError
+from outrider.sdk.save.copier import UnverifiedStepError
 from outrider.sdk.save.snapshotter import FINAL, RankContext
 from outrider.sdk.save.writer import WriteRequest
 from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import next_loss_name, step_name
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, write_skipped
-from outrider.snapshots.replicas import Schedule
+from outrider.snapshots.replicas import SnapshotSchedule
 
 _NEVER: Final = sys.maxsize
 #: A periodic snapshot that is not complete after this time will not be: a rank is lost.
@@ -99,7 +99,7 @@ class PeriodicSnapshots:
         regular = first + (-(first + 1) % self._steps) if self._steps else _NEVER
         self._due_step = first if at_once else regular
 
-    def plan(self, before: Schedule, notice_seconds: float) -> Schedule:
+    def plan(self, before: SnapshotSchedule, notice_seconds: float) -> SnapshotSchedule:
         """Return the steps to announce for an interval in seconds. For slot 0, in any thread.
 
         Args:
@@ -118,7 +118,7 @@ class PeriodicSnapshots:
             return before
         left = round((self._saved_at + seconds - time.monotonic()) / step_seconds)
         info(f"a snapshot every {every} steps, about {seconds:.0f} s")
-        return Schedule(finished + max(notice, left), every)
+        return SnapshotSchedule(finished + max(notice, left), every)
 
     def may_be_due(self, step: int) -> bool:
         """Return whether `is_common` and `save` have to be called at the end of this step."""
@@ -218,7 +218,7 @@ class PeriodicSnapshots:
                 queue_seconds=_QUEUE_SECONDS,
                 charge=context.budget.charge_required,
             )
-        except DoubtedStepError as doubt:
+        except UnverifiedStepError as doubt:
             self._leave_out(step, str(doubt))
             return
         except SnapshotError as error:

@@ -72,7 +72,7 @@ class Recorder(threading.Thread):
         record = RunRecord(
             progress.finished if self._finished else progress.completed, self._finished
         )
-        has_trained = progress.page.step >= 0 and not self._copier.not_saved
+        has_trained = progress.progress_page.step >= 0 and not self._copier.not_saved
         is_due = self._identity.slot == 0 and has_trained and record != self._recorded
         return record if is_due else None
 

@@ -15,14 +15,14 @@ from outrider.protocol.cells import CommandCell
 from outrider.protocol.copy_wire import fetch_copy
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.overhead import OverheadBudget
-from outrider.sdk.save.copier import Copier, DoubtedStepError, StateChangingError
+from outrider.sdk.save.copier import Copier, StateChangingError, UnverifiedStepError
 from outrider.sdk.save.launcher_area import claim_for
 from outrider.sdk.save.memory_claims import NoMemoryError
 from outrider.sdk.save.writer import WriteRequest
 from outrider.sdk.save.writer_threads import SnapshotWriter, WriteResult
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state.state_check import StateHolders
-from outrider.sdk.watch.progress import Progress
+from outrider.sdk.watch.progress import RankProgress
 from outrider.snapshots.errors import SnapshotError, StaleFenceError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.publish import SnapshotSpec
@@ -68,7 +68,7 @@ class RankContext:
     identity: RankIdentity
     options: RunOptions
     holders: StateHolders
-    progress: Progress
+    progress: RankProgress
     copier: Copier
     writer: SnapshotWriter
     notify: NotifySnapshot
@@ -113,7 +113,7 @@ class Snapshotter:
         known = self._context.copier.newest()
         try:
             label = self._copy(cause)
-        except DoubtedStepError as doubt:  # a snapshot takes the copy that was made at the stall
+        except UnverifiedStepError as doubt:  # a snapshot takes the copy that was made at the stall
             info(f"no new copy of the state: {doubt}")
             return None
         except SnapshotError as error:
@@ -228,7 +228,10 @@ class Snapshotter:
 
     def _is_on_other_node(self) -> bool:
         """Return whether a spare could get this rank's state from a replica or a partner node."""
-        return self._is_replicated() or self._identity.slot in self._context.holders.found.keepers
+        return (
+            self._is_replicated()
+            or self._identity.slot in self._context.holders.found.partner_addresses
+        )
 
     def result(self, number: int) -> bool | None:
         """Return whether the snapshot of this command succeeded; None: not finished."""

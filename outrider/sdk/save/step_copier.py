@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 from outrider.protocol.area import EACH_STEP
 from outrider.sdk import overhead
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.save.copier import Copier, DoubtedStepError
+from outrider.sdk.save.copier import Copier, UnverifiedStepError
 from outrider.snapshots import copy_intervals
 from outrider.snapshots.errors import SnapshotError
 
@@ -114,7 +114,9 @@ class StepCopier(threading.Thread):
                 if self._may_go_ahead():
                     return
                 timeout_seconds = self._copier.patience_seconds()
-                if not self._device.mark().wait(timeout_seconds, lambda: not copying.locked()):
+                if not self._device.record_events().wait(
+                    timeout_seconds, lambda: not copying.locked()
+                ):
                     return
             now = time.monotonic()
         if copying.locked():
@@ -178,7 +180,7 @@ class StepCopier(threading.Thread):
             held.callback(request.copying.release)
             try:
                 self._copy(request.step, held.close)
-            except DoubtedStepError as doubt:
+            except UnverifiedStepError as doubt:
                 info(f"step {request.step} has no usable copy yet: {doubt}")
             except SnapshotError as error:
                 warn_once(

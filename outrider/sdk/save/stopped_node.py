@@ -109,7 +109,7 @@ def _write_step(spec: SnapshotSpec, copies: list[tuple[int, CopyArea, Label]]) -
                 keep=sys.maxsize,
             )
             write_copy(area, _UnchangedCopy(request, area))
-    return try_complete(spec, patience_over=True) is not None
+    return try_complete(spec, timed_out=True) is not None
 
 
 def main(arguments: str) -> int:

@@ -20,7 +20,7 @@ from outrider.snapshots.errors import (
     UnknownReplicaError,
 )
 from outrider.snapshots.fence import check_fence
-from outrider.snapshots.layout import FORMAT_VERSION, shard_name, step_name, turn_name
+from outrider.snapshots.layout import FORMAT_VERSION, lease_name, shard_name, step_name
 from outrider.snapshots.manifest import ShardEntry, to_json
 from outrider.snapshots.publish import (
     LEFT_OUT,
@@ -32,8 +32,8 @@ from outrider.snapshots.publish import (
 from outrider.snapshots.retention import prune
 from outrider.snapshots.shard import checksums, read_facts, read_header, readable_digest
 from outrider.snapshots.shard_digests import shard_digests
-from outrider.snapshots.soundness import check_changed, why_not_finite
-from outrider.snapshots.turns import Turn
+from outrider.snapshots.validation import check_changed, why_not_finite
+from outrider.snapshots.work_lease import WorkLease
 
 _POLL_SECONDS = 0.02
 #: Thousands of ranks may be reading the same file. The one that completes the snapshot looks ten
@@ -138,7 +138,7 @@ def write(
     try:
         while True:
             now = time.monotonic()
-            state = watch.poll(now, patience_over=now >= wait_until)
+            state = watch.poll(now, timed_out=now >= wait_until)
             if state.manifest is not None:
                 _prune(request)
                 return state.manifest
@@ -154,7 +154,7 @@ def write(
                 late = f"step {request.label.step}: not complete before the deadline"
                 raise state.error or SnapshotError(late)
             if not shards.write_more(state.begun, now):
-                share = _POLL_SECONDS_A_RANK * spec.world / (10 if watch.looks_itself else 1)
+                share = _POLL_SECONDS_A_RANK * spec.world / (10 if watch.reads_entries else 1)
                 pause = _REPLICA_POLL_SECONDS if state.error else _POLL_SECONDS
                 time.sleep(max(pause, min(_POLL_SECONDS_MAX, share)))
     except OSError:
@@ -191,7 +191,7 @@ class _Shards:
         self._steps: set[int] = set()
         self._asked: set[int] = set()
         #: Copies that are left to another rank for as long as it makes progress.
-        self._left: dict[Label, tuple[ShardEntry, Turn]] = {}
+        self._left: dict[Label, tuple[ShardEntry, WorkLease]] = {}
 
     def write(self, label: Label) -> None:
         """Write a copy, or its entry alone."""
@@ -200,27 +200,27 @@ class _Shards:
         self._steps.add(label.step)
         with self._area.view(label) as data:
             entry = self._checked_entry(data)
-            turn = None
+            lease = None
             if request.has_replicas and entry["same_as"]:
-                name = turn_name(entry["same_as"].partition(":")[2], spec.fence)
-                turn = Turn(spec.folder / step_name(label.step) / name)
+                name = lease_name(entry["same_as"].partition(":")[2], spec.fence)
+                lease = WorkLease(spec.folder / step_name(label.step) / name)
                 check_fence(spec.root, spec.job, spec.fence)
-            if turn and not turn.take(time.monotonic()) and _is_published(entry, data, spec):
+            if lease and not lease.take(time.monotonic()) and _is_published(entry, data, spec):
                 write_entry(spec, entry | {"file": ""})
-                self._left[label] = entry, turn
+                self._left[label] = entry, lease
             else:
-                self._write_shard(entry, data, turn)
+                self._write_shard(entry, data, lease)
         self._progress.written()
 
     def write_more(self, begun: Collection[int], now: float) -> bool:
         """Write a step that other ranks have begun, or one whose writer has stopped, if any."""
         for label in self._area.whole():
             if label in self._left:
-                entry, turn = self._left[label]
-                if turn.note != _WRITTEN and turn.take(now):
+                entry, lease = self._left[label]
+                if lease.note != _WRITTEN and lease.take(now):
                     del self._left[label]
                     with self._area.view(label) as data:
-                        self._write_shard(entry, data, turn)
+                        self._write_shard(entry, data, lease)
                     self._progress.written()
                     return True
             is_wanted = label.step in begun and label.step not in self._steps
@@ -246,25 +246,25 @@ class _Shards:
         check_changed(self._request.spec.folder, entry)
         return entry
 
-    def _write_shard(self, entry: ShardEntry, data: memoryview, turn: Turn | None) -> None:
+    def _write_shard(self, entry: ShardEntry, data: memoryview, lease: WorkLease | None) -> None:
         note_at = 0.0
 
         def advanced() -> None:
             nonlocal note_at
             self._progress.advanced()
-            if turn is not None and time.monotonic() >= note_at:
-                turn.advance()
+            if lease is not None and time.monotonic() >= note_at:
+                lease.advance()
                 note_at = time.monotonic() + _NOTE_SECONDS
 
         try:
             advanced()
             write_shard(self._request.spec, entry, data, advanced)
         except OSError:
-            if turn is not None:
-                turn.give_up()
+            if lease is not None:
+                lease.give_up()
             raise
-        if turn is not None:
-            turn.advance(_WRITTEN)
+        if lease is not None:
+            lease.advance(_WRITTEN)
 
 
 def _is_published(entry: ShardEntry, data: memoryview, spec: SnapshotSpec) -> bool:

@@ -57,7 +57,7 @@ class Argument(NamedTuple):
     whole: str
 
 
-class Changes(NamedTuple):
+class CommandLineChanges(NamedTuple):
     """`settings`: how the command line differs; empty: it does not. `credentials`: their labels."""
 
     settings: str
@@ -96,7 +96,7 @@ def digests(arguments: Iterable[Argument], salt: str) -> list[str]:
     ]
 
 
-def compare(saved: Sequence[str], salt: str, arguments: Sequence[Argument]) -> Changes:
+def compare(saved: Sequence[str], salt: str, arguments: Sequence[Argument]) -> CommandLineChanges:
     """Return how these arguments differ from those whose `digests` were saved."""
     here = digests(arguments, salt)
     settings_before, settings = (
@@ -104,7 +104,7 @@ def compare(saved: Sequence[str], salt: str, arguments: Sequence[Argument]) -> C
     )
     if settings == settings_before:
         pairs = zip(arguments, saved, here, strict=True)
-        return Changes(
+        return CommandLineChanges(
             "", list(dict.fromkeys(argument.label for argument, was, now in pairs if was != now))
         )
     new = dict.fromkeys(
@@ -113,10 +113,10 @@ def compare(saved: Sequence[str], salt: str, arguments: Sequence[Argument]) -> C
         if setting not in settings_before
     )
     if new:
-        return Changes(f"the command line differs in {', '.join(new)}", [])
+        return CommandLineChanges(f"the command line differs in {', '.join(new)}", [])
     if len(here) < len(saved):
-        return Changes("the command line had further arguments", [])
-    return Changes("the command line had these arguments in another order or number", [])
+        return CommandLineChanges("the command line had further arguments", [])
+    return CommandLineChanges("the command line had these arguments in another order or number", [])
 
 
 def kept_words(words: Iterable[str]) -> Iterator[tuple[int, str]]:

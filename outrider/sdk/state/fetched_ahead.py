@@ -15,7 +15,7 @@ _DEPTH_MAX: Final = 64
 _STEPS_MAX: Final = 8
 
 
-class Place(NamedTuple):
+class LoaderPosition(NamedTuple):
     """Where a loader is before a fetch.
 
     Attributes:
@@ -45,7 +45,7 @@ class FetchedAhead:
         self.depth = depth
         self.per_step = per_step
         self.is_sure = is_sure
-        self.unused: collections.deque[Place] = collections.deque()
+        self.unused: collections.deque[LoaderPosition] = collections.deque()
         self._first: int | None = None
         self._count = 0
         self._steps = 0
@@ -55,9 +55,9 @@ class FetchedAhead:
         """Whether fetches have to be reported."""
         return self.depth != 0
 
-    def fetched(self, place: Place) -> None:
+    def fetched(self, position: LoaderPosition) -> None:
         """Note a batch, and where the loader was before it."""
-        self.unused.append(place)
+        self.unused.append(position)
         self._count += 1
         if len(self.unused) > self.per_step + _DEPTH_MAX:
             self.unused.popleft()

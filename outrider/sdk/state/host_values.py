@@ -30,7 +30,7 @@ class _Locations(NamedTuple):
 class HostValues(NamedTuple):
     """The values at one moment. `groups`: the settings of each optimizer's parameter groups."""
 
-    places: _Locations
+    locations: _Locations
     tensors: Sequence[Any]
     plain: Sequence[Any]
     groups: Mapping[str, Sequence[StateDict]]
@@ -39,11 +39,11 @@ class HostValues(NamedTuple):
         """Set a tree of `TrainingState` back to that moment; the job's objects stay as they are."""
         earlier = {
             id(live): value
-            for found, stacked in zip(self.places.tensors, self.tensors, strict=True)
+            for found, stacked in zip(self.locations.tensors, self.tensors, strict=True)
             for live, value in zip(found, stacked, strict=True)
         }
         plain: dict[int, StateDict] = {}
-        for (state, key), plain_value in zip(self.places.plain, self.plain, strict=True):
+        for (state, key), plain_value in zip(self.locations.plain, self.plain, strict=True):
             plain.setdefault(id(state), {})[key] = plain_value
 
         def before(table: StateDict) -> StateDict:
@@ -55,7 +55,7 @@ class HostValues(NamedTuple):
             optimizer["state"] = {
                 index: before(state) | plain.get(id(state), {})
                 for index, state in optimizer["state"].items()
-                if id(state) in self.places.states  # others were made by a later step
+                if id(state) in self.locations.states  # others were made by a later step
             }
             for group, settings in zip(optimizer["param_groups"], self.groups[name], strict=False):
                 group.update(settings, params=group["params"])

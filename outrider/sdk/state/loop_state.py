@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import loader_hooks, loader_positions
 from outrider.sdk.state.counted_passes import CountedPasses
-from outrider.sdk.state.fetched_ahead import FetchedAhead, Place
+from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.frozen import NotSmallError, freeze, freeze_plain, thaw
 from outrider.sdk.state.passes import OrderOnly, Passes
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
@@ -34,7 +34,7 @@ _POSITION_BYTES_MAX: Final = 1 << 17
 _UNCHANGED: Final = {at: freeze((at, {}, {})) for at in ("fetch", "step", "pass")}
 
 
-class End(TypedDict, total=False):
+class StepEndState(TypedDict, total=False):
     """The part `end`. A snapshot of format 1 has none.
 
     Attributes:
@@ -78,20 +78,20 @@ class StepEnd(NamedTuple):
     parts: Parts
 
 
-class Resume(NamedTuple):
+class RestoredLoop(NamedTuple):
     """What was recorded around the restored step.
 
     Attributes:
         moments: by part, those that all ranks have.
-        knows_random: every rank has its own generators in `next`.
+        has_random_state: every rank has its own generators in `next`.
         is_exact: False if it was logged already that the job does not continue as it was.
     """
 
     step: int
     position: Any
-    end: End
+    end: StepEndState
     moments: dict[str, Moment]
-    knows_random: bool
+    has_random_state: bool
     is_exact: bool = True
 
 
@@ -138,13 +138,13 @@ class LoopState:
         self._counted: CountedPasses | None = None
         if states is not None and not self.passes and CountedPasses.can_observe(state.data):
             self._counted = CountedPasses(state.data)
-        self._end: End = {}
+        self._end: StepEndState = {}
         #: The parts of the last step, while later ones may be added.
         self._parts: Parts | None = None
         self._step = -1
         self._proof = b""
         self._keeps_position = True
-        self._resume: Resume | None = None
+        self._resume: RestoredLoop | None = None
         self._scheduler_step: int | None = None
         self._is_back = False
         self._may_be_exact = True
@@ -178,7 +178,7 @@ class LoopState:
         """Keep the order of a framework's loader."""
         observer.loop = self
         if observer.generators is not self._generators:
-            self._generators.of_loaders = observer.generators.of_loaders
+            self._generators.loader_generators = observer.generators.loader_generators
         if len(self._observers) < len(self.orders):
             observer.order = self.orders[len(self._observers)]
         self._observers.append(observer)
@@ -202,7 +202,7 @@ class LoopState:
         position, epoch = self._state.record_step_end()
         if self._states is None:
             return StepEnd(position, epoch, {}, {})
-        end: End = {
+        end: StepEndState = {
             "random": self._random(),
             "small": self._state.small.capture(),
             "counted_epoch": self.counted_epoch,
@@ -302,7 +302,7 @@ class LoopState:
 
     # Resuming.
 
-    def resume(self, resume: Resume, facts: ShardFacts) -> None:
+    def resume(self, resume: RestoredLoop, facts: ShardFacts) -> None:
         """Set the generators as at the end of the restored step, and expect the later moments."""
         end = resume.end
         self._resume = resume
@@ -319,7 +319,7 @@ class LoopState:
         if (passes := self.passes) is not None and resume.position is not None:
             random = end.get("random", {})
             ahead = end.get("ahead", [])
-            position = Place(
+            position = LoaderPosition(
                 loader_positions.fitted(resume.position, passes.loader),
                 end.get("epoch"),
                 end.get("passes", 0),
@@ -332,25 +332,25 @@ class LoopState:
                 passes.ahead = FetchedAhead(*end["fetches"])
             passes.peeks = end.get("peeks", 0)
 
-    def say_conditions(self) -> None:
+    def report_conditions(self) -> None:
         """Log the obstacles to an exact resume that are known at a restore."""
         if self._resume is None or self.framework:
             return
         depth, _, is_sure = self._resume.end.get("fetches", (0, 0, True))
         if not is_sure:
             ahead = f"always fetches {depth}" if depth else "fetches no batch"
-            self.doubt(f"the loop {ahead} ahead of its step")
+            self.report_inexact(f"the loop {ahead} ahead of its step")
         elif self._state.data is None and not self._generators.reseeds:
-            self.doubt(
+            self.report_inexact(
                 "each step chooses its batch itself, by its number or at random; no data position "
                 "is saved, and no batch that was fetched ahead"
             )
 
     def _report_open_conditions(self, facts: ShardFacts) -> None:
         for condition in open_conditions(self._state, facts):
-            self.doubt(condition)
+            self.report_inexact(condition)
         if buffer := shuffle_buffer(self._state.data):
-            self.doubt(
+            self.report_inexact(
                 f"the stream shuffles through a buffer ({buffer}) whose samples are not part of "
                 "its position: those that were in it are skipped",
                 certain=True,
@@ -391,14 +391,16 @@ class LoopState:
         resume = self._resume
         if resume is None or not resume.end.get("random"):
             return
-        if "next" in resume.moments and resume.knows_random:
+        if "next" in resume.moments and resume.has_random_state:
             return
         evaluate()
         small = _changed(self._state.small.capture(), resume.end.get("small", {}))
         moment = Moment("step", self._random(), small)
-        self._resume = resume._replace(moments={"next": moment, "pass": moment}, knows_random=True)
+        self._resume = resume._replace(
+            moments={"next": moment, "pass": moment}, has_random_state=True
+        )
 
-    def _go_to_next(self, resume: Resume, at: str) -> None:
+    def _go_to_next(self, resume: RestoredLoop, at: str) -> None:
         """Set what the script had when it came to this point before the restart."""
         moment = resume.moments.get("next")
         if self._is_back or self.repeats_gap or "small" not in resume.end:
@@ -407,8 +409,8 @@ class LoopState:
             return
         random = resume.end["random"]
         restores_position = at == "step" and not self.framework
-        if moment is None or not resume.knows_random:
-            self.doubt(
+        if moment is None or not resume.has_random_state:
+            self.report_inexact(
                 f"what the script does after step {resume.step} (an evaluation) draws no random "
                 "numbers and steps no scheduler: it was not seen to its end, and may not run again"
             )
@@ -417,18 +419,18 @@ class LoopState:
         elif restores_position:
             now = self._random()
             if now not in (random, {**random, **moment.random}):
-                self.doubt(
+                self.report_inexact(
                     "the random numbers drawn before the first step did not choose its batch"
                 )
         elif at == "step" and moment.random:
-            self.doubt("the data set and its collator draw no random numbers")
+            self.report_inexact("the data set and its collator draw no random numbers")
         self._set(resume, moment or Moment(at, {}, {}))
         self._is_back = True
 
-    def _go_to_next_pass(self, resume: Resume) -> None:
+    def _go_to_next_pass(self, resume: RestoredLoop) -> None:
         moment = resume.moments.get("pass")
         if moment is None and "small" in resume.end:
-            self.doubt(
+            self.report_inexact(
                 "the script's code at the end of an epoch (a validation, a scheduler) changes "
                 "nothing: the loop goes on with the next epoch, and that code does not run again"
                 + ("" if self.framework else "; `for epoch in run.epochs(N)` repeats it")
@@ -438,7 +440,7 @@ class LoopState:
             self._set(resume, moment)
         self._resume = None
 
-    def _set(self, resume: Resume, moment: Moment) -> None:
+    def _set(self, resume: RestoredLoop, moment: Moment) -> None:
         """Set the generators, and those objects that the script has not set as it did before.
 
         The others may have been changed on purpose after the restore.
@@ -463,7 +465,7 @@ class LoopState:
         self._state.load_small(small, keys)
         rates = {key: frozen for key, frozen in small.items() if key[0] == "optimizer"}
         if not self.framework and _changed(rates, self._state.small.capture()):
-            self.doubt(
+            self.report_inexact(
                 "the script has changed the optimizer's settings since restore(). If that was not "
                 "on purpose, but code at the head of an epoch that ran a second time, use "
                 "`for epoch in run.epochs(N)`",
@@ -480,7 +482,7 @@ class LoopState:
                 always=self._should_log,
             )
 
-    def doubt(self, reason: str, *, certain: bool = False) -> None:
+    def report_inexact(self, reason: str, *, certain: bool = False) -> None:
         """Log why a resume is not exact, or on which condition it is."""
         if self._should_log and (certain or self._may_be_exact):
             how = "is not exact:" if certain else "is exact only if"
@@ -510,7 +512,7 @@ class LoopState:
         if self._counted is not None:
             self._counted.repeats_epoch = True
         if self.passes is not None:
-            self.passes.knows_epoch = True
+            self.passes.has_epoch = True
             if self.counted_epoch is None:  # saved by a script with a loop of its own
                 first = getattr(self._state.sampler, "epoch", 0) or self.passes.passes
         for epoch in range(first, count):

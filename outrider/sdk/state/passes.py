@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 from outrider.sdk.log import warn_once
 from outrider.sdk.state import loader_hooks, loader_positions
-from outrider.sdk.state.fetched_ahead import FetchedAhead, Place
+from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
 from outrider.sdk.state.resume_conditions import enumerates_batches
 from outrider.sdk.state.rng_state import TorchState
@@ -38,7 +38,7 @@ class Loop(Protocol):
         """Note a new pass; `in_place_of_rest`: the script did not return to the saved one."""
         ...
 
-    def doubt(self, reason: str, *, certain: bool = False) -> None:
+    def report_inexact(self, reason: str, *, certain: bool = False) -> None:
         """Log why a resume is, or may be, not exact."""
         ...
 
@@ -56,7 +56,7 @@ class OrderOnly:
         self.order: Order = {}
         self.loop: Loop | None = None
         self.generators = generators
-        generators.of_loaders += map(TorchState, own_generators(loader))
+        generators.loader_generators += map(TorchState, own_generators(loader))
         loader_hooks.observers[loader] = self
         #: An iterator that was made before, and has drawn nothing yet if its sampler is lazy.
         self._unstarted = loader._initial_iter_for_state_dict
@@ -92,11 +92,15 @@ class OrderOnly:
             iterator = make()
         if self.loop is not None:
             if sampler.unrecorded:
-                self.loop.doubt("the sampler draws another order for this epoch", certain=True)
+                self.loop.report_inexact(
+                    "the sampler draws another order for this epoch", certain=True
+                )
             elif self.loader.num_workers:
-                self.loop.doubt("the loader's workers draw no random numbers")
+                self.loop.report_inexact("the loader's workers draw no random numbers")
             elif "loader" in self.order and not hasattr(self.loader.dataset, "state_dict"):
-                self.loop.doubt("the data set draws random numbers only when a pass begins")
+                self.loop.report_inexact(
+                    "the data set draws random numbers only when a pass begins"
+                )
         loader_hooks.observers[iterator] = self
         return iterator
 
@@ -108,7 +112,7 @@ class Passes(OrderOnly):
         passes: how many were trained on before the current one.
         peeks: passes that the script began and left between `restore` and its first step.
         leaves_passes: the script has left a pass before its end.
-        knows_epoch: the loop takes its epochs from `Run.epochs`.
+        has_epoch: the loop takes its epochs from `Run.epochs`.
         divided: the remainder, if the resumed script has divided the number of the next step.
         skipped: passes of earlier epochs were run without batches.
         is_over: the script had ended its training in the saved pass, whose rest is left out.
@@ -130,7 +134,7 @@ class Passes(OrderOnly):
         self._has_trained = False
         self._is_peeking = False
         self.leaves_passes = False
-        self.knows_epoch = False
+        self.has_epoch = False
         self.divided: float | None = None
         self.skipped = False
         self.is_over = False
@@ -138,11 +142,11 @@ class Passes(OrderOnly):
         self._steps_since_fetch = 0
         self._trained_in_pass = False
         self._within_pass = False
-        self._saved: Place | None = None
+        self._saved: LoaderPosition | None = None
         self._returned = False
         self._skipped_epoch: int | None = None
         #: The saved position, until a later pass is trained on.
-        self._resumed: Place | None = None
+        self._resumed: LoaderPosition | None = None
         #: The generators before each batch that is fetched again, and after the last of them.
         self._refetches: list[RandomState] = []
         self._outdated: Callable[[], Any] = lambda: None
@@ -150,17 +154,19 @@ class Passes(OrderOnly):
             loader_hooks.observers[iterator] = self
             self._outdated = weakref.ref(iterator)
             for _ in range(iterator._num_yielded):
-                self.ahead.fetched(Place(None, None, 0, {}, {}))
+                self.ahead.fetched(LoaderPosition(None, None, 0, {}, {}))
 
-    def place(self, random: RandomState) -> Place:
+    def position(self, random: RandomState) -> LoaderPosition:
         """Return where the loader is."""
         position = None if self.loader._iterator is None else detached(self.loader.state_dict())
-        return Place(position, self._epoch(), self.passes, self.order, random)
+        return LoaderPosition(position, self._epoch(), self.passes, self.order, random)
 
-    def step_ended(self) -> list[Place]:
+    def step_ended(self) -> list[LoaderPosition]:
         """Count a step; return the positions before the batches that were fetched ahead."""
         if self._is_peeking:
-            self.loop.doubt("the loop trains on a pass that it had only looked at", certain=True)
+            self.loop.report_inexact(
+                "the loop trains on a pass that it had only looked at", certain=True
+            )
         if self._resumed is not None and self.passes > self._resumed.passes:
             self._check_epoch_advances(self._resumed)
         self._saved = None
@@ -187,7 +193,7 @@ class Passes(OrderOnly):
         if (iterator := self.loader._iterator) is not None:
             self._outdated = weakref.ref(iterator)
 
-    def resume(self, saved: Place, refetches: list[RandomState]) -> None:
+    def resume(self, saved: LoaderPosition, refetches: list[RandomState]) -> None:
         """Return to a position when the script comes to the loader."""
         self._saved = self._resumed = saved
         self._refetches = refetches
@@ -238,7 +244,7 @@ class Passes(OrderOnly):
             self.generators.apply(self._refetches.pop(0))
         else:
             self.loop.fetching()
-        position = self.place(self.generators.capture()) if self.ahead.counts else None
+        position = self.position(self.generators.capture()) if self.ahead.counts else None
         try:
             batch = super().fetch(iterator, plain)
         finally:
@@ -248,12 +254,12 @@ class Passes(OrderOnly):
             self.ahead.fetched(position)
         return batch
 
-    def _check_epoch_advances(self, saved: Place) -> None:
+    def _check_epoch_advances(self, saved: LoaderPosition) -> None:
         """Warn if the pass after the saved one has an epoch that was trained on before."""
         self._resumed = None
         epoch = self._epoch()
         if saved.epoch and saved.passes and epoch is not None and epoch <= saved.epoch:
-            self.loop.doubt(
+            self.loop.report_inexact(
                 f"after epoch {saved.epoch} the script gives the sampler epoch {epoch}, so an "
                 "order of the data repeats: count on from `sampler.epoch` after restore()",
                 certain=True,
@@ -272,13 +278,13 @@ class Passes(OrderOnly):
         if self._saved is not None and not self._returned:
             self._rebuild(self._saved)
             if outdated._num_yielded:
-                self.loop.doubt(
+                self.loop.report_inexact(
                     "the script fetched a batch before restore(): call restore() first",
                     certain=True,
                 )
         return self.loader._iterator or outdated
 
-    def _return_to(self, saved: Place) -> Any:
+    def _return_to(self, saved: LoaderPosition) -> Any:
         """Return an iterator for the script's epoch; None: that is a later one than was saved."""
         epoch = self._epoch()
         shift = 0 if epoch is None or saved.epoch is None else epoch - saved.epoch
@@ -287,7 +293,7 @@ class Passes(OrderOnly):
             self.skipped = True
             return iter(())
         iterator = self._rebuild(saved)
-        if not self.knows_epoch and (shift > 0 or (self.divided == 0 and self._is_at_end())):
+        if not self.has_epoch and (shift > 0 or (self.divided == 0 and self._is_at_end())):
             del loader_hooks.observers[iterator]
             next(iterator, None)  # a sampler applies its loaded state when it is first asked
             self._refetches = []
@@ -298,24 +304,28 @@ class Passes(OrderOnly):
             self.is_over = False
             return iter(())
         if iterator._num_yielded and not self.gave_nothing and enumerates_batches():
-            self.loop.doubt(
+            self.loop.report_inexact(
                 "the training does not use the index from `enumerate(loader)`, which begins at 0 "
                 "again within this epoch; `run.enumerate(loader)` continues it"
             )
         if shift:
-            self.loop.doubt(f"the sampler's epoch is {epoch}, and was {saved.epoch}", certain=True)
+            self.loop.report_inexact(
+                f"the sampler's epoch is {epoch}, and was {saved.epoch}", certain=True
+            )
         elif self.leaves_passes:
-            self.loop.doubt("the loop counts the batches that this epoch had before the restart")
-        elif not (self.knows_epoch or saved.epoch or self.divided) and (
+            self.loop.report_inexact(
+                "the loop counts the batches that this epoch had before the restart"
+            )
+        elif not (self.has_epoch or saved.epoch or self.divided) and (
             saved.passes or self._is_at_end()
         ):
-            self.loop.doubt(
+            self.loop.report_inexact(
                 f"the loop over epochs begins again with epoch {saved.passes} (counted from 0), "
                 "as `for epoch in run.epochs(N)` does"
             )
         return iterator
 
-    def _rebuild(self, saved: Place) -> Any:
+    def _rebuild(self, saved: LoaderPosition) -> Any:
         def make() -> Any:
             loader.load_state_dict(saved.position)
             loader.state_dict()  # makes the iterator, also one of a pass that has ended

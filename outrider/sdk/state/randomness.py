@@ -115,7 +115,8 @@ class RandomGenerators:
     Attributes:
         reseeds: whether the generators are seeded for each step.
         seeds: with the source `rank`, the seed of each generator: `torch`, `python`, `numpy`.
-        of_loaders: what data loaders and samplers have for themselves, mostly torch generators.
+        loader_generators: what data loaders and samplers have for themselves, mostly torch
+            generators.
     """
 
     def __init__(self, seed: int, slot: int, source: SeedSource, device: Any = None) -> None:
@@ -123,7 +124,7 @@ class RandomGenerators:
         self._slot = slot
         self._source = source
         self.reseeds = source in ("slot", "rank")
-        self.of_loaders: list[LoaderState] = []
+        self.loader_generators: list[LoaderState] = []
         self.seeds: dict[str, int] = {}
         try:
             import torch
@@ -210,7 +211,7 @@ class RandomGenerators:
             state["cuda"] = tensor_bytes(self._device.get_state())
         if megatron_tracker() is not None:
             state["megatron"] = freeze(self.save()["megatron"])
-        for index, generator in enumerate(self.of_loaders):
+        for index, generator in enumerate(self.loader_generators):
             state[f"loader {index}"] = generator.frozen()
         return state
 
@@ -229,7 +230,7 @@ class RandomGenerators:
             elif kind in ("python", "megatron"):
                 states[kind] = thaw(frozen)  # type: ignore[literal-required]
         self.load(states)
-        for index, generator in enumerate(self.of_loaders):
+        for index, generator in enumerate(self.loader_generators):
             if frozen := state.get(f"loader {index}", b""):
                 generator.load(frozen)
 

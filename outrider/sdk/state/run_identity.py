@@ -59,7 +59,9 @@ def describe(
     }
 
 
-def differences(saved: RunFacts, here: RunFacts, arguments: Sequence[str]) -> command_line.Changes:
+def differences(
+    saved: RunFacts, here: RunFacts, arguments: Sequence[str]
+) -> command_line.CommandLineChanges:
     """Return how this start differs from the run that saved a state, without a value of either.
 
     Args:
@@ -86,7 +88,9 @@ def differences(saved: RunFacts, here: RunFacts, arguments: Sequence[str]) -> co
     return changes._replace(settings="; ".join(found[-_SHOWN_MAX:]))
 
 
-def _changes_since_format_1(saved: Sequence[str], words: Sequence[str]) -> command_line.Changes:
+def _changes_since_format_1(
+    saved: Sequence[str], words: Sequence[str]
+) -> command_line.CommandLineChanges:
     kept = [word for _, word in command_line.kept_words(words)]
     shortened = [word if len(word) <= _WORD_LENGTH_MAX else _digest(word) for word in kept]
     if rest := shortened[_WORDS_MAX:]:

@@ -171,7 +171,7 @@ class ReplicaCheck(threading.Thread):
         *,
         info: Callable[[], replicas.RankInfo],
         on_compared: Callable[[replicas.Holders], None],
-        plan: Callable[[replicas.Schedule, float], replicas.Schedule],
+        plan: Callable[[replicas.SnapshotSchedule, float], replicas.SnapshotSchedule],
     ) -> None:
         super().__init__(name="outrider-replicas", daemon=True)
         self._identity = identity

@@ -47,7 +47,9 @@ class UnsavedState:
 
     def find(self) -> list[ScriptObject]:
         """Return the unattached objects that the script has now."""
-        of_loaders = [getattr(loader, "generator", None) for loader in self._generators.of_loaders]
+        of_loaders = [
+            getattr(loader, "generator", None) for loader in self._generators.loader_generators
+        ]
         return unattached_objects(self._state, [*self.covered, *of_loaders])
 
     def check(self, steps_done: int) -> None:

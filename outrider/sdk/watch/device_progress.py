@@ -15,11 +15,11 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from outrider.protocol import cells, progress_page
-from outrider.sdk.devices.device import Mark
+from outrider.sdk.devices.device import StreamEvents
 from outrider.sdk.log import warn_once
 from outrider.sdk.watch import loader_time
 
-_DATA_SECONDS: Final = cells.FIGURES.index("data_s")
+_DATA_SECONDS: Final = cells.METRICS.index("data_s")
 #: Far more steps than a launch queue holds. Phases alone can come without end.
 _QUEUED_MAX: Final = 4096
 
@@ -36,8 +36,8 @@ class QueuedStep(NamedTuple):
     begin_ns: int
     end_ns: int
     follows: bool
-    ended: Mark
-    figures: tuple[float, ...]
+    ended: StreamEvents
+    metrics: tuple[float, ...]
     nans: int
     fetches: list[loader_time.Fetch]
 
@@ -63,13 +63,13 @@ class DeviceProgress:
     def __init__(
         self, memory: mmap.mmap, durations: collections.deque[int], on_update: Callable[[], object]
     ) -> None:
-        self.page = progress_page.Writer(memory)
+        self.progress_page = progress_page.ProgressWriter(memory)
         self.host_step: tuple[int, int] | None = None
         self._durations = durations
         self._on_update = on_update
         self._queued: collections.deque[QueuedStep | QueuedPhase] = collections.deque()
         self._updating = threading.Lock()
-        self._last: Mark | None = None
+        self._last: StreamEvents | None = None
         self._open: tuple[int, int] | None = None
         self._is_closed = False
 
@@ -99,7 +99,7 @@ class DeviceProgress:
         with self._updating:
             self._show()
             self._is_closed = True
-            self.page.set_phase("end", now_ns)
+            self.progress_page.set_phase("end", now_ns)
 
     def _show(self) -> None:
         opened = self.host_step
@@ -107,7 +107,7 @@ class DeviceProgress:
             while self._queued:
                 first = self._queued[0]
                 if isinstance(first, QueuedPhase):
-                    self.page.set_phase(*first)
+                    self.progress_page.set_phase(*first)
                 else:
                     if not first.ended.has_passed():
                         opened = first.step, first.begin_ns
@@ -117,13 +117,13 @@ class DeviceProgress:
                 self._queued.popleft()
         except Exception as error:  # a broken device finishes nothing more; the script finds that
             warn_once("device progress", f"the steps of the device cannot be followed: {error}")
-        if opened is not None and opened != self._open and opened[0] > self.page.step:
+        if opened is not None and opened != self._open and opened[0] > self.progress_page.step:
             self._open = opened
-            self.page.begin(opened[0], max(opened[1], self.page.end_ns))
+            self.progress_page.begin(opened[0], max(opened[1], self.progress_page.end_ns))
         self._on_update()
 
     def _finish(self, step: QueuedStep) -> None:
-        before_ns = self.page.end_ns
+        before_ns = self.progress_page.end_ns
         end_ns = time.monotonic_ns()
         begin_ns = before_ns if step.follows else max(before_ns, step.begin_ns)
         if step.follows and self._last is not None:
@@ -132,9 +132,9 @@ class DeviceProgress:
                 # The host's clock only bounds the moment: nobody may have looked for a while.
                 end_ns = min(end_ns, max(step.end_ns, before_ns + int(seconds * 1e9)))
                 begin_ns = end_ns - int(seconds * 1e9)
-        metrics = list(step.figures)
+        metrics = list(step.metrics)
         if step.fetches:
             metrics[_DATA_SECONDS] = loader_time.seconds_after(step.fetches, before_ns)
-        self.page.end(step.step, begin_ns, end_ns, tuple(metrics), step.nans)
+        self.progress_page.end(step.step, begin_ns, end_ns, tuple(metrics), step.nans)
         self._durations.append(end_ns - begin_ns)
         self._last = step.ended

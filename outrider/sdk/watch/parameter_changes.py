@@ -8,7 +8,7 @@ any order. On a device they are queued behind the step, and read when a later st
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
-from outrider.sdk.devices.device import CopyDevice, Mark
+from outrider.sdk.devices.device import CopyDevice, StreamEvents
 from outrider.sdk.log import info
 from outrider.sdk.state.sharding import is_sharded
 
@@ -35,7 +35,7 @@ class _Sums(NamedTuple):
     update: int
     pieces: list[_Piece]
     values: list[Any]
-    ready: Mark
+    ready: StreamEvents
 
 
 class ParameterChanges:
@@ -130,7 +130,7 @@ class ParameterChanges:
             by_device.setdefault(piece.tensor.device, []).append(_sum_of_bits(piece))
         with self._device.as_current():  # pinning memory opens a context on the current device
             values = [torch.stack(sums).to("cpu", non_blocking=True) for sums in by_device.values()]
-        self._pending = _Sums(self._updates, pieces, values, self._device.mark())
+        self._pending = _Sums(self._updates, pieces, values, self._device.record_events())
         self._due_update = self._updates + _EVERY_UPDATES - 1
 
     def _all_pieces(self) -> list[_Piece]:

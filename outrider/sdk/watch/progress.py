@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from outrider.protocol import cells, progress_page
-from outrider.sdk.devices.device import Mark
+from outrider.sdk.devices.device import StreamEvents
 from outrider.sdk.log import warn_once
 from outrider.sdk.state.small_objects import SmallValues
 from outrider.sdk.state.stamp import StateStamp
@@ -24,10 +24,10 @@ from outrider.sdk.watch.failures import StepFailure
 #: Durations from which the median step is computed.
 _DURATIONS_MAX: Final = 64
 _TRAIN: Final = cells.PHASE_CODES.index("train")
-_NO_METRICS: Final = (math.nan,) * len(cells.FIGURES)
-_GRADIENT_METRICS: Final = (cells.FIGURES.index("loss"), cells.FIGURES.index("grad_norm"))
-_LR: Final = cells.FIGURES.index("lr")
-_DATA_SECONDS: Final = cells.FIGURES.index("data_s")
+_NO_METRICS: Final = (math.nan,) * len(cells.METRICS)
+_GRADIENT_METRICS: Final = (cells.METRICS.index("loss"), cells.METRICS.index("grad_norm"))
+_LR: Final = cells.METRICS.index("lr")
+_DATA_SECONDS: Final = cells.METRICS.index("data_s")
 
 
 class Boundary(NamedTuple):
@@ -49,11 +49,12 @@ class Boundary(NamedTuple):
     probe: list[float] | None = None
 
 
-class Progress:
+class RankProgress:
     """Steps, phase, reported metrics and failure of one rank.
 
     Attributes:
-        page: writer of the host's progress; on the CPU that is the one that the agent sees.
+        progress_page: writer of the host's progress; on the CPU that is the one that the agent
+            sees.
         finished: the host's last step, also if an earlier attempt finished it; -1: none.
         restored_on_disk: the restored step, if the shared folder has its snapshot; -1: none.
         own_checkpoint: the last step in the script's checkpoint that was loaded; -1: none.
@@ -64,8 +65,8 @@ class Progress:
     """
 
     def __init__(self) -> None:
-        self.memory: mmap.mmap = progress_page.private_page()
-        self.page = progress_page.Writer(self.memory)
+        self.memory: mmap.mmap = progress_page.private_progress_page()
+        self.progress_page = progress_page.ProgressWriter(self.memory)
         self.finished = -1
         self.restored_on_disk = -1
         self.own_checkpoint = -1
@@ -80,7 +81,7 @@ class Progress:
         self._metrics: tuple[float, ...] = _NO_METRICS
         self._nans = 0
         self._device: DeviceProgress | None = None
-        self._shown = self.page
+        self._shown = self.progress_page
 
     def follow_device(self, on_update: Callable[[int], None]) -> None:
         """Show a device's progress in place of the host's. Call it before anything else.
@@ -91,8 +92,8 @@ class Progress:
         self._device = DeviceProgress(
             self.memory, self._durations, lambda: on_update(self.completed)
         )
-        self._shown = self._device.page
-        self.page = progress_page.Writer(progress_page.private_page())
+        self._shown = self._device.progress_page
+        self.progress_page = progress_page.ProgressWriter(progress_page.private_progress_page())
 
     def update(self) -> None:
         """Show what a device has finished meanwhile. For any thread."""
@@ -114,7 +115,7 @@ class Progress:
     @property
     def training(self) -> bool:
         """Whether the host is in the phase `train`."""
-        return self.page.phase == _TRAIN
+        return self.progress_page.phase == _TRAIN
 
     @property
     def last_progress_ns(self) -> int:
@@ -124,7 +125,7 @@ class Progress:
     @property
     def in_flight(self) -> int | None:
         """The step that has begun and not ended."""
-        return self.finished + 1 if self._begin_ns > self.page.end_ns else None
+        return self.finished + 1 if self._begin_ns > self.progress_page.end_ns else None
 
     def durations(self) -> Sequence[int]:
         """Return the durations of the last steps of this attempt, in nanoseconds."""
@@ -137,7 +138,7 @@ class Progress:
 
     def set_phase(self, phase: cells.Phase, now_ns: int) -> None:
         """Record another phase, or progress within the same one."""
-        self.page.set_phase(phase, now_ns)
+        self.progress_page.set_phase(phase, now_ns)
         if self._device is not None:
             self._device.host_step = None
             self._device.add(QueuedPhase(phase, now_ns))
@@ -145,7 +146,7 @@ class Progress:
 
     def end_run(self, now_ns: int) -> None:
         """Record the phase `end`, also if a device hangs."""
-        self.page.set_phase("end", now_ns)
+        self.progress_page.set_phase("end", now_ns)
         if self._device is not None:
             self._device.close(now_ns)
 
@@ -157,18 +158,18 @@ class Progress:
     def begin_step(self, now_ns: int) -> None:
         """Record that the next step begins."""
         self._begin_ns = now_ns
-        self.page.begin(self.finished + 1, now_ns)
+        self.progress_page.begin(self.finished + 1, now_ns)
         if self._device is not None:
             self._device.host_step = self.finished + 1, now_ns
             self._device.update()
 
     def report(self, values: Sequence[Any]) -> None:
         """Add metrics of the step in flight, in the order of `cells.FIGURES`."""
-        self._metrics, self._nans = merge_figures(self._metrics, self._nans, values)
+        self._metrics, self._nans = merge_metrics(self._metrics, self._nans, values)
 
     def has_reported(self, name: str) -> bool:
         """Return whether the step in flight has a number for one of `cells.FIGURES`."""
-        return not math.isnan(self._metrics[cells.FIGURES.index(name)])
+        return not math.isnan(self._metrics[cells.METRICS.index(name)])
 
     def observe(self, unchanged: int | None, stage: int, reference_loss: float) -> None:
         """Show what the SDK has observed itself with the next finished step."""
@@ -181,7 +182,7 @@ class Progress:
             self._nans >> index & 1 or math.isinf(metrics[index]) for index in _GRADIENT_METRICS
         )
 
-    def pop_figures(self, learning_rate: Callable[[], float]) -> tuple[tuple[float, ...], int]:
+    def pop_metrics(self, learning_rate: Callable[[], float]) -> tuple[tuple[float, ...], int]:
         """Return and reset the step's metrics; measure `lr` if it was not reported.
 
         Returns:
@@ -195,11 +196,13 @@ class Progress:
             metrics = (*metrics[:_LR], learning_rate(), *metrics[_LR + 1 :])
         return metrics, nans
 
-    def end_step(self, figures: tuple[float, ...], nans: int, ended: Mark | None = None) -> None:
+    def end_step(
+        self, metrics: tuple[float, ...], nans: int, ended: StreamEvents | None = None
+    ) -> None:
         """Record that the host has ended its step; measure `data_s` if it was not reported.
 
         Args:
-            figures, nans: from `pop_figures`.
+            figures, nans: from `pop_metrics`.
             ended: where the step ends on a device.
         """
         step = self.finished + 1
@@ -207,25 +210,25 @@ class Progress:
         previous = self._previous_end_ns
         fetches = []
         has_fetched = 0 < previous < loader_time.last_end_ns
-        if has_fetched and math.isnan(figures[_DATA_SECONDS]) and not nans >> _DATA_SECONDS & 1:
+        if has_fetched and math.isnan(metrics[_DATA_SECONDS]) and not nans >> _DATA_SECONDS & 1:
             fetches = loader_time.fetches_since(previous)
         if self._device is not None and ended is not None:
             self._device.add(
-                QueuedStep(step, self._begin_ns, now, bool(previous), ended, figures, nans, fetches)
+                QueuedStep(step, self._begin_ns, now, bool(previous), ended, metrics, nans, fetches)
             )
             self._device.host_step = None
         else:
             self._durations.append(now - (previous or self._begin_ns))
             if fetches:
                 seconds = loader_time.seconds_after(fetches, previous)
-                figures = (*figures[:_DATA_SECONDS], seconds, *figures[_DATA_SECONDS + 1 :])
+                metrics = (*metrics[:_DATA_SECONDS], seconds, *metrics[_DATA_SECONDS + 1 :])
         self.finished = step
-        self.page.end(step, self._begin_ns, now, figures, nans)
+        self.progress_page.end(step, self._begin_ns, now, metrics, nans)
         self._previous_end_ns = now
 
 
-def merge_figures(
-    figures: tuple[float, ...], nans: int, values: Sequence[Any]
+def merge_metrics(
+    metrics: tuple[float, ...], nans: int, values: Sequence[Any]
 ) -> tuple[tuple[float, ...], int]:
     """Return a step's metrics, and which are a reported NaN, after another report.
 
@@ -234,11 +237,11 @@ def merge_figures(
         nans: bits of the metrics that were reported as NaN.
         values: in the order of `cells.FIGURES`; None leaves a metric as it is.
     """
-    numbers = list(figures)
+    numbers = list(metrics)
     for index, value in enumerate(values):
         if value is None:
             continue
-        number = to_number(cells.FIGURES[index], value)
+        number = to_number(cells.METRICS[index], value)
         if number is not None:
             numbers[index] = number
             nans = nans | 1 << index if math.isnan(number) else nans & ~(1 << index)

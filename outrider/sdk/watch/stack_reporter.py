@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from types import FrameType
 from typing import Final
 
-from outrider.sdk.watch.own_work import device_place
+from outrider.sdk.watch.compute_timer import device_position
 from outrider.system.safe_paths import check_listener
 
 #: A process without a handler ignores it.
@@ -70,7 +70,7 @@ class StackReporter(threading.Thread):
             text = format_stack(sys._current_frames().get(self.training_thread))
             with contextlib.suppress(BlockingIOError):
                 connection.send(text.encode("utf-8", "replace"))
-                if (position := device_place()) is not None:
+                if (position := device_position()) is not None:
                     connection.send(position.line().encode())
 
 

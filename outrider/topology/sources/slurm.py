@@ -9,7 +9,7 @@ slurm.conf(5) and scontrol(1).
 import re
 
 from outrider.errors import InputError
-from outrider.parsers.hostlist import expand
+from outrider.parsers.text.hostlist import expand
 from outrider.topology.discovered import DiscoveredSite
 
 #: Most pairs of (switch or block, member) in one file; the largest sites have some 10,000 switches

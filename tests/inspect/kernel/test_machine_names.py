@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 from test_incomplete_answers import ansible, clush, nodes, pdsh, syslog
-from test_pages_of_several_machines import answer, ascend
+from test_scrapes_of_several_machines import answer, ascend
 
 from detectors.inspect.command import inspect
 

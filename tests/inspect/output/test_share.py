@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from detectors.inspect.command import inspect
-from detectors.inspect.output.redaction import Redactor
+from detectors.inspect.output.redaction import LogRedactor
 
 LOG = """\
 mlopez@tiber:~$ sbatch fit.sh
@@ -76,7 +76,7 @@ def test_excerpt_is_no_json() -> None:
     ],
 )
 def test_private_text_is_removed_by_its_form(line: str, private: str) -> None:
-    assert private not in Redactor([], []).redact(line)
+    assert private not in LogRedactor([], []).redact(line)
 
 
 @pytest.mark.parametrize(
@@ -91,4 +91,4 @@ def test_private_text_is_removed_by_its_form(line: str, private: str) -> None:
     ],
 )
 def test_technical_words_stay(line: str) -> None:
-    assert Redactor([], []).redact(line) == line
+    assert LogRedactor([], []).redact(line) == line

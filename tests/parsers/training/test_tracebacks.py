@@ -21,7 +21,7 @@ def parse(lines: list[str], before: list[str] | None = None) -> list[Traceback]:
 def test_frames_have_their_place_and_source() -> None:
     ((raised,),) = (traceback.exceptions for traceback in parse(["step 1", *PLAIN, "bye"]))
     assert (raised.type, raised.message, raised.lines[-1]) == ("KeyError", "'labels'", 6)
-    assert [(frame.place, frame.code, frame.package) for frame in raised.frames] == [
+    assert [(frame.location, frame.code, frame.package) for frame in raised.frames] == [
         ("main (srv/run.py:6)", "fit(model)", ""),
         ("fit (kit/loop.py:9)", "batch[key]", "kit"),
     ]

@@ -344,7 +344,7 @@ def test_parses_step_lines(line: str, data: dict[str, float]) -> None:
     record = parse_line(line)
     assert record is not None and record.kind == "step", record
     assert record.step is not None
-    said = msgspec.to_builtins(record.step.figures) | {
+    said = msgspec.to_builtins(record.step.metrics) | {
         "step": record.step.number,
         "eval": record.step.is_evaluation,
     }

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from support.jobs.rank import run_rank
 
 from drills.harness.ports import free_port
-from drills.harness.processes import Processes
+from drills.harness.processes import ChildProcesses
 from drills.harness.settings import node_settings
 from outrider.config.security import SecuritySection, write_secret
 from outrider.protocol.area import CopyArea
@@ -224,7 +224,7 @@ class Cluster:
             f'[[witness.members]]\nname = "w1"\nhttp_port = {self.witness.http_port}\n'
             f"heartbeat_port = {self.witness.heartbeat_port}\n"
         )
-        self.agents = Processes(folder)
+        self.agents = ChildProcesses(folder)
         self._undisturbed = {}
 
     def __enter__(self):

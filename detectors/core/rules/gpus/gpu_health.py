@@ -355,11 +355,11 @@ class GpuHealthRule(Rule):
         match payload.aer:
             case "not_recovered":
                 # The driver's answer to a fatal error of the port above.
-                response: str = self.thresholds.on_one_layer("drain")
+                response: str = self.thresholds.response_for_single_layer("drain")
                 text = "the GPU's driver could not recover from an error on the PCIe bus"
             case "fatal" | "link_down":
                 # An Xid within seconds shows what it meant; without one an operator must check.
-                response = self.thresholds.weak_sign_response
+                response = self.thresholds.weak_symptom_response
                 text = "the PCIe bus reported a fatal error of the GPU"
             case "nonfatal":
                 response, text = "watch", "the PCIe bus reported an uncorrected error of the GPU"
@@ -441,7 +441,7 @@ class GpuHealthRule(Rule):
             return
         response, repair = recovery_wanted(action)
         text = f"the driver asks for a recovery of the GPU (action {action})"
-        asked = self.thresholds.on_one_layer(response)
+        asked = self.thresholds.response_for_single_layer(response)
         self._suspect(
             "gpu.other", gpu, signal, now, text, "recovery_action", response=asked, repair=repair
         )
@@ -644,7 +644,7 @@ class GpuHealthRule(Rule):
         if trains or weakest:
             text = f"NVLink errors: {recoveries:.0f} recoveries, {nvlink_replays:.0f} replays"
             text += f", {crc:.0f} CRC errors a second" if crc else ""
-            response = "page" if trains else self.thresholds.weak_sign_response
+            response = "page" if trains else self.thresholds.weak_symptom_response
             piece = confirmation(now, "nvlink", gpu.subject(), text)
             self._put("gpu.nvlink", gpu, now, piece, text, "link_errors", response)
         rate, lasts = self._flood_of(card, "pcie replay", now)
@@ -666,7 +666,7 @@ class GpuHealthRule(Rule):
 
     # --- GPUs that wait for one another ---
 
-    def odd_of(
+    def idle_gpu_of(
         self, nodes: Collection[str], since: float, now: float
     ) -> tuple[Subject, str] | None:
         """Return the one GPU of these nodes that idles while all others spin, and the text."""
@@ -675,7 +675,7 @@ class GpuHealthRule(Rule):
             return None
         return self.cluster.gpu_subject(idle[0]), _spin_text(spinning)
 
-    def odd_one(self, gpu: Gpu, now: float) -> str | None:
+    def describe_idle_gpu(self, gpu: Gpu, now: float) -> str | None:
         """Return the text if a GPU idles while its peers spin: they wait for it in a collective."""
         jobs = self.cluster.jobs_on(gpu.node)
         if not jobs:
@@ -741,7 +741,7 @@ class GpuHealthRule(Rule):
     ) -> None:
         """Suspect a GPU by one signal: an operator decides, unless the signal alone is enough."""
         if response is None and not decisive:
-            response = self.thresholds.on_one_layer(FAULTS[fault].response)
+            response = self.thresholds.response_for_single_layer(FAULTS[fault].response)
         piece = confirmation(now, signal.kind, gpu.subject(), text)
         self._put(fault, gpu, now, piece, text, code, response, decisive=decisive, repair=repair)
 

@@ -7,13 +7,13 @@ from typing import Final
 
 from detectors.core.state import Gpu
 from detectors.core.thresholds import Thresholds
-from outrider.catalogue.codes import Reading
+from outrider.catalogue.codes import CodeMeaning
 from outrider.catalogue.faults import Response
 from outrider.incidents import Evidence
 from outrider.signals import XidPayload
 
 #: Lines closer than this are one failure of one program, and not a repetition.
-SPELL_SECONDS: Final = 60.0
+BURST_SECONDS: Final = 60.0
 #: Failures of one GPU from which chance is out; NVIDIA asks for diagnostics when one GPC and TPC
 #: repeats.
 REPEATS: Final = 3
@@ -37,7 +37,7 @@ class _Record:
     """The program errors of one GPU."""
 
     gpu: Gpu
-    spells: int = 0
+    bursts: int = 0
     last: float = float("-inf")
     programs: dict[str, None] = field(default_factory=dict)
     #: Process ids; where the driver reports none, the hour stands for it.
@@ -75,14 +75,14 @@ class ProgramErrors:
         self.suspected: set[Gpu] = set()
 
     def add(
-        self, gpu: Gpu, reading: Reading, payload: XidPayload, piece: Evidence, now: float
+        self, gpu: Gpu, reading: CodeMeaning, payload: XidPayload, piece: Evidence, now: float
     ) -> bool:
         """Add one error; return whether it is a new failure, not a line of the last one."""
         record = self._records.get(id(gpu))
         if record is None or now - record.last > REMEMBERED_SECONDS:
             record = self._records[id(gpu)] = _Record(gpu)
-        new = now - record.last > SPELL_SECONDS
-        record.spells += new
+        new = now - record.last > BURST_SECONDS
+        record.bursts += new
         record.last = now
         if len(record.codes) < KEPT:
             record.codes[reading.code.code] = None
@@ -109,7 +109,7 @@ class ProgramErrors:
     def add_failed_job(self, gpu: Gpu, job: str, piece: Evidence) -> bool:
         """Add the exit of a rank; return whether an error of its GPU has ended one more job."""
         record = self._records.get(id(gpu))
-        if record is None or piece.t - record.last > SPELL_SECONDS:
+        if record is None or piece.t - record.last > BURST_SECONDS:
             return False
         if job in record.failed_jobs or len(record.failed_jobs) >= PROGRAMS:
             return False
@@ -122,25 +122,25 @@ class ProgramErrors:
         Such a GPU counts as one layer of evidence until it has ended several jobs: one job may
         repeat its own error on any node.
         """
-        bursts = sum(record.spells for record in self._records.values())
+        bursts = sum(record.bursts for record in self._records.values())
         spread = Counter(name for record in self._records.values() for name in record.programs)
         found = []
         for record in self._records.values():
-            others = bursts - record.spells
-            if record.spells < REPEATS or others * 2 > record.spells:
+            others = bursts - record.bursts
+            if record.bursts < REPEATS or others * 2 > record.bursts:
                 continue  # the neighbours fail as well: not this GPU
             response = _response(record, spread)
             if response is None:
                 continue
             programs = len(record.programs)
             text = (
-                f"errors that look like a program's came {record.spells} times on this one GPU"
+                f"errors that look like a program's came {record.bursts} times on this one GPU"
                 f"{_part(record)}, from {programs} program{'s' * (programs != 1)}"
                 f" ({', '.join(list(record.programs)[:5])}), while the other GPUs are silent:"
                 " run diagnostics"
             )
             if len(record.failed_jobs) < PROGRAMS:
-                response = thresholds.on_one_layer(response)
+                response = thresholds.response_for_single_layer(response)
             found.append(
                 Repetition(
                     record.gpu,

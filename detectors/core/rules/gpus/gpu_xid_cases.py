@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from detectors.core.state import Gpu
-from outrider.catalogue.codes import Reading
+from outrider.catalogue.codes import CodeMeaning
 from outrider.catalogue.faults import RESPONSES, Repair, Response
 from outrider.incidents import Evidence, vote_key
 from outrider.signals import Subject
@@ -31,11 +31,11 @@ PRECEDENCE: Final = (
 _EQUAL_PRIORITY_FAULTS: Final = frozenset({"gpu.driver_hang", "gpu.nvlink", "gpu.gsp_hang"})
 #: Several GPUs that fail in one of these ways at once share a slot, a power supply, a PCIe switch
 #: or a driver, so the machine is the culprit.
-OF_THE_MACHINE: Final = frozenset(
+MACHINE_FAULTS: Final = frozenset(
     {"gpu.fallen_off_bus", "gpu.gsp_hang", "gpu.driver_hang", "gpu.missing"}
 )
 #: What a lost GPU takes with it: its links, and its firmware's answers.
-_WITH_A_LOST_GPU: Final = OF_THE_MACHINE - {"gpu.missing"} | {"gpu.nvlink", "gpu.other"}
+_WITH_A_LOST_GPU: Final = MACHINE_FAULTS - {"gpu.missing"} | {"gpu.nvlink", "gpu.other"}
 #: GPUs that fail within this time of each other have one cause: link errors reach all ends within
 #: milliseconds, exporters are read each 15 to 30 s. A lost GPU's consequences take longer.
 BURST_SECONDS: Final = 30.0
@@ -59,7 +59,7 @@ class CodeLine:
     """One code of one device. `unseen`: another line names it, its own was not received."""
 
     gpu: Gpu
-    reading: Reading
+    reading: CodeMeaning
     role: Role
     first: float
     last: float
@@ -101,7 +101,7 @@ class CodeCase:
     met_job: bool | None = None
 
     def add(
-        self, gpu: Gpu, reading: Reading, role: Role, now: float, pid: int | None = None
+        self, gpu: Gpu, reading: CodeMeaning, role: Role, now: float, pid: int | None = None
     ) -> CodeLine | None:
         """Add one line; return it unless it repeats an earlier one."""
         self.last = now
@@ -210,7 +210,7 @@ class CodeCase:
             return gap <= BURST_SECONDS
         if "gpu.nvlink" in faults:  # the links of a failing GPU go down with it
             return gap <= SLACK_SECONDS and "gpu.ecc_contained" not in faults
-        return len(faults) == 1 and faults <= OF_THE_MACHINE and gap <= BURST_SECONDS
+        return len(faults) == 1 and faults <= MACHINE_FAULTS and gap <= BURST_SECONDS
 
     def explains(self, named: int | None, now: float) -> bool:
         """Return whether a consequence that is reported now belongs to this case.

@@ -14,14 +14,14 @@ from detectors.core.rules.gpus.gpu_xid_cases import (
     BURST_SECONDS,
     EVIDENCE_MAX,
     LOST_GPU_SECONDS,
-    OF_THE_MACHINE,
+    MACHINE_FAULTS,
     SLACK_SECONDS,
     TEARDOWN_SECONDS,
     CodeCase,
     Role,
 )
 from detectors.core.state import Gpu, GpuIndex, JobState
-from outrider.catalogue.codes import CodeBook, Reading, read_code, read_repeated
+from outrider.catalogue.codes import CodeBook, CodeMeaning, read_code, read_repeated
 from outrider.catalogue.faults import RESPONSES, Response
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
 from outrider.parsers.kernel.sxid import parse_sxid
@@ -307,7 +307,7 @@ class GpuXidRule(Rule):
             lasts=LASTS_SECONDS,
         )
 
-    def _nvlink_domain(self, node: str, reading: Reading) -> str | None:
+    def _nvlink_domain(self, node: str, reading: CodeMeaning) -> str | None:
         """Return the rack in which a fatal error of NVLink 5 spreads; if unknown, the job."""
         if reading.code.code not in NVLINK5_XIDS or reading.response != "restart":
             return None
@@ -415,7 +415,7 @@ class GpuXidRule(Rule):
         return self.gpus.unnamed(str(signal.node))
 
     def _evidence(
-        self, signal: Signal, reading: Reading, role: Role, gpu: Gpu, now: float
+        self, signal: Signal, reading: CodeMeaning, role: Role, gpu: Gpu, now: float
     ) -> Evidence:
         text = signal.text or f"{signal.kind} {signal.value} ({reading.code.meaning})"
         if gpu.pci is not None and gpu.pci not in text:
@@ -431,7 +431,7 @@ class GpuXidRule(Rule):
     # --- which case a line belongs to ---
 
     def _assign_case(
-        self, gpu: Gpu, reading: Reading, payload: XidPayload, now: float
+        self, gpu: Gpu, reading: CodeMeaning, payload: XidPayload, now: float
     ) -> tuple[CodeCase, Role] | None:
         """Return the case that a line belongs to, and its part in it; None if it needs no case."""
         cases = [
@@ -444,7 +444,7 @@ class GpuXidRule(Rule):
             return self._assign_verdict(gpu, reading, own, cases, now)
         if reading.role in ("root", "severity"):
             sharing = [case for case in cases if case.shares_cause(reading.fault, now)]
-            alike = [case for case in sharing if case.fault() == reading.fault in OF_THE_MACHINE]
+            alike = [case for case in sharing if case.fault() == reading.fault in MACHINE_FAULTS]
             if alike:
                 return alike[0], "cause"
             if own is None or own.recovered:
@@ -464,7 +464,7 @@ class GpuXidRule(Rule):
         return case, "note"
 
     def _program_behind(
-        self, gpu: Gpu, reading: Reading, pid: int | None, now: float
+        self, gpu: Gpu, reading: CodeMeaning, pid: int | None, now: float
     ) -> CodeCase | None:
         """Return the case of the program whose fault made a context switch time out (109)."""
         if reading.code.code != 109 or reading.code.overridden:
@@ -487,7 +487,12 @@ class GpuXidRule(Rule):
                 cases.remove(other)
 
     def _assign_verdict(
-        self, gpu: Gpu, reading: Reading, own: CodeCase | None, cases: list[CodeCase], now: float
+        self,
+        gpu: Gpu,
+        reading: CodeMeaning,
+        own: CodeCase | None,
+        cases: list[CodeCase],
+        now: float,
     ) -> tuple[CodeCase, Role] | None:
         """Assign the driver's verdict (154): it belongs to the latest case of its GPU."""
         if own is not None and not (own.recovered and not reading.recovered):
@@ -684,7 +689,7 @@ class GpuXidRule(Rule):
         asking = case.of_role("cause", "verdict")
         fault, gpu = case.fault() if asking else line.reading.fault, line.gpu
         gpus = case.gpus_of_cause() if asking else []
-        several = len(gpus) > 1 and fault in OF_THE_MACHINE
+        several = len(gpus) > 1 and fault in MACHINE_FAULTS
         whole_node = False
         subject, occupant = gpu.subject(), self.cluster.rank_on(gpu.node, gpu.index, gpu.uuid)
         if several:
@@ -737,7 +742,7 @@ class GpuXidRule(Rule):
             self.suspicions.retract(old_key, now, f"it is {fault}")
 
     def _program_error(
-        self, gpu: Gpu, reading: Reading, payload: XidPayload, piece: Evidence, now: float
+        self, gpu: Gpu, reading: CodeMeaning, payload: XidPayload, piece: Evidence, now: float
     ) -> None:
         """Count a program's error, and suspect a GPU that repeats such errors."""
         errors = self._programs.setdefault(gpu.node, ProgramErrors())
@@ -807,7 +812,7 @@ class GpuXidRule(Rule):
             ]
 
 
-def _is_info(reading: Reading) -> bool:
+def _is_info(reading: CodeMeaning) -> bool:
     return reading.role == "info"
 
 

@@ -15,7 +15,7 @@ from math import ceil
 from typing import Any, Protocol
 
 from detectors.core.rules.base import LateNode, Rule, RuleContext
-from detectors.core.rules.hosts.silent_nodes import HOLD_SECONDS, Case, SilenceRule
+from detectors.core.rules.hosts.silent_nodes import HOLD_SECONDS, SilenceCase, SilenceRule
 from detectors.core.state import ClusterState, JobState
 from detectors.core.window import Arrivals
 from outrider.incidents import Evidence, VoteDetails, confirmation
@@ -41,7 +41,7 @@ FEW_SILENT = 32
 RETURN_SECONDS = 0.25
 
 
-class Cause(Protocol):
+class DomainCause(Protocol):
     """A common cause, as `locate` returns it."""
 
     level: str
@@ -62,7 +62,7 @@ FAILED_PEERS_MIN = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Outage:
+class DomainOutage:
     """Jobs that a domain took down, and `members`: its nodes on which they run."""
 
     members: list[str]
@@ -83,7 +83,7 @@ class Outage:
 
 def outage_of(
     nodes: list[str], cluster: ClusterState, silence: SilenceRule, is_hung: IsHung, now: float
-) -> Outage | None:
+) -> DomainOutage | None:
     """Return which jobs were lost with the silent `nodes` of one domain, or None if unknown.
 
     Their jobs then continue elsewhere, as after the loss of one node. But the domain may work and
@@ -133,7 +133,7 @@ def outage_of(
         text=text,
         layer=layer,
     )
-    return Outage(members, [name for name, _ in states], code, text, (piece,))
+    return DomainOutage(members, [name for name, _ in states], code, text, (piece,))
 
 
 def _moved(cluster: ClusterState, node: str) -> float:
@@ -209,7 +209,7 @@ class DomainRule(Rule):
             ceil(self.policy.brake_nodes_ratio * self.arrivals.judged.count(1)),
         )
 
-    def holds(self, case: Case, now: float) -> str | None:
+    def holds(self, case: SilenceCase, now: float) -> str | None:
         """Return why a verdict on a single node must wait, or None."""
         for vertex in self._above(case.node):
             if vertex in self._vertices:
@@ -316,7 +316,7 @@ class DomainRule(Rule):
         if self._agents_lost:
             self._check_agents(now)
 
-    def _suspect(self, fault: str, cause: Cause, now: float) -> None:
+    def _suspect(self, fault: str, cause: DomainCause, now: float) -> None:
         vertex = self._nearest(fault, (cause.level, cause.name))
         nodes = sorted(part[1] for part in cause.parts)
         known = self._suspected.get((fault, vertex))

@@ -67,7 +67,7 @@ class _Corrected:
 
     began: float
     counts: dict[str, int] = field(default_factory=dict)
-    places: Counter[str] = field(default_factory=Counter)
+    locations: Counter[str] = field(default_factory=Counter)
     evidence: list[Evidence] = field(default_factory=list)
     response: str = ""
     renew: float = 0.0
@@ -179,7 +179,7 @@ class HostRule(Rule):
                     (piece,),
                     f"the kernel of {node} had an internal error (oops) and may be unreliable",
                     event,
-                    response=self.thresholds.on_one_layer("drain"),
+                    response=self.thresholds.response_for_single_layer("drain"),
                     repair="reboot_node",
                     decisive=False,
                 )
@@ -289,7 +289,7 @@ class HostRule(Rule):
             (piece,),
             reason,
             code,
-            response=self.thresholds.on_one_layer("drain"),
+            response=self.thresholds.response_for_single_layer("drain"),
             decisive=False,
         )
 
@@ -345,8 +345,8 @@ class HostRule(Rule):
         if source in record.counts or len(record.counts) < NAMES_MAX:
             record.counts[source] = record.counts.get(source, 0) + payload.count
         location = str(payload.place or payload.controller or "")
-        if location and (location in record.places or len(record.places) < NAMES_MAX):
-            record.places[location] += payload.count
+        if location and (location in record.locations or len(record.locations) < NAMES_MAX):
+            record.locations[location] += payload.count
         if len(record.evidence) < 4:
             record.evidence.append(piece)
         total = max(record.counts.values())
@@ -356,7 +356,7 @@ class HostRule(Rule):
         if response == record.response and now < record.renew:
             return
         record.response, record.renew = response, now + RENEW_SECONDS
-        where = f", most at {record.places.most_common(1)[0][0]}" if record.places else ""
+        where = f", most at {record.locations.most_common(1)[0][0]}" if record.locations else ""
         reason = f"{total} corrected memory errors on {node}{where}"
         reason += ": the data is correct, the memory module is failing"
         self._suspect(
@@ -434,10 +434,17 @@ class HostRule(Rule):
             reason += f", reported {record.count} times"
         if record.lasting:
             self._hung(
-                node, piece, now, reason, "locked_up", self.thresholds.on_one_layer("restart")
+                node,
+                piece,
+                now,
+                reason,
+                "locked_up",
+                self.thresholds.response_for_single_layer("restart"),
             )
         else:
-            self._hung(node, piece, now, reason, "soft_lockup", self.thresholds.weak_sign_response)
+            self._hung(
+                node, piece, now, reason, "soft_lockup", self.thresholds.weak_symptom_response
+            )
 
     def _blocked_task(self, node: str, payload: KernelPayload, piece: Evidence, now: float) -> None:
         """Find out what a task has been waiting for inside the kernel for minutes."""

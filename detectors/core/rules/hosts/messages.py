@@ -11,7 +11,7 @@ from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
 from detectors.core.state import JobState
 from outrider.catalogue import FAULTS, RESPONSES, Response
 from outrider.catalogue.codes import CodeBook
-from outrider.catalogue.message_book import Message
+from outrider.catalogue.message_book import KnownMessage
 from outrider.incidents import Evidence, Verdict, confirmation
 from outrider.signals import KernelPayload, Signal, Subject
 
@@ -23,7 +23,7 @@ EXIT_SECONDS: Final = 600.0
 FOLLOWS_SECONDS: Final = 60.0
 
 
-def reason_of(message: Message, subject: Subject) -> str:
+def reason_of(message: KnownMessage, subject: Subject) -> str:
     """Return what a message means, with its first advice."""
     return " ".join((message.meaning, *message.advice_for(subject)[:1]))
 
@@ -39,7 +39,7 @@ class KernelMessageRule(Rule):
         super().__init__(context)
         self._messages = codes.messages
         #: node -> its newest message of a fault that ends jobs: when, its entry, and the part.
-        self._last_severe: dict[str, tuple[float, Message, Subject]] = {}
+        self._last_severe: dict[str, tuple[float, KnownMessage, Subject]] = {}
         #: node -> when a message last named a fault of a GPU that needs an operator.
         self._named_t: dict[str, float] = {}
 
@@ -66,7 +66,7 @@ class KernelMessageRule(Rule):
         if response in ("drain", "restart"):
             # Keeping an idle node out of work harms no job.
             is_idle = self.thresholds.sees_jobs and not self.cluster.jobs_on(node)
-            response = "drain" if is_idle else self.thresholds.on_one_layer(response)
+            response = "drain" if is_idle else self.thresholds.response_for_single_layer(response)
         piece = confirmation(now, "kernel", subject, signal.text or message.headline)
         if response != "ignore":
             self._suspect(message, subject, piece, response, now)
@@ -88,7 +88,12 @@ class KernelMessageRule(Rule):
         self._last_severe.pop(node, None)
 
     def _suspect(
-        self, message: Message, subject: Subject, piece: Evidence, response: Response, now: float
+        self,
+        message: KnownMessage,
+        subject: Subject,
+        piece: Evidence,
+        response: Response,
+        now: float,
     ) -> None:
         known = self.suspicions.find(message.fault, subject)
         stronger = RESPONSES[RESPONSES.index(response) + 1 :]

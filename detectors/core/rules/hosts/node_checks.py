@@ -13,8 +13,8 @@ from outrider.signals import NodeCheckPayload, Signal, Subject
 
 FAULT: Final = "node.check_failed"
 #: Reason codes, by who has asked for the test.
-OF_SITE: Final = "site_check"
-OF_JOB: Final = "preflight"
+REASON_SITE_CHECK: Final = "site_check"
+REASON_PREFLIGHT: Final = "preflight"
 
 
 class NodeCheckRule(Rule):
@@ -29,7 +29,7 @@ class NodeCheckRule(Rule):
         subject = Subject(node=signal.node)
         is_of_site = signal.source == "site"
         known = self.suspicions.find(FAULT, subject)
-        if known is not None and known.reason_code == OF_SITE and not is_of_site:
+        if known is not None and known.reason_code == REASON_SITE_CHECK and not is_of_site:
             return
         if signal.value == "passed":
             self._retract(subject, "it has passed a test", now)
@@ -41,7 +41,7 @@ class NodeCheckRule(Rule):
                 now=now,
                 evidence=(confirmation(now, signal.kind, subject, text),),
                 reason=f"{signal.node} failed its test ({payload.occasion}): {text}",
-                reason_code=OF_SITE if is_of_site else OF_JOB,
+                reason_code=REASON_SITE_CHECK if is_of_site else REASON_PREFLIGHT,
                 response="restart" if is_of_site else "page",
                 decisive=True,
             )
@@ -52,5 +52,5 @@ class NodeCheckRule(Rule):
     def _retract(self, subject: Subject, reason: str, now: float) -> None:
         """Retract this rule's finding; a failed check of the scheduler is another rule's."""
         known = self.suspicions.find(FAULT, subject)
-        if known is not None and known.reason_code in (OF_SITE, OF_JOB):
+        if known is not None and known.reason_code in (REASON_SITE_CHECK, REASON_PREFLIGHT):
             self.suspicions.retract_subject(FAULT, subject, now, reason)

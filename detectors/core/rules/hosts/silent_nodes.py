@@ -48,7 +48,7 @@ CANDIDATES_MAX = 64
 
 
 @dataclass(slots=True)
-class Case:
+class SilenceCase:
     """Silence of one node.
 
     Attributes:
@@ -92,7 +92,7 @@ class Probing:
         self._living_rows: list[int] = []
         self._living_at = float("-inf")
 
-    def ask(self, case: Case, now: float) -> ProbeRequest | None:
+    def ask(self, case: SilenceCase, now: float) -> ProbeRequest | None:
         """Ask peers to probe the node: one in its rack, the others elsewhere.
 
         Returns:
@@ -121,7 +121,7 @@ class Probing:
             reason=f"{case.node} has been silent for {now - case.since:.1f} s",
         )
 
-    def answers(self, case: Case, now: float) -> dict[str, str]:
+    def answers(self, case: SilenceCase, now: float) -> dict[str, str]:
         """Return the newest answer of each prober, unless it is older than two long rounds."""
         oldest = now - 8 * self.policy.probe_interval_seconds
         return {by: answer for by, (answer, when) in sorted(case.probes.items()) if when >= oldest}
@@ -152,7 +152,7 @@ PROBE_ANSWER_SECONDS = 3.0
 
 
 @dataclass(slots=True, frozen=True)
-class Finding:
+class SilenceVerdict:
     """Result of judging a silent node. `sure`: it may be acted upon."""
 
     fault: str
@@ -164,7 +164,7 @@ class Finding:
 
 
 @dataclass(slots=True, frozen=True)
-class Facts:
+class SilenceFacts:
     """All that is known of a silent node at the time `now`.
 
     Attributes:
@@ -178,7 +178,7 @@ class Facts:
         jobs_hang: whether the silence, and the stall of each job, is past its `hang_seconds`.
     """
 
-    case: Case
+    case: SilenceCase
     now: float
     alive: Evidence | None
     answers: dict[str, str]
@@ -212,14 +212,14 @@ class Facts:
         return (*probe_evidence, *self.peer_errors)
 
 
-def case_evidence(case: Case, t: float, kind: str, effect: Effect, text: str) -> Evidence:
+def case_evidence(case: SilenceCase, t: float, kind: str, effect: Effect, text: str) -> Evidence:
     """Return evidence about the silent node, with the layer of `kind`."""
     return Evidence(
         t=t, kind=kind, subject=Subject(node=case.node), effect=effect, text=text, layer=KINDS[kind]
     )
 
 
-def classify(facts: Facts) -> Finding:
+def classify(facts: SilenceFacts) -> SilenceVerdict:
     """Return the verdict on a silent node."""
     shown, names, answers = facts.shown(), facts.names, facts.answers
     if facts.alive is not None:
@@ -230,7 +230,7 @@ def classify(facts: Facts) -> Finding:
     needed = min(PROBES_AGREEING, max(1, len(answers)))
     if count["refused"] >= needed:
         if facts.peer_errors:
-            return Finding(
+            return SilenceVerdict(
                 "node.lost",
                 True,
                 f"{names}; its agent does not run, and its peers have lost its ranks",
@@ -238,7 +238,7 @@ def classify(facts: Facts) -> Finding:
                 "restart",
                 shown,
             )
-        return Finding(
+        return SilenceVerdict(
             "agent.lost",
             True,
             f"{names}; its kernel answers, and its agent does not run",
@@ -251,10 +251,10 @@ def classify(facts: Facts) -> Finding:
     return _lost(facts, count["none"], shown)
 
 
-def _alive(facts: Facts, alive: Evidence, shown: tuple[Evidence, ...]) -> Finding:
+def _alive(facts: SilenceFacts, alive: Evidence, shown: tuple[Evidence, ...]) -> SilenceVerdict:
     names, words = facts.names, set(facts.answers.values())
     if words == {"refused"}:
-        return Finding(
+        return SilenceVerdict(
             "agent.lost",
             True,
             f"{names}; its agent does not run, its ranks do",
@@ -263,7 +263,7 @@ def _alive(facts: Facts, alive: Evidence, shown: tuple[Evidence, ...]) -> Findin
             shown,
         )
     if words == {"mute"} and facts.hard:
-        return Finding(
+        return SilenceVerdict(
             "agent.lost",
             True,
             f"{names}; its agent is stuck, its job makes progress",
@@ -274,13 +274,13 @@ def _alive(facts: Facts, alive: Evidence, shown: tuple[Evidence, ...]) -> Findin
     return _unreachable(f"{names}, yet {alive.text}", shown, facts.hard)
 
 
-def _unreachable(reason: str, shown: tuple[Evidence, ...], hard: bool) -> Finding:
+def _unreachable(reason: str, shown: tuple[Evidence, ...], hard: bool) -> SilenceVerdict:
     if hard:
-        return Finding("path.broken", True, reason, "alive_unreachable", "page", shown)
-    return Finding("node.lost", False, reason, "alive", "watch", shown)
+        return SilenceVerdict("path.broken", True, reason, "alive_unreachable", "page", shown)
+    return SilenceVerdict("node.lost", False, reason, "alive", "watch", shown)
 
 
-def _no_heartbeat_finding(facts: Facts, shown: tuple[Evidence, ...]) -> Finding:
+def _no_heartbeat_finding(facts: SilenceFacts, shown: tuple[Evidence, ...]) -> SilenceVerdict:
     names, now, jobs, hung_after = facts.names, facts.now, facts.jobs, facts.hung_after
     if facts.jobs_hang or (
         jobs
@@ -299,7 +299,7 @@ def _no_heartbeat_finding(facts: Facts, shown: tuple[Evidence, ...]) -> Finding:
         probes = case_evidence(
             facts.case, now, "probe", "confirm", "the kernel answers, the processes do not"
         )
-        return Finding(
+        return SilenceVerdict(
             "node.hung",
             True,
             f"{names}; its kernel answers, its processes do not, its job makes no progress",
@@ -308,7 +308,7 @@ def _no_heartbeat_finding(facts: Facts, shown: tuple[Evidence, ...]) -> Finding:
             (probes, *still, *shown),
         )
     if not jobs and facts.hard:
-        return Finding(
+        return SilenceVerdict(
             "agent.lost",
             True,
             f"{names}; its agent is stuck and no job runs there",
@@ -316,7 +316,7 @@ def _no_heartbeat_finding(facts: Facts, shown: tuple[Evidence, ...]) -> Finding:
             "page",
             shown,
         )
-    return Finding(
+    return SilenceVerdict(
         "node.lost",
         False,
         f"{names}; its kernel answers, its processes do not",
@@ -326,14 +326,14 @@ def _no_heartbeat_finding(facts: Facts, shown: tuple[Evidence, ...]) -> Finding:
     )
 
 
-def _lost(facts: Facts, none: int, shown: tuple[Evidence, ...]) -> Finding:
+def _lost(facts: SilenceFacts, none: int, shown: tuple[Evidence, ...]) -> SilenceVerdict:
     case, now, names = facts.case, facts.now, facts.names
     if facts.hardware is not None:
         shown = (*shown, facts.hardware)
     unasked = not case.probes and now >= case.opened + PROBE_ANSWER_SECONDS
     reporters = {piece.subject.node for piece in facts.peer_errors}
     if none >= PROBES_AGREEING and (facts.peer_errors or facts.hardware):
-        return Finding(
+        return SilenceVerdict(
             "node.lost",
             True,
             f"{names}; no peer reaches it, and a second layer of evidence confirms it",
@@ -342,7 +342,7 @@ def _lost(facts: Facts, none: int, shown: tuple[Evidence, ...]) -> Finding:
             shown,
         )
     if facts.hardware is not None or (unasked and len(reporters) >= 2):
-        return Finding(
+        return SilenceVerdict(
             "node.lost",
             True,
             f"{names}; a second layer of evidence says that it is lost",
@@ -355,7 +355,7 @@ def _lost(facts: Facts, none: int, shown: tuple[Evidence, ...]) -> Finding:
             *shown,
             case_evidence(case, now, "heartbeat", "confirm", "silent past the hard limit"),
         )
-        return Finding(
+        return SilenceVerdict(
             "node.lost",
             True,
             f"{names}, longer than the hard limit",
@@ -365,7 +365,7 @@ def _lost(facts: Facts, none: int, shown: tuple[Evidence, ...]) -> Finding:
         )
     if facts.jobs_hang:
         text = "silent for the hang_seconds of its job, which has made no progress since"
-        return Finding(
+        return SilenceVerdict(
             "node.lost",
             True,
             f"{names}, and its job has made no progress for its hang_seconds",
@@ -373,7 +373,7 @@ def _lost(facts: Facts, none: int, shown: tuple[Evidence, ...]) -> Finding:
             "restart",
             (*shown, case_evidence(case, now, "heartbeat", "confirm", text)),
         )
-    return Finding("node.lost", False, names, "silent", "watch", shown)
+    return SilenceVerdict("node.lost", False, names, "silent", "watch", shown)
 
 
 #: Faults that a silent node can have.
@@ -409,13 +409,13 @@ class SilenceRule(Rule):
         self.arrivals = arrivals
         self._request = request
         self.probing = Probing(self.cluster, arrivals, self.policy)
-        self.cases: dict[str, Case] = {}
+        self.cases: dict[str, SilenceCase] = {}
         #: node -> transport errors of its peers: (when, node of the peer, text).
         self.peer_errors: dict[str, list[tuple[float, str, str]]] = {}
         #: node -> hardware report that it is lost, not only frozen: (when, text).
         self.hardware: dict[str, tuple[float, str]] = {}
         #: Returns why a verdict on a single node must wait, for example for the rest of its rack.
-        self.holds: Callable[[Case, float], str | None] = lambda case, now: None
+        self.holds: Callable[[SilenceCase, float], str | None] = lambda case, now: None
         #: (time of the next check, node); outdated entries are skipped.
         self._checks: list[tuple[float, str]] = []
 
@@ -436,7 +436,7 @@ class SilenceRule(Rule):
     def _open(self, row: int, incarnation: str, seq: float, now: float) -> None:
         node = self.cluster.nodes[row]
         since = self.arrivals.last[row]
-        case = self.cases[node] = Case(
+        case = self.cases[node] = SilenceCase(
             node, since, now, incarnation, seq, next_probe=now, base=since
         )
         for state in self.cluster.jobs_on(node):
@@ -504,7 +504,7 @@ class SilenceRule(Rule):
         if self.cases and (state.newest or signal.node in self.cases):
             self._job_progressed(state, now)
 
-    def can_note_steps(self, state: JobState, steps: NodeSteps) -> bool:
+    def can_record_steps_fast_path(self, state: JobState, steps: NodeSteps) -> bool:
         return steps.first.node not in self.cases
 
     def phase_reported(self, state: JobState, now: float) -> None:
@@ -551,7 +551,7 @@ class SilenceRule(Rule):
         """Return when `advance` has something to do; infinity if never."""
         return self._checks[0][0] if self._checks else inf
 
-    def _set_due(self, case: Case, now: float) -> None:
+    def _set_due(self, case: SilenceCase, now: float) -> None:
         """Schedule the next time at which the verdict may change without a signal."""
         limits = (
             case.next_probe,
@@ -577,7 +577,7 @@ class SilenceRule(Rule):
             self.policy.heartbeat_timeout, self.policy.hang_steps * (state.steps.value or 0.0)
         )
 
-    def _jobs_hang_t(self, case: Case) -> float:
+    def _jobs_hang_t(self, case: SilenceCase) -> float:
         """Return when the node's jobs no longer wait for it by their own `hang_seconds`.
 
         That is infinity if one has no such limit, or is in a phase to which it does not apply: the
@@ -592,7 +592,7 @@ class SilenceRule(Rule):
             ends.append(max(case.base, state.progress_t) + own.hang_seconds)
         return max(ends, default=inf)
 
-    def _hung_after(self, case: Case) -> float:
+    def _hung_after(self, case: SilenceCase) -> float:
         seconds = self.policy.hung_after_seconds
         for state in self.cluster.jobs_on(case.node):
             own = self.policy.jobs.get(state.name)
@@ -606,7 +606,7 @@ class SilenceRule(Rule):
 
     # --- the judgement ---
 
-    def judge(self, case: Case, now: float) -> None:
+    def judge(self, case: SilenceCase, now: float) -> None:
         """Judge a silent node by all that is known of it, and update the suspicion."""
         case.judged_t = now
         if (request := self.probing.ask(case, now)) is not None:
@@ -615,7 +615,7 @@ class SilenceRule(Rule):
         found = classify(self._facts(case, now))
         case.is_lost = found.sure and found.fault == "node.lost"
         if found.sure and (why := self.holds(case, now)) is not None:
-            found = Finding(
+            found = SilenceVerdict(
                 found.fault, False, f"{found.reason}; {why}", "held", "watch", found.evidence
             )
         if case.fault and case.fault != found.fault:
@@ -648,13 +648,13 @@ class SilenceRule(Rule):
             details=details,
         )
 
-    def _dead_ranks(self, case: Case) -> dict[str, list[int]]:
+    def _dead_ranks(self, case: SilenceCase) -> dict[str, list[int]]:
         return {
             state.name: list(state.node_ranks[case.node])
             for state in self.cluster.jobs_on(case.node)
         }
 
-    def _facts(self, case: Case, now: float) -> Facts:
+    def _facts(self, case: SilenceCase, now: float) -> SilenceFacts:
         alive = self._sign_of_life(case, now)
         case.is_alive = alive is not None
         answers = self.probing.answers(case, now)
@@ -662,7 +662,7 @@ class SilenceRule(Rule):
         case.unanswered = bool(answers) and not case.answered
         # After a sign of life the silence counts from there, not from the last heartbeat.
         hard = now >= (case.since if case.is_alive else case.base) + self.policy.hard_limit_seconds
-        return Facts(
+        return SilenceFacts(
             case=case,
             now=now,
             alive=alive,
@@ -677,7 +677,7 @@ class SilenceRule(Rule):
 
     # --- evidence ---
 
-    def _sign_of_life(self, case: Case, now: float) -> Evidence | None:
+    def _sign_of_life(self, case: SilenceCase, now: float) -> Evidence | None:
         """Return evidence that a job of the node continued after the last heartbeat.
 
         It is valid as long as the job continues.
@@ -709,7 +709,7 @@ class SilenceRule(Rule):
             )
         return None
 
-    def _peer_errors_about(self, case: Case, now: float) -> tuple[Evidence, ...]:
+    def _peer_errors_about(self, case: SilenceCase, now: float) -> tuple[Evidence, ...]:
         peer_errors = self.peer_errors.get(case.node, ())
         return tuple(
             confirmation(when, "collective_error", Subject(node=reporter), text)
@@ -717,7 +717,7 @@ class SilenceRule(Rule):
             if when >= case.base - PEER_ERROR_LEAD_SECONDS and reporter != case.node
         )
 
-    def _hardware_evidence(self, case: Case, now: float) -> Evidence | None:
+    def _hardware_evidence(self, case: SilenceCase, now: float) -> Evidence | None:
         report = self.hardware.get(case.node)
         if report is None or report[0] < case.base - PEER_ERROR_LEAD_SECONDS * 10:
             return None
@@ -731,7 +731,12 @@ class SilenceRule(Rule):
         )
 
     def _retract(
-        self, case: Case, now: float, reason: str, evidence: tuple[Evidence, ...], keep: str = ""
+        self,
+        case: SilenceCase,
+        now: float,
+        reason: str,
+        evidence: tuple[Evidence, ...],
+        keep: str = "",
     ) -> None:
         for fault in FAULTS_OF_SILENCE:
             if fault != keep:
@@ -742,7 +747,7 @@ class SilenceRule(Rule):
                     evidence,
                 )
 
-    def is_in_doubt(self, state: JobState) -> bool:
+    def has_silent_node(self, state: JobState) -> bool:
         """Return whether a node of a job is silent."""
         return any(node in state.node_ranks for node in self.cases)
 

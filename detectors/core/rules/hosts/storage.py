@@ -12,7 +12,7 @@ from typing import Final
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.network.shared_ports import Locate
 from detectors.core.suspicions import Suspicion
-from detectors.core.table_shares import TableReserve
+from detectors.core.table_quotas import TableReserve
 from outrider.catalogue import FAULTS
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
 from outrider.signals import Signal, StoragePayload, Subject

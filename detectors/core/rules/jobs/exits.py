@@ -24,7 +24,14 @@ from detectors.core.rules.network.port_links import PEER_ERROR_SECONDS
 from detectors.core.state import JobState, observed_t
 from outrider.catalogue import FAULTS
 from outrider.catalogue.message_book import MessageBook
-from outrider.incidents import OF_A_MACHINE, Evidence, StopKind, VoteDetails, confirmation, vote_key
+from outrider.incidents import (
+    MACHINE_CULPRITS,
+    Evidence,
+    StopKind,
+    VoteDetails,
+    confirmation,
+    vote_key,
+)
 from outrider.signals import (
     CollectiveErrorPayload,
     CollectiveTimeoutPayload,
@@ -57,7 +64,7 @@ TERMINATED = frozenset({-15, 143, -2, 130})
 #: most its hard limit.
 SHORT_SECONDS, CAUSE_SECONDS = 10.0, 40.0
 #: Reasons of `PLANNED` after which the job is to start again.
-FOR_A_RESTART = frozenset({"requeued", "requeue", "asked"})
+RESTART_REASONS = frozenset({"requeued", "requeue", "asked"})
 #: Ranks that get SIGTERM later than this after a failure were not ended for it, but by a person.
 TEARDOWN_SECONDS = 60.0
 #: A suspicion about an exit is repeated this long; by then the council has long acted.
@@ -219,7 +226,7 @@ class ExitRule(Rule):
             return
         if reason in PLANNED:
             # `outrider run` reports `cancelled` for every rank that it ends, also after a failure.
-            if (state.job.launcher and reason == "cancelled") or reason in FOR_A_RESTART:
+            if (state.job.launcher and reason == "cancelled") or reason in RESTART_REASONS:
                 state.outcome = "stopped" if state.failed_t is None else "dead"
             else:
                 state.outcome = "cancelled"
@@ -285,7 +292,7 @@ class ExitRule(Rule):
         for key, due in list(self._kernel_wait_until.items()):
             if now >= due:
                 del self._kernel_wait_until[key]
-                self.suspicions.make_sure(key)
+                self.suspicions.mark_certain(key)
         for name, (rank, code, due) in sorted(self._open.items()):
             if now >= due:
                 del self._open[name]
@@ -298,7 +305,7 @@ class ExitRule(Rule):
             if (
                 state is not None
                 and now < when + CAUSE_SECONDS
-                and self._silence.is_in_doubt(state)
+                and self._silence.has_silent_node(state)
             ):
                 # A silent node of the job may turn out to be the cause.
                 self._waiting[name] = (when, rank, code, when + CAUSE_SECONDS)
@@ -405,7 +412,7 @@ class ExitRule(Rule):
             text = f"rank {rank} ended with {_exit_text(code)}. {reason_of(message, subject)}"
             response = response if message.is_restarted else "page"
             culprit, repair = message.culprit or FAULTS[fault].culprit, message.repair
-            if culprit in OF_A_MACHINE or culprit == "switch":
+            if culprit in MACHINE_CULPRITS or culprit == "switch":
                 culprit, repair = "none", "investigate"
         elif exception := self._errors.exception_of(state, rank):
             text = f"{text}: {exception.text}"

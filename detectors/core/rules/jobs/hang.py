@@ -14,10 +14,15 @@ from math import inf
 
 from detectors.core.collective_waits import timeout_record
 from detectors.core.engine_memory import EngineMemory
-from detectors.core.rank_positions import Behind, RankPositions
+from detectors.core.rank_positions import LaggingRanks, RankPositions
 from detectors.core.rules.base import Handler, Rule, RuleContext
-from detectors.core.rules.jobs.hang_culprits import STUCK_STATES, Culprits, OddGpu, is_loading
-from detectors.core.state import PACE_STEPS, JobState, observed_t
+from detectors.core.rules.jobs.hang_culprits import (
+    STUCK_STATES,
+    Culprits,
+    IdleGpuFinder,
+    is_loading,
+)
+from detectors.core.state import STEP_TIME_WINDOW, JobState, observed_t
 from outrider.incidents import CopyRequest, Evidence, VoteDetails, confirmation, short_hash
 from outrider.signals import (
     CollectiveErrorPayload,
@@ -84,7 +89,7 @@ class HangRule(Rule):
 
     Args:
         node_suspected: (node, now) -> seconds for which a node has been suspected, or None.
-        odd_gpu: see `OddGpu`.
+        idle_gpu: see `IdleGpuFinder`.
         request: sends a request to the nodes of a job.
     """
 
@@ -92,12 +97,12 @@ class HangRule(Rule):
         self,
         context: RuleContext,
         node_suspected: Callable[[str, float], float | None],
-        odd_gpu: OddGpu,
+        idle_gpu: IdleGpuFinder,
         request: Callable[[CopyRequest], None],
     ) -> None:
         super().__init__(context)
         self._node_suspected = node_suspected
-        self._find_outlier_gpu = odd_gpu
+        self._find_outlier_gpu = idle_gpu
         self._request = request
         #: Jobs that hang: name -> in words; and the fault they are suspected of.
         self.suspected: dict[str, str] = {}
@@ -131,7 +136,7 @@ class HangRule(Rule):
     def job_advanced(self, state: JobState, now: float) -> None:
         """Handle a new step; the first ones give the job its step time."""
         self._progressed(state, now)
-        if state.steps_seen <= PACE_STEPS + 1:
+        if state.steps_seen <= STEP_TIME_WINDOW + 1:
             self._wake(state)
 
     def phase_reported(self, state: JobState, now: float) -> None:
@@ -281,7 +286,7 @@ class HangRule(Rule):
         if rank is not None and not 0 <= rank < state.size:
             rank = None
         text = signal.text or "NCCL RAS: it has launched less than its peers"
-        behind = Behind(observed_t(signal, payload, now), rank, text, waits)
+        behind = LaggingRanks(observed_t(signal, payload, now), rank, text, waits)
         self._positions_of(state).add_behind((payload.peer, signal.process, rank), behind)
         if state.name in self.suspected:
             self._judge_at(state, now + TOGETHER_SECONDS)  # the answer may name more
@@ -384,7 +389,7 @@ class HangRule(Rule):
         if (
             uses_step_time
             and usual is not None
-            and len(state.steps) >= PACE_STEPS
+            and len(state.steps) >= STEP_TIME_WINDOW
             and state.steps_seen >= 1
         ):
             soft = max(self.policy.hang_steps * usual, self.policy.hang_seconds_min)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from detectors.core.collective_waits import Head
 from detectors.core.device_positions import LastDevices
-from detectors.core.rank_positions import ENOUGH, ODD_PART, WAITING, RankPositions, name_ranks
+from detectors.core.rank_positions import ENOUGH, OUTLIER_PART, WAITING, RankPositions, name_ranks
 from detectors.core.state import ClusterState, JobState
 from outrider.incidents import Evidence, confirmation
 from outrider.signals import Subject
@@ -32,7 +32,7 @@ SAME_STEP_SECONDS = 1.0
 
 #: (nodes, since, now) -> the one GPU among them that idles while the others spin in a collective,
 #: by readings since that time, and in words; or None.
-OddGpu = Callable[[Collection[str], float, float], tuple[Subject, str] | None]
+IdleGpuFinder = Callable[[Collection[str], float, float], tuple[Subject, str] | None]
 
 
 @dataclass(slots=True)
@@ -55,14 +55,14 @@ class Culprits:
 
     Attributes:
         stuck: rank -> state of its process, a key of `STUCK_STATES`.
-        odd_gpu: see `OddGpu`.
+        idle_gpu: see `IdleGpuFinder`.
     """
 
     cluster: ClusterState
     state: JobState
     positions: RankPositions
     stuck: Mapping[int, str]
-    odd_gpu: tuple[Subject, str] | None
+    idle_gpu: tuple[Subject, str] | None
     now: float
 
     def charge(self, phase: str, text: str, *, has_records: bool) -> Charge:
@@ -70,7 +70,7 @@ class Culprits:
         state, positions = self.state, self.positions
         charge = Charge(Subject(job=state.name), text)
         head = positions.head(state.groups, state.size) if has_records else None
-        outliers, loading = positions.odd_ranks(state.size), self._loading_ranks()
+        outliers, loading = positions.outlier_ranks(state.size), self._loading_ranks()
         if head is not None and head.missing and outliers:
             head = head if tuple(outliers) == head.ranks else None  # a record may be lost
         if len(self.stuck) == 1 and (head is None or head.ranks == tuple(self.stuck)):
@@ -89,7 +89,7 @@ class Culprits:
         in_data = {*loading, *positions.ranks_in("data")}
         if charge.ranks and in_data >= set(charge.ranks) and not charge.is_certain:
             self._blame_loader(charge)
-        if locations := positions.places(charge.ranks):
+        if locations := positions.locations(charge.ranks):
             charge.text += "; stacks: " + "; ".join(location for _, location in locations)
         for rank, location in locations:
             self._add_piece(charge, "stacks", rank, location)
@@ -145,8 +145,8 @@ class Culprits:
             self._add_piece(charge, "collective_timeout", last.rank, last.text)
         elif positions.is_moving():
             charge.text += "; its collectives continue, so it may be evaluating or saving"
-        elif self.odd_gpu is not None:
-            self._blame_gpu(charge, *self.odd_gpu)
+        elif self.idle_gpu is not None:
+            self._blame_gpu(charge, *self.idle_gpu)
         elif (devices := self._last_devices()) is not None:
             self._blame_devices(charge, devices)
         elif (late := _laggard(state)) is not None:
@@ -182,7 +182,7 @@ class Culprits:
     def _last_devices(self) -> LastDevices | None:
         """Return the devices that are behind, if they are few or those of one node."""
         last = self.positions.devices.last(self.state.size)
-        if last is None or len(last.ranks) <= ODD_PART * self.state.size:
+        if last is None or len(last.ranks) <= OUTLIER_PART * self.state.size:
             return last
         nodes = {self.state.slots[rank][0] for rank in last.ranks}
         is_local = len(nodes) == 1 and len(self.state.node_ranks) > 1

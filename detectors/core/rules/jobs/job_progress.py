@@ -40,11 +40,11 @@ class JobProgressRule(Rule):
             self.rules.job_advanced(state, now)
         self.rules.step_reported(state, signal, payload, now)
 
-    def can_note_steps(self, state: JobState, steps: NodeSteps) -> bool:
+    def can_record_steps_fast_path(self, state: JobState, steps: NodeSteps) -> bool:
         return not self._restarted and state.has_reached(steps)
 
-    def note_steps(self, state: JobState, steps: NodeSteps, now: float) -> None:
-        state.note_steps(steps, now)
+    def record_steps_fast_path(self, state: JobState, steps: NodeSteps, now: float) -> None:
+        state.record_steps_fast_path(steps, now)
 
     def _phase(self, signal: Signal, payload: PhasePayload, now: float) -> None:
         if (state := self.cluster.phase(signal, payload, now)) is not None:

@@ -2,7 +2,7 @@
 
 A loss may be NaN, missing or far too high, stay the same, stop falling, or stay above its best.
 
-A bad loss alone never drains a node: only a rerun of the steps (`replays.py`) shows whether the
+A bad loss alone never drains a node: only a rerun of the steps (`reruns.py`) shows whether the
 data, the program or a GPU caused it.
 """
 
@@ -16,13 +16,13 @@ from operator import eq
 from msgspec import UNSET
 
 from detectors.core.engine_memory import EngineMemory
-from detectors.core.loss_course import BLOCK_REPORTS, Course, SpikeNorms, is_healing
 from detectors.core.loss_flatness import Flatness
+from detectors.core.loss_trend import BLOCK_REPORTS, LossCurve, SpikeNorms, is_healing
 from detectors.core.rules.base import RuleContext
 from detectors.core.state import JobState
 from outrider.incidents import VoteDetails, confirmation
 from outrider.protocol.step_summaries import NodeSteps
-from outrider.signals import NUMBER, PRINTED, Signal, StepPayload, Subject, as_figure
+from outrider.signals import NUMBER, PRINTED, Signal, StepPayload, Subject, as_metric_value
 
 #: Equal losses in a row that are no chance, by the significant digits that are reported; with more
 #: digits `EQUAL_STEPS_FINE`. From report to report a loss changes by about 1 %, so two losses of d
@@ -66,7 +66,7 @@ REPLICAS_MIN = 4
 #: Steps in which all replicas agreed before one that differs is a fault.
 AGREED_STEPS = 8
 #: Steps remembered at which earlier attempts of a job were corrupted.
-SPOILED_MAX = 64
+CORRUPTED_MAX = 64
 
 #: Reasons for `job.loss_stagnant`; a later one is stronger.
 _STAGNANT = ("", "trend", "reference", "flat", "trend_and_reference", "equal", "idle", "frozen")
@@ -84,7 +84,7 @@ class _Series:
     incarnation: str
     #: The newest losses, as many as make a flat one.
     recent: deque[float]
-    course: Course
+    course: LossCurve
     first_step: int = -1
     reference_step: int = -1
     step: int = -1
@@ -148,7 +148,7 @@ class LossRule:
         #: job -> first corrupted step -> attempts in which it was the first.
         self._corrupted_steps: dict[str, dict[int, set[int]]] = {}
 
-    def knows(self, job: str) -> bool:
+    def has_reported(self, job: str) -> bool:
         """Return whether the job has reported metrics before.
 
         Only then does their absence mean something.
@@ -168,7 +168,7 @@ class LossRule:
             state = self.cluster.jobs.get(name)
             if state is not None and state.launch == known.launch:
                 # As of an attempt before: the next step shows whether the run continues.
-                self._series[name] = series = _Series(_RECALLED, deque(), Course())
+                self._series[name] = series = _Series(_RECALLED, deque(), LossCurve())
                 series.course.recall(known)
 
     def start_over(self, state: JobState, now: float) -> None:
@@ -187,7 +187,7 @@ class LossRule:
             recent = deque[float](maxlen=self.policy.loss_flat_reports)
             # A job that goes back before its best level is another run, or repeats this one.
             resumes = series and isinstance(step, NUMBER) and step > series.course.level.best.step
-            history = series.course if series and resumes else Course()
+            history = series.course if series and resumes else LossCurve()
             series = self._series[state.name] = _Series(state.incarnation, recent, history)
         if not isinstance(step, NUMBER):
             return
@@ -197,9 +197,9 @@ class LossRule:
         has_loss = loss is not UNSET
         # Most metrics are numbers already, and this runs for each step of each rank.
         if not isinstance(loss, float):
-            loss = as_figure(loss) if has_loss else None
+            loss = as_metric_value(loss) if has_loss else None
         if not isinstance(norm, float):
-            norm = None if norm is UNSET else as_figure(norm)
+            norm = None if norm is UNSET else as_metric_value(norm)
         finite = loss is not None and math.isfinite(loss)
         is_bad_norm = norm is not None and not math.isfinite(norm)
         is_scaled = payload.scale is not None or payload.skipped
@@ -360,7 +360,7 @@ class LossRule:
             self._suspect(state, "job.loss_nan", now, text, "not_finite_on_rank", rank=rank)
             return
         corrupted = self._corrupted_steps.setdefault(state.name, {})
-        if step not in corrupted and len(corrupted) >= SPOILED_MAX:
+        if step not in corrupted and len(corrupted) >= CORRUPTED_MAX:
             corrupted.clear()
         attempts = corrupted.setdefault(step, set())
         attempts.add(state.attempt)
@@ -557,7 +557,7 @@ class LossRule:
         first = series.course.level.first
         if text := series.flatness.judge(changes, series.losses, series.recent, enough, first):
             # Live, a job that has converged may look like this.
-            response = self.thresholds.weak_sign_response
+            response = self.thresholds.weak_symptom_response
             text += "; that is a sign that nothing is learnt, and no direct evidence"
             self._stagnant(state, series, "flat", text, "flat", response, now)
         else:
@@ -672,7 +672,7 @@ class LossRule:
         if rank is not None and 0 <= rank < state.size:
             subject = self.cluster.rank_subject(state, rank)
         if fault in ("job.loss_nan", "job.loss_spike") and response != "watch":
-            response = self.rules.loss_is_spoiled(state, fault, response, now) or response
+            response = self.rules.loss_is_corrupted(state, fault, response, now) or response
         piece = confirmation(now, "step", subject, text)
         if (series := self._series.get(state.name)) is not None:
             series.suspected.add(fault)
@@ -718,8 +718,8 @@ def _is_skipped(series: _Series, payload: StepPayload) -> bool:
 
 def _why_frozen(payload: StepPayload) -> str:
     """Return what a step's metrics show of parameters that do not change, as a clause."""
-    norm = as_figure(payload.grad_norm)
-    if as_figure(payload.lr) == 0:
+    norm = as_metric_value(payload.grad_norm)
+    if as_metric_value(payload.lr) == 0:
         return ", and the learning rate is 0"
     if norm is not None and not math.isfinite(norm):
         return ", and the gradients overflow, so that a loss scaler skips them"

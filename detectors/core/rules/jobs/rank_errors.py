@@ -4,10 +4,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from detectors.core.state import JobState
-from outrider.catalogue.message_book import Message, MessageBook
+from outrider.catalogue.message_book import KnownMessage, MessageBook
 from outrider.incidents import Evidence, confirmation
 from outrider.parsers.training.scanner import parse_line
-from outrider.parsers.training.trailing_errors import entry_of_last_words
+from outrider.parsers.training.trailing_errors import entry_of_trailing_error
 from outrider.signals import RankErrorPayload, Signal, Subject
 
 #: A step that is reported this soon after an error may have finished before it.
@@ -24,7 +24,7 @@ _OWN_EXITS: Final = frozenset({*range(1, 129), *range(160, 256), -6, 134})
 class RankError:
     """The entry of what a rank reported, and the report."""
 
-    message: Message
+    message: KnownMessage
     evidence: Evidence
 
 
@@ -38,12 +38,12 @@ def _error_of_rank(errors: _ErrorsOfJob, rank: int, node: str | None) -> RankErr
     return own or (next(reversed(errors.values())) if len(errors) >= ERRORS_MAX else None)
 
 
-def _order(message: Message) -> tuple[bool, int]:
+def _order(message: KnownMessage) -> tuple[bool, int]:
     """Return what sorts the more telling of a rank's errors first."""
     return not message.is_never_a_consequence, message.vagueness
 
 
-def _replaces(message: Message, known: Message, signal: Signal) -> bool:
+def _replaces(message: KnownMessage, known: KnownMessage, signal: Signal) -> bool:
     """Return whether a later error counts in place of the one that is kept."""
     # A line without a rank may be a peer's, whose kernels fail when the first rank's memory goes.
     is_own = signal.rank is not None or message.fault.startswith("storage.")
@@ -101,7 +101,7 @@ class RankErrors:
             subject = Subject(job=state.name, rank=signal.rank)
             errors[who] = RankError(message, confirmation(now, "rank_error", subject, text))
 
-    def _entry(self, text: str, payload: RankErrorPayload) -> tuple[Message | None, bool]:
+    def _entry(self, text: str, payload: RankErrorPayload) -> tuple[KnownMessage | None, bool]:
         """Return the entry of a report, and whether it counts only as a rank's trailing error."""
         if payload.last_words:
             return self._messages.named(payload.last_words), True
@@ -109,7 +109,7 @@ class RankErrors:
             return message, False
         if (record := parse_line(text, book=self._messages)) is not None:
             return record.entry, False
-        return entry_of_last_words(text, self._messages), True
+        return entry_of_trailing_error(text, self._messages), True
 
     def of(
         self, state: JobState, rank: int, code: int, *, or_of_peer: bool = False

@@ -23,7 +23,7 @@ from outrider.signals import (
     SnapshotPayload,
     StepPayload,
     Subject,
-    as_figure,
+    as_metric_value,
 )
 
 #: Causes of copies and snapshots that are made because a job is stalled: they are no progress.
@@ -190,8 +190,8 @@ class ResumeRule:
         value = signal.value
         history = self._histories.get(state.name)
         # Most metrics are numbers already, and this runs for each step.
-        loss = payload.loss if isinstance(payload.loss, float) else as_figure(payload.loss)
-        rate = payload.lr if isinstance(payload.lr, float) else as_figure(payload.lr)
+        loss = payload.loss if isinstance(payload.loss, float) else as_metric_value(payload.loss)
+        rate = payload.lr if isinstance(payload.lr, float) else as_metric_value(payload.lr)
         if history is None:
             if loss is None and rate is None:
                 return

@@ -22,7 +22,7 @@ class StepRules(Rule):
 
     def __init__(self, context: RuleContext) -> None:
         super().__init__(context)
-        self.pace = StragglerRule(context)
+        self.step_times = StragglerRule(context)
         self.loss = LossRule(context)
         self.resume = ResumeRule(context)
 
@@ -36,27 +36,27 @@ class StepRules(Rule):
         if state.newest and state.steps_seen == 1:
             self._retract_earlier_attempts(state, now)
             if state.started_over:
-                self.pace.start_over(state)
+                self.step_times.start_over(state)
                 self.loss.start_over(state, now)
-        slow = self.pace.step(state, signal, payload, now)
+        slow = self.step_times.step(state, signal, payload, now)
         if (
             payload.loss is not UNSET
             or payload.grad_norm is not UNSET
             or payload.lr is not UNSET
             or payload.unchanged is not None
-            or self.loss.knows(state.name)
+            or self.loss.has_reported(state.name)
         ):
             self.loss.step(state, signal, payload, now)
             self.resume.step(state, signal, payload, now)
         for node, gpu, text in slow:
             self.rules.rank_is_slow(node, gpu, text, now)
 
-    def can_note_steps(self, state: JobState, steps: NodeSteps) -> bool:
+    def can_record_steps_fast_path(self, state: JobState, steps: NodeSteps) -> bool:
         # `resume` reads only the first report of a step.
-        return self.pace.can_note(state, steps) and self.loss.can_note(state, steps)
+        return self.step_times.can_note(state, steps) and self.loss.can_note(state, steps)
 
-    def note_steps(self, state: JobState, steps: NodeSteps, now: float) -> None:
-        self.pace.note(state, steps)
+    def record_steps_fast_path(self, state: JobState, steps: NodeSteps, now: float) -> None:
+        self.step_times.note(state, steps)
         self.loss.note(state, steps)
 
     def snapshot(self, signal: Signal, payload: SnapshotPayload, now: float) -> None:
@@ -78,11 +78,11 @@ class StepRules(Rule):
 
     def remember(self, memory: EngineMemory) -> None:
         self.loss.remember(memory)
-        self.pace.remember(memory)
+        self.step_times.remember(memory)
 
     def recall(self, memory: EngineMemory, now: float) -> None:
         self.loss.recall(memory)
-        self.pace.recall(memory)
+        self.step_times.recall(memory)
 
     def job_submitted_again(self, state: JobState, now: float) -> None:
         self._retract_earlier_attempts(state, now)
@@ -95,7 +95,7 @@ class StepRules(Rule):
         for key, old in list(self.suspicions.by_key.items()):
             attempt = old.details.attempt
             if old.details.awaits_verdict:
-                continue  # `ReplayRule` retracts it
+                continue  # `RerunRule` retracts it
             if (
                 attempt is not None
                 and old.subject.job == state.name

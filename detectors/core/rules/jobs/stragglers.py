@@ -1,4 +1,4 @@
-"""Detect slow steps, and the ranks or the data loaders that cause them.
+"""Detect slow ranks, nodes and data loaders, uneven pipeline stages and job-wide slowdowns.
 
 A slow rank computes long and waits little; an affected one computes as usual and waits. Ranks are
 compared with those that do the same work: the members of their group `dp`, if the job names its
@@ -16,7 +16,7 @@ from statistics import median, median_low
 from typing import Generic, NamedTuple, TypeVar
 
 from detectors.core.engine_memory import EngineMemory
-from detectors.core.job_pace import BASE_STEPS, JobPace, Slowness
+from detectors.core.job_step_time import BASE_STEPS, JobStepTime, Slowness
 from detectors.core.rules.base import RuleContext
 from detectors.core.state import JobState
 from detectors.core.window import Median
@@ -116,7 +116,7 @@ class _StepTiming:
     """The present step of one attempt, and what is known of those before it."""
 
     incarnation: str
-    whole: JobPace
+    whole: JobStepTime
     #: What `whole` holds for: the submission, and the number of its ranks.
     work: tuple[str, int]
     step: int = -1
@@ -157,11 +157,11 @@ class StragglerRule:
         self.suspicions = context.suspicions
         self.thresholds = context.suspicions.thresholds
         self.policy = context.policy
-        self._paces: dict[str, _StepTiming] = {}
+        self._step_times: dict[str, _StepTiming] = {}
 
     def remember(self, memory: EngineMemory) -> None:
         """Add the levels of each job that runs."""
-        for name, timing in self._paces.items():
+        for name, timing in self._step_times.items():
             state = self.cluster.jobs.get(name)
             if state and not state.over and (known := timing.whole.memory(*timing.work)):
                 memory.paces[name] = known
@@ -171,14 +171,14 @@ class StragglerRule:
         for name, known in memory.paces.items():
             state = self.cluster.jobs.get(name)
             if state is not None and (state.launch, state.size) == (known.launch, known.ranks):
-                timing = self._paces.get(name) or self._begin_attempt(state, None)
+                timing = self._step_times.get(name) or self._begin_attempt(state, None)
                 timing.whole.recall(known)
 
     def start_over(self, state: JobState) -> None:
         """Forget the step time of a job whose steps restart at 0; its suspicions end as usual."""
-        if (timing := self._paces.get(state.name)) is not None:
-            whole = JobPace(self.policy)
-            self._paces[state.name] = _StepTiming(
+        if (timing := self._step_times.get(state.name)) is not None:
+            whole = JobStepTime(self.policy)
+            self._step_times[state.name] = _StepTiming(
                 timing.incarnation, whole, timing.work, suspected=timing.suspected
             )
 
@@ -187,7 +187,7 @@ class StragglerRule:
     ) -> tuple[SlowRank, ...]:
         """Judge a finished step of one rank, or of the whole job; return persistent slow ranks."""
         slow: tuple[SlowRank, ...] = ()
-        timing = self._paces.get(state.name)
+        timing = self._step_times.get(state.name)
         if timing is None or timing.incarnation != state.incarnation:
             timing = self._begin_attempt(state, timing)
         step = signal.value
@@ -223,7 +223,7 @@ class StragglerRule:
 
     def can_note(self, state: JobState, steps: NodeSteps) -> bool:
         """Return whether `step` would neither begin nor complete a step, nor hear of rank 0."""
-        timing = self._paces.get(state.name)
+        timing = self._step_times.get(state.name)
         return (
             timing is not None
             and timing.incarnation == state.incarnation
@@ -234,7 +234,7 @@ class StragglerRule:
 
     def note(self, state: JobState, steps: NodeSteps) -> None:
         """Do what `step` does for each rank, if `can_note` holds."""
-        timing, per_rank = self._paces[state.name], steps.each
+        timing, per_rank = self._step_times[state.name], steps.each
         if steps.step < timing.step:
             return
         seconds: Iterable[float] = per_rank.pace_s or per_rank.step_s
@@ -253,8 +253,8 @@ class StragglerRule:
     def _begin_attempt(self, state: JobState, before: _StepTiming | None) -> _StepTiming:
         work = state.launch, state.size
         continues = before is not None and before.work == work and self.thresholds.sees_jobs
-        whole = before.whole if before is not None and continues else JobPace(self.policy)
-        timing = self._paces[state.name] = _StepTiming(state.incarnation, whole, work)
+        whole = before.whole if before is not None and continues else JobStepTime(self.policy)
+        timing = self._step_times[state.name] = _StepTiming(state.incarnation, whole, work)
         return timing
 
     # --- one step is complete ---

@@ -66,7 +66,7 @@ class NicEvents:
         self._table.degrade(port, now, text, f"pcie_{payload.aer}", response=response)
 
 
-def is_refused_rightly(data: SignalData) -> bool:
+def is_legitimate_refusal(data: SignalData) -> bool:
     """Return whether a device refused a command that was wrong, so that the device is healthy."""
     return _is_expected_rejection(data.get("command"), data.get("status"))
 

@@ -8,7 +8,7 @@ from detectors.core.rules.network.port_flapping import FLAPS, SAME_FLAP_SECONDS,
 from detectors.core.rules.network.port_table import Port, PortTable
 from detectors.core.state import observed_t
 from outrider.incidents import VoteDetails, vote_key
-from outrider.parsers.ports import counter_measure
+from outrider.parsers.scrapes.ports import counter_measure
 from outrider.signals import ModuleIdentity, PortCountersPayload, Signal, Subject
 
 #: Errors of the physical layer -> growth per second, in two readings in a row, that a healthy link

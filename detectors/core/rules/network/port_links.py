@@ -18,8 +18,8 @@ from detectors.core.rules.network.port_table import (
     PortTable,
 )
 from detectors.core.rules.network.shared_ports import (
-    OF_SHARED,
     SETTLE_SECONDS,
+    SHARED_FAULTS,
     Locate,
     SharedPorts,
 )
@@ -195,7 +195,7 @@ class PortLinkRule(Rule):
         """Return the PCI addresses of a node's network devices that are known."""
         return self.table.addresses(node)
 
-    def knows(self, signal: Signal) -> bool:
+    def has_device(self, signal: Signal) -> bool:
         """Whether a signal's address is that of a known network device."""
         return signal.node is not None and self.table.has_address(signal.node, str(signal.pci))
 
@@ -292,7 +292,7 @@ class PortLinkRule(Rule):
         ports = [
             port
             for port, _ in self._recently_down(state, node, now)
-            if port.suspected not in OF_SHARED
+            if port.suspected not in SHARED_FAULTS
         ]
         piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
         for port in ports:
@@ -331,7 +331,7 @@ class PortLinkRule(Rule):
         self.shared.check(down_ports, self.table.ports.values(), now)
         by_node: dict[str, list[Port]] = {}
         for port in down_ports:
-            if port.suspected not in OF_SHARED:
+            if port.suspected not in SHARED_FAULTS:
                 by_node.setdefault(port.node, []).append(port)
         cut_off = []
         for node, ports in sorted(by_node.items()):
@@ -369,7 +369,9 @@ class PortLinkRule(Rule):
         pieces = [piece for port in ports for piece in port.evidence[:2]]
         layers = {piece.layer for port in ports for piece in port.evidence}
         text = f"{len(ports)} network ports of {node} have been down for {down_seconds:.0f} s"
-        response = "restart" if len(layers) > 1 else self.thresholds.on_one_layer("restart")
+        response = (
+            "restart" if len(layers) > 1 else self.thresholds.response_for_single_layer("restart")
+        )
         for port in ports:
             if port.suspected == "nic.down":
                 self.suspicions.retract_subject("nic.down", port.identity(), now, text)
@@ -405,7 +407,11 @@ class PortLinkRule(Rule):
             text = (
                 f"{port.nic} of {port.node} carries no traffic: its firmware or health check failed"
             )
-            response = "restart" if len(layers) > 1 else self.thresholds.on_one_layer("restart")
+            response = (
+                "restart"
+                if len(layers) > 1
+                else self.thresholds.response_for_single_layer("restart")
+            )
             self.table.suspect(
                 port, "nic.down", now, text, "broken", response=response, repair="reboot_node"
             )
@@ -438,7 +444,7 @@ class PortLinkRule(Rule):
         port.down_since, port.up_t = None, now
         port.add_flaps(began)
         port.uncounted = [*port.uncounted[-EVIDENCE_MAX:], now]
-        shared = port.suspected in OF_SHARED
+        shared = port.suspected in SHARED_FAULTS
         if shared:
             self.shared.up(port, now)
         elif port.suspected == "node":

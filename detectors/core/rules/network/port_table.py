@@ -6,7 +6,7 @@ from typing import Final
 
 from detectors.core.state import ClusterState
 from detectors.core.suspicions import SuspicionTable
-from detectors.core.table_shares import TableReserve
+from detectors.core.table_quotas import TableReserve
 from outrider.incidents import Evidence, Verdict, VoteDetails, vote_key
 from outrider.signals import Signal, Subject
 

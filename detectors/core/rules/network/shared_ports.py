@@ -23,7 +23,7 @@ SHARED: Final = {
     "rack": ("domain.lost", "rack"),
     "power": ("domain.lost", "power"),
 }
-OF_SHARED: Final = frozenset(fault for fault, _ in SHARED.values())
+SHARED_FAULTS: Final = frozenset(fault for fault, _ in SHARED.values())
 
 Locate = Callable[[set[tuple[str, ...]], set[tuple[str, ...]]], list[Any]]
 
@@ -61,7 +61,7 @@ class SharedPorts:
             parts = set(cause.parts)
             ports = [port for port in dark if ("port", port.node, port.nic) in parts]
             self._share(cause.level, cause.name, cause.share, ports, now)
-        rest = [port for port in dark if port.suspected not in OF_SHARED]
+        rest = [port for port in dark if port.suspected not in SHARED_FAULTS]
         for leaf, ports in self._small_leaves(rest) or self._only_leaf(rest):
             self._share("switch", leaf, 1.0, ports, now)
 
@@ -102,7 +102,7 @@ class SharedPorts:
         replaced = self._replaced((key, name), ports)
         self.fallen[key, name] = set(ports)
         for port in ports:
-            if port.suspected and port.suspected not in OF_SHARED:
+            if port.suspected and port.suspected not in SHARED_FAULTS:
                 subject = Subject(node=port.node) if port.suspected == "node" else port.identity()
                 self.suspicions.retract_subject(
                     "nic.down", subject, now, f"all ports of {name} are dark"

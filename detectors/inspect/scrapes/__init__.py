@@ -1,0 +1,1 @@
+"""Analysis of saved scrapes: files in the Prometheus text format."""

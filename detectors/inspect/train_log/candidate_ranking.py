@@ -1,0 +1,95 @@
+"""The ranking stage: decide which candidate findings of one attempt are incidents."""
+
+from dataclasses import replace
+from typing import Final
+
+from detectors.inspect.context import Context
+from detectors.inspect.findings import Finding
+from detectors.inspect.ranking import drop, lower, report
+from detectors.inspect.train_log.candidates import Candidates
+from detectors.inspect.train_log.machine_faults import is_refuted
+from detectors.inspect.train_log.records import (
+    TrainingLog,
+)
+from outrider.signals import Subject
+
+_FOLLOW_A_NAN: Final = ("job.loss_nan", "job.app_error", "job.hang", "job.rank_exit")
+
+
+def rank_candidates(candidates: Candidates, log: TrainingLog, context: Context) -> list[Finding]:
+    """Return one finding for each incident, and those that are only worth a look."""
+    findings = _with_tool_reports(candidates, log, context)
+    results = drop(
+        candidates.wrong_results,
+        lambda _: log.success is not None,
+        "the run reached its goal",
+        context,
+    )
+    if any(
+        found.fault in ("job.loss_nan", "gpu.sdc") and found.needs_operator for found in results
+    ):
+        reason = "it follows from the wrong results"
+        findings = drop(findings, lambda found: found.fault in _FOLLOW_A_NAN, reason, context)
+    return _drop_minor_findings(_join_repetitions(findings + results, context), context)
+
+
+def refuted_reports(candidates: Candidates, log: TrainingLog, context: Context) -> list[Finding]:
+    """Return, as notes, the reports of tools that the run itself has proved wrong."""
+    return [
+        lower(found, "ignore", "the run then trained to its end", context)
+        for found in candidates.tool_reports
+        if is_refuted(found, log)
+    ]
+
+
+def _with_tool_reports(candidates: Candidates, log: TrainingLog, context: Context) -> list[Finding]:
+    """Return the failures, with the reports of tools where they belong.
+
+    Job scripts often print the state of their machine, unused ports and old counts included.
+    """
+    failures = candidates.failures
+    reports = [found for found in candidates.tool_reports if not is_refuted(found, log)]
+    reports = drop(reports, lambda _: log.success is not None, "the run reached its goal", context)
+    if not (failures or log.metrics.has_steps() or log.has_ended_well()):
+        return reports
+    is_unexplained = bool(failures) and all(map(_lacks_cause, failures))
+    may_lack_gpus = is_unexplained and not log.metrics.has_steps()
+    causes = [found for found in reports if may_lack_gpus and found.fault == "gpu.missing"]
+    background = [
+        lower(found, "watch", "it only describes the machine of a job", context)
+        for found in reports
+        if not (may_lack_gpus and found.fault == "gpu.missing")
+    ]
+    return causes + failures + background
+
+
+def _lacks_cause(found: Finding) -> bool:
+    is_plain_exit = found.is_vague and found.fault == "job.rank_exit"
+    return is_plain_exit or found.data.message == "pod_cannot_be_placed"
+
+
+def _drop_minor_findings(findings: list[Finding], context: Context) -> list[Finding]:
+    """Drop what has healed, and a job's lesser signs, beside a finding that needs an operator."""
+    if not any(found.needs_operator for found in findings):
+        return findings
+
+    def is_minor(found: Finding) -> bool:
+        is_over_or_of_job = found.state == "resolved" or found.fault.startswith("job")
+        return found.response == "watch" and is_over_or_of_job
+
+    return drop(findings, is_minor, "another finding needs an operator", context)
+
+
+def _join_repetitions(findings: list[Finding], context: Context) -> list[Finding]:
+    """Join the findings of one fault and subject, however many episodes it caused."""
+    joined: dict[tuple[str, str, Subject], Finding] = {}
+    for found in findings:
+        key = (found.fault, found.culprit, found.subject)
+        if (earlier := joined.get(key)) is None:
+            joined[key] = found
+            continue
+        is_stronger = (found.severity, found.state == "open") > (earlier.severity, False)
+        kept, other = (found, earlier) if is_stronger else (earlier, found)
+        report(other, "is joined to another", "it has the same fault and subject", context)
+        joined[key] = replace(kept, evidence=earlier.evidence + found.evidence)
+    return list(joined.values())

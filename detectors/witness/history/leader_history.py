@@ -1,0 +1,153 @@
+"""Fetch job time accounting from the leader, so that every witness agrees with Grafana.
+
+Each witness records its own history, and one that was down has missed starts and pauses. A witness
+shows its own numbers only while it leads, or while it gets no answer from the one that does.
+"""
+
+import asyncio
+import math
+from collections.abc import Mapping
+from typing import Final, TypeVar
+
+import aiohttp
+import msgspec
+
+from detectors.ledger.protocol import Ledger
+from detectors.ledger.views import CouncilView, JobStatus
+from detectors.witness.history.job_time import UsageInterval
+from detectors.witness.history.recorder import HistoryRecorder
+from outrider.config.security import SecuritySection
+from outrider.config.site import Config
+from outrider.config.witness import Member, WitnessSection
+from outrider.errors import OutriderError
+from outrider.incidents import JobOutage
+from outrider.protocol.wire import UNREADABLE
+
+T = TypeVar("T")
+
+GOODPUT_PATH: Final = "/v1/history/goodput"
+INTERVALS_PATH: Final = "/v1/history/spells"
+#: The leader's goodputs are asked for again after this time, and not shown after the second.
+FRESH_SECONDS: Final = 0.5
+STALE_SECONDS: Final = 10.0
+#: How long a reader waits for them: commands give a witness 3 s.
+WAIT_SECONDS: Final = 0.3
+#: How long any answer may take: the console gives a report 10 s.
+ANSWER_SECONDS: Final = 7.0
+
+
+class Goodput(msgspec.Struct, frozen=True):
+    """The metrics of a job that come from the history, as in `JobStatus`."""
+
+    began: float | None = None
+    goodput: float | None = None
+
+
+class LeaderHistory:
+    """The history as one witness shows it. Nothing is asked for while nobody reads.
+
+    Args:
+        witness: its name; None: it shows its own history.
+    """
+
+    def __init__(
+        self, own: HistoryRecorder, ledger: Ledger, config: Config, witness: str | None = None
+    ) -> None:
+        self._own = own
+        self._ledger = ledger
+        self._config = config
+        self._witness = witness
+        self._session: aiohttp.ClientSession | None = None
+        self._asking: asyncio.Task[None] | None = None
+        self._asked_t = -math.inf
+        self._answered_t = -math.inf
+        self._goodputs: dict[str, Goodput] = {}
+
+    async def close(self) -> None:
+        """Close the connection to the leader."""
+        self._witness = None
+        if self._asking is not None:
+            self._asking.cancel()
+            await asyncio.wait([self._asking])
+        if self._session is not None:
+            await self._session.close()
+
+    def own_goodputs(self) -> dict[str, Goodput]:
+        """Return the answer to other witnesses."""
+        states = self._own.job_states({})
+        return {job: Goodput(state.began, state.goodput) for job, state in states.items()}
+
+    async def job_statuses(self, council: CouncilView) -> dict[str, JobStatus]:
+        """Return each listed job as `status` and the console show it."""
+        now, wall = self._ledger.clock.monotonic(), self._ledger.clock.wall()
+        states = await self.job_states(council.down_jobs(now, wall))
+        return council.with_conditions(states, now, wall)
+
+    async def job_states(self, standing: Mapping[str, JobOutage]) -> dict[str, JobStatus]:
+        """Return the state of each listed job, with the leader's age and goodput."""
+        states = self._own.job_states(standing)
+        if not states or (leader := await self._other_leader()) is None:
+            return states
+        clock = self._ledger.clock
+        is_idle = self._asking is None or self._asking.done()
+        if is_idle and clock.monotonic() - self._asked_t >= FRESH_SECONDS:
+            self._asked_t = clock.monotonic()
+            self._asking = asyncio.create_task(self._ask_goodputs(leader))
+        wait_seconds = self._asked_t + WAIT_SECONDS - clock.monotonic()
+        if self._asking is not None and not self._asking.done() and wait_seconds > 0:
+            await asyncio.wait([self._asking], timeout=wait_seconds)
+        if clock.monotonic() - self._answered_t <= STALE_SECONDS:
+            for job in states.keys() & self._goodputs.keys():
+                leader_goodput = self._goodputs[job]
+                states[job] = msgspec.structs.replace(
+                    states[job], began=leader_goodput.began, goodput=leader_goodput.goodput
+                )
+        return states
+
+    async def intervals(self, since: float) -> tuple[list[UsageInterval], list[str]]:
+        """Return the spells that end after a time, by their beginning, and notes on them."""
+        notes = []
+        if (leader := await self._other_leader()) is not None:
+            try:
+                return await self._ask(
+                    leader, f"{INTERVALS_PATH}?since={since:f}", list[UsageInterval]
+                ), []
+            except OutriderError as error:
+                notes.append(f"the jobs' time is as {self._witness} recorded it: {error}")
+        if self._own.error:
+            notes.append(f"the history is not being written: {self._own.error}")
+        return await self._own.intervals(since), notes
+
+    async def _other_leader(self) -> Member | None:
+        if self._witness is None:
+            return None
+        name = (await self._ledger.holder("leader") or "").rpartition("-")[0]
+        return None if name == self._witness else self._config.get(WitnessSection).member(name)
+
+    async def _ask_goodputs(self, leader: Member) -> None:
+        try:
+            self._goodputs = await self._ask(leader, GOODPUT_PATH, dict[str, Goodput])
+        except OutriderError:
+            return
+        self._answered_t = self._ledger.clock.monotonic()
+
+    async def _ask(self, leader: Member, path: str, form: type[T]) -> T:
+        """Return the leader's answer. Raises OutriderError."""
+        security = self._config.get(SecuritySection)
+        tokens = security.viewer_tokens if security.viewer_token_file else security.operator_tokens
+        headers = {"Authorization": f"Bearer {tokens()[0]}"}
+        if self._session is None:
+            self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(ANSWER_SECONDS))
+        try:
+            async with self._session.get(
+                leader.url + path,
+                headers=headers,
+                ssl=leader.trust() or True,
+                allow_redirects=False,
+            ) as response:
+                if response.status != 200:
+                    raise OutriderError(f"the leader {leader.name} answers with {response.status}")
+                body = await response.read()
+            return await asyncio.to_thread(lambda: msgspec.json.decode(body, type=form))
+        except (aiohttp.ClientError, OSError, *UNREADABLE):
+            raise OutriderError(f"the leader {leader.name} does not answer") from None

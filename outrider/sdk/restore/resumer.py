@@ -1,0 +1,410 @@
+"""Resume a run: load the saved state if it is this run's, verify it, and log lost steps."""
+
+import contextlib
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from outrider.protocol.area import SharedFile
+from outrider.sdk.log import info, warn_once
+from outrider.sdk.restore.collectives import all_reduce_min_max, on_all_ranks
+from outrider.sdk.restore.lost_steps import report_start
+from outrider.sdk.restore.own_state import find_own_state
+from outrider.sdk.restore.reruns import RerunOrder, Reruns
+from outrider.sdk.restore.resume_check import (
+    LossCheck,
+    probe_output,
+    why_not_loaded,
+    why_other_output,
+)
+from outrider.sdk.restore.state_finder import SavedState, StateFinder, agreed_rollback
+from outrider.sdk.restore.world_size_change import resume_on_other_world
+from outrider.sdk.save.recorder import Recorder
+from outrider.sdk.save.snapshotter import FINAL, RankContext
+from outrider.sdk.state import run_identity
+from outrider.sdk.state.loader_positions import has_position
+from outrider.sdk.state.loop_state import LoopState
+from outrider.sdk.state.randomness import RandomGenerators
+from outrider.sdk.state.rank_states import Parts, RankStates, proof_of
+from outrider.sdk.state.training_state import TrainingState
+from outrider.sdk.watch.progress import Boundary
+from outrider.snapshots.archive import Archive
+from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
+from outrider.snapshots.fence import raise_fence
+from outrider.snapshots.layout import job_folder, next_loss_name
+from outrider.snapshots.manifest import RankFacts, ShardFacts
+from outrider.snapshots.rollback import Rollback, write_rollback
+from outrider.snapshots.rollback_history import retire
+from outrider.snapshots.run_record import read_record
+from outrider.snapshots.shard import ShardContents, lay_out, read_shard
+
+
+class Resumer:
+    """Restores one rank of a job that has a folder for snapshots.
+
+    Attributes:
+        was_finished: the run had been marked as finished.
+        needs_snapshot: the next step is to be saved at once, as the first of a new line of steps.
+        rerun_steps: the steps that this attempt runs again by the site's order; None: none.
+        skipped: first and last step of each run of steps that the job skips.
+    """
+
+    def __init__(
+        self,
+        context: RankContext,
+        state: TrainingState,
+        generators: RandomGenerators,
+        loop: LoopState,
+        states: RankStates,
+        recorder: Recorder,
+        losses: LossCheck,
+        report_mismatch: Callable[[str], None],
+        arguments: Sequence[str],
+    ) -> None:
+        self._arguments = arguments
+        self._context = context
+        self._identity = context.identity
+        self._state = state
+        self._generators = generators
+        self._loop = loop
+        self._states = states
+        self._recorder = recorder
+        self._losses = losses
+        self._report_mismatch = report_mismatch
+        self._reported = False
+        self.was_finished = False
+        self.needs_snapshot = False
+        self._rollback: Rollback | None = None
+        self.rerun_steps: range | None = None
+        self.skipped: list[tuple[int, int]] = []
+        #: Digest of the restored state's newest fingerprint: equal on ranks that hold the same.
+        self.proof = proof_of({})
+        #: The first step that went wrong, if the job rolls back to before it.
+        self._wrong_step: int | None = None
+        #: The script's `up_to`, if the job had come further.
+        self._up_to: int | None = None
+
+    def restore(
+        self,
+        facts: RankFacts | None,
+        previous: SharedFile,
+        steps: range,
+        order: RerunOrder | None = None,
+        *,
+        rolls_back: bool = False,
+    ) -> SavedState | None:
+        """Load the newest valid state if it is of one of these steps. Collective.
+
+        Args:
+            facts: of this rank; None: its state is not saved.
+            previous: the agent's copy area of the last attempt.
+            order: of a rerun, if this rank's agent has one.
+            rolls_back: the script has chosen the last of `steps`, and gives up later ones.
+
+        Raises:
+            RestoreError, StaleFenceError: see `Run.restore`.
+        """
+        identity = self._identity
+        assert identity.root is not None
+        began = time.monotonic()
+        if identity.run > 1 and identity.slot == 0:  # a scheduler has the first run's folder only
+            with contextlib.suppress(OSError):
+                raise_fence(identity.root, identity.job, identity.fence)
+        reruns = Reruns(identity, job_folder(identity.root, identity.job), order)
+        self._rollback = agreed_rollback(identity)
+        if self._rollback is not None:
+            last = min(self._rollback.step, steps.stop - 1)
+            if steps.start > last + 1:
+                info(
+                    f"the script's own checkpoint has steps after the rollback to step {last}: "
+                    "remove it, or a later start continues from it again",
+                    always=identity.slot == 0,
+                )
+            steps = range(steps.start if steps.start <= last else 0, last + 1)
+            rolls_back |= not self._rollback.is_done
+        notify = self._context.notify
+        reshards = self._state.is_data_parallel(identity.world)
+        with StateFinder(identity, facts, notify, previous, reshards=reshards) as finder:
+            try:
+                saved = self._find(finder, reruns, steps)
+            except StaleFenceError as stale:
+                if identity.fence:
+                    raise
+                raise StaleFenceError(
+                    f"{stale}. It was started by `outrider run` or a scheduler before: start it "
+                    "so again, or set OUTRIDER_FENCE to that number if no rank of it is running"
+                ) from None
+            if rolls_back and self._wrong_step is None:
+                self._check_rollback(finder, steps, is_lost=saved is None and facts is not None)
+            if saved is None or saved.step < steps.start:
+                self.report(steps.start, self._why_not_later(None, finder), together=True)
+                return None
+            verified = time.monotonic()
+            contents = read_shard(saved.shard)
+        assert facts is not None
+        self._check_run(contents.facts, facts)
+        self._load(saved, contents)
+        self.needs_snapshot = self._rollback is not None or saved.is_resharded
+        on_disk = saved.snapshot if saved.source != "archive" else None
+        if on_disk:
+            self._context.progress.restored_on_disk = saved.step
+        self._context.notify(
+            "restored",
+            saved.step,
+            source=saved.source,
+            fence=on_disk and on_disk.fence,
+            cause=on_disk and on_disk.manifest["cause"],
+            manifest=on_disk and str(on_disk.manifest_path),
+            verify_s=round(verified - began, 4),
+            load_s=round(time.monotonic() - verified, 4),
+        )
+        if not saved.is_resharded:  # the recorded tensors, losses and outputs are other ranks'
+            self._check_restored(saved, contents)
+        info(
+            f"restored step {saved.step} from {saved.source}"
+            + (f" ({on_disk.folder})" if on_disk else ""),
+            always=identity.slot == 0,
+        )
+        self.report(saved.step + 1, self._why_not_later(saved, finder), together=True)
+        if identity.slot == 0 and saved.source == "archive":
+            self._report_unknown_loss(saved)
+        if saved.is_resharded:
+            return saved
+        self._loop.report_conditions()
+        owner = contents.facts.get("slot", identity.slot)
+        buffers = contents.facts.get("buffers", ())
+        has_own_bits = saved.snapshot and saved.snapshot.shard(identity.slot).get("compared")
+        has_statistics = any(name.endswith("running_mean") for name in buffers)
+        if owner != identity.slot and has_statistics and not has_own_bits:
+            self._loop.report_inexact(
+                f"all ranks have the same batch statistics: rank 0 takes those of rank {owner}, "
+                "which changes the model's output in evaluation"
+            )
+        return saved
+
+    def _find(self, finder: StateFinder, reruns: Reruns, steps: range) -> SavedState | None:
+        """Return the newest valid state, or the one that a rerun rolls back to. Collective."""
+        order = reruns.order
+        # A caller that names its last step has prepared its data for that one.
+        if order is not None and (steps.stop > sys.maxsize or steps.stop <= order.first):
+            earliest = max(order.earliest, steps.start if steps.start else -1)
+            valid_steps = range(earliest, min(order.first, steps.stop))
+            if finder.can_roll_back(valid_steps, order.fence):
+                saved = finder.find(valid_steps.stop - 1)
+                step = -1 if saved is None else saved.step
+                reruns.begin(step)
+                self._context.notify("gone_back", step)
+                self._wrong_step = order.first
+                self.rerun_steps = None if order.skips else range(order.first, order.last + 1)
+                self.skipped = reruns.skipped
+                return saved
+        if order is not None:
+            reruns.decline()
+        saved = finder.find(steps.stop - 1)
+        if saved is not None or self._identity.attempt > 1:  # else this is a new run
+            self.skipped = reruns.skipped
+        return saved
+
+    def _check_rollback(self, finder: StateFinder, steps: range, *, is_lost: bool) -> None:
+        """Note whether the job had come beyond `steps`. Collective.
+
+        Raises:
+            RestoreError: it had, and neither a snapshot nor the script has an earlier state.
+        """
+        identity = self._identity
+        up_to = steps.stop - 1
+        later = finder.later_steps(up_to)
+        reached = max([*later, self._recorded_step()])
+        reached = all_reduce_min_max(reached, identity.world)[1]
+        if reached <= up_to and self._rollback is None:
+            return
+        if is_lost and not steps.start:
+            oldest = f"the oldest is of step {later[0]}" if later else "there is none"
+            request = f"rollback to step {up_to}" if self._rollback else f"restore(up_to={up_to})"
+            raise RestoreError(
+                f"{request}: the job had finished step {reached}, and no snapshot in "
+                f"{self._folder()} is that old: {oldest}. Choose a later step, or set OUTRIDER_JOB "
+                "to another name to start from scratch"
+            )
+        self._up_to = up_to
+
+    def _folder(self) -> Path:
+        assert self._identity.root is not None
+        return job_folder(self._identity.root, self._identity.job)
+
+    def _recorded_step(self) -> int:
+        """Return the last finished step in the job's record; -1: there is none to read."""
+        with contextlib.suppress(SnapshotError):  # `report` names the damage
+            if record := read_record(self._folder()):
+                return record.step
+        return -1
+
+    def has_trained_before(self) -> bool:
+        """Return whether a step of this job is on record."""
+        return self._recorded_step() >= 0
+
+    def retire_later(self, step: int) -> None:
+        """Give up the snapshots after `step` if the script rolled back. Call it as training begins.
+
+        The next start would restore them, and they would displace the new ones. A script that only
+        evaluates an earlier state does not come here.
+        """
+        identity = self._identity
+        if self._up_to is None or identity.slot != 0:
+            return
+        try:
+            if (target := retire(self._folder(), step)) is not None:
+                advice = ". Remove `up_to` from the script, or each restart rolls back again"
+                info(
+                    f"the snapshots after step {step} are now in {target}"
+                    + ("" if self._rollback else advice),
+                    always=True,
+                )
+            if identity.archive:
+                Archive(identity.archive, identity.job).retire(step)
+            if self._rollback is not None:
+                write_rollback(self._folder(), Rollback(max(step, 0), is_done=True))
+        except (OSError, SnapshotError) as error:
+            warn_once("going back", f"a later start may resume from the wrong step: {error}")
+
+    def report(self, next_step: int, why: str, *, together: bool = False) -> None:
+        """Log, once, how many steps are lost by beginning with this one."""
+        if not self._reported:
+            self._reported = True
+            self.was_finished = report_start(
+                self._identity, self._states, next_step, why, together=together
+            )
+            self.was_finished &= self._up_to is None
+
+    def _report_unknown_loss(self, saved: SavedState) -> None:
+        """Warn that the archive may be behind, where no record shows how far the job had come."""
+        is_last = saved.snapshot is not None and saved.snapshot.manifest["cause"] == FINAL
+        if not (is_last or self.has_trained_before()):
+            info(
+                f"if the job had finished steps after step {saved.step}, they are lost: the "
+                "archive has no later one, and the shared folder no record of them",
+                always=True,
+            )
+
+    def _why_not_later(self, saved: SavedState | None, finder: StateFinder) -> str:
+        identity = self._identity
+        if why := self._context.copier.not_saved:
+            return f"its state is not saved, because {why}"
+        if self._wrong_step is not None:
+            return f"step {self._wrong_step} went wrong"
+        if self._rollback is not None:
+            return f"the job was rolled back to step {self._rollback.step}"
+        if self._up_to is not None:
+            return f"the script calls restore(up_to={self._up_to})"
+        if saved and saved.source == "archive":
+            return "the shared folder has no valid snapshot, and the archive none of a later step"
+        if finder.skipped:
+            return "a newer snapshot is damaged"
+        if saved and saved.source == "memory" and (not saved.snapshot or identity.world == 1):
+            return "no later step was copied before the fault"
+        if identity.world == 1 and not (identity.agent or identity.copies):
+            cause = "a single process keeps its last step only under `outrider run` or an agent"
+        else:
+            cause = "no snapshot was completed at the fault, and no copy in memory has a later step"
+        return f"{cause}; save_every_steps and save_every_seconds limit such a loss"
+
+    def _check_run(self, saved: ShardFacts, here: RankFacts) -> None:
+        """Refuse the state of another run, unless the user wants to continue it."""
+        identity = self._identity
+        assert identity.root is not None
+        is_comparable = "run" in saved and saved["slot"] == identity.slot
+        why = ""
+        credentials: list[str] = []
+        if is_comparable:
+            why, credentials = run_identity.differences(saved["run"], here["run"], self._arguments)
+        if on_all_ranks(not why, identity.world):
+            if credentials:
+                info(
+                    f"the run is continued with another value in {', '.join(credentials)}, which "
+                    "is taken for a credential. For a new run, set OUTRIDER_JOB to another name",
+                    always=identity.slot == 0,
+                )
+            return
+        text = (
+            f"step {saved['step']} in {job_folder(identity.root, identity.job)} was saved by a run "
+            f"that differs from this start: {why or 'another rank says how'}"
+        )
+        variable = run_identity.CONTINUE_VARIABLE
+        if not run_identity.continues_any():
+            raise RestoreError(
+                f"{text}. For a new run, set OUTRIDER_JOB to another name. To continue that one, "
+                f"with its weights and learning rate, set {variable}=1; attach(lr_scale=..) then "
+                "changes the rate"
+            )
+        info(
+            f"{text}. It is continued with its weights and learning rate, because of {variable}",
+            always=identity.slot == 0,
+        )
+
+    def _load(self, saved: SavedState, contents: ShardContents) -> None:
+        tree, facts, _ = contents
+        identity = self._identity
+        generators = self._generators
+        generators.adopt(facts["rng"])
+        own: Parts = {}
+        if saved.snapshot is not None and saved.is_resharded:
+            generators.seeds = dict(facts.get("seeds", {}))
+            tree, resume = resume_on_other_world(
+                identity,
+                saved.snapshot,
+                contents,
+                self._state,
+                generators,
+                is_framework=self._loop.framework,
+            )
+        else:
+            seeds = saved.own_seeds(identity.slot)
+            generators.seeds = dict(facts.get("seeds", {}) if seeds is None else seeds)
+            resume, own = find_own_state(identity, saved, contents, self._states, generators)
+        end = resume.end
+        small = end.get("small", {})
+        self._state.load(tree, resume.position, end["epoch"])
+        if facts.get("slot", identity.slot) != identity.slot:
+            self._state.load_small(small, small)
+        is_wrapped = self._loop.passes is None and has_position(resume.position)
+        if is_wrapped and not (generators.reseeds or self._loop.framework):
+            # torchdata's loader inside the script's own object draws a seed when it makes its
+            # iterator, which the first run did long before. It does so when asked for its position.
+            # Other loaders are not asked between `load_state_dict` and their next batch.
+            self._state.record_step_end()
+        if tree.get("rng"):  # format 1
+            generators.load(tree["rng"])
+            end["random"] = generators.capture()
+        if generators.reseeds:
+            generators.seed_all(saved.step + 1)
+        self._loop.resume(resume, facts)
+        progress = self._context.progress
+        progress.boundary = Boundary(saved.step, resume.position, end["epoch"], small, own)
+        progress.finished = saved.step
+        self.proof = proof_of(facts.get("held", {}))
+        if own and saved.source != "archive":  # for the next start from this snapshot
+            self._recorder.add(lambda: self._states.publish(saved.step, self.proof, own))
+
+    def _check_restored(self, saved: SavedState, contents: ShardContents) -> None:
+        """Compare the loaded state with what was recorded (`outrider.sdk.restore.resume_check`)."""
+        _, facts, tensors = contents
+        identity = self._identity
+        probe = self._context.options.probe
+        with contextlib.suppress(SnapshotError):  # parameters that are not listed yet
+            self._report_mismatch(why_not_loaded(lay_out(self._state.trained()), tensors))
+        is_own = facts.get("slot") == identity.slot  # a replica has other data, and so other losses
+        if is_own and saved.step + 1 != self._wrong_step:
+            found = saved.snapshot
+            record = found.folder / next_loss_name(identity.slot, found.fence) if found else None
+            self._losses.expect(saved.step + 1, facts.get("losses", ()), record)
+        if on_all_ranks(probe is not None and "probe" in facts, identity.world):
+            assert probe is not None
+            output = probe_output(probe, self._state.models.values(), self._generators)
+            why = why_other_output(output, facts["probe"]) if is_own else ""
+            self._report_mismatch(why)
+            if not on_all_ranks(not why, identity.world):
+                raise RestoreError(
+                    f"step {saved.step}: {why or 'another rank finds another output'}. If the "
+                    "model was changed on purpose, start once without `probe`"
+                )
