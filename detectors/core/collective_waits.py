@@ -111,7 +111,7 @@ Records = Mapping[int, Mapping[str, GroupRecord]]
 Groups = Mapping[str, Sequence[Sequence[int]]]
 
 
-def root_of_wait_chain(records: Records, groups: Groups, size: int) -> Head | None:
+def head_of_chain(records: Records, groups: Groups, size: int) -> Head | None:
     """Return the ranks that a hung job waits for; None if the records do not show it.
 
     Args:
@@ -144,7 +144,7 @@ def find_waits(
 ) -> list[CollectiveWait]:
     """Return the operations that do not end: one collective for each group, and transfers.
 
-    Arguments: see `root_of_wait_chain`.
+    Arguments: see `head_of_chain`.
     """
     used = _operations(progress, groups)
     found = []

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from math import inf
 
-from detectors.core.collective_waits import Groups, Head, root_of_wait_chain
+from detectors.core.collective_waits import Groups, Head, head_of_chain
 from detectors.core.device_positions import STILL_SECONDS, DevicePositions
 from outrider.signals import GroupRecord, StackLocation
 
@@ -133,7 +133,7 @@ class RankPositions:
         """Return the ranks that all others wait for, by their records."""
         if not self._head:
             records = {rank: record.groups for rank, record in self._records.items()}
-            head = None if self.is_moving() else root_of_wait_chain(records, groups, size)
+            head = None if self.is_moving() else head_of_chain(records, groups, size)
             few = head is not None and head.missing and len(records) < ENOUGH * size
             self._head.append(None if few else head)
         head = self._head[0]

@@ -14,7 +14,7 @@ from device_steps import eventually
 from own_process import fork
 
 from collectors.flight import summarize
-from detectors.core.collective_waits import root_of_wait_chain
+from detectors.core.collective_waits import head_of_chain
 from outrider.errors import InputError
 from outrider.launcher.hang_sources import HangSources
 from outrider.parsers.dumps.flight import make_dump, read_pickle
@@ -94,5 +94,5 @@ def test_real_dumps_name_the_rank_that_the_others_wait_for(
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
         sources.close()
-    head = root_of_wait_chain(records, {}, WORLD)
+    head = head_of_chain(records, {}, WORLD)
     assert (head.ranks, head.stuck) == ((CAUSE,), kind == "stuck kernel"), head.text

@@ -5,7 +5,7 @@ import time
 
 from support.examples import FEW
 
-from detectors.core.collective_waits import root_of_wait_chain
+from detectors.core.collective_waits import head_of_chain
 from outrider.signals import GroupRecord
 
 
@@ -54,7 +54,7 @@ def test_finds_the_missing_rank_among_16384() -> None:
     found, begun, runs = 0, time.process_time(), 1 if FEW else 3
     for _ in range(runs):
         culprit = rng.randrange(size)
-        head = root_of_wait_chain(hang(size, groups, culprit), groups, size)
+        head = head_of_chain(hang(size, groups, culprit), groups, size)
         found += head is not None and head.ranks == (culprit,)
     assert found == runs and (time.process_time() - begun) / runs < 3.0
 
@@ -63,7 +63,7 @@ def test_rank_without_a_record_is_reported_as_missing() -> None:
     size, groups = layout(4, 2, 2)
     records = hang(size, groups, 5)
     del records[5]
-    head = root_of_wait_chain(records, groups, size)
+    head = head_of_chain(records, groups, size)
     assert head is not None and head.ranks == (5,) and head.missing
 
 
@@ -72,10 +72,10 @@ def test_rank_in_another_collective_is_a_desync() -> None:
         r: {"dp": GroupRecord(enqueued=9, completed=8, op="all_gather" if r == 2 else "all_reduce")}
         for r in range(8)
     }
-    head = root_of_wait_chain(records, {"dp": [list(range(8))]}, 8)
+    head = head_of_chain(records, {"dp": [list(range(8))]}, 8)
     assert head is not None and head.ranks == (2,) and head.desync
 
 
 def test_suspects_no_rank_if_all_wait_in_the_same_collective() -> None:
     records = {r: {"dp": GroupRecord(enqueued=9, completed=8, op="all_reduce")} for r in range(8)}
-    assert root_of_wait_chain(records, {"dp": [list(range(8))]}, 8) is None
+    assert head_of_chain(records, {"dp": [list(range(8))]}, 8) is None

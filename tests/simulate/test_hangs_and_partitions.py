@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from detectors.core.collective_waits import root_of_wait_chain
+from detectors.core.collective_waits import head_of_chain
 from drills.simulate.hangs import KINDS, HangKind, HangModel, ParallelLayout
 from testbed.simulator_scenarios import SCENARIOS, Scenario, run_scenario
 
@@ -42,7 +42,7 @@ def test_the_detector_names_the_rank_that_stopped(kind: HangKind, ahead: bool) -
     for _ in range(hangs):
         victim = int(rng.integers(LAYOUT.size))
         stop = int(rng.integers(len(MODEL.programs[victim])))
-        head = root_of_wait_chain(
+        head = head_of_chain(
             MODEL.records(kind, victim, stop, ahead=ahead), MODEL.members, LAYOUT.size
         )
         right += head is not None and head.ranks == (victim,)

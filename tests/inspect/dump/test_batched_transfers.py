@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from detectors.core.collective_waits import root_of_wait_chain
+from detectors.core.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
 from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
@@ -96,7 +96,7 @@ def pipeline(timing: bool) -> list[Recorder]:
 def verdicts(folder: Path, dumps: list[Dump]) -> list[tuple[int | None, bool] | None]:
     """Return the rank that a witness and `inspect` name, and whether they blame its GPU."""
     records = {rank: summarize(make_dump(raw)) for rank, raw in enumerate(dumps)}
-    head = root_of_wait_chain(records, {}, len(dumps))
+    head = head_of_chain(records, {}, len(dumps))
     sources = []
     for rank, raw in enumerate(dumps):
         (folder / f"rank_{rank}").write_bytes(pickle.dumps(raw))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from detectors.core.collective_waits import root_of_wait_chain
+from detectors.core.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
 from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
@@ -62,5 +62,5 @@ def test_flight_records_of_real_pytorch_name_the_late_rank(tmp_path: Path) -> No
     ]
     assert found[0].explanation.startswith("Rank 2 never came to all_reduce 4 of group 2")
     dumps = [make_dump(read_pickle(source.read(1 << 20))) for source in sources]
-    live = root_of_wait_chain(dict(enumerate(map(summarize, dumps))), {}, 4)
+    live = head_of_chain(dict(enumerate(map(summarize, dumps))), {}, 4)
     assert live is not None and live.ranks == (2,)

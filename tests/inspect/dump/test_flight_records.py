@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from detectors.core.collective_waits import root_of_wait_chain
+from detectors.core.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
 from detectors.inspect.input.kinds import analyzer_of, guess_kind
 from detectors.inspect.input.sources import Source
@@ -75,9 +75,7 @@ def test_subgroups_are_matched_by_name_in_files_and_live(
     if silent:
         del dumps[5]
     assert blamed(tmp_path, pickles(dumps)) == [("node" if silent else "gpu", 5)]
-    head = root_of_wait_chain(
-        {rank: summarize(make_dump(raw)) for rank, raw in dumps.items()}, {}, 16
-    )
+    head = head_of_chain({rank: summarize(make_dump(raw)) for rank, raw in dumps.items()}, {}, 16)
     assert head is not None
     assert (head.ranks, head.missing, head.stuck) == ((5,), silent, not silent)
 
