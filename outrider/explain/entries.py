@@ -297,7 +297,7 @@ The log lines and counters of an incident: `outrider incidents INCIDENT`.
 
 ## What Outrider does
 Response `{entry.response}`: {effect}{unless}.{others}
-In mode `observe` it takes no action; in mode `advise` an operator must approve it.
+In mode `observe` it takes no action; in mode `advise` all actions but a page need approval.
 {exits}
 Repair: `{entry.repair}` ({REPAIRS[entry.repair]}).
 
