@@ -71,7 +71,7 @@ KINDS: Final = (
 
 
 class Past:
-    """The spells, entries and ledger writes of a past that ends now."""
+    """The intervals, entries and ledger writes of a past that ends now."""
 
     def __init__(self, chance: random.Random, gpus: int) -> None:
         self.intervals: list[UsageInterval] = []

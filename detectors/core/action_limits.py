@@ -89,13 +89,13 @@ class ActionLimiter:
 
     Attributes:
         restarts: job -> when it was restarted, seconds on the leader's clock.
-        disruptive_times: when incidents led to drastic actions, seconds on the leader's clock.
+        disruptive_times: when incidents led to disruptive actions, seconds on the leader's clock.
         drains: those of them that only drained a node.
         node_lost_t: when a node last failed so that its jobs must leave it; None: never.
         maintenance: nodes and jobs -> whether maintenance is on.
         approved: incidents that an operator approved; mode `advise` does not hold them back.
         paused: an operator stopped all actions.
-        hold_until: until when the mass-failure circuit breaker holds drastic actions back.
+        hold_until: until when the mass-failure circuit breaker holds disruptive actions back.
         blind: so many nodes are silent at once that monitoring itself has probably failed.
     """
 
@@ -189,7 +189,7 @@ class ActionLimiter:
         return self.node_lost_t is not None and now - self.node_lost_t <= seconds
 
     def count(self, jobs: list[str], nodes: list[str], now: float, *, drain: bool = False) -> None:
-        """Count the drastic actions of one incident, together once. `jobs`: those restarted."""
+        """Count the disruptive actions of one incident, together once. `jobs`: those restarted."""
         self.disruptive_times.append(now)
         if drain:
             self.drains.append(now)

@@ -1,7 +1,7 @@
-"""Turn a confirmed incident into ordered recovery actions; `policy` decides which are allowed.
+"""Turn a confirmed incident into recovery actions, in their order.
 
-How a job restarts is decided in `restart_plans`, and when it needs another order in
-`job_controller`.
+Which of them are allowed is decided in `action_limits`, how a job restarts in `restart_plans`, and
+when it needs another order in `job_controller`.
 """
 
 from collections.abc import Collection, Iterable, Mapping

@@ -1,4 +1,4 @@
-// Chinese translations. Keys are the English texts; a test checks that none is missing.
+// Chinese translations. Keys are the English texts, or the names of fault classes; a test checks that none is missing.
 export const zh = {
   "A row shows the slowest of {n} ranks.": "每行显示 {n} 个 rank 中最慢的一个。",
   "Needs you": "需要你处理",

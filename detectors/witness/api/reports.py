@@ -69,12 +69,12 @@ def add_routes(routes: HttpRoutes) -> None:
     async def goodputs(_request: web.Request) -> web.Response:
         return answer(routes.leader_history.own_goodputs())
 
-    async def own_spells(request: web.Request) -> web.Response:
+    async def own_intervals(request: web.Request) -> web.Response:
         intervals = await routes.history.intervals(number(request, "since", 0, 0, WALL_MAX))
         return await asyncio.to_thread(answer, intervals)
 
     routes.add("GET", GOODPUT_PATH, goodputs, Role.VIEWER)
-    routes.add("GET", INTERVALS_PATH, own_spells, Role.VIEWER)
+    routes.add("GET", INTERVALS_PATH, own_intervals, Role.VIEWER)
     routes.add("GET", "/v1/report", report, Role.VIEWER, teams=True)
     routes.add("GET", "/v1/report/node", node, Role.VIEWER)
 

@@ -70,7 +70,7 @@ class HistoryFiles:
                 path.unlink(missing_ok=True)
 
     def intervals(self, since: float) -> Iterator[UsageInterval]:
-        """Yield the spells that ended on the day of a time or later, in the order of writing."""
+        """Yield the intervals that ended on the day of a time or later, in the order of writing."""
         return self._rows("jobs", since, UsageInterval, b"")
 
     def coverage_spans(self, since: float) -> Iterator[CoverageSpan]:

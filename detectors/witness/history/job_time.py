@@ -57,7 +57,7 @@ class Account(msgspec.Struct, kw_only=True):
         is_restarted: a later attempt has begun since.
         is_released: the job holds no GPUs; `is_finished`: it has ended well.
         released_at: where its time ended when it was last released, until the next step.
-        spell: the newest, which may still grow.
+        spell: the newest interval, which may still grow.
         trained, counted: GPU-seconds of training, and of every use but `unknown`.
     """
 
@@ -99,7 +99,7 @@ class Account(msgspec.Struct, kw_only=True):
 
 
 class JobTime:
-    """The accounts of all jobs. `closed`: spells that are over, until the caller takes them."""
+    """The accounts of all jobs. `closed`: intervals that are over, until the caller takes them."""
 
     def __init__(self) -> None:
         self.accounts: dict[str, Account] = {}
@@ -178,7 +178,7 @@ class JobTime:
                 account.released_at += seconds
 
     def open_intervals(self) -> Iterable[UsageInterval]:
-        """Yield copies of the spells that may still grow."""
+        """Yield copies of the intervals that may still grow."""
         for account in self.accounts.values():
             for interval in (account.spell, account.gap()):
                 if interval is not None:

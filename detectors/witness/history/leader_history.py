@@ -105,7 +105,7 @@ class LeaderHistory:
         return states
 
     async def intervals(self, since: float) -> tuple[list[UsageInterval], list[str]]:
-        """Return the spells that end after a time, by their beginning, and notes on them."""
+        """Return the intervals that end after a time, by their beginning, and notes on them."""
         notes = []
         if (leader := await self._other_leader()) is not None:
             try:

@@ -86,7 +86,7 @@ class HistoryRecorder:
         return states
 
     async def intervals(self, since: float) -> list[UsageInterval]:
-        """Return the spells that end after a time, by their beginning."""
+        """Return the intervals that end after a time, by their beginning."""
         self.advance()
         unwritten = [*self.time.closed, *self.time.open_intervals()]
         written = self.files.intervals(since) if self.files else ()

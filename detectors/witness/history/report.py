@@ -159,7 +159,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Period(msgspec.Struct, frozen=True, kw_only=True):
-    """What a report is made from, besides spells and entries.
+    """What a report is made from, besides intervals and entries.
 
     Attributes:
         records: incidents that were open at some time in the period, or that hold a node now.
@@ -186,7 +186,7 @@ class Period(msgspec.Struct, frozen=True, kw_only=True):
 def site_report(
     period: Period, intervals: Sequence[UsageInterval], team_of: Callable[[str], str | None]
 ) -> SiteReport:
-    """Return the report of a period. `spells`: by their beginning."""
+    """Return the report of a period. `intervals`: by their beginning."""
     intervals = [
         interval
         for interval in intervals
@@ -302,10 +302,10 @@ class _Chart:
 def _with_faults(
     intervals: Sequence[UsageInterval], records: Iterable[IncidentRecord]
 ) -> Iterable[tuple[UsageInterval, str | None]]:
-    """Yield each spell with the fault that stopped its job.
+    """Yield each interval with the fault that stopped its job.
 
-    That is the first whose restart was ordered during the spell, or else the first serious one that
-    was opened in it. Repeated steps have the fault of the stop before them.
+    That is the first whose restart was ordered during the interval, or else the first serious one
+    that was opened in it. Repeated steps have the fault of the stop before them.
     """
     ordered: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
     opened: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
@@ -328,7 +328,7 @@ def _with_faults(
 
 
 def _first_in(times: list[tuple[float, str]], interval: UsageInterval) -> str | None:
-    """Return the first fault during a spell, or else the last just before it."""
+    """Return the first fault during an interval, or else the last just before it."""
     at = bisect_left(times, (interval.begin,))
     if at < len(times) and times[at][0] <= interval.end:
         return times[at][1]

@@ -3,6 +3,9 @@
 A loader's position holds nothing about the loop around it. A restarted script may come to the
 loader in the saved epoch, in the next one (it divides the step by the loader's length), or in the
 first one again. The sampler's epoch shows which.
+
+`Passes` serves a script's own loop: it handles peeks and batches that were fetched ahead, and
+reports when a resume is not exact. `OrderOnly` keeps only the sample order, for a framework's loop.
 """
 
 import threading

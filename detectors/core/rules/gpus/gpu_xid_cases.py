@@ -44,7 +44,7 @@ LOST_GPU_SECONDS: Final = 60.0
 SLACK_SECONDS: Final = 2.0
 #: Processes of a job end within this time of the fault; time-outs of a minute are usual.
 TEARDOWN_SECONDS: Final = 300.0
-#: One remapped row is normal; so many in one spell show memory that is failing.
+#: One remapped row is normal; this many in one burst show memory that is failing.
 ROWS_MANY: Final = 3
 #: Pairs of code and device kept of one case; a machine of 16 GPUs and 6 switches stays below.
 LINES_MAX: Final = 128
