@@ -7,11 +7,12 @@ import pytest
 
 from detectors.core.council import Council
 from detectors.core.job_controller import REPEAT_SECONDS
-from detectors.core.job_states import CAUSE_SECONDS
+from detectors.core.job_states import CAUSE_SECONDS, SLOW_START_SECONDS
 from detectors.core.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import FaultRule, Policy, ScopeRule
-from outrider.incidents import Lifecycle, OperatorEvent, OutageChange
+from outrider.incidents import Lifecycle, OperatorEvent, OutageChange, Vote
+from outrider.signals import Signal
 
 
 def running(spares=2, **policy):
@@ -113,6 +114,7 @@ def test_a_node_that_keeps_its_failure_is_left_and_named_but_not_drained():
     cluster.run(90)
     (named,) = cluster.council.open.values()
     assert (named.fault, named.nodes) == ("node.repeated_failures", ["n2"])
+    assert cluster.now - 90 < named.confirmed_t <= cluster.now
     assert not [action for action in cluster.actions() if action.action in ("drain", "quarantine")]
 
 
@@ -445,7 +447,7 @@ def test_a_fault_restarts_an_attempt_whose_description_does_not_come_in_time():
     cluster.signal("xid", node="n2", gpu=0, value=79)
     cluster.run(CAUSE_SECONDS - 1)
     assert restarts(cluster) == []
-    cluster.run(3)
+    cluster.run(1)
     assert moves(cluster) == {"n2": "n5"}
 
 
@@ -611,9 +613,7 @@ def test_the_next_leader_does_not_try_again_to_leave_a_suspect_for_which_no_node
         cluster.result(restarts(cluster)[-1], "failed", reason_code="no_spare")
         cluster.run(2)
     assert (len(restarts(cluster)), moves(cluster)) == (3, {})
-    state = msgspec.json.decode(msgspec.json.encode(cluster.council.snapshot()))
-    cluster.council = Council(cluster.fleet, cluster.policy, WITNESSES)
-    cluster.council.restore(state)
+    next_leader(cluster)
     describe(cluster, slots=[[f"n{number}", 0] for number in range(1, 5)])
     scheduler_says(cluster, idle=("n9",))
     assert len(restarts(cluster)) == 3
@@ -710,3 +710,277 @@ def test_a_failed_attempt_is_not_given_up_while_its_nodes_are_waited_for():
         "recovering",
         10 + CAUSE_SECONDS,
     )
+
+
+def next_turn(cluster):
+    """Return the decisions of one turn of the controller, with no new report before it."""
+    return cluster.council.jobs.advance(cluster.now)
+
+
+def outage_changes(decisions):
+    return [decision for decision in decisions if isinstance(decision, OutageChange)]
+
+
+def next_leader(cluster):
+    state = msgspec.json.decode(msgspec.json.encode(cluster.council.snapshot()))
+    cluster.council = Council(cluster.fleet, cluster.policy, WITNESSES)
+    cluster.council.restore(state)
+
+
+def exit_votes(cluster):
+    """Return the witnesses' votes on a failed rank, which have not reached the council yet."""
+    signal = Signal(
+        t=cluster.now, kind="process_exit", job="j1", rank=1, value=-9, data=cluster.start()
+    )
+    return [
+        vote
+        for engine in cluster.engines.values()
+        for vote in engine.observe(signal, cluster.now)
+        if isinstance(vote, Vote)
+    ]
+
+
+def failing_at_its_start(**policy):
+    """Return a cluster whose job has failed, and whose second attempt has made no step yet."""
+    cluster = running(**policy)
+    cluster.kill(0)
+    cluster.run(2)
+    start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
+    cluster.signal("phase", job="j1", value="init", data=cluster.start())
+    return cluster
+
+
+def test_a_failure_of_an_attempt_that_the_leader_has_not_seen_is_not_counted_against_the_last():
+    cluster = running()
+    cluster.attempt += 1
+    data = cluster.start() | {"slots": [[f"n{number}", 0] for number in range(1, 5)]}
+    description = Signal(t=cluster.now, kind="job", job="j1", value=cluster.attempt, data=data)
+    for engine in cluster.engines.values():
+        engine.observe(description, cluster.now)
+    cluster.out += cluster.council.observe_votes(exit_votes(cluster), cluster.now)
+    assert cluster.confirmed() == ["job.rank_exit"]
+    assert "j1" not in cluster.council.recovery.planner.records
+
+
+def test_a_failure_of_a_job_that_the_leader_does_not_know_is_confirmed_and_restarts_nothing():
+    cluster = running()
+    votes = exit_votes(cluster)
+    fleet = msgspec.structs.replace(cluster.fleet, jobs=())
+    cluster.out += Council(fleet, cluster.policy, WITNESSES).observe_votes(votes, cluster.now)
+    assert (cluster.confirmed(), restarts(cluster)) == (["job.rank_exit"], [])
+
+
+def test_a_hang_before_the_first_step_belongs_to_the_incident_of_the_attempt_before():
+    cluster = failing_at_its_start(init_seconds=20.0)
+    cluster.run(30)
+    first, hang = cluster.council.open.values()
+    assert (hang.fault, hang.details.outage) == ("job.hang", first.id)
+
+
+def test_an_operators_restart_is_not_part_of_the_outage_of_the_attempt_before():
+    cluster = failing_at_its_start()
+    cluster.command("restart", "j1")
+    _, command = cluster.council.open.values()
+    assert (command.fault, command.details.outage) == ("job.planned_stop", None)
+
+
+@pytest.mark.parametrize(("mode", "is_attributed"), [("act", True), ("advise", False)])
+def test_a_later_failure_keeps_its_own_page_only_if_it_needs_an_approval(mode, is_attributed):
+    cluster = failing_at_its_start(
+        faults={"job.oom": FaultRule(mode=mode)},
+        groups={"lab": ScopeRule(nodes=("lab-*",), mode="observe")},
+    )
+    cluster.kill(1, reason="oom")
+    cluster.run(2)
+    first, later = cluster.council.open.values()
+    assert (later.fault, later.details.outage) == ("job.oom", first.id if is_attributed else None)
+
+
+def test_a_repeated_order_belongs_to_the_incident_of_the_last_order():
+    cluster = running(spares=3)
+    lose_gpu(cluster)
+    cluster.signal("xid", node="n3", gpu=0, value=79)
+    scheduler_says(cluster, drained={"n6": "firmware"})
+    first, second = cluster.council.open
+    assert [action.incident for action in restarts(cluster)] == [first, second, second]
+    assert moves(cluster) == {"n2": "n5", "n3": "n7"}
+
+
+def test_a_fault_of_the_spare_amends_the_order_at_once_while_the_job_still_trains():
+    cluster = running(faults={"gpu.fallen_off_bus": FaultRule(response="restart")})
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.signal("xid", node="n5", gpu=0, value=79)
+    assert [action.incident for action in restarts(cluster)] == list(cluster.council.open)
+    assert moves(cluster) == {"n2": "n6"}
+
+
+def test_a_silent_rack_asks_for_no_restart_before_its_nodes_count_as_lost_whatever_the_policy():
+    fleet = small_fleet(nodes=60, spares=4, rack=lambda index: f"r{index // 4}")
+    faults = {"domain.lost": FaultRule(response="restart")}
+    cluster = Cluster(fleet, Policy(mode="act", faults=faults))
+    cluster.run(10)
+    for node in ("n1", "n2", "n3", "n4"):
+        cluster.silence(node)
+        cluster.answers[node] = "none"
+    cluster.stepping = False
+    cluster.run(20)
+    assert set(cluster.confirmed()) == {"domain.lost"}
+    assert [action.action for action in cluster.actions()] == ["page", "snapshot"]
+
+
+def test_the_slowest_start_is_stored_for_the_next_leader_though_nothing_else_has_changed():
+    cluster = running()
+    start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
+    cluster.signal("phase", job="j1", value="init", data=cluster.start())
+    scheduler_says(cluster, "pending")
+    queued = condition(cluster)
+    cluster.council.saved()
+    cluster.stepping = True
+    cluster.run(3)
+    assert condition(cluster) == queued and cluster.council.unsaved
+    next_leader(cluster)
+    assert cluster.council.jobs.starts.longest_seconds == {"j1": pytest.approx(8, abs=1)}
+
+
+def test_an_unsaved_change_is_still_stored_after_a_turn_and_after_the_end_of_another_job():
+    cluster = running()
+    stop_all_ranks(cluster)
+    cluster.council.store.unsaved = True
+    next_turn(cluster)
+    assert cluster.council.unsaved
+    cluster.council.jobs.job_over("j2", cluster.now)
+    assert cluster.council.unsaved
+
+
+@pytest.mark.parametrize(
+    ("phase", "is_stalled"), [("compile", True), ("train", True), ("checkpoint", False)]
+)
+def test_earlier_starts_are_the_measure_only_while_a_job_starts_or_trains(phase, is_stalled):
+    cluster = running()
+    cluster.council.jobs.starts.longest_seconds["j1"] = 5.0
+    start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
+    cluster.signal("phase", job="j1", value=phase, data=cluster.start())
+    cluster.run(SLOW_START_SECONDS + 5)
+    assert (condition(cluster).state is Lifecycle.STALLED) is is_stalled
+
+
+def test_the_end_of_an_outage_is_reported_in_the_turn_that_restarts_the_next_attempt():
+    cluster = running()
+    storage(cluster, ok=False)
+    lose_gpu(cluster)
+    cluster.attempt += 1
+    describe(cluster, slots=[[f"n{number}", 0] for number in range(1, 5)])
+    for node in ("n1", "n2", "n3", "n4"):
+        cluster.signal("storage", node=node, mount="/shared", data={"ok": True, "seconds": 0.1})
+    assert restarts(cluster) == []
+    decisions = next_turn(cluster)
+    cluster.out += decisions
+    assert [change.standstill for change in outage_changes(decisions)] == [None]
+    assert [action.target.attempt for action in restarts(cluster)] == [2]
+
+
+def test_the_end_of_every_outage_is_reported_when_a_job_gets_the_gpus_of_several_dead_jobs():
+    cluster = running()
+    describe(cluster, "j2", slots=[["n6", 0]])
+    cluster.command("pause")
+    cluster.signal("process_exit", job="j2", rank=0, value=1, data=cluster.start())
+    stop_all_ranks(cluster, 1)
+    cluster.out.clear()
+    describe(cluster, "j3", slots=[["n1", 0], ["n6", 0]])
+    ended = [(change.job, change.standstill, change.t) for change in outage_changes(cluster.out)]
+    assert ended == [("j1", None, cluster.now), ("j2", None, cluster.now)]
+
+
+@pytest.mark.parametrize(
+    ("end", "word"), [("displaced", "j2"), ("given up", "no budget"), ("over", "over")]
+)
+def test_an_outage_without_a_cause_is_resolved_with_the_reason_and_time_of_its_end(end, word):
+    cluster = running(faults={"job.rank_exit": FaultRule(response="page")})
+    stop_all_ranks(cluster, 1)
+    (cause,) = cluster.council.open
+    cluster.command("false_alarm", cause)
+    cluster.out.clear()
+    cluster.run(15)
+    assert cluster.confirmed() == ["job.standing"]
+    assert 10 < outage_changes(cluster.out)[-1].t <= cluster.now
+    if end == "displaced":
+        describe(cluster, "j2", slots=[["n1", 0]])
+    elif end == "given up":
+        cluster.out += cluster.council.jobs.give_up("j1", "no budget", cluster.now)
+    else:
+        describe(cluster, over=True)
+    (resolved,) = cluster.changes("resolved")
+    assert word in resolved.explanation and resolved.t == cluster.now
+
+
+def test_a_dead_job_for_which_no_restart_was_decided_keeps_its_nodes():
+    cluster = running(faults={"job.rank_exit": FaultRule(response="page")})
+    stop_all_ranks(cluster, 1)
+    assert condition(cluster).reason_code == "not_ordered" and not job_state(cluster).is_inactive
+
+
+def test_a_new_leader_forgets_a_job_that_is_over_before_its_first_turn():
+    cluster = running()
+    stop_all_ranks(cluster)
+    next_leader(cluster)
+    describe(cluster, over=True)
+    assert condition(cluster) is None
+
+
+def test_each_attempt_is_starting_since_its_own_beginning():
+    cluster = running()
+    cluster.stepping = False
+    for _ in range(2):
+        began_t = cluster.now
+        cluster.attempt += 1
+        cluster.signal("phase", job="j1", value="init", data=cluster.start())
+        cluster.run(2)
+        assert (condition(cluster).state, condition(cluster).since) == (Lifecycle.STARTING, began_t)
+
+
+def test_the_time_of_a_state_without_a_stop_moves_only_with_a_new_attempt():
+    cluster = running()
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.run(2)
+    saving = condition(cluster)
+    cluster.run(3)
+    assert saving.state is Lifecycle.SAVING and condition(cluster) == saving
+    began_t = cluster.now
+    start_on(cluster, "n1", "n2", "n3", "n4")
+    assert condition(cluster).attempt == 2 and began_t <= condition(cluster).since < cluster.now
+
+
+def test_the_time_of_a_stop_keeps_its_fraction_of_a_second():
+    cluster = running()
+    cluster.run(0.35)
+    stop_all_ranks(cluster)
+    assert condition(cluster).since == pytest.approx(10.35)
+
+
+def test_a_job_no_longer_saves_once_its_restart_is_done_though_the_snapshot_is_unanswered():
+    cluster = running()
+    lose_gpu(cluster)
+    cluster.result(restarts(cluster)[-1], "done")
+    cluster.run(2)
+    assert condition(cluster).state is Lifecycle.RECOVERING
+
+
+def test_a_job_whose_state_is_corrupted_recovers_without_saving():
+    cluster = running(faults={"job.loss_nan": FaultRule(response="restart")})
+    for step, loss in enumerate([2.5, 2.4, 2.5, 2.4, 2.5, float("nan")], start=100):
+        cluster.signal("step", job="j1", rank=0, value=step, data=cluster.start() | {"loss": loss})
+    cluster.run(2)
+    assert [action.action for action in cluster.actions()] == ["restart"]
+    assert condition(cluster).state is Lifecycle.RECOVERING
+
+
+def test_an_operator_is_not_advised_to_order_a_restart_that_would_only_be_observed():
+    cluster = running(
+        faults={
+            "job.rank_exit": FaultRule(response="page"),
+            "job.planned_stop": FaultRule(mode="observe"),
+        }
+    )
+    cluster.kill(1)
+    cluster.run(3)
+    assert "with its scheduler" in condition(cluster).advice
