@@ -111,7 +111,9 @@ class JobController:
             is_wanted = facts.is_down or facts.restart is not None or facts.keeps_launchers
             state.is_inactive = facts.is_given_up or not is_wanted
         shown = condition if condition.reason_code else None
-        if shown is None and facts.wanted is None and self._touched is not None:
+        # An incident may still ask for a restart when the wait for the description ends.
+        is_settled = facts.wanted is None and facts.now >= facts.lacks_nodes_until
+        if shown is None and is_settled and self._touched is not None:
             self._touched.discard(state.name)
         if shown == self.conditions.get(state.name):
             return

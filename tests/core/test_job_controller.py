@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from detectors.core.council import Council
-from detectors.core.job_controller import REPEAT_SECONDS
 from detectors.core.job_states import CAUSE_SECONDS, SLOW_START_SECONDS
 from detectors.core.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
@@ -383,7 +382,7 @@ def test_a_failed_order_is_repeated_only_for_a_new_offer_and_not_at_once(
 ):
     cluster = without_a_node(error, idle=("n8",))
     scheduler_says(cluster, state, idle=idle)
-    cluster.run(REPEAT_SECONDS - 4)
+    cluster.run(26)
     assert len(restarts(cluster)) == 1
     cluster.run(4)
     assert len(restarts(cluster)) == 1 + is_repeated
@@ -393,7 +392,7 @@ def test_a_node_that_was_taken_and_is_idle_again_is_a_new_offer():
     cluster = without_a_node(idle=("n8",))
     scheduler_says(cluster, "running")
     scheduler_says(cluster, "running", idle=("n8",))
-    cluster.run(REPEAT_SECONDS)
+    cluster.run(30)
     assert len(restarts(cluster)) == 2
 
 
@@ -439,9 +438,10 @@ def test_an_attempt_whose_nodes_are_not_known_yet_is_not_restarted_for_the_old_f
     assert len(restarts(cluster)) == 1
 
 
-def test_a_fault_restarts_an_attempt_whose_description_does_not_come_in_time():
+@pytest.mark.parametrize("steps", [False, True])
+def test_a_fault_restarts_an_attempt_whose_description_does_not_come_in_time(steps):
     cluster = running()
-    cluster.stepping = False
+    cluster.stepping = steps
     cluster.attempt += 1
     cluster.signal("phase", job="j1", value="init", data=cluster.start())
     cluster.signal("xid", node="n2", gpu=0, value=79)
