@@ -62,6 +62,7 @@ AREAS = {
         ("sdk/test_restore.py", "sdk/test_state_finder.py", "sdk/test_agreement.py"),
     ),
     "states": Area(("detectors.core.job_states",), ("core/test_job_states.py",)),
+    "recovery": Area(("detectors.core.recovery",), ("core/test_recovery.py",)),
     "plans": Area(("detectors.core.restart_plans",), ("core/test_restart_plans.py",)),
     "controller": Area(("detectors.core.job_controller",), ("core/test_job_controller.py",)),
 }
