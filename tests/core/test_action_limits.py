@@ -8,8 +8,6 @@ from support.votes import make_vote
 
 from detectors.core import action_limits
 from detectors.core.action_limits import (
-    DAY,
-    HOUR,
     ActionLimiter,
     Approvals,
     DomainLimits,
@@ -21,6 +19,8 @@ from outrider.fleet import Fleet, Node
 from outrider.incidents import open_incident
 
 NOW = 10_000.0
+HOUR = 3600.0
+DAY = 86_400.0
 ACTIONS = {"page", "snapshot", "quarantine", "drain", "restart", "repair"}
 HARMLESS = {"page", "snapshot"}
 FLEET = Fleet(

@@ -5,10 +5,6 @@ from dataclasses import replace
 import pytest
 
 from detectors.core.job_states import (
-    CAUSE_SECONDS,
-    PARTIAL_SECONDS,
-    SLOW_START_SECONDS,
-    TEARDOWN_SECONDS,
     ControllerStep,
     JobFacts,
     WantedRestart,
@@ -26,6 +22,11 @@ EFFECT_DUE = 1180.0
 PHASE_END = 1600.0
 WAIT_END = 2000.0
 QUEUE_END = 3000.0
+# Not imported: a test must fail when one of these limits changes.
+CAUSE_SECONDS = 10.0
+TEARDOWN_SECONDS = 15.0
+SLOW_START_SECONDS = 180.0
+PARTIAL_SECONDS = 300.0
 POLICY = Policy(wait_seconds=1000.0, queue_seconds=2000.0, hang_seconds_min=30.0, hang_steps=4.0)
 BASE = JobFacts(
     job="j1", launch="7", attempt=2, now=NOW, since=SINCE, policy=POLICY, phase_seconds=600.0

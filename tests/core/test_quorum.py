@@ -9,10 +9,6 @@ from support.votes import make_vote
 
 from detectors.core import quorum as quorum_module
 from detectors.core.quorum import (
-    VETO_SECONDS,
-    VIEW_FRESH_SECONDS,
-    WITNESS_SECONDS,
-    WITNESS_SIDE_SECONDS,
     Ballot,
     Quorum,
     Unconfirmed,
@@ -85,7 +81,7 @@ def reference(
             arrived, quiet = views[w]
             if arrived > ballot.opened and "n1" not in quiet:
                 vetoed = True
-            elif now - arrived <= VIEW_FRESH_SECONDS and now < ballot.opened + VETO_SECONDS:
+            elif now - arrived <= 5.0 and now < ballot.opened + 1.5:
                 waiting = True
     sure = [v for v in faulty if v.details.sure and (v.decisive or len(v.layers) >= 2)]
     if vetoed or waiting or len(sure) < majority:
@@ -280,7 +276,7 @@ def test_a_majority_agrees_only_if_it_names_the_same_culprit_and_subject(change,
 def test_the_wait_for_a_veto_ends_at_the_time_that_the_tally_gives():
     views = [view("w3", ["n1"])]
     waiting = tally_of(SILENT, SILENT, views=views)
-    assert (waiting.wait_until, waiting.newest) == (100.0 + VETO_SECONDS, SILENT)
+    assert (waiting.wait_until, waiting.newest) == (101.5, SILENT)
     assert waiting.outcome is VoteOutcome.SUSPECTED
     assert waiting.votes == {"w1": "faulty", "w2": "faulty"}
     ended = tally_of(SILENT, SILENT, views=views, now=waiting.wait_until)
@@ -360,15 +356,15 @@ def witness_faults(quorum, now, known=100, **late_counts):
 def test_a_witness_is_up_while_its_view_is_fresh():
     quorum = Quorum(NAMES[:3])
     quorum.add_view(view("w1", []), 100.0)
-    assert quorum.is_up("w1", 100.0 + VIEW_FRESH_SECONDS)
-    assert not quorum.is_up("w1", 100.5 + VIEW_FRESH_SECONDS)
+    assert quorum.is_up("w1", 105.0)
+    assert not quorum.is_up("w1", 105.5)
 
 
 def test_a_witness_is_lost_only_after_its_time_limit():
     quorum = Quorum(NAMES[:3])
     witness_faults(quorum, 100.0, w3=0)
-    assert witness_faults(quorum, 100.0 + WITNESS_SECONDS, w1=0, w2=0)["w3"] is None
-    assert witness_faults(quorum, 100.5 + WITNESS_SECONDS)["w3"] == "monitor.witness_lost"
+    assert witness_faults(quorum, 115.0, w1=0, w2=0)["w3"] is None
+    assert witness_faults(quorum, 115.5)["w3"] == "monitor.witness_lost"
 
 
 def test_without_a_majority_of_fresh_views_a_missing_witness_is_not_judged():
@@ -383,8 +379,8 @@ def test_a_new_leader_notices_the_loss_of_a_witness_that_it_has_never_heard():
     quorum.expect({"w1", "w3"}, 100.0)
     assert quorum.is_up("w1", 100.0) and not quorum.is_up("w3", 100.0)
     assert not quorum.receives_heartbeats("w3", "n1", 0.0)
-    assert witness_faults(quorum, 105.0, w1=0, w2=0)["w3"] is None
-    assert witness_faults(quorum, 115.0, w1=0, w2=0)["w3"] == "monitor.witness_lost"
+    assert witness_faults(quorum, 109.0, w1=0, w2=0)["w3"] is None
+    assert witness_faults(quorum, 109.5, w1=0, w2=0)["w3"] == "monitor.witness_lost"
 
 
 @pytest.mark.parametrize(
@@ -402,9 +398,9 @@ def test_a_witness_is_blind_if_it_alone_keeps_finding_many_nodes_late(
 ):
     quorum = Quorum(NAMES[:3])
     counts = {"w1": late, "w2": late_of_other, "w3": 0}
-    for now in (100.0, 99.5 + WITNESS_SIDE_SECONDS):
+    for now in (100.0, 104.5):
         assert not any(witness_faults(quorum, now, known, **counts).values())
-    found = witness_faults(quorum, 100.0 + WITNESS_SIDE_SECONDS, known, **counts)
+    found = witness_faults(quorum, 105.0, known, **counts)
     assert found == {"w1": fault, "w2": None, "w3": None}
 
 

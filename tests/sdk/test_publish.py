@@ -41,6 +41,15 @@ def test_a_shard_is_written_whole_and_reports_progress_after_each_piece(tmp_path
     assert reports == [False] * 4
 
 
+@pytest.mark.parametrize(("size_bytes", "pieces"), [(4 << 20, 1), ((4 << 20) + 1, 2)])
+def test_a_writer_reports_progress_every_four_mebibytes_and_at_the_end(
+    tmp_path, size_bytes, pieces
+):
+    reports = []
+    write_shard(spec(tmp_path), entry(0), memoryview(bytes(size_bytes)), lambda: reports.append(1))
+    assert len(reports) == pieces + 1
+
+
 def test_the_first_write_makes_the_folder_of_the_job(tmp_path):
     to = spec(tmp_path, step=20)
     write(replace(to, job="saved"), 0)
@@ -102,6 +111,37 @@ def test_the_size_of_a_shard_is_seen_while_it_is_written(tmp_path):
 
     write_shard(to, entry(0), memoryview(BODY), note_sizes)
     assert sizes == [[len(BODY)], []]
+
+
+def test_only_the_first_eight_unfinished_shards_of_a_step_are_measured(tmp_path):
+    to = spec(tmp_path)
+    folder = to.folder / step_name(20)
+    folder.mkdir()
+    names = [f".{shard_name(slot, 7)}.partial" for slot in range(9)]
+    for name in names:
+        (folder / name).write_bytes(BODY)
+    assert list(unfinished_shards(to)) == names[:8]
+
+
+@pytest.mark.parametrize("steps", [(20, 19, 18), (20, 18), (20, 19, 13)], ids=str)
+def test_ranks_two_steps_apart_are_refused_whatever_folders_lie_between(tmp_path, steps):
+    for step in range(min(steps), 21):
+        write(spec(tmp_path, 6), 0, step=step)
+    to = spec(tmp_path, expected=range(len(steps)))
+    for slot, step in enumerate(steps):
+        write(to, slot, step=step)
+    with pytest.raises(SnapshotError, match="apart"):
+        try_complete(to, timed_out=True)
+    assert not list(tmp_path.glob(f"j/*/{MANIFEST}"))
+
+
+def test_a_snapshot_is_committed_below_seven_later_steps_of_an_earlier_attempt(tmp_path):
+    for step in range(21, 28):
+        write(spec(tmp_path, 6), 0, step=step)
+    to = spec(tmp_path, expected=[0])
+    write(to, 0)
+    assert has_written(to, 0, 20)
+    assert try_complete(to, timed_out=False).parent.name == "step-00000020"
 
 
 def test_nothing_is_committed_from_no_shards_or_from_those_of_another_fence(tmp_path):
