@@ -48,13 +48,16 @@ RESTART = ["snapshot", "quarantine", "restart"]
 class Site:
     """The job j1 in its second attempt on n1 (two ranks), n2 and n3, and j2 on n1 and n4."""
 
-    def __init__(self, spares=("s1", "s2"), own_spares=(), launcher=False, fence=10, **policy):
+    def __init__(
+        self, spares=("s1", "s2"), own_spares=(), launcher=False, fence=10, more_jobs=(), **policy
+    ):
         slots = (("n1", 0), ("n1", 1), ("n2", 0), ("n3", 0))
         self.fleet = Fleet(
             nodes=tuple(Node(node=name, rack=f"rack-{name}") for name in NODES),
             jobs=(
                 Job(job="j1", slots=slots, attempt=2, spares=own_spares, launcher=launcher),
                 Job(job="j2", slots=(("n1", 2), ("n4", 0)), attempt=2),
+                *more_jobs,
             ),
             spares=spares,
         )
@@ -350,6 +353,8 @@ def test_decision_ids_are_the_same_at_every_leader_and_differ_for_every_decision
 
     assert ids() == ids()
     assert len({*ids(), *ids(fence=11), *ids(tag="later")}) == 9
+    orders = [Site().act(on_nodes("node.lost", kind, ["idle"]))[0] for kind in ("drain", "restart")]
+    assert orders[0].decision_id != orders[1].decision_id
 
 
 @pytest.mark.parametrize(
@@ -503,8 +508,8 @@ def test_the_limit_of_a_job_refuses_its_next_restart_but_not_an_operators():
     site.act(incident())
     site.job.begin(3, NOW)
     assert site.why_refused(incident()).startswith("limit")
-    assert site.why_refused(incident(), NOW + 3600) is None
     assert site.why_refused(command()) is None
+    assert site.why_refused(incident(), NOW + 3600) is None
 
 
 def test_a_refused_restart_is_not_counted_although_its_quarantine_was_ordered():
@@ -581,8 +586,26 @@ def test_jobs_that_shared_a_node_share_a_spare_of_the_site_but_not_of_an_allocat
 
 
 def test_jobs_of_one_incident_get_different_spares_for_different_nodes():
-    actions = Site().act(lost("n2", "n4"))
-    assert [*map(moves, actions[-2:])] == [{"n2": "s1"}, {"n4": "s2"}]
+    site = Site(more_jobs=[Job(job="j3", slots=(("idle", 0),), attempt=2)])
+    cause = incident("node.lost", nodes=["n2", "n4", "idle"], jobs=["j1", "j2", "j3"])
+    assert [*map(moves, site.act(cause)[-3:])] == [{"n2": "s1"}, {"n4": "s2"}, {"idle": None}]
+
+
+def test_a_restart_leaves_a_node_that_has_lately_failed_first_twice():
+    site = Site()
+    failures = [NodeFailure("n3", NOW, 10.0)] * 2
+    site.recovery.planner.records["j1"] = FailureRecord(failures=failures)
+    assert moves(site.act(incident())[-1]) == {"n3": "s1"}
+
+
+@pytest.mark.parametrize(("own_spares", "kept"), [((), "s2"), (("own",), "s1")])
+def test_an_amended_restart_frees_only_the_spare_of_the_node_that_is_back(own_spares, kept):
+    site = Site(own_spares=own_spares)
+    cause = lost("n2", "n3")
+    site.act(cause)
+    site.release("n2")
+    assert moves(site.act(cause)[-1]) == {"n3": kept}
+    assert list(site.recovery.spares.claimed) == [kept]
 
 
 def test_a_spare_is_free_again_once_no_order_moves_a_slot_to_it():
@@ -650,7 +673,9 @@ def test_a_working_node_with_a_job_is_not_drained_while_no_spare_is_free(options
     site = Site(**{"spares": ("s1",)} | options)
     site.act(lost("n2"))
     cause = hot(node)
+    cause.held_back = not is_refused
     [drain] = site.act(cause)
+    assert cause.held_back == is_refused
     assert refusals([drain]) == ["limit" if is_refused else None]
     assert cause.details.short_of_spares == drain.refused
     assert not is_refused or node in drain.refused
