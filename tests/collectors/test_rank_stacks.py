@@ -14,12 +14,12 @@ from testbed.fake_witness import AgentClient
 
 RANK = """
 import ctypes, os, sys, threading, time
-from outrider.protocol.device_position import DevicePlace
+from outrider.protocol.device_position import DevicePosition
 from outrider.sdk.side_thread import AgentConnection
 from outrider.sdk.watch import stack_reporter
 
 rank = int(sys.argv[2])
-stack_reporter.device_place = lambda: DevicePlace(7, 4, 30, 3 - rank, rank == 0, True)
+stack_reporter.device_position = lambda: DevicePosition(7, 4, 30, 3 - rank, rank == 0, True)
 hello = {"hello": "rank", "job": "j1", "slot": rank, "rank": rank, "world": 4, "copy_bytes": 0}
 agent = AgentConnection(
     sys.argv[1], hello=lambda: hello, reconnect_seconds=0.05, on_files=lambda files: None
@@ -42,7 +42,7 @@ def waits():
 
 
 @pytest.mark.real
-def test_a_node_sends_each_place_once(make_site: Callable[..., Site], tmp_path) -> None:
+def test_a_node_sends_each_stack_once(make_site: Callable[..., Site], tmp_path) -> None:
     site = make_site()
     site.start()
     (script := tmp_path / "rank.py").write_text(RANK)
