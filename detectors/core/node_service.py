@@ -100,6 +100,10 @@ class NodeService:
         tables = (self.quarantined, self.drained, self.schedulers.drained)
         return set().union(*(table.keys() & nodes for table in tables))
 
+    def was_removed_by(self, node: str, incident: str) -> bool:
+        """Return whether this incident has quarantined or drained a node that is still out."""
+        return incident in (self.quarantined.get(node), self.drained.get(node))
+
     def unfit(self, spares: Iterable[str], now: float) -> set[str]:
         """Return those of the spares that are out of service, or have failed a check."""
         names = set(spares)

@@ -212,8 +212,9 @@ def plan_actions(
             if len(restarted) < len(jobs) or not (plan or restarts):
                 plan.append(_page(incident))
         case "drain":
-            plan += [_on_node("drain", node, cluster) for node in incident.nodes]
-            if not plan:
+            faulty = not_released(incident, incident.nodes)
+            plan += [_on_node("drain", node, cluster) for node in faulty]
+            if not incident.nodes:
                 plan.append(_page(incident))
         case "page":
             plan.append(_page(incident))
@@ -535,7 +536,7 @@ class Recovery:
         if item.action not in ("quarantine", "drain"):
             return incident.explanation
         node = item.nodes[0]
-        is_new = self.quarantined.get(node) != incident.id
+        is_new = not self.nodes.was_removed_by(node, incident.id)
         times = self.safety.offenders.count(node, now) + is_new
         if times <= 1:
             return incident.explanation
@@ -581,7 +582,7 @@ class Recovery:
             self._claim_spares(incident, target)
         elif action.node and action.action in ("quarantine", "drain"):
             # An amended recovery orders it again; that counts once.
-            if self.quarantined.get(action.node) != incident.id:
+            if not self.nodes.was_removed_by(action.node, incident.id):
                 self.safety.offenders.add(action.node, now)
             out = self.quarantined if action.action == "quarantine" else self.nodes.drained
             out[action.node] = incident.id

@@ -290,3 +290,25 @@ def test_a_released_node_that_fails_again_is_quarantined_while_its_first_inciden
     assert (first.node, second.node) == ("n0", "n0") and first.incident != second.incident
     assert first.incident in driver.council.open
     assert restarted(driver).count("A") == 2
+
+
+def with_a_drain_that_waits_for_approval() -> CouncilDriver:
+    """Return one incident that has drained n1; the job on its other node n2 is in mode advise."""
+    driver = shared(jobs={"B": ScopeRule(mode="advise")})
+    driver.vote_faulty("n1", fault="gpu.thermal", response="drain", nodes=["n1", "n2"])
+    assert [action.node for action in driver.executed("drain")] == ["n1"]
+    return driver
+
+
+def test_an_approval_does_not_drain_a_node_that_was_released_meanwhile() -> None:
+    driver = with_a_drain_that_waits_for_approval()
+    driver.command("release", "n1")
+    driver.command("approve", driver.incident("n1"))
+    assert list(driver.council.recovery.nodes.drained) == ["n2"]
+
+
+def test_a_drain_that_an_approval_repeats_counts_once_for_its_node() -> None:
+    driver = with_a_drain_that_waits_for_approval()
+    driver.command("approve", driver.incident("n1"))
+    offenders = driver.council.recovery.safety.offenders
+    assert [offenders.count(node, driver.now) for node in ("n1", "n2")] == [1, 1]
