@@ -106,6 +106,8 @@ _HOSTS: Final = (
     *("host", "hostname", "host.name", "host_name", "host name", "_hostname", "node", "nodename"),
     *("node_name", "node name", "computer", "machine", "server", "主机", "主机名", "节点"),
 )
+#: dmesg and journalctl indent the further lines of a message by the width of their prefix.
+_CONTINUATION: Final = " " * 12
 #: Rows that may be above the header of a table: a title, a date, Excel's `sep=;`.
 TITLE_ROWS_MAX: Final = 6
 _INSIDE: Final = ("_source", "result", "jsonPayload", "attributes", "fields")
@@ -154,11 +156,15 @@ def _with_host(text: str, host: str, when: str | None) -> str | None:
     if not re.fullmatch(r"[\w.-]+", host):
         return None
     message = text.strip().removeprefix("kernel: ")
+    if (record := split_record(message)) and record.host is not None:
+        return message  # it is such a line already
     if since := re.match(r"\[ *\d+\.\d+\] ?", message):
         return f"{since[0].rstrip()} {host} kernel: {message[since.end() :]}"
-    if message[:1] == "[" and (record := split_record(message)) and record.host is None:
+    if message[:1] == "[" and record:
         return f"{host}: {message}"  # dmesg -T
     if begins_as_kernel_message(message):
+        if text.startswith(_CONTINUATION):
+            return text  # it has the time and host of the line above
         return f"{when.replace(' ', 'T', 1) if when else '[0.0]'} {host} kernel: {message}"
     return None
 

@@ -105,6 +105,14 @@ def test_each_form_of_a_kernel_log_gives_the_same_findings(form: str) -> None:
             assert answer(in_kernel_form(text, KERNEL_FORMS[form])) == answer(dmesg(name)), name
 
 
+@pytest.mark.parametrize("export", ["CSV", "Elasticsearch", "fluentd"])
+@pytest.mark.parametrize("name", ["a lost GPU reported in three lines", "a hot optical module"])
+def test_an_export_with_a_field_for_the_host_keeps_each_lines_own_prefix(export, name):
+    for form in KERNEL_FORMS.keys() - {"dmesg -t"}:
+        lines = in_kernel_form(LOGS[name], KERNEL_FORMS[form]).splitlines()
+        assert answer(AROUND_LINES[export](lines)) == answer(dmesg(name)), form
+
+
 @settings(deadline=None, max_examples=40)
 @given(
     st.sampled_from(sorted(LOGS)),
