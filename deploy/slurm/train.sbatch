@@ -6,6 +6,8 @@
 #SBATCH --ntasks-per-node=8
 #SBATCH --gpus-per-node=8 --exclusive --mem=0
 #SBATCH --requeue
+# By default a requeue empties the log, which shows why the job was requeued.
+#SBATCH --open-mode=append
 # Two jobs of one name would share their snapshots: the second one waits for the first.
 #SBATCH --dependency=singleton
 

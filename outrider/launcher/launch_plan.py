@@ -243,6 +243,7 @@ def spare_script(
     ]
     return (
         "#!/bin/sh\n"
+        "#SBATCH --open-mode=append\n"  # a requeue would empty the spare's log
         f"cd {shlex.quote(os.getcwd())} || exit\n"
         "unset SLURM_PROCID PET_NODE PET_NODE_RANK PET_LOCAL_ADDR\n"  # those of the node that asks
         f"export {shlex.join(variables)}\n"

@@ -1,5 +1,6 @@
 """The drill runs the batch script and the failure policy that users get."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,18 @@ DEPLOY = Path(__file__).parents[2] / "deploy"
 
 def test_the_batch_script_is_the_shipped_one():
     assert BATCH_SCRIPT.read_bytes() == (DEPLOY / "slurm" / "run.sbatch").read_bytes()
+
+
+def test_every_batch_script_that_may_be_requeued_appends_to_its_log():
+    files = [*DEPLOY.rglob("*.sbatch"), *(DEPLOY.parent / "docs").rglob("*.md")]
+    scripts = [
+        (file.name, script)
+        for file in files
+        for script in re.findall(r"(?m)(?:^ *#.*\n)+", file.read_text())
+        if re.search(r"(?m)^ *#SBATCH ", script)
+    ]
+    assert len(scripts) >= 5
+    assert [name for name, script in scripts if "--open-mode=append" not in script] == []
 
 
 def job_specs(tree):
