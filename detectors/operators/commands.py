@@ -11,7 +11,7 @@ import time
 from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -25,6 +25,9 @@ from outrider.cli.options import (
 from outrider.config.site import read_config
 from outrider.errors import OutriderError
 from outrider.shell_commands import outrider_command
+
+if TYPE_CHECKING:
+    from detectors.ledger.views import StatusView
 
 #: HTTP status: the command is valid but has no effect now.
 CONFLICT = 409
@@ -245,7 +248,7 @@ def journal(
     default=0,
     metavar="SECONDS",
     help="After starting the services: wait up to this many seconds for a leader, all witnesses "
-    "and the deliverer.",
+    "and the deliverer. Exit 1 if one of them is still missing then.",
 )
 def status(config: Path | None, as_json: bool, wait: float) -> int:
     """Show witnesses, jobs, open incidents and coverage. Exit 1 if something needs attention.
@@ -256,18 +259,7 @@ def status(config: Path | None, as_json: bool, wait: float) -> int:
     """
     from detectors.ledger.views import StatusView, read_view
 
-    end = time.monotonic() + wait
-    while time.monotonic() < end:
-        with contextlib.suppress(OutriderError):
-            seen = read_view(StatusView, _client(config).get("/v1/status"))
-            if (
-                seen.leader
-                and seen.deliverer
-                and all(witness.up for witness in seen.witnesses.values())
-            ):
-                break
-        time.sleep(0.5)
-    found = _client(config).get("/v1/status")
+    found = _wait_for_services(config, wait) or _client(config).get("/v1/status")
     shown = read_view(StatusView, found)
     if as_json:
         click.echo(json.dumps(found))
@@ -275,8 +267,31 @@ def status(config: Path | None, as_json: bool, wait: float) -> int:
         from detectors.operators.terminal_output import print_status
 
         print_status(shown)
+    if wait and (missing := _missing_services(shown)):
+        click.echo(f"outrider: not ready after {wait:g} s: {', '.join(missing)}", err=True)
+        return 1
     needs_attention = any(incident.needs_attention for incident in shown.open)
     return int(needs_attention or (shown.is_blind and not wait))
+
+
+def _wait_for_services(config: Path | None, seconds: float) -> Any:
+    """Return the first status in which all services are up; None: there was none in that time."""
+    from detectors.ledger.views import StatusView, read_view
+
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        with contextlib.suppress(OutriderError):
+            found = _client(config).get("/v1/status")
+            if not _missing_services(read_view(StatusView, found)):
+                return found
+        time.sleep(0.5)
+    return None
+
+
+def _missing_services(site: "StatusView") -> list[str]:
+    missing = [] if site.leader else ["no witness leads"]
+    missing += [f"witness {name} is down" for name, seen in site.witnesses.items() if not seen.up]
+    return missing if site.deliverer else [*missing, "the deliverer is down"]
 
 
 @click.command()

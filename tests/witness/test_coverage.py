@@ -1,6 +1,7 @@
 """Coverage: from an agent's collectors and its heartbeats to what operators see."""
 
 import json
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -170,3 +171,26 @@ def test_the_exit_status_of_status_needs_coverage(
     done = CliRunner().invoke(commands.status, options, standalone_mode=False)
     assert done.return_value == status
     assert text in done.output
+
+
+@pytest.mark.parametrize("options", [[], ["--json"]])
+@pytest.mark.parametrize(
+    ("lacking", "text"),
+    [
+        ({"leader": None}, "no witness leads"),
+        ({"deliverer": False}, "the deliverer is down"),
+        ({"witnesses": {"w1": {"up": True}, "w2": {"up": False}}}, "witness w2 is down"),
+    ],
+)
+def test_status_fails_when_its_wait_runs_out(monkeypatch, lacking, text, options):
+    ready = {"leader": "w1", "deliverer": True, "witnesses": {"w1": {"up": True}}}
+    slept = []
+    clock = SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append)
+    client = SimpleNamespace(get=lambda _path: ready if sum(slept) >= 8 else ready | lacking)
+    monkeypatch.setattr(commands, "time", clock)
+    monkeypatch.setattr(commands, "_client", lambda _config: client)
+    arguments = ["--wait", "5", *options]
+    done = CliRunner().invoke(commands.status, arguments, standalone_mode=False)
+    assert (done.return_value, done.stderr) == (1, f"outrider: not ready after 5 s: {text}\n")
+    done = CliRunner().invoke(commands.status, arguments, standalone_mode=False)
+    assert (done.return_value, done.stderr, sum(slept)) == (0, "", 8)
