@@ -44,13 +44,21 @@ STAND_INS = {
         mkdir -p "$own/opt/python" && cp -r "$WORK/stand-ins" "$own/opt/"
         mount --bind "$PYTHON_HOME" "$own/opt/python"
         mount --rbind "$own/opt" /opt
-        for folder in /run /dev/shm /var/lib /var/log; do mount -t tmpfs none $folder; done
+        for folder in /run /dev/shm /var/cache /var/lib /var/log; do
+            mount -t tmpfs none $folder
+        done
         chmod 755 /run /var/lib
         touch /run/kmsg && mount --bind /run/kmsg /dev/kmsg
         mkdir /run/etc /run/etc-work
         mount -t overlay none -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/etc-work /etc
         rm -rf /etc/hosts /etc/outrider
         mkdir -p /etc/systemd/system /etc/tmpfiles.d
+        # An interpreter that pyenv has built looks for libpython where it was built. The services'
+        # user may not enter /root, and would get the system's libpython, which is another build.
+        mkdir /opt/libpython
+        find /opt/python/lib/ -maxdepth 1 -name 'libpython3.*.so.*' -exec cp {} /opt/libpython ';'
+        echo /opt/libpython > /etc/ld.so.conf.d/00-python.conf
+        /sbin/ldconfig -X
         printf '%s\\n' '127.0.0.1 localhost' '198.51.100.100 head alerts' \\
             '198.51.100.1 gpu01' '198.51.100.2 gpu02' > /etc/hosts
     """,
