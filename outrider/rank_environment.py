@@ -13,6 +13,8 @@ from collections.abc import Mapping
 
 #: Default folder of the agents' sockets.
 RUN_DIR = "/run/outrider"
+#: A file beside an agent's socket, which stays when the agent is stopped.
+AGENT_LOCK = "agent.lock"
 #: Default folder of copies of ranks' states, and of the socket of an agent without privileges.
 MEMORY_DIR = "/dev/shm/outrider"  # noqa: S108 - every Linux has a memory file system here
 #: Prefix of the pipes that ask PyTorch's flight recorder for a dump.

@@ -83,6 +83,11 @@ class JobOwners:
         owner = self._owner(job)
         return owner.users if owner is not None else []
 
+    def has_process(self, job: str) -> bool:
+        """Return whether a known launcher or rank of a job runs."""
+        owner = self._jobs.get(job[:NAME_LENGTH_MAX])
+        return owner is not None and any(_is_alive(*known) for known in owner.processes.items())
+
     def is_within_rank(self, job: str, pid: int) -> bool:
         """Return whether a process is a known rank of a job, or descends from one."""
         if (owner := self._jobs.get(job[:NAME_LENGTH_MAX])) is None:
@@ -130,7 +135,7 @@ class JobOwners:
         if (owner := self._jobs.get(name)) is None:
             return None
         now = self._monotonic()
-        if any(_is_alive(*process) for process in owner.processes.items()):
+        if self.has_process(job):
             owner.seen_t = now
             return owner
         if owner.is_over or now - owner.seen_t >= RESTART_SECONDS:

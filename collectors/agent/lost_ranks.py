@@ -106,7 +106,7 @@ class LostRankWriter:
         opened = self._open[order.job] = _OpenOrder(order, slots)
         opened.extend(self._loop.clock.monotonic())
         tasks = []
-        for rank, copy in self._partner.kept(order.job):
+        for rank, copy in self._partner.kept(order.job or ""):
             same_attempt = order.attempt in (None, rank.attempt) and rank.fence <= order.fence
             if (
                 same_attempt

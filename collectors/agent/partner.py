@@ -21,6 +21,8 @@ from outrider.protocol.wire import UNREADABLE
 
 #: File in the folder of the copies: `CopyCounts`.
 COUNTS_FILE: Final = "counts"
+#: An empty file there, with which the process asks the agent to evict other jobs' copies.
+NO_ROOM_FILE: Final = "no-room"
 
 
 class PartnerSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,22 +121,26 @@ class PartnerCopies:
             self._process.stdin.write(msgspec.json.encode(self._settings) + b"\n")
             self._process.stdin.flush()
 
-    def kept(self, job: str | None) -> list[tuple[ConnectedRank, Path]]:
-        """Return the ranks of a job whose copies are kept here, each with its copy area."""
+    def kept(self, job: str | None = None) -> list[tuple[ConnectedRank, Path]]:
+        """Return the ranks, of one job or all, whose copies are kept here, each with its area."""
         found = []
-        for path in sorted(self.folder.glob(f"{quote(job or '', safe='')}.*.json")):
+        pattern = "*.json" if job is None else f"{quote(job, safe='')}.*.json"
+        for path in sorted(self.folder.glob(pattern)):
             with contextlib.suppress(OSError, *UNREADABLE):
                 rank = msgspec.json.decode(path.read_bytes(), type=ConnectedRank)
-                if rank.job == job:
+                if job in (None, rank.job):
                     found.append((rank, path.with_suffix(".copy")))
         return found
 
-    def remove(self, job: str | None, attempt: int) -> None:
-        """Remove the copies that are kept of a job, up to this attempt."""
-        for rank, path in self.kept(job):
-            if (rank.base or rank.attempt) <= attempt:
-                path.with_suffix(".json").unlink(missing_ok=True)
-                path.unlink(missing_ok=True)
+    def asks_for_room(self) -> bool:
+        """Return whether a copy was refused for lack of room since `take_request_for_room`."""
+        return self._process is not None and (self.folder / NO_ROOM_FILE).exists()
+
+    def take_request_for_room(self) -> bool:
+        """Return what `asks_for_room` does, and clear it."""
+        if has_asked := self.asks_for_room():
+            (self.folder / NO_ROOM_FILE).unlink(missing_ok=True)
+        return has_asked
 
     def close(self) -> None:
         """End the process; the copies stay for the next agent."""

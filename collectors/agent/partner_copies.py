@@ -33,7 +33,8 @@ from collectors.agent.partner_messages import (
 )
 from collectors.agent.partner_sender import CopySender
 from collectors.agent.partner_store import TIDY_SECONDS, CopyStore, pieces
-from collectors.agent.slots import ConnectedRank, open_rank_file
+from collectors.agent.removed_areas import open_rank_file
+from collectors.agent.slots import ConnectedRank
 from outrider.protocol import area
 from outrider.protocol.copy_wire import (
     NONCE_BYTES,
@@ -95,7 +96,6 @@ class CopyReceiver:
         """Receive copies until `stop`, each connection in a thread."""
         self._server.settimeout(TIDY_SECONDS)
         while not self._is_stopped:
-            self._store.remove_old()
             self._store.unmap_removed()
             try:
                 connection, peer = self._server.accept()

@@ -31,7 +31,8 @@ from collectors.agent.partner_messages import (
     CopyHeader,
 )
 from collectors.agent.partner_store import TIDY_SECONDS, CopyStore, pieces
-from collectors.agent.slots import ConnectedRank, of_newest_start, open_rank_file
+from collectors.agent.removed_areas import open_rank_file
+from collectors.agent.slots import ConnectedRank, of_newest_start
 from collectors.runtime.files import replace_file
 from outrider.config.witness import Member
 from outrider.protocol import area
@@ -163,6 +164,8 @@ class CopySender:
         self._counted = CopyCounts()
         #: (partner, job) -> until when. A job whose copies are refused must not pause others.
         self._paused: dict[tuple[str, str], float] = {}
+        #: Routes whose partner did not take the last complete copy.
+        self._failing: set[_Route] = set()
         credential = settings.credential
         self._copy_keys = CopyKeys(credential, settings.members) if credential else None
 
@@ -215,6 +218,7 @@ class CopySender:
         for known in (self._sent, self._send_seconds):
             for route in known.keys() - routes:
                 del known[route]
+        self._failing &= set(routes)
         for rank in self._hold_seconds.keys() - ranks.keys():
             del self._hold_seconds[rank]
         if self._counts != self._counted:
@@ -294,9 +298,14 @@ class CopySender:
                 return False
             start = area.half_offset(rank.copy_bytes, label.half)
             start = area.half_start(descriptor, label.half) if is_held else start
-            is_sent = self._send(route, _Source(descriptor, label, start))
-            if is_sent:
+            source = _Source(descriptor, label, start)
+            if is_sent := self._send(route, source):
                 area.write_sent_step(own_area, label.step)
+                self._failing.discard(route)
+            elif source.is_unchanged():
+                self._failing.add(route)
+            refusing = (failing.partner for failing in self._failing if failing.rank == rank)
+            area.write_refusing_node(own_area, min(refusing, default="").partition("#")[2])
             return is_sent
         return False
 

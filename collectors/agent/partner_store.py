@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from collectors.agent.partner import PartnerSettings, kept_bytes
+from collectors.agent.partner import NO_ROOM_FILE, PartnerSettings, kept_bytes
 from collectors.agent.partner_messages import PIECE_BYTES
 from collectors.agent.slots import ConnectedRank
 from collectors.runtime.files import replace_file
@@ -22,8 +22,6 @@ from outrider.system.host_memory import free_bytes
 #: Part of the file system for the copies of one sender. This node's ranks of the same job need
 #: about as much as the sender's, so a job that fits stays below it.
 SENDER_PART: Final = 0.6
-#: A copy that was not renewed for this long belongs to a job that has ended.
-KEPT_SECONDS: Final = 1800.0
 #: Longest time between two calls of `CopyStore.unmap_removed`, seconds.
 TIDY_SECONDS: Final = 1.0
 
@@ -108,16 +106,8 @@ class CopyStore:
             2 * needed <= min(free.f_bavail * free.f_frsize, free_bytes()) and not is_beyond_limit
         )
 
-    def remove_old(self) -> None:
-        """Remove the copies of jobs that have ended."""
-        for about in self._folder.glob("*.json"):
-            with contextlib.suppress(OSError):
-                if time.time() - about.stat().st_mtime > KEPT_SECONDS:
-                    about.with_suffix(".copy").unlink(missing_ok=True)
-                    about.unlink()
-
     def unmap_removed(self) -> None:
-        """Release the memory of areas that were removed, also by the agent."""
+        """Release the memory of areas that the agent has removed."""
         for path, (inode, _) in list(self._areas.items()):
             with contextlib.suppress(OSError):
                 if path.stat().st_ino == inode:
@@ -138,24 +128,30 @@ class CopyStore:
         described = msgspec.json.encode(msgspec.to_builtins(rank) | {"sender": sender})
         with contextlib.suppress(OSError, ValueError):
             if self._open(path).room >= length and about.read_bytes() == described:
-                os.utime(about)
                 return self._open(path)
         self._areas.pop(path, None)
         room = _room(length)
-        free = os.statvfs(self._folder)
-        total = kept_bytes(self._folder, without=path) + area.area_bytes(room)
-        if area.area_bytes(room) > free.f_bavail * free.f_frsize or 0 < self._bytes_max < total:
-            raise OSError(f"no room for two copies of {room} bytes in {self._folder}")
-        if 2 * area.area_bytes(room) > free_bytes():
-            raise OSError(f"two copies of {room} bytes would take over half of the free memory")
-        own = self._bytes_of(sender, without=path) + area.area_bytes(room)
-        if sender and own > SENDER_PART * free.f_blocks * free.f_frsize:
-            raise OSError(f"{sender} has used its part of {self._folder}")
+        if why := self._why_no_room(path, room, sender):
+            (self._folder / NO_ROOM_FILE).touch(mode=0o600)
+            raise OSError(why)
         area.create(path, copy_bytes=room)
         with path.open("rb+") as file:
             os.posix_fallocate(file.fileno(), 0, area.area_bytes(room))
         replace_file(about, described, private=True)
         return self._open(path)
+
+    def _why_no_room(self, path: Path, room: int, sender: str) -> str:
+        size = area.area_bytes(room)
+        free = os.statvfs(self._folder)
+        total = kept_bytes(self._folder, without=path) + size
+        if size > free.f_bavail * free.f_frsize or 0 < self._bytes_max < total:
+            return f"no room for two copies of {room} bytes in {self._folder}"
+        if 2 * size > free_bytes():
+            return f"two copies of {room} bytes would take over half of the free memory"
+        own = self._bytes_of(sender, without=path) + size
+        if sender and own > SENDER_PART * free.f_blocks * free.f_frsize:
+            return f"{sender} has used its part of {self._folder}"
+        return ""
 
     def _bytes_of(self, sender: str, without: Path) -> int:
         total = 0

@@ -14,7 +14,8 @@ from typing import Any, TypedDict, TypeVar
 
 import msgspec
 
-from collectors.agent.job_owners import JobOwners
+from collectors.agent.copy_owner import CopyOwner
+from collectors.agent.job_owners import RESTART_SECONDS, JobOwners
 from collectors.agent.local_socket import (
     Connection,
     ExitReport,
@@ -57,9 +58,9 @@ EXITS_REMEMBERED = 512
 ERROR_CHARS_MAX = 300
 #: Jobs whose rerun is remembered.
 JOBS_REMEMBERED = 256
-#: The memory of a rank that has exited is kept this long for its copy to be read; a new attempt
-#: frees it earlier.
-ENDED_MEMORY_SECONDS = 600.0
+#: A rank's answer waits this long for other jobs' copies to be freed, and checks at this interval.
+EVICTION_SECONDS = 30.0
+EVICTION_POLL_SECONDS = 0.02
 _Value = TypeVar("_Value")
 _COMMANDS: dict[str, Command] = {
     "copy": "copy",
@@ -293,6 +294,7 @@ class RankManager:
         on_change: called when a rank starts or exits.
         replays: returns whether the site's policy allows a rerun of a job.
         owners: whose the jobs are; None: that is kept in memory only.
+        kept_seconds: the longest time from a job's failure to its restore.
     """
 
     def __init__(
@@ -309,6 +311,7 @@ class RankManager:
         on_change: Callable[[], None],
         reruns: Callable[[str], bool] = lambda _: False,
         owners: JobOwners | None = None,
+        kept_seconds: float = math.inf,
     ) -> None:
         self._loop = loop
         self._node = node
@@ -329,6 +332,14 @@ class RankManager:
         self._membership = MembershipReporter(node, table, emit)
         self._partner = partner
         self._lost_ranks = LostRankWriter(loop, partner, self._on_lost_rank_written)
+        self.copies = CopyOwner(
+            table,
+            partner,
+            monotonic=loop.clock.monotonic,
+            kept_seconds=kept_seconds,
+            has_process=self._owners.has_process,
+            being_written=lambda: [rank for rank, _ in self._lost_ranks.running()],
+        )
         self.commands = 0
         self.lost_ranks_written = 0
 
@@ -339,8 +350,9 @@ class RankManager:
         running = {rank.job for rank in ranks if process_start_ticks(rank.pid) == rank.start_ticks}
         for slot in slots:  # what a finished job has left behind must not announce it again
             slot.ended |= slot.rank.job not in running
-        if any(slot.rank.partner and not slot.ended for slot in slots):
-            self._partner.start()  # the ranks take seconds to connect again
+        # Ranks take seconds to connect again, and one on another node may be waiting for a copy.
+        if any(slot.rank.partner and not slot.ended for slot in slots) or self._partner.kept():
+            self._partner.start()
         for slot in slots:
             self._track(slot)
         self._loop.call_at(self._loop.clock.monotonic() + RECONNECT_SECONDS, self._report_unseen)
@@ -393,6 +405,8 @@ class RankManager:
         for rank, order in self._lost_ranks.running():
             self._snapshot_progress.add(self._lost_rank_signal(rank, order, order.step, "writing"))
         self._snapshot_progress.flush(now)
+        if self._partner.asks_for_room():
+            self.copies.free_unneeded()
 
     def forget_quarantine(self) -> None:
         """Let ranks start here again, whatever their fence is: the node was released."""
@@ -411,8 +425,7 @@ class RankManager:
         if order.order == "drop":
             self.end_snapshot(order.job)
         if order.order == "drop" and order.attempt is not None:
-            self.table.disown(order.job, order.attempt)
-            self._partner.remove(order.job, order.attempt)
+            self.copies.discard(order.job or "", order.launch, order.attempt)
             if order.replay is not None and order.job is not None:
                 _remember(self._rerun_orders, order.job, order)
             return 0
@@ -482,10 +495,15 @@ class RankManager:
     def may_use_job(self, job: str, uid: int, pid: int = 0) -> bool:
         """Return whether a user's process may send messages about a job.
 
-        The job must be that user's or nobody's. Ranks with the SDK count while they run, or have
-        failed and left their memory for a restart.
+        The job must be that user's or nobody's. Ranks with the SDK count while they run, and for
+        the time of a restart after they have failed.
         """
-        users = {slot.rank.uid for slot in self.table if slot.rank.job == job and not slot.finished}
+        since = self._loop.clock.monotonic() - RESTART_SECONDS
+        users = {
+            slot.rank.uid
+            for slot in self.table
+            if slot.rank.job == job and not (slot.finished or (slot.ended and slot.ended_t < since))
+        }
         if uid in users:
             return True
         users.update(self._owners.users(job))
@@ -523,6 +541,16 @@ class RankManager:
             partner=self._partner.resolve(rank.partner),
             second_partner=self._partner.resolve(second),
         )
+        self._assign(rank, connection, self._loop.clock.monotonic() + EVICTION_SECONDS)
+
+    def _assign(self, rank: ConnectedRank, connection: Connection, deadline: float) -> None:
+        """Answer a rank, after the copies of jobs that have left have made room for it."""
+        may_wait = self._loop.clock.monotonic() < deadline
+        if may_wait and self.table.lacks_room(rank) and self.copies.make_room(rank):
+            self._loop.call_later(
+                EVICTION_POLL_SECONDS, lambda: self._assign(rank, connection, deadline)
+            )
+            return
 
         def done(slot: Slot | None, reason: str) -> None:
             self._loop.post(lambda: self._on_assigned(slot, reason, connection))
@@ -547,6 +575,8 @@ class RankManager:
             "partners": self._partner.partners,
             "stacks": True,
         }
+        if why := self.copies.why_gone(slot.rank):
+            answer["gone"] = why
         if self._allows_rerun(slot.rank.job):
             answer["figures"] = True
         order = self._rerun_orders.get(slot.rank.job)
@@ -666,8 +696,8 @@ class RankManager:
         now = self._loop.clock.monotonic()
         reporter = self._reporters[id(slot)]
         trainer, side = slot.read_cells()
-        if trainer is not None and trainer.step >= 0:
-            slot.release_previous()
+        if trainer is not None and trainer.step >= 0 and not slot.has_trained:
+            self.copies.note_first_step(slot)
         for signal in reporter.update(trainer, side, now):
             self._emit(signal)
 
@@ -675,6 +705,7 @@ class RankManager:
         if slot in self.table:
             self._report_progress(slot)  # the last step is reported before the exit
         slot.ended = True
+        slot.ended_t = self._loop.clock.monotonic()
         self._on_change()
         self.lost_ranks_written += self._lost_ranks.write_newly_lost()
         wait_seconds = LAUNCHER_SECONDS if self._launchers() else 0.0
@@ -685,7 +716,6 @@ class RankManager:
         self._loop.call_later(
             wait_seconds, lambda: self._report_kernel_exit(slot.rank, side, descriptor)
         )
-        self._loop.call_later(ENDED_MEMORY_SECONDS, lambda: self.table.drop(slot))
 
     def _report_kernel_exit(
         self, rank: ConnectedRank, side: SideCell | None, descriptor: int | None
@@ -718,6 +748,8 @@ class RankManager:
         if key in known and (code is None or known[key] is not None):
             return
         known[key] = code
+        for slot in self.table if code else ():  # the SDK also ends its run at `sys.exit(1)`
+            slot.finished &= (slot.rank.job, slot.rank.attempt, slot.rank.rank) != key[:3]
         while len(known) > EXITS_REMEMBERED:
             del known[next(iter(known))]
         self._emit(

@@ -205,6 +205,7 @@ class Agent:
         members = config.get(WitnessSection).members
         section = self.section
         clock = self.loop.clock
+        policy = site_policy(config)
         self.spool = Spool(
             self.folders.state / "spool",
             tuple(member.name for member in members),
@@ -230,7 +231,7 @@ class Agent:
         self.outgoing = OutgoingSignals(
             lambda signal: self.spool.add(signal, wake=False),
             lambda: all_read_summaries(self.links),
-            site_policy(config).gpu_slow_ratio,
+            policy.gpu_slow_ratio,
         )
         self.heartbeats = HeartbeatSender(
             self._port,
@@ -275,8 +276,9 @@ class Agent:
             launchers=lambda: self.server.connected("launcher"),
             partner=self.partner,
             on_change=self._on_ranks_changed,
-            reruns=site_policy(config).reruns_steps,
+            reruns=policy.reruns_steps,
             owners=self.owners,
+            kept_seconds=policy.wait_seconds + policy.init_seconds,
         )
         self.server = LocalSocketServer(
             self.loop,
@@ -312,6 +314,7 @@ class Agent:
         self.loop.every(self.section.page_seconds, self.ranks.poll)
         for task in (
             self.partner.keep_running,
+            self.ranks.copies.free_unneeded,
             self.ranks.table.reclaim,
             self.folders.save,
             self._refresh_owners,

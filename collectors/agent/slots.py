@@ -10,11 +10,9 @@ descriptors.
 """
 
 import contextlib
-import fcntl
 import io
 import mmap
 import os
-import signal
 import threading
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
@@ -22,6 +20,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from collectors.agent.removed_areas import RemovedAreas, open_rank_file
 from collectors.runtime.files import list_folder, replace_file
 from outrider.protocol import area, cells, progress_page
 from outrider.protocol.wire import UNREADABLE
@@ -47,11 +46,6 @@ _AFTER_BEAT = slice(progress_page.SIDE_AT + 16, progress_page.COMMAND_AT)
 
 class SlotError(Exception):
     """A rank cannot have memory; the text is the answer to its `hello`."""
-
-
-def open_rank_file(path: Path) -> int:
-    """Open a copy area for reading and writing, without waiting for a lease. Raises OSError."""
-    return os.open(path, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
 
 
 def _sealed_file(name: str, body: bytes | bytearray) -> int:
@@ -88,61 +82,6 @@ def _name_and_mount(descriptor: int) -> tuple[str, list[str]]:
     """Return what the kernel has on an open file without asking its file system."""
     lines = Path(f"/proc/self/fdinfo/{descriptor}").read_text().splitlines()
     return os.readlink(f"/proc/self/fd/{descriptor}"), [line for line in lines if "mnt_id" in line]
-
-
-class RemovedAreas:
-    """Copy areas without a name that a process may still have open.
-
-    They count for their user until they are freed. Otherwise he could have memory reserved again
-    and again, and keep it.
-    """
-
-    def __init__(self) -> None:
-        #: Descriptor -> (uid, bytes).
-        self._areas: dict[int, tuple[int, int]] = {}
-
-    def add(self, path: Path, uid: int, size_bytes: int) -> None:
-        """Unlink an area, if it exists; `free` releases its memory."""
-        with contextlib.suppress(OSError):
-            descriptor = open_rank_file(path)
-            self._areas[descriptor] = (uid, size_bytes)
-        path.unlink(missing_ok=True)
-
-    def sizes(self, uid: int) -> list[int]:
-        """Return the bytes of each area of a user."""
-        return [size for user, size in self._areas.values() if user == uid]
-
-    def files(self) -> list[tuple[Path, int]]:
-        """Return a path to each area, and the bytes with which it is counted."""
-        return [
-            (Path(f"/proc/self/fd/{descriptor}"), size)
-            for descriptor, (_, size) in self._areas.items()
-        ]
-
-    def free(self, *, wait: bool = False) -> None:
-        """Free those that no process has open; in threads unless `wait`: gigabytes take long."""
-        for descriptor, (uid, _) in list(self._areas.items()):
-            close: Callable[[int], None] = os.close
-            if uid not in (0, os.geteuid()):
-                try:
-                    # Granted only to a file's one user. The usual signal, SIGIO, ends a process.
-                    fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
-                    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-                    close = _empty_and_close
-                except BlockingIOError:
-                    continue
-                except OSError:
-                    pass  # this system has no leases
-            del self._areas[descriptor]
-            if wait:
-                close(descriptor)
-            else:
-                threading.Thread(target=close, args=(descriptor,), daemon=True).start()
-
-
-def _empty_and_close(descriptor: int) -> None:
-    os.ftruncate(descriptor, 0)  # a descriptor with O_PATH hinders no lease, but keeps the file
-    os.close(descriptor)
 
 
 def _cut_back(areas: list[tuple[int, int]]) -> None:
@@ -213,12 +152,17 @@ def of_newest_start(ranks: Collection[ConnectedRank]) -> set[ConnectedRank]:
 class Slot:
     """The open files of one slot.
 
-    `ended`: its process has exited; the memory stays, so that the copy can still be read.
-    `finished`: it had announced its exit by then. Its user can still change the progress page
-    later. `has_no_room`: its memory could not be reserved, so the rank may ask again for less.
-    `is_unseen`: the rank writes to a progress page that this agent cannot read, until it connects
-    again. `previous`: the copy area of the attempt before, until this rank has finished a step.
-    `progress`: a link to the progress page, for programs of the agent's own user.
+    Attributes:
+        ended: its process has exited; the memory stays, so that the copy can still be read.
+        ended_t: when the agent saw that, monotonic seconds.
+        finished: it had announced the end of its run by then, and did not exit with an error. Its
+            user can still change the progress page later.
+        has_trained: it has finished a step.
+        has_no_room: its memory could not be reserved, so the rank may ask again for less.
+        is_unseen: the rank writes to a progress page that this agent cannot read, until it connects
+            again.
+        previous: the copy area of the attempt before, until this rank has finished a step.
+        progress: a link to the progress page, for programs of the agent's own user.
     """
 
     def __init__(self, folder: Path, rank: ConnectedRank, removed: RemovedAreas) -> None:
@@ -231,7 +175,9 @@ class Slot:
         self.previous = folder / f"{base}.previous"
         self.previous_bytes = 0
         self.ended = False
+        self.ended_t = 0.0
         self.finished = False
+        self.has_trained = False
         self.reserved = False
         self.has_no_room = False
         self.is_unseen = False
@@ -285,21 +231,45 @@ class Slot:
         finally:
             os.close(descriptor)
 
+    def is_of_process(self, rank: ConnectedRank) -> bool:
+        """Return whether a `hello` is from the process that has this slot."""
+        own = self.rank
+        return (own.attempt, own.pid, own.start_ticks) == (rank.attempt, rank.pid, rank.start_ticks)
+
+    def serves(self, rank: ConnectedRank) -> bool:
+        """Return whether the files of this slot are what a `hello` asks for."""
+        is_large_enough = self.rank.copy_bytes >= rank.copy_bytes and not self.has_no_room
+        return self.is_of_process(rank) and is_large_enough
+
+    def has_copies_for(self, rank: ConnectedRank) -> bool:
+        """Return whether a rank that gets a new slot in place of this one may resume from it."""
+        if self.rank.disowned or self.rank.uid != rank.uid:
+            return False
+        if self.rank.attempt < rank.attempt:
+            return bool(self.previous_bytes or self.labels())
+        return self.is_of_process(rank) and bool(self.previous_bytes)
+
     def inherit(self, earlier: "Slot") -> None:
         """Take over the copies of the attempt before, or those that it had not replaced yet."""
-        if earlier.rank.disowned or not (earlier.previous_bytes or earlier.labels()):
-            return
-        if earlier.rank.uid == self.rank.uid and earlier.rank.attempt < self.rank.attempt:
-            with contextlib.suppress(OSError):
-                (earlier.previous if earlier.previous_bytes else earlier.copy).rename(self.previous)
-                self.previous_bytes = earlier.previous_bytes or earlier.size_bytes
+        with contextlib.suppress(OSError):
+            (earlier.previous if earlier.previous_bytes else earlier.copy).rename(self.previous)
+            self.previous_bytes = earlier.previous_bytes or earlier.size_bytes
+            earlier.previous_bytes = 0  # the same process gets the same names
 
-    def release_previous(self, *, wait: bool = False) -> None:
+    def release_previous(self) -> None:
         """Free the copies of the attempt before."""
         if self.previous_bytes:
             self._removed.add(self.previous, self.rank.uid, self.previous_bytes)
             self.previous_bytes = 0
-            self._removed.free(wait=wait)
+            self._removed.free()
+
+    def release_own(self) -> None:
+        """Replace the copy area of a rank that never finished a step by an empty one."""
+        self._removed.add(self.copy, self.rank.uid, area.area_bytes(self.rank.copy_bytes))
+        self._removed.free(wait=True)
+        self.rank = msgspec.structs.replace(self.rank, copy_bytes=0)
+        area.create(self.copy, copy_bytes=0)
+        replace_file(self.meta, msgspec.json.encode(self.rank), private=True)
 
     def update(self, hello: ConnectedRank) -> None:
         """Take over what a later `hello` of the same process may change. Raises OSError."""
@@ -383,7 +353,7 @@ class Slot:
         """Return the side thread's cell; None if it is incomplete or the slot was removed."""
         return self.reader.side() if self._memory is not None else None
 
-    def remove(self) -> None:
+    def remove(self, *, wait: bool = True) -> None:
         """Close and unlink the files. A process that has mapped them keeps its own view."""
         if self._memory is not None:
             self._memory.close()
@@ -393,7 +363,7 @@ class Slot:
             path.unlink(missing_ok=True)
         for path, size in self.areas():
             self._removed.add(path, self.rank.uid, size)
-        self._removed.free(wait=True)
+        self._removed.free(wait=wait)
 
 
 class NodeSlots:
@@ -476,11 +446,11 @@ class NodeSlots:
             self._cutter = threading.Thread(target=_cut_back, args=(enlarged,), daemon=True)
             self._cutter.start()
 
-    def drop(self, slot: Slot) -> None:
-        """Remove a slot and its memory."""
+    def drop(self, slot: Slot, *, wait: bool = True) -> None:
+        """Remove a slot; `wait`: until its memory is released."""
         if self._slots.get(slot.rank.key) is slot:
             del self._slots[slot.rank.key]
-            slot.remove()  # only once: a later slot may have files of the same names
+            slot.remove(wait=wait)  # only once: a later slot may have files of the same names
 
     def disown(self, job: str | None, attempt: int) -> None:
         """Pass the copies of this attempt of a job on neither to a partner nor to the next one."""
@@ -521,36 +491,54 @@ class NodeSlots:
             and (fence == 0 or slot.rank.fence <= fence)
         ]
 
-    def _find_or_create(self, rank: ConnectedRank) -> Slot:
+    def lacks_room(self, rank: ConnectedRank) -> bool:
+        """Return whether `assign` would refuse a rank because of other slots' memory."""
+        try:
+            self._clear_for(rank)
+        except (SlotError, OSError):
+            return False
+        known = self._slots.get(rank.key)
+        return not (known and known.serves(rank)) and bool(self._why_no_room(rank))
+
+    def _clear_for(self, rank: ConnectedRank) -> None:
+        """Free what a rank replaces, except the copies that it may resume from.
+
+        Raises:
+            SlotError: a later attempt has the slot.
+        """
         for slot in self:
             same_slot = (slot.rank.job, slot.rank.slot) == (rank.job, rank.slot)
             if slot.ended and same_slot and slot.rank.launch != rank.launch:
                 self.drop(slot)  # of a submission before this one
-        slot = Slot(self._folder, rank, self.removed)
         known = self._slots.get(rank.key)
+        if known is None or known.is_of_process(rank):
+            return
+        # Attempts may count from 1 again, so the start of the processes decides as well.
+        if known.rank.attempt > rank.attempt and known.rank.start_ticks >= rank.start_ticks:
+            raise SlotError(f"attempt {known.rank.attempt} holds slot {rank.slot} already")
+        if not known.has_copies_for(rank):
+            self.drop(known)
+        elif known.previous_bytes and known.rank.copy_bytes:
+            known.release_own()
+
+    def _find_or_create(self, rank: ConnectedRank) -> Slot:
+        self._clear_for(rank)
+        known = self._slots.get(rank.key)
+        if known is not None and known.serves(rank):
+            known.update(rank)
+            return known
+        if known is not None and known.rank.copy_bytes and not known.has_copies_for(rank):
+            self.drop(known)  # the rank has outgrown it
+            known = None
+        # The last attempt's copies may be the only ones, so they never make room for new ones.
+        if why := self._why_no_room(rank):
+            raise SlotError(why)
+        slot = Slot(self._folder, rank, self.removed)
         if known is not None:
-            # Attempts may count from 1 again, so the start of the processes decides as well.
-            if known.rank.attempt > rank.attempt and known.rank.start_ticks >= rank.start_ticks:
-                raise SlotError(f"attempt {known.rank.attempt} holds slot {rank.slot} already")
-            same_process = (known.rank.attempt, known.rank.pid, known.rank.start_ticks) == (
-                rank.attempt,
-                rank.pid,
-                rank.start_ticks,
-            )
-            if same_process and known.rank.copy_bytes >= rank.copy_bytes and not known.has_no_room:
-                known.update(rank)
-                return known
-            slot.inherit(known)
+            if known.has_copies_for(rank):
+                slot.inherit(known)
             self.drop(known)
         try:
-            try:
-                self._check_room(slot)
-            except SlotError:  # the new attempt's memory comes first
-                for other in (slot, *self):
-                    if other.rank.uid == rank.uid:
-                        other.release_previous(wait=True)
-                self.removed.free(wait=True)
-                self._check_room(slot)
             slot.create()
         except OSError:
             slot.remove()
@@ -558,41 +546,49 @@ class NodeSlots:
         self._slots[rank.key] = slot
         return slot
 
+    def free_bytes(self) -> float:
+        """Return how much more the node's memory and the folder's file system can both take."""
+        space = os.statvfs(self._folder)
+        return min(free_bytes(), space.f_bavail * space.f_frsize)
+
     def size_bytes(self) -> int:
         """Return the memory of all copy areas."""
         return sum(slot.size_bytes for slot in self)
 
-    def _check_room(self, new: Slot) -> None:
-        """Raise SlotError if a new slot is beyond a limit."""
-        rank = new.rank
-        if self._bytes_max and self.size_bytes() + new.size_bytes > self._bytes_max:
-            raise SlotError(
+    def _why_no_room(self, rank: ConnectedRank) -> str:
+        """Return which limit a new slot would exceed; empty: none."""
+        self.removed.free()
+        kept = self.removed.sizes(rank.uid)
+        others = [slot for slot in self if slot.rank.key != rank.key]
+        own = len(kept) + sum(slot.rank.uid == rank.uid for slot in others)
+        if own >= SLOTS_MAX - len(others):
+            return f"{len(others)} slots are in use on this node, {own} of them by this user"
+        if not rank.copy_bytes:
+            return ""
+        size = area.area_bytes(rank.copy_bytes)
+        if self._bytes_max and self.size_bytes() + size > self._bytes_max:
+            return (
                 f"two copies of {rank.copy_bytes} bytes exceed [agent] copies_bytes_max "
                 f"({self._bytes_max}, of which {self.size_bytes()} are in use)"
-            )
-        kept = self.removed.sizes(rank.uid)
-        own = len(kept) + sum(slot.rank.uid == rank.uid for slot in self)
-        if own >= SLOTS_MAX - len(self):
-            raise SlotError(
-                f"{len(self)} slots are in use on this node, {own} of them by this user"
             )
         free = os.statvfs(self._folder)
         taken = sum(slot.size_bytes for slot in self if slot.rank.uid == rank.uid)
         allowed = USER_PART * free.f_blocks * free.f_frsize - taken - sum(kept)
-        if rank.uid and new.size_bytes > allowed:
-            raise SlotError(
+        if rank.uid and size > allowed:
+            return (
                 f"this user's ranks may keep copies of {max(0, int(allowed / 2))} more bytes"
                 f" in {self._folder}"
             )
-        if area.area_bytes(rank.copy_bytes) > free.f_bavail * free.f_frsize:
-            raise SlotError(f"no room for two copies of {rank.copy_bytes} bytes in {self._folder}")
+        asked = size + sum(slot.pending_bytes for slot in self)
+        if asked > free.f_bavail * free.f_frsize:
+            return f"no room for two copies of {rank.copy_bytes} bytes in {self._folder}"
         # The size of a file system in memory says nothing of what the training has left free.
-        asked = area.area_bytes(rank.copy_bytes) + sum(slot.pending_bytes for slot in self)
-        if rank.copy_bytes and 2 * asked > (available := free_bytes()):
-            raise SlotError(
+        if 2 * asked > (available := free_bytes()):
+            return (
                 f"no room for two copies of {rank.copy_bytes} bytes: with other ranks' they "
                 f"would take over half of the node's free memory ({available:.0f} bytes)"
             )
+        return ""
 
     def _reserve(self, slot: Slot, done: Callable[[Slot | None, str], None]) -> None:
         try:

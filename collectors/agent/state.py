@@ -10,7 +10,7 @@ from pathlib import Path
 from collectors.runtime.files import replace_file
 from outrider.config.agent import AgentSection
 from outrider.errors import InputError
-from outrider.rank_environment import MEMORY_DIR, RUN_DIR
+from outrider.rank_environment import AGENT_LOCK, MEMORY_DIR, RUN_DIR
 from outrider.system.safe_paths import check_folder, make_folder, set_aside_foreign
 
 #: How long an agent that ends waits for its disk, seconds.
@@ -75,7 +75,7 @@ class Folders:
                 self._saved[name] = body
 
     def _acquire_lock(self, node: str) -> int:
-        path = self.run / "agent.lock"
+        path = self.run / AGENT_LOCK
         try:
             lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

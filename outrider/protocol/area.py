@@ -3,6 +3,7 @@
     0        header: magic, version, transfer time (below), capacity of one copy in bytes
     64, 320  one label for each half (below), 256 bytes, with its own CRC
     1024     terms of sending, a format of their own: magic, interval, time of a round, sent step
+    1280     a format of its own too: magic, and the name of a partner that refuses the copies
     2048     the rank's cells of its progress page when it ended, for an agent that starts later
     4096     first copy, padded to whole pages; then the second
 
@@ -48,10 +49,17 @@ _TERMS_AT: Final = 1024
 _ROUND_AT: Final = _TERMS_AT + _TERMS.size
 _SENT = struct.Struct("<Q")
 _SENT_AT: Final = _ROUND_AT + _TRANSFER.size
+_REFUSAL_MAGIC: Final = b"OUTFAIL1"
+_REFUSAL: Final = struct.Struct("<8s248s")
+_REFUSAL_AT: Final = 1280
 LAST_CELLS: Final = slice(2048, 3072)
 
 #: A file in memory: one that the agent has passed, or its path.
 SharedFile = io.FileIO | Path | str
+
+#: Why an agent no longer has the copies of a job's last attempt: the site has ordered that, another
+#: job needed the memory, or the job was down for longer than it may wait.
+WhyGone = Literal["discarded", "evicted", "expired"]
 
 #: Cause in the labels of copies that are made after each step.
 EACH_STEP: Final = "each step"
@@ -130,6 +138,11 @@ def write_transfer_time(descriptor: int, seconds: float, *, round_seconds: float
 def write_sent_step(descriptor: int, step: int) -> None:
     """Record `CopyArea.sent_step` in an open file."""
     os.pwrite(descriptor, _SENT.pack(step + 1), _SENT_AT)
+
+
+def write_refusing_node(descriptor: int, node: str) -> None:
+    """Record `CopyArea.refusing_node` in an open file."""
+    os.pwrite(descriptor, _REFUSAL.pack(_REFUSAL_MAGIC, node.encode()), _REFUSAL_AT)
 
 
 def read_send_every(descriptor: int) -> int | None:
@@ -229,6 +242,12 @@ class CopyArea:
     def sent_step(self) -> int:
         """The newest step whose copy another node has taken; -1: none."""
         return int(_SENT.unpack_from(self.memory, _SENT_AT)[0]) - 1
+
+    @property
+    def refusing_node(self) -> str:
+        """A partner that did not take the last copy that was sent to it; empty: all did."""
+        magic, node = _REFUSAL.unpack_from(self.memory, _REFUSAL_AT)
+        return _text(node) if magic == _REFUSAL_MAGIC else ""
 
     @property
     def transfer_seconds(self) -> float:

@@ -21,11 +21,23 @@ NONCE_BYTES: Final = 16
 HEADER_BYTES_MAX: Final = 65536
 #: For each piece of a copy.
 TIMEOUT_SECONDS: Final = 30.0
-#: A partner that does not answer at once was lost too; the disk is the faster way then.
-_ANSWER_SECONDS: Final = 2.0
+#: For the connection and the first answer, unless the caller has more time.
+ANSWER_SECONDS: Final = 2.0
 _TAG_BYTES: Final = 16
 _SPACES: Final = 1024
 _LENGTH: Final = struct.Struct("<I")
+
+
+class NoAnswerError(OSError):
+    """A node has not given a whole answer, and may if it is asked again.
+
+    Attributes:
+        is_listening: it had accepted the connection.
+    """
+
+    def __init__(self, cause: OSError, *, is_listening: bool) -> None:
+        super().__init__(str(cause))
+        self.is_listening = is_listening
 
 
 class SignedHeader(NamedTuple):
@@ -62,7 +74,7 @@ def send_header_slowly(
         elif spaces < _SPACES and time.monotonic() >= due:
             connection.sendall(b" ")
             spaces += 1
-            due += _ANSWER_SECONDS / 4
+            due += ANSWER_SECONDS / 4
 
 
 def receive_header(connection: socket.socket) -> SignedHeader:
@@ -90,7 +102,9 @@ def receive_into(connection: socket.socket, target: memoryview) -> None:
         at += count
 
 
-def fetch_copy(endpoint: str, key: str, job: str, slot: int, steps: range) -> memoryview | None:
+def fetch_copy(
+    endpoint: str, key: str, job: str, slot: int, steps: range, seconds: float = ANSWER_SECONDS
+) -> memoryview | None:
     """Return the newest copy among `steps` that a node keeps of a slot; None: it has none.
 
     Args:
@@ -98,17 +112,22 @@ def fetch_copy(endpoint: str, key: str, job: str, slot: int, steps: range) -> me
         key: of the attempt that made the copies (`holders.Holders.copies_key`).
         job, slot: whose copy.
         steps: which are of use.
+        seconds: how long a node that has accepted the connection may take to begin its answer.
 
     Raises:
-        OSError: the node does not answer or refuses the key, or the copy arrived damaged.
+        NoAnswerError: the node is down, slow, or stopped in the middle of its answer.
+        OSError: it has no copies for that key, or the copy arrived damaged.
     """
     address, _, port = endpoint.rpartition(":")
     request = {"fetch": job, "slot": slot, "first": steps.start, "last": steps.stop - 1}
     request["digest"] = digest_kind()
-    with socket.create_connection((address, int(port)), _ANSWER_SECONDS) as connection:
-        nonce = receive(connection, NONCE_BYTES)
-        send_header(connection, key.encode(), nonce, json.dumps(request).encode())
-        header = receive_header(connection)
+    try:
+        connection = socket.create_connection((address, int(port)), ANSWER_SECONDS)
+    except OSError as error:
+        raise NoAnswerError(error, is_listening=False) from None
+    with connection:
+        connection.settimeout(seconds)
+        header, nonce = _request(connection, key.encode(), json.dumps(request).encode())
         if not header.is_signed(key.encode(), nonce):
             raise OSError("the answer is not signed with the job's key")
         answer = json.loads(header.body)
@@ -116,10 +135,31 @@ def fetch_copy(endpoint: str, key: str, job: str, slot: int, steps: range) -> me
             return None
         connection.settimeout(TIMEOUT_SECONDS)
         data = memoryview(mmap.mmap(-1, answer["length"]))
-        receive_into(connection, data)
+        try:
+            receive_into(connection, data)
+        except OSError as error:
+            raise NoAnswerError(error, is_listening=True) from None
     if not matches(data, answer["digest"]):
         raise OSError("the copy is damaged")
     return data
+
+
+def _request(connection: socket.socket, key: bytes, body: bytes) -> tuple[SignedHeader, bytes]:
+    """Send a request; return the answer and the connection's nonce.
+
+    A node refuses a request by closing the connection. It also does that if the request is late.
+    """
+    began = time.monotonic()
+    is_prompt = False
+    try:
+        nonce = receive(connection, NONCE_BYTES)
+        send_header(connection, key, nonce, body)
+        is_prompt = time.monotonic() - began < ANSWER_SECONDS
+        return receive_header(connection), nonce
+    except OSError as error:
+        if is_prompt and not isinstance(error, TimeoutError | ConnectionError):
+            raise
+        raise NoAnswerError(error, is_listening=True) from None
 
 
 def _tag(key: bytes, message: bytes) -> bytes:

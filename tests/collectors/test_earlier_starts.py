@@ -55,6 +55,6 @@ def test_a_restarted_agent_receives_copies_before_its_ranks_connect(
     rank = ConnectedRank(job="j", slot=0, rank=0, boot="b", pid=os.getpid(), partner=partner)
     rank = msgspec.structs.replace(rank, start_ticks=process_start_ticks(rank.pid) if runs else 1)
     NodeSlots(tmp_path, "b").assign(rank, lambda *_: None)
-    copies = Mock()
+    copies = Mock(kept=list)
     manager(NodeSlots(tmp_path, "b"), copies).adopt()
     assert copies.start.call_count == starts

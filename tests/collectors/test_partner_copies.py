@@ -15,7 +15,7 @@ from urllib.parse import parse_qs, urlsplit
 import msgspec
 import pytest
 
-from collectors.agent import partner_sender
+from collectors.agent import partner_sender, partner_store
 from collectors.agent.partner import PartnerCopies, PartnerSettings
 from collectors.agent.partner_copies import (
     UNPROVEN_MAX,
@@ -28,6 +28,7 @@ from outrider.config.witness import Member
 from outrider.protocol import area
 from outrider.protocol.copy_wire import (
     NONCE_BYTES,
+    NoAnswerError,
     fetch_copy,
     receive,
     receive_header,
@@ -152,6 +153,28 @@ def test_the_slot_of_an_earlier_start_is_not_sent(tmp_path, start):
     assert pair.kept() == {4: b"state"}
 
 
+def test_the_rank_learns_that_its_partner_refuses_copies_until_it_takes_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(partner_sender, "RETRY_SECONDS", 0.0)
+    pair = Pair(tmp_path)
+    pair.copy(4, b"state")
+    with monkeypatch.context() as patch:
+        patch.setattr(partner_store, "free_bytes", lambda: 0)
+        assert pair.sender.send_new() == 0
+    assert pair.area.refusing_node == "n2"
+    assert pair.sender.send_new() == 1
+    assert pair.area.refusing_node == ""
+
+
+def test_a_fetch_tells_a_node_that_is_down_from_one_that_is_late():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        place = f"127.0.0.1:{silent.getsockname()[1]}"
+        with pytest.raises(NoAnswerError) as late:
+            fetch_copy(place, "ab12", "j", 3, range(9), seconds=0.01)
+    with pytest.raises(NoAnswerError) as down:
+        fetch_copy(place, "ab12", "j", 3, range(9))
+    assert late.value.is_listening and not down.value.is_listening
+
+
 def test_a_partner_whose_agent_restarts_is_tried_again_soon(tmp_path, monkeypatch):
     pair = Pair(tmp_path)
     pair.copy(4, b"state")
@@ -223,7 +246,7 @@ def test_keeps_copies_of_other_nodes_up_to_a_limit(tmp_path, limit, used):
     [(2, 0, 2), (1, 0, 1), (2, 20_000, 1), (2, 10_000, 0)],
     ids=["restart", "new job", "room for one", "no room"],
 )
-def test_a_restarted_rank_gets_the_copies_of_its_slot_if_there_is_room(
+def test_a_restarted_rank_gets_a_new_area_only_if_it_fits_beside_the_last(
     tmp_path, attempt, limit, areas
 ):
     table = NodeSlots(tmp_path, "", limit)
@@ -237,7 +260,7 @@ def test_a_restarted_rank_gets_the_copies_of_its_slot_if_there_is_room(
             area.CopyArea.open(slot.copy).set_label(area.Label(half=0, state="whole"))
     assert table.size_bytes() == areas * 12_288
     assert len([*tmp_path.glob("*.copy"), *tmp_path.glob("*.previous")]) == areas
-    assert ("copies_bytes_max" in reasons[1]) is (areas == 0)
+    assert ("copies_bytes_max" in reasons[1]) is bool(limit)
     for slot in table:
         table.drop(slot)
     assert not list(tmp_path.iterdir())

@@ -117,7 +117,7 @@ def test_the_writer_of_a_lost_rank_counts_as_writing_while_it_runs(
         emit=sent.append,
         step_seconds=0.0,
         launchers=lambda: 0,
-        partner=Mock(),
+        partner=Mock(asks_for_room=bool),
         on_change=Mock(),
     )
     for half_second in range(10):
@@ -145,7 +145,7 @@ def test_a_rank_whose_memory_is_being_reserved_holds_up_no_poll(
         emit=Mock(),
         step_seconds=0.0,
         launchers=lambda: 0,
-        partner=Mock(),
+        partner=Mock(asks_for_room=bool),
         on_change=Mock(),
     )
     table.assign(ConnectedRank(job="j", slot=0, rank=0, copy_bytes=RESERVE_NOW_BYTES), Mock())

@@ -61,8 +61,9 @@ def test_a_process_with_the_name_of_a_failed_job_gives_no_right_to_it(tmp_path: 
     table.assign(ConnectedRank(job="j", slot=0, rank=0, uid=1000), lambda *_: None)
     (slot,) = table
     slot.ended = True
-    others: dict[str, Any] = dict.fromkeys(("loop", "emit", "launchers", "partner", "on_change"))
-    ranks = RankManager(node="n1", boot="b", table=table, step_seconds=0.0, **others)
+    others: dict[str, Any] = dict.fromkeys(("emit", "launchers", "partner", "on_change"))
+    loop = Mock(clock=ManualClock(0.0))
+    ranks = RankManager(loop=loop, node="n1", boot="b", table=table, step_seconds=0.0, **others)
     ranks.on_collector_signal(Signal(t=0.0, kind="job", node="n1", job="j", data={"user": OTHER}))
     assert ranks.may_use_job("j", 1000) and not ranks.may_use_job("j", OTHER)
     table.drop(slot)

@@ -1,0 +1,89 @@
+"""Release the memory of copy areas that were unlinked, once no process has them open."""
+
+import contextlib
+import fcntl
+import os
+import signal
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+#: In place of a user, for an area that the agent's process for partner copies may have mapped.
+_PARTNER: Final = -1
+
+
+def open_rank_file(path: Path) -> int:
+    """Open a copy area for reading and writing, without waiting for a lease. Raises OSError."""
+    return os.open(path, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+
+
+class RemovedAreas:
+    """Copy areas without a name that a process may still have open.
+
+    They count for their user until they are freed. Otherwise he could have memory reserved again
+    and again, and keep it.
+    """
+
+    def __init__(self) -> None:
+        #: Descriptor -> (uid, bytes).
+        self._areas: dict[int, tuple[int, int]] = {}
+        self._threads: list[threading.Thread] = []
+
+    def add(self, path: Path, uid: int, size_bytes: int) -> None:
+        """Unlink an area, if it exists; `free` releases its memory."""
+        with contextlib.suppress(OSError):
+            descriptor = open_rank_file(path)
+            self._areas[descriptor] = (uid, size_bytes)
+        path.unlink(missing_ok=True)
+
+    def add_partner_area(self, path: Path) -> None:
+        """Unlink an area with another node's copies, and begin to release its memory."""
+        with contextlib.suppress(OSError):
+            self.add(path, _PARTNER, path.stat().st_size)
+        self.free()
+
+    def is_freeing(self) -> bool:
+        """Return whether memory is about to be released, whatever the ranks' users do."""
+        self.free()
+        return bool(self._threads or self.sizes(_PARTNER))
+
+    def sizes(self, uid: int) -> list[int]:
+        """Return the bytes of each area of a user."""
+        return [size for user, size in self._areas.values() if user == uid]
+
+    def files(self) -> list[tuple[Path, int]]:
+        """Return a path to each area, and the bytes with which it is counted."""
+        return [
+            (Path(f"/proc/self/fd/{descriptor}"), size)
+            for descriptor, (_, size) in self._areas.items()
+        ]
+
+    def free(self, *, wait: bool = False) -> None:
+        """Free those that no process has open; in threads unless `wait`: gigabytes take long."""
+        self._threads = [thread for thread in self._threads if thread.is_alive()]
+        for descriptor, (uid, _) in list(self._areas.items()):
+            close: Callable[[int], None] = os.close
+            if uid not in (0, os.geteuid()):
+                try:
+                    # Granted only to a file's one user. The usual signal, SIGIO, ends a process.
+                    fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
+                    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+                    close = _empty_and_close
+                except BlockingIOError:
+                    continue
+                except OSError:
+                    pass  # this system has no leases
+            del self._areas[descriptor]
+            if wait:
+                close(descriptor)
+            else:
+                self._threads.append(
+                    threading.Thread(target=close, args=(descriptor,), daemon=True)
+                )
+                self._threads[-1].start()
+
+
+def _empty_and_close(descriptor: int) -> None:
+    os.ftruncate(descriptor, 0)  # a descriptor with O_PATH hinders no lease, but keeps the file
+    os.close(descriptor)
