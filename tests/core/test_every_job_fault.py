@@ -89,6 +89,16 @@ def snapshot_failed(cluster: Cluster) -> None:
     cluster.signal("snapshot", job="j1", value=100, data=data, text="disk quota exceeded")
 
 
+def steps_lost(cluster: Cluster) -> None:
+    data = {"state": "lost", "steps": 7}
+    cluster.signal("snapshot", job="j1", rank=0, value=100, data=data, text="7 steps are lost")
+
+
+def copies_missing(cluster: Cluster) -> None:
+    data = {"state": "not_copied"}
+    cluster.signal("snapshot", job="j1", rank=0, value=100, data=data, text="no room")
+
+
 def planned_stop(cluster: Cluster) -> None:
     data = {"attempt": 1, "reason": "time_limit"}
     cluster.signal("process_exit", job="j1", rank=0, value=-15, data=data)
@@ -132,6 +142,8 @@ SEQUENCES: dict[str, Callable[[Cluster], None]] = {
     "job.dataloader_stall": dataloader_stall,
     "job.resume_mismatch": resume_mismatch,
     "job.snapshot_failed": snapshot_failed,
+    "job.steps_lost": steps_lost,
+    "job.copies_missing": copies_missing,
     "job.planned_stop": planned_stop,
     "job.start_failed": start_failed,
     "monitor.witness_lost": witness_lost,

@@ -451,6 +451,8 @@ export const zhFaults = {
   "job.rank_exit": "作业的一个 rank 意外退出。",
   "job.resume_mismatch": "作业恢复的内容与保存的不同。",
   "job.snapshot_failed": "快照无法写入或校验。",
+  "job.steps_lost": "作业恢复到的步数早于它已完成的步数。",
+  "job.copies_missing": "作业的状态没有在每步之后复制。",
   "job.standing": "作业已停滞，且没有任何操作使其恢复。",
   "job.start_failed": "作业的进程在启动时无法互相连接。",
   "job.straggler": "一个 rank 持续慢于同伴。",

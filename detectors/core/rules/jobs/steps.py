@@ -10,6 +10,7 @@ from msgspec import UNSET
 from detectors.core.engine_memory import EngineMemory
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.jobs.loss import LossRule
+from detectors.core.rules.jobs.lost_work import LostWorkRule
 from detectors.core.rules.jobs.resume import ResumeRule
 from detectors.core.rules.jobs.stragglers import StragglerRule
 from detectors.core.state import JobState
@@ -25,6 +26,7 @@ class StepRules(Rule):
         self.step_times = StragglerRule(context)
         self.loss = LossRule(context)
         self.resume = ResumeRule(context)
+        self.lost_work = LostWorkRule(context)
 
     def reads(self) -> Mapping[str, Handler]:
         return {"snapshot": self.snapshot, "process_exit": self._process_exit}
@@ -69,12 +71,15 @@ class StepRules(Rule):
         if payload.state == "new_run":  # its steps from 0 are not a rollback
             self.resume.finished(signal.job or "")
             return
-        self.resume.snapshot(signal, payload, now)
+        rule = self.lost_work if payload.state in LostWorkRule.STATES else self.resume
+        rule.snapshot(signal, payload, now)
 
     def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
         state = self.cluster.jobs.get(signal.job or "")
-        if state is not None and state.ended and not state.planned:
-            self.resume.finished(state.name)
+        if state is not None and state.ended:
+            self.lost_work.forget(state.name)
+            if not state.planned:
+                self.resume.finished(state.name)
 
     def remember(self, memory: EngineMemory) -> None:
         self.loss.remember(memory)
