@@ -346,6 +346,8 @@ class Launcher:
             environment["TORCHELASTIC_ERROR_FILE"] = str(rank.files[1].with_suffix(".json"))
             if self._agent is not None:
                 environment["OUTRIDER_AGENT"] = options.agent
+                if (site := self._agent.timeouts) and site.wait_seconds is not None:
+                    environment["OUTRIDER_WAIT_SECONDS"] = str(int(site.wait_seconds))
             if self._hang_sources is not None:
                 environment |= self._hang_sources.prepare_start()
             self._ask_warm_process(

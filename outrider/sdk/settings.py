@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from outrider import rank_environment
 from outrider.deprecation import renamed_fields, warn_renamed
@@ -16,6 +16,9 @@ from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from outrider.sdk.log import warn_once
 from outrider.snapshots.layout import job_folder, why_not_a_folder
 from outrider.snapshots.retention import KEEP
+
+#: The default of `[policy] wait_seconds`, for a job whose launcher does not pass the site's value.
+WAIT_SECONDS: Final = 3600
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,6 +37,7 @@ class RankIdentity:
         run: which `attach` of this process it is, from 1.
         copies: path of the copy area that the launcher keeps; empty: none.
         reference: path of the loss history of a run to compare with; empty: none.
+        wait_seconds: how long the job may wait for an agent that has its newest copies.
         root_refused: why the `root` that was given is not used; empty: it is, or there was none.
     """
 
@@ -52,6 +56,7 @@ class RankIdentity:
     run: int = 1
     copies: str = ""
     reference: str = ""
+    wait_seconds: float = WAIT_SECONDS
     root_refused: str = ""
 
     def __post_init__(self) -> None:
@@ -85,6 +90,7 @@ class RankIdentity:
             archive=table.get("OUTRIDER_ARCHIVE", ""),
             copies=table.get(COPIES_VARIABLE, ""),
             reference=table.get("OUTRIDER_REFERENCE", ""),
+            wait_seconds=_number(table, "OUTRIDER_WAIT_SECONDS", WAIT_SECONDS),
         )
 
     @classmethod

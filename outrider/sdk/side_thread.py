@@ -4,53 +4,35 @@ It executes the agent's commands, detects a stall, an exception and SIGTERM, mak
 state, has them written, and ends the process when that is ordered. Python's signal handlers cannot
 do this: they do not run while the training thread hangs in a collective. Any exception in this
 thread is caught and logged; the training continues without monitoring.
-
-`AgentConnection` announces the rank to the node's agent, receives shared memory and sends events.
-No call blocks, and a lost connection is opened again.
 """
 
-import collections
 import contextlib
-import io
-import json
 import math
 import os
 import socket
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import Any, Final, TypedDict
+from pathlib import Path
+from typing import Any, Final
 
 from outrider.protocol import cells, progress_page
-from outrider.protocol.area import EACH_STEP, LAST_CELLS, CopyArea, Label, SharedFile
+from outrider.protocol.area import EACH_STEP, LAST_CELLS, CopyArea, Label
 from outrider.sdk import overhead
+from outrider.sdk.agent_connection import AgentConnection, AgentFiles, RankHello, close_files
 from outrider.sdk.devices import graph_captures
 from outrider.sdk.log import warn_once
-from outrider.sdk.restore.reruns import RerunOrder
+from outrider.sdk.restore.late_copies import AgentStatus
 from outrider.sdk.save.last_snapshot import LastSnapshot
 from outrider.sdk.save.memory_claims import local_ranks
+from outrider.sdk.save.missing_copies import MissingCopies, why_missing
 from outrider.sdk.save.snapshotter import RankContext, Snapshotter
 from outrider.sdk.save.steps_at_risk import NewestSteps, StepsAtRisk, steps_at_risk
 from outrider.sdk.settings import why_not_writable
 from outrider.sdk.watch.failures import PeerTimeout, SigtermListener, StallDetector
-from outrider.sdk.watch.stack_reporter import report_stacks
 from outrider.snapshots.errors import SnapshotError
-from outrider.system.safe_paths import check_listener
 
-#: Events kept while there is no agent; the oldest are dropped.
-_EVENTS_MAX: Final = 500
-_LINE_BYTES_MAX: Final = 65536
-#: An agent that does not answer in this time is tried again.
-_ANSWER_SECONDS: Final = 10.0
-#: A restore waits this long to learn of copies in memory.
-_FIRST_ANSWER_SECONDS: Final = 3.0
-#: The agent reserves the memory before it answers, at about 2 GB a second.
-_RESERVED_BYTES_PER_SECOND: Final = 0.5e9
-#: It does so for all ranks of its node at once. A restart allows for that, or it would lose steps.
-_RESTART_TIMEOUT_FACTOR: Final = 10
 #: Exit codes of a process that the side thread ends.
 EXIT_ORDERED: Final = 75  # EX_TEMPFAIL of sysexits.h: try again
 EXIT_FENCED: Final = 77  # EX_NOPERM
@@ -61,268 +43,12 @@ _LAST_EVENTS_SECONDS: Final = 0.2
 _CLOSE_SECONDS: Final = 1.0
 #: Interval at which the size of the state is compared with the copy area.
 _AREA_CHECK_SECONDS: Final = 60.0
+#: The first pause before a rank asks again for memory that was refused; it doubles up to the above.
+_ASK_AGAIN_SECONDS: Final = 0.5
 #: A script with its own handler that still trains this long after SIGTERM was not stopped by it.
 _SIGTERM_IGNORED_SECONDS: Final = 60.0
 #: One command is often followed by another. For this long after it no check is put off.
 _ALERT_SECONDS: Final = 60.0
-#: The files of the agent's answer, in the order of their descriptors.
-_FILES: Final = ("progress", "copy", "previous")
-
-_passed_files: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
-
-
-def _close_files(*files: SharedFile) -> None:
-    for file in files:
-        if isinstance(file, io.FileIO):
-            file.close()
-
-
-# A data loader's workers would keep the memory of the last attempt from being freed.
-os.register_at_fork(after_in_child=lambda: _close_files(*_passed_files))
-
-
-@dataclass(frozen=True, slots=True)
-class AgentFiles:
-    """Shared memory from the agent.
-
-    Attributes:
-        progress: the progress page; closed once it is mapped.
-        copy: the copy area; likewise.
-        node: name of the agent's node.
-        inodes: (device, inode) of the two, which show whether they are new.
-        previous: the copy area of this slot's last attempt; empty: there is none.
-        rack, copies_at, partners: of the node, see `replicas.RankInfo`.
-        wants_metrics: the site allows reruns of this job.
-        rerun: the site's order for this attempt.
-    """
-
-    progress: SharedFile
-    copy: SharedFile
-    node: str
-    inodes: tuple[tuple[int, int], tuple[int, int]]
-    previous: SharedFile = ""
-    rack: str = ""
-    copies_at: str = ""
-    partners: int = 1
-    wants_metrics: bool = False
-    rerun: RerunOrder | None = None
-
-
-class RankHello(TypedDict):
-    """First line to the agent, without the keys that are None.
-
-    `collectors.agent.local_socket.ClientHello` reads it.
-    """
-
-    hello: str
-    job: str
-    attempt: int
-    slot: int
-    rank: int
-    world: int
-    pid: int
-    fence: int
-    copy_bytes: int
-    gpu: int | None
-    gpu_uuid: str | None
-    launch: str | None
-    base: int | None
-    snapshots: str | None
-    partner: str | None
-    second_partner: str | None
-    copies_key: str | None
-    saves: bool | None
-
-
-class AgentConnection:
-    """Connection to the agent. For the side thread, except `notify` and `wait_for_answer`.
-
-    Args:
-        path: the agent's socket.
-        hello: makes the first line of the protocol.
-        reconnect_seconds: pause between two attempts.
-        on_files: called with the agent's files each time it sends them.
-
-    Attributes:
-        has_no_room: the agent has refused the memory for copies, so none is asked for any more.
-    """
-
-    def __init__(
-        self,
-        path: str,
-        *,
-        hello: Callable[[], RankHello],
-        reconnect_seconds: float,
-        on_files: Callable[[AgentFiles], None],
-    ) -> None:
-        self._path = path
-        self._hello = hello
-        self._reconnect_seconds = reconnect_seconds
-        self._on_files = on_files
-        self._events: collections.deque[bytes] = collections.deque(maxlen=_EVENTS_MAX)
-        self._socket: socket.socket | None = None
-        self._received = b""
-        self._unsent = b""
-        self._passed: list[io.FileIO] = []
-        self._answer_by = 0.0
-        self._next_attempt = 0.0
-        self._connected = False
-        self._tried = threading.Event()
-        self._reserve_seconds = 0.0
-        self._training_thread = threading.get_ident()
-        self.has_no_room = False
-
-    def wait_for_answer(self) -> None:
-        """Wait until the first attempt to connect has ended, but not for a frozen agent."""
-        if not (self._tried.wait(_FIRST_ANSWER_SECONDS) or self._tried.wait(self._reserve_seconds)):
-            warn_once(
-                "late", "the agent has not answered yet: the rank continues without its copies"
-            )
-
-    def notify(
-        self, kind: str, value: float | int | str | None, text: str | None = None, **data: Any
-    ) -> None:
-        """Queue an event.
-
-        Args:
-            kind: kind of the signal that the agent makes of it.
-            value: plain JSON.
-            text: human-readable detail.
-            data: plain JSON; entries that are None are left out.
-        """
-        event: dict[str, object] = {
-            "kind": kind,
-            "value": value,
-            "data": {key: item for key, item in data.items() if item is not None},
-        }
-        if text:
-            event["text"] = text
-        self._events.append(json.dumps({"event": event}).encode() + b"\n")
-
-    def reconnect(self) -> None:
-        """Open a new connection, to announce the rank again with a larger state."""
-        self._close()
-        self._next_attempt = 0.0
-
-    def poll(self, now: float) -> None:
-        """Connect, receive and send as far as possible without waiting.
-
-        Args:
-            now: monotonic seconds.
-        """
-        try:
-            if self._socket is None:
-                if now >= self._next_attempt:
-                    self._next_attempt = now + self._reconnect_seconds
-                    self._connect(now)
-                return
-            self._receive()
-            if not self._connected and now > self._answer_by:
-                raise OSError("no answer")
-            self._send()
-        except (OSError, ValueError, KeyError, TypeError) as error:
-            if not isinstance(error, BlockingIOError):
-                warn_once(
-                    "agent",
-                    f"agent at {self._path}: {error}; training continues without it, "
-                    "and the connection is retried",
-                )
-                self._close()
-
-    def flush(self, now: float) -> bool:
-        """Send queued events; return whether nothing is left or there is no connection."""
-        self.poll(now)
-        return self._socket is None or not (self._events or self._unsent)
-
-    def _connect(self, now: float) -> None:
-        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        connection.setblocking(False)
-        self._socket = connection
-        self._received = b""
-        self._connected = False
-        connection.connect(self._path)
-        check_listener(connection)
-        hello = self._hello()
-        timeout_factor = _RESTART_TIMEOUT_FACTOR if hello.get("attempt", 1) > 1 else 1
-        self._reserve_seconds = timeout_factor * hello["copy_bytes"] / _RESERVED_BYTES_PER_SECOND
-        self._answer_by = now + _ANSWER_SECONDS + 2 * self._reserve_seconds
-        known = {name: value for name, value in hello.items() if value is not None}
-        self._unsent = json.dumps(known).encode() + b"\n"
-        self._send_pending()
-
-    def _receive(self) -> None:
-        assert self._socket is not None
-        with contextlib.suppress(BlockingIOError):
-            chunk, descriptors, _, _ = socket.recv_fds(self._socket, _LINE_BYTES_MAX, len(_FILES))
-            for descriptor in descriptors:
-                os.set_inheritable(descriptor, False)
-                self._passed.append(io.FileIO(descriptor, "r+"))
-            _passed_files.update(self._passed)
-            if not chunk:
-                raise OSError("the agent closed the connection")
-            self._received += chunk
-        line, found, rest = self._received.partition(b"\n")
-        if not found:
-            if len(self._received) > _LINE_BYTES_MAX:
-                raise ValueError("the answer is too long")
-            return
-        self._received = rest
-        answer = json.loads(line)
-        if not answer.get("ok"):
-            error = str(answer.get("error", "the agent refused"))
-            if "copies" not in error or self.has_no_room:
-                raise ValueError(error)
-            warn_once("no room", f"the agent keeps no copies of this rank: {error}")
-            self.has_no_room = True
-            self._socket.close()
-            self._connect(time.monotonic())
-            return
-        paths = (str(answer.get(name, "")) for name in _FILES[len(self._passed) :])
-        files: list[SharedFile] = [*self._passed, *paths]
-        progress, copy, previous = files
-        node, rack, copies_address = (
-            str(answer.get(key, "")) for key in ("node", "rack", "copies_at")
-        )
-        inodes = (_inode(progress), _inode(copy))
-        rerun_settings = (
-            bool(answer.get("figures")),
-            RerunOrder.from_answer(answer.get("replay")),
-        )
-        copies = (rack, copies_address, int(answer.get("partners", 1)))
-        self._on_files(AgentFiles(progress, copy, node, inodes, previous, *copies, *rerun_settings))
-        _close_files(progress, copy)
-        self._passed = []
-        self._tried.set()
-        self._connected = True
-        if answer.get("stacks"):
-            report_stacks(self._path, self._training_thread)
-
-    def _send(self) -> None:
-        """Send events, after the answer only: before, the agent has not registered the rank."""
-        self._send_pending()
-        while self._connected and self._events and not self._unsent:
-            self._unsent = self._events.popleft()
-            self._send_pending()
-
-    def _send_pending(self) -> None:
-        assert self._socket is not None
-        while self._unsent:
-            self._unsent = self._unsent[self._socket.send(self._unsent) :]
-
-    def _close(self) -> None:
-        self._tried.set()
-        if self._socket is not None:
-            self._socket.close()
-        _close_files(*self._passed)
-        self._passed = []
-        self._socket = None
-        self._connected = False
-        self._unsent = b""
-
-
-def _inode(file: SharedFile) -> tuple[int, int]:
-    status = os.stat(file.fileno() if isinstance(file, io.FileIO) else file)
-    return status.st_dev, status.st_ino
 
 
 class SideThread(threading.Thread):
@@ -396,6 +122,11 @@ class SideThread(threading.Thread):
         #: The step at which a stall was copied.
         self._stall_copied_step = -1
         self._check_area_at = 0.0
+        self._ask_again_at = 0.0
+        self._ask_again_seconds = _ASK_AGAIN_SECONDS
+        #: The agent's reason while it keeps no copies of this rank, also while it is asked again.
+        self._refusal = ""
+        self._missing_copies = MissingCopies(self.notify_snapshot)
         self._check_interval = overhead.CheckInterval(self._limits.poll_seconds)
         self._alert_until = 0.0
         self._has_other_nodes = self._identity.world > local_ranks()
@@ -411,6 +142,15 @@ class SideThread(threading.Thread):
         if self._connection is not None:
             self._connection.wait_for_answer()
         return self._files
+
+    def agent_status(self) -> AgentStatus:
+        """Return what the agent has for a restore, or why it has not answered. For any thread."""
+        if self._connection is None:
+            return AgentStatus(self.node)
+        silence = self._connection.silence  # first: an answer sets the files, and then clears it
+        if (files := self._files) is not None:
+            return AgentStatus(self.node, previous=files.previous, gone=files.gone)
+        return AgentStatus(Path(self._identity.agent or "").parent.name, silence=silence)
 
     def set_partners(self, nodes: tuple[str, str], copies_key: str) -> None:
         """Have the agent send copies of this rank's state to two other nodes; "": none."""
@@ -500,9 +240,11 @@ class SideThread(threading.Thread):
                 self._reconnect = False
                 self._connection.reconnect()
             self._connection.poll(now)
-            self._check_area(now)
-            if self._progress.finished >= 0:
+            if self._progress.progress_page.step >= 0:
                 self._release_previous()
+                self._ask_again(self._connection, now)
+            self._check_area(now)
+            self._check_copies(now)
         self._peer_timeout.check(now)
         self._execute_command(now)
         self._check_failure(now)
@@ -549,7 +291,7 @@ class SideThread(threading.Thread):
         return self._size(self._copier.required_bytes)
 
     def _has_no_room(self) -> bool:
-        return self._connection is not None and self._connection.has_no_room
+        return self._connection is not None and bool(self._connection.refusal)
 
     def _size(self, size: Callable[[], int]) -> int:
         """Return a size of the state; 0, and one warning, if it cannot be saved."""
@@ -562,8 +304,9 @@ class SideThread(threading.Thread):
     def _use_files(self, files: AgentFiles) -> None:
         """Move to the agent's memory, unless it is the same as before."""
         known = self._files
+        self._refusal = self._connection.refusal if self._connection is not None else ""
         if known is not None and known.inodes == files.inodes:
-            _close_files(files.previous)
+            close_files(files.previous)
             return
         memory = progress_page.open_progress_page(files.progress)
         is_new = known is None or known.inodes[1] != files.inodes[1]
@@ -583,7 +326,29 @@ class SideThread(threading.Thread):
     def _release_previous(self) -> None:
         """Let the agent free the copies of the last attempt."""
         if self._files is not None:
-            _close_files(self._files.previous)
+            close_files(self._files.previous)
+
+    def _ask_again(self, connection: AgentConnection, now: float) -> None:
+        """Ask for memory that was refused: the last attempt's copies or another job had it."""
+        is_due = connection.refusal and connection.is_connected and now >= self._ask_again_at
+        if is_due and connection.flush(now):
+            self._ask_again_at = now + self._ask_again_seconds
+            self._ask_again_seconds = min(2 * self._ask_again_seconds, _AREA_CHECK_SECONDS)
+            connection.ask_again()
+
+    def _check_copies(self, now: float) -> None:
+        """Report if this rank's state has to be copied after each step, and is not."""
+        why = ""
+        if self._identity.root is not None and not self._copier.not_saved:
+            area = self._copier.area
+            why = why_missing(
+                self._context.holders.found,
+                self._identity,
+                copy_error=self._copier.each_step_error,
+                refusal=self._refusal,
+                refusing_node=area.refusing_node if area and self._has_agent_area else "",
+            )
+        self._missing_copies.update(why, self._progress.completed, now)
 
     def _check_area(self, now: float) -> None:
         """Request a larger copy area if the state has outgrown it.

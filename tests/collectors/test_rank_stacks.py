@@ -15,7 +15,7 @@ from testbed.fake_witness import AgentClient
 RANK = """
 import ctypes, os, sys, threading, time
 from outrider.protocol.device_position import DevicePosition
-from outrider.sdk.side_thread import AgentConnection
+from outrider.sdk.agent_connection import AgentConnection
 from outrider.sdk.watch import stack_reporter
 
 rank = int(sys.argv[2])

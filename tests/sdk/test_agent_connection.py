@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from outrider.launcher.agent_link import AgentLink
-from outrider.sdk.side_thread import AgentConnection
+from outrider.sdk.agent_connection import AgentConnection
 
 
 @pytest.fixture

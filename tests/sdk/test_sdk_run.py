@@ -19,6 +19,7 @@ from sdk_fakes import FakeAgent, other_ranks_hold_the_same, until
 
 import outrider
 from outrider.protocol.area import CopyArea
+from outrider.sdk.save import missing_copies
 from outrider.sdk.save.copier import StateChangingError
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots import RestoreError, StaleFenceError, raise_fence
@@ -780,7 +781,29 @@ def test_a_rank_whose_agent_has_no_room_is_still_watched_and_saved(job, agent, t
     agent.command(0, "publish", fence=1, ranks=(0,))
     assert until(lambda: agent.events_of("snapshot", state="committed"))[0]["value"] == 2
     assert agent.page(0).trainer().step == 2
+
+
+def test_a_refused_rank_reports_that_and_asks_until_it_gets_its_copies(
+    job, agent, tmp_path, sdk_log, monkeypatch
+):
+    monkeypatch.setattr(missing_copies, "MISSING_SECONDS", 0.0)
+    agent.room_bytes = 0
+    script = job(rank(tmp_path, agent))
+    until(lambda: script.run._side.agent_files())
+
+    def train_until(state):
+        def is_reported():
+            script.train(1)
+            return agent.events_of("snapshot", state=state)
+
+        return until(is_reported)[0]
+
+    assert "no room" in train_until("not_copied")["text"]
     assert any("keeps no copies" in line for line in sdk_log())
+    agent.room_bytes = 1 << 60
+    train_until("copied")
+    script.train(1)
+    until(lambda: agent.area(0).whole())
 
 
 @pytest.mark.parametrize("in_memory", [None, True], ids=["torchrun", "outrider run"])

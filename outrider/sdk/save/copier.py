@@ -94,6 +94,7 @@ class Copier:
         requested: cause of a copy that the training thread shall make at the end of its next step
             by calling `make_requested`; empty: none.
         not_saved: why this job's state is not saved; empty: it is.
+        each_step_error: why the last copy after a step failed; empty: a later copy has succeeded.
         changes_between_steps: the script was seen to change the state outside a step, and not for
             an evaluation. A resume skips that change once.
         same_area: while it is held, the area is not replaced. A label describes one area only.
@@ -133,6 +134,9 @@ class Copier:
         self.requested = ""
         self._request_done = threading.Event()
         self.not_saved = ""
+        self.each_step_error = ""
+        #: The area that the agent's has replaced, until that has a copy.
+        self._replaced: RankArea | None = None
         self.changes_between_steps = False
 
     @property
@@ -188,11 +192,14 @@ class Copier:
         except Exception as error:
             warn_once("prepare", f"the copy area could not be prepared: {error!r}")
         with self.same_area, self._lock:
+            if isinstance(self._area, RankArea):
+                self._replaced = self._area
             self._set_area(self._without_earlier_run(area))
 
     def leave_area(self) -> None:
         """Find another area for the next copy: the agent has no room for the state."""
         with self.same_area, self._lock:
+            self._replaced = None
             self._set_area(None)
 
     def _set_area(self, area: CopyArea | None) -> None:
@@ -355,6 +362,7 @@ class Copier:
         """
         with self.same_area, self._lock:
             self._unverified = None
+            self.each_step_error = ""
             if (area := self._area) is not None:
                 for label in area.whole():
                     if label.cause == EACH_STEP:
@@ -540,6 +548,10 @@ class Copier:
         self._unverified = None
         whole = replace(label, state="whole")
         area.set_label(whole)
+        self.each_step_error = ""
+        if self._replaced is not None and not self._pinned:
+            self._replaced.release()
+            self._replaced = None
         return whole
 
     def _accept_unverified(self) -> None:

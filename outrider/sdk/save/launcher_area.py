@@ -54,6 +54,19 @@ class RankArea(CopyArea):
             self._claim.settle(self._held_bytes())
         self.halves = halves
 
+    def release(self) -> None:
+        """Discard the copies, and return their memory to the node."""
+        self.drop()
+        for half in (0, 1):
+            self._release_half(half)
+        self.halves = 0
+        self._claim.settle(0)
+
+    def _release_half(self, half: int) -> None:
+        start, stop = (half_offset(self.room, index) for index in (half, half + 1))
+        with contextlib.suppress(OSError):
+            self.memory.madvise(mmap.MADV_REMOVE, start, stop - start)
+
     def _held_bytes(self) -> int:
         return os.fstat(self._descriptor).st_blocks * _BLOCK_BYTES
 
@@ -67,9 +80,7 @@ class RankArea(CopyArea):
         except OSError as error:
             for half in range(self.halves, 2):
                 if self.label(half).state != "whole":
-                    start, stop = (half_offset(self.room, index) for index in (half, half + 1))
-                    with contextlib.suppress(OSError):
-                        self.memory.madvise(mmap.MADV_REMOVE, start, stop - start)
+                    self._release_half(half)
             raise NoMemoryError(f"no memory for a copy: {error.strerror}") from None
 
 

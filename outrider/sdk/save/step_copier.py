@@ -183,10 +183,12 @@ class StepCopier(threading.Thread):
             except UnverifiedStepError as doubt:
                 info(f"step {request.step} has no usable copy yet: {doubt}")
             except SnapshotError as error:
+                self._copier.each_step_error = str(error)
                 warn_once(
                     "each step", f"no copy of each step, so a restart may lose steps: {error}"
                 )
             except Exception as error:  # monitoring must not stop the training
+                self._copier.each_step_error = repr(error)
                 warn_once("each step", f"error in copying, training continues: {error!r}")
             finally:
                 held.close()

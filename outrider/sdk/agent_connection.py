@@ -1,0 +1,316 @@
+"""A rank's connection to its node's agent: announce the rank, receive shared memory, send events.
+
+No call of the side thread blocks, and a lost connection is opened again.
+"""
+
+import collections
+import contextlib
+import io
+import json
+import os
+import socket
+import threading
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, TypedDict
+
+from outrider.protocol.area import SharedFile
+from outrider.rank_environment import AGENT_LOCK
+from outrider.sdk.log import warn_once
+from outrider.sdk.restore.late_copies import Silence
+from outrider.sdk.restore.reruns import RerunOrder
+from outrider.sdk.watch.stack_reporter import report_stacks
+from outrider.system.safe_paths import check_listener
+
+#: Events kept while there is no agent; the oldest are dropped.
+_EVENTS_MAX: Final = 500
+_LINE_BYTES_MAX: Final = 65536
+#: Any start waits this long for the agent's memory, so that its first copy is made there.
+_FIRST_ANSWER_SECONDS: Final = 3.0
+#: The agent reserves the memory before it answers, at about 2 GB a second.
+_RESERVED_BYTES_PER_SECOND: Final = 0.5e9
+#: The files of the agent's answer, in the order of their descriptors.
+_FILES: Final = ("progress", "copy", "previous")
+
+_passed_files: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
+
+
+def close_files(*files: SharedFile) -> None:
+    for file in files:
+        if isinstance(file, io.FileIO):
+            file.close()
+
+
+# A data loader's workers would keep the memory of the last attempt from being freed.
+os.register_at_fork(after_in_child=lambda: close_files(*_passed_files))
+
+
+@dataclass(frozen=True, slots=True)
+class AgentFiles:
+    """Shared memory from the agent.
+
+    Attributes:
+        progress: the progress page; closed once it is mapped.
+        copy: the copy area; likewise.
+        node: name of the agent's node.
+        inodes: (device, inode) of the two, which show whether they are new.
+        previous: the copy area of this slot's last attempt; empty: there is none.
+        rack, copies_at, partners: of the node, see `replicas.RankInfo`.
+        wants_metrics: the site allows reruns of this job.
+        rerun: the site's order for this attempt.
+        gone: why the agent has no copies of the last attempt any more (`area.WhyGone`).
+    """
+
+    progress: SharedFile
+    copy: SharedFile
+    node: str
+    inodes: tuple[tuple[int, int], tuple[int, int]]
+    previous: SharedFile = ""
+    rack: str = ""
+    copies_at: str = ""
+    partners: int = 1
+    wants_metrics: bool = False
+    rerun: RerunOrder | None = None
+    gone: str = ""
+
+
+class RankHello(TypedDict):
+    """First line to the agent, without the keys that are None.
+
+    `collectors.agent.local_socket.ClientHello` reads it.
+    """
+
+    hello: str
+    job: str
+    attempt: int
+    slot: int
+    rank: int
+    world: int
+    pid: int
+    fence: int
+    copy_bytes: int
+    gpu: int | None
+    gpu_uuid: str | None
+    launch: str | None
+    base: int | None
+    snapshots: str | None
+    partner: str | None
+    second_partner: str | None
+    copies_key: str | None
+    saves: bool | None
+
+
+class AgentConnection:
+    """Connection to the agent. For the side thread, except `notify` and `wait_for_answer`.
+
+    Args:
+        path: the agent's socket.
+        hello: makes the first line of the protocol.
+        reconnect_seconds: pause between two attempts.
+        on_files: called with the agent's files each time it sends them.
+
+    Attributes:
+        refusal: why the agent has refused the memory for copies; empty: it has not. The rank is
+            then announced without that memory, until `ask_again`.
+        silence: why there is no answer from an agent; None: there is one, or no agent.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        *,
+        hello: Callable[[], RankHello],
+        reconnect_seconds: float,
+        on_files: Callable[[AgentFiles], None],
+    ) -> None:
+        self._path = path
+        self._hello = hello
+        self._reconnect_seconds = reconnect_seconds
+        self._on_files = on_files
+        self._events: collections.deque[bytes] = collections.deque(maxlen=_EVENTS_MAX)
+        self._socket: socket.socket | None = None
+        self._received = b""
+        self._unsent = b""
+        self._passed: list[io.FileIO] = []
+        self._next_attempt = 0.0
+        self._connected = False
+        self._tried = threading.Event()
+        self._reserve_seconds = 0.0
+        self._training_thread = threading.get_ident()
+        self.refusal = ""
+        self.silence: Silence | None = "late"
+
+    def wait_for_answer(self) -> None:
+        """Wait until the first attempt to connect has ended, but not for a frozen agent."""
+        if not (self._tried.wait(_FIRST_ANSWER_SECONDS) or self._tried.wait(self._reserve_seconds)):
+            self._tried.set()
+
+    def notify(
+        self, kind: str, value: float | int | str | None, text: str | None = None, **data: Any
+    ) -> None:
+        """Queue an event.
+
+        Args:
+            kind: kind of the signal that the agent makes of it.
+            value: plain JSON.
+            text: human-readable detail.
+            data: plain JSON; entries that are None are left out.
+        """
+        event: dict[str, object] = {
+            "kind": kind,
+            "value": value,
+            "data": {key: item for key, item in data.items() if item is not None},
+        }
+        if text:
+            event["text"] = text
+        self._events.append(json.dumps({"event": event}).encode() + b"\n")
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the agent has answered on the present connection."""
+        return self._connected
+
+    def reconnect(self) -> None:
+        """Open a new connection, to announce the rank again with a larger state."""
+        self._close()
+        self._next_attempt = 0.0
+
+    def ask_again(self) -> None:
+        """Ask for the memory that the agent has refused."""
+        self.refusal = ""
+        self.reconnect()
+
+    def poll(self, now: float) -> None:
+        """Connect, receive and send as far as possible without waiting.
+
+        Args:
+            now: monotonic seconds.
+        """
+        try:
+            if self._socket is None:
+                if now >= self._next_attempt:
+                    self._next_attempt = now + self._reconnect_seconds
+                    self._connect()
+                return
+            self._receive()
+            self._send()
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            if not isinstance(error, BlockingIOError):
+                warn_once(
+                    "agent",
+                    f"agent at {self._path}: {error}; training continues without it, "
+                    "and the connection is retried",
+                )
+                self._close()
+                self.silence = self._silence_after(error)
+
+    def _silence_after(self, error: Exception) -> Silence | None:
+        """Tell an agent that is restarting from one that was never here, or that turns us away."""
+        was_here = isinstance(error, FileNotFoundError) and os.path.exists(
+            Path(self._path).with_name(AGENT_LOCK)
+        )
+        return "down" if was_here or isinstance(error, ConnectionError) else None
+
+    def flush(self, now: float) -> bool:
+        """Send queued events; return whether nothing is left or there is no connection."""
+        self.poll(now)
+        return self._socket is None or not (self._events or self._unsent)
+
+    def _connect(self) -> None:
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        connection.setblocking(False)
+        self._socket = connection
+        self._received = b""
+        self._connected = False
+        try:
+            connection.connect(self._path)
+        except BlockingIOError:  # its queue of connections is full
+            self._close()
+            self.silence = "late"
+            raise
+        self.silence = "late"
+        check_listener(connection)
+        hello = self._hello()
+        self._reserve_seconds = hello["copy_bytes"] / _RESERVED_BYTES_PER_SECOND
+        known = {name: value for name, value in hello.items() if value is not None}
+        self._unsent = json.dumps(known).encode() + b"\n"
+        self._send_pending()
+
+    def _receive(self) -> None:
+        assert self._socket is not None
+        with contextlib.suppress(BlockingIOError):
+            chunk, descriptors, _, _ = socket.recv_fds(self._socket, _LINE_BYTES_MAX, len(_FILES))
+            for descriptor in descriptors:
+                os.set_inheritable(descriptor, False)
+                self._passed.append(io.FileIO(descriptor, "r+"))
+            _passed_files.update(self._passed)
+            if not chunk:
+                raise ConnectionError("the agent closed the connection")
+            self._received += chunk
+        line, found, rest = self._received.partition(b"\n")
+        if not found:
+            if len(self._received) > _LINE_BYTES_MAX:
+                raise ValueError("the answer is too long")
+            return
+        self._received = rest
+        answer = json.loads(line)
+        if not answer.get("ok"):
+            error = str(answer.get("error", "the agent refused"))
+            if "copies" not in error or self.refusal:
+                raise ValueError(error)
+            self.refusal = error
+            self._socket.close()
+            self._connect()
+            return
+        paths = (str(answer.get(name, "")) for name in _FILES[len(self._passed) :])
+        files: list[SharedFile] = [*self._passed, *paths]
+        progress, copy, previous = files
+        node, rack, copies_address = (
+            str(answer.get(key, "")) for key in ("node", "rack", "copies_at")
+        )
+        inodes = (_inode(progress), _inode(copy))
+        rerun_settings = (
+            bool(answer.get("figures")),
+            RerunOrder.from_answer(answer.get("replay")),
+        )
+        copies = (rack, copies_address, int(answer.get("partners", 1)))
+        gone = str(answer.get("gone", ""))
+        self._on_files(
+            AgentFiles(progress, copy, node, inodes, previous, *copies, *rerun_settings, gone)
+        )
+        close_files(progress, copy)
+        self._passed = []
+        self._tried.set()
+        self._connected = True
+        self.silence = None
+        if answer.get("stacks"):
+            report_stacks(self._path, self._training_thread)
+
+    def _send(self) -> None:
+        """Send events, after the answer only: before, the agent has not registered the rank."""
+        self._send_pending()
+        while self._connected and self._events and not self._unsent:
+            self._unsent = self._events.popleft()
+            self._send_pending()
+
+    def _send_pending(self) -> None:
+        assert self._socket is not None
+        while self._unsent:
+            self._unsent = self._unsent[self._socket.send(self._unsent) :]
+
+    def _close(self) -> None:
+        self._tried.set()
+        if self._socket is not None:
+            self._socket.close()
+        close_files(*self._passed)
+        self._passed = []
+        self._socket = None
+        self._connected = False
+        self._unsent = b""
+
+
+def _inode(file: SharedFile) -> tuple[int, int]:
+    status = os.stat(file.fileno() if isinstance(file, io.FileIO) else file)
+    return status.st_dev, status.st_ino
