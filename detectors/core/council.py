@@ -205,6 +205,22 @@ class Council:
         self.node_checks.advance(now)  # last, so that a spare loses its test when it gets a slot
         return decisions
 
+    def skip_idle_time(self, seconds: float) -> None:
+        """Count all votes and views as renewed for so long, for a replay that skips that time."""
+        for ballot in self.vote_table.ballots.values():
+            ballot.votes = {
+                witness: (vote, arrived + seconds)
+                for witness, (vote, arrived) in ballot.votes.items()
+            }
+        for received in self.quorum.views.values():
+            stops = {
+                job: msgspec.structs.replace(stop, seconds=stop.seconds + seconds)
+                for job, stop in received.view.stops.items()
+            }
+            received.view = msgspec.structs.replace(received.view, stops=stops)
+            received.arrived += seconds
+        self._sweep_due += seconds
+
     def set_fleet(self, fleet: Fleet) -> None:
         """Take other nodes and spares. Incidents that wait for a spare get it at `advance`."""
         self.cluster.set_fleet(fleet)

@@ -199,6 +199,12 @@ class Engine:
         self.suspicions.abstain(True)
         self._set_deadline()
 
+    def skip_idle_time(self, seconds: float) -> None:
+        """Postpone renewals and views, for a replay that skips time in which nothing changes."""
+        self.suspicions.postpone_renewals(seconds)
+        self._views.postpone(seconds)
+        self._set_deadline()
+
     def set_fleet(self, fleet: Fleet, now: float) -> list[Decision]:
         """Watch other nodes from now on; return the decisions that follow at once.
 

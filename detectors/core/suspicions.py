@@ -322,6 +322,13 @@ class SuspicionTable:
                 self.due = min(self.due, known.ends)
         return self.changed(now)
 
+    def postpone_renewals(self, seconds: float) -> None:
+        """Renew all votes so much later. Suspicions end when they would have."""
+        self.due = inf
+        for known in self.by_key.values():
+            known.renew += seconds
+            self.due = min(self.due, known.renew, inf if known.ends is None else known.ends)
+
     def changed(self, now: float) -> list[Vote]:
         """Return votes on what changed since the last call."""
         votes = [self._vote(key, self.by_key[key], now) for key in self.dirty if key in self.by_key]

@@ -53,6 +53,10 @@ class WitnessViews(Rule):
         self._due = now + VIEW_SECONDS
         return [self._view(now)]
 
+    def postpone(self, seconds: float) -> None:
+        """Send the next regular view so much later."""
+        self._due += seconds
+
     def along_with(self, decisions: list[Decision], now: float) -> list[WitnessView]:
         """Return a view if one must go with these decisions."""
         return [self._view(now)] if decisions and self._has_new_stop(decisions, now) else []

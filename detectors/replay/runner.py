@@ -11,6 +11,7 @@ from msgspec import UNSET, UnsetType
 from detectors.core.council import Council
 from detectors.core.engine import Engine
 from detectors.core.thresholds import Thresholds
+from detectors.replay.quiet_time import QuietTime
 from detectors.replay.trace import TraceSignal
 from outrider.catalogue.codes import CodeBook
 from outrider.config.policy import Policy
@@ -175,6 +176,12 @@ class AutomaticSignals:
             due = self._answers[0][0]
         return due
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing is to come from here, not even the answer to a later probe."""
+        pauses = (pause for pauses in self._pauses.values() for pause in pauses)
+        return self.next_time() == INFINITY and all(pause.kernel is None for pause in pauses)
+
     def due(self, now: float) -> list[Delivery]:
         """Return the signals of this moment."""
         while self._ends and self._ends[0][0] <= now:
@@ -290,9 +297,14 @@ class Replay:
         self._automatic = AutomaticSignals(fleet)
         self._begun = fleet.auto.heartbeat_s is not None or bool(fleet.auto.step_s)
         self._end = fleet.until or 0.0
-        #: Time of the last signal. A deadline before it means "at once", as for a live witness.
+        #: Time of the last signal or skip. A deadline before it means "at once", as for a live
+        #: witness.
         self._signal_t = 0.0
         self._all = list(self.engines.values())
+        #: None: the engines neither renew votes nor send views, so idle time costs nothing.
+        self._quiet: QuietTime | None = None
+        if self._all[0].suspicions.thresholds.is_ongoing:
+            self._quiet = QuietTime(self._all, self.council)
         self._probes: set[str] = set()
         self._out: list[IncidentChange | Action] = []
 
@@ -348,6 +360,9 @@ class Replay:
         Automatic signals precede deadlines of the same moment: a live witness reads its sockets
         before it checks its deadlines.
         """
+        quiet = self._quiet
+        if quiet is not None:
+            quiet.note_event(self._signal_t)
         while True:
             automatic = self._automatic.next_time()
             due = self._next_time()
@@ -357,8 +372,15 @@ class Replay:
                 for signal, receivers in self._automatic.due(automatic):
                     self.count.automatic += 1
                     self._deliver(signal, receivers, automatic)
+                if quiet is not None:
+                    quiet.note_event(automatic)
                 continue
             due = max(due, self._signal_t)
+            if quiet is not None and due >= quiet.check_t and self._automatic.is_idle:
+                self._signal_t = quiet.skip(due, end)
+                if self._signal_t > due:
+                    continue
+            decided = len(self._out)
             decisions: list[Decision] = []
             for engine in self._all:
                 deadline = engine.next_deadline()
@@ -368,6 +390,8 @@ class Replay:
             deadline = self.council.next_deadline()
             if deadline is not None and deadline <= due:
                 self._handle(self.council.advance(due), due)
+            if quiet is not None and len(self._out) > decided:
+                quiet.note_event(due)
 
     def _process(self, signal: Signal) -> None:
         """Process one signal of the trace."""

@@ -31,8 +31,8 @@ AUTOMATIC_HEARTBEATS_MAX: Final = 1e9
 AUTOMATIC_TOO_LONG: Final = (
     "is after 31 days or a billion heartbeats, too late in a trace with automatic signals"
 )
-#: Witnesses report every few seconds even while nothing happens, so idle time is not free.
-GAP_SECONDS_MAX: Final = 31 * 86_400.0
+#: A longer gap shows times in another unit. Far beyond it, a float cannot count single seconds.
+GAP_SECONDS_MAX: Final = 1000 * 365 * 86_400.0
 
 
 class TraceSignal(
@@ -232,9 +232,7 @@ def read_signals(
         if signal.t > end:
             raise InputError(AUTOMATIC_TOO_LONG, file=file, line=number, key="t")
         if signal.t - last > GAP_SECONDS_MAX and last > -math.inf:
-            reason = (
-                "is more than 31 days after the line before: times are in seconds; split the trace"
-            )
+            reason = "is more than 1,000 years after the line before: times are in seconds"
             raise InputError(reason, file=file, line=number, key="t")
         last = signal.t
         if signal.node not in nodes and signal.node and (same := spellings.find(signal.node)):

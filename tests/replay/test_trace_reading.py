@@ -238,10 +238,10 @@ def test_recorded_trace_starts_at_its_first_line(tmp_path: Path) -> None:
     )
 
 
-def test_months_without_a_line_are_refused_before_they_are_replayed(tmp_path: Path) -> None:
+def test_a_time_in_another_unit_is_refused(tmp_path: Path) -> None:
     fleet = {"kind": "fleet", "nodes": [{"node": "n1", "gpus": 8}], "witnesses": ["w1"]}
-    lines = [{"t": t, "kind": "xid", "node": "n1", "gpu": 0, "value": 79} for t in (1, 3e7)]
+    lines = [{"t": t, "kind": "xid", "node": "n1", "gpu": 0, "value": 79} for t in (1, 1.7e18)]
     trace = tmp_path / "trace.jsonl"
     trace.write_text("".join(f"{json.dumps(line)}\n" for line in (fleet, *lines)))
     result = CliRunner().invoke(replay, [str(trace)], standalone_mode=False)
-    assert "trace.jsonl:3: t: is more than 31 days" in str(result.exception)
+    assert "trace.jsonl:3: t: is more than 1,000 years" in str(result.exception)
