@@ -20,6 +20,7 @@ from detectors.inspect.pipeline import answer_for
 from outrider.cli.options import config_option
 from outrider.cli.warnings import warn
 from outrider.errors import InputError, OutriderError
+from outrider.unknown_keys import quiet
 from outrider.user_text import on_one_line
 
 #: Files that are named as skipped.
@@ -44,7 +45,7 @@ _SKIPPED_SHOWN: Final = 5
 @click.option(
     "--share",
     is_flag=True,
-    help="Print an excerpt for a bug report, without hosts, users, paths and secrets.",
+    help="Print an excerpt for a bug report, with only what is known to be public.",
 )
 @history_options
 def inspect(
@@ -63,8 +64,9 @@ def inspect(
     FILES are files, folders, tar or zip archives, or - for standard input; they may be compressed
     with gzip, bzip2, xz or zstd. Section [catalogue] of the configuration overrides codes and
     messages, and [detection] sets the limits for GPUs, loss and step time. The exit status is 0 if
-    everything was read and is healthy, 1 if a finding needs attention, and 2 if a file was skipped
-    or is not understood. Lines that report something serious but cannot be read in full count as a
+    everything was read and is healthy, 1 if a finding needs attention, and 2 if a file cannot be
+    read or is not understood. Weights, notes and other files in a folder that are no logs are
+    skipped and named. Lines that report something serious but cannot be read in full count as a
     finding.
 
     With --prometheus, or with saved query_range responses as FILES, it lists the incidents of that
@@ -74,10 +76,11 @@ def inspect(
     past.check(has_files=bool(files))
     names = [str(file) for file in files] or ["the store"]
     try:
-        context = _load_context(context_file, config, verbose=verbose)
+        context = _load_context(context_file, config, verbose=verbose and not share)
         spool = click.get_current_context().with_resource(InputSpool())
         inputs = open_inputs(files, kind, context, spool, track_opening)
-        _print_skipped(inputs)
+        if not share:
+            _print_skipped(inputs)
         is_history = inputs.by_kind.keys() <= {"query_range"}
         if share and (as_json or is_history):
             raise InputError("--share is for logs and reports, and cannot be combined with --json")
@@ -89,7 +92,7 @@ def inspect(
                 past,
                 config,
                 context,
-                is_complete=not inputs.skipped,
+                is_complete=not inputs.missed,
                 show_all=show_all,
                 as_json=as_json,
             )
@@ -98,7 +101,7 @@ def inspect(
                 "sacct's jobs need --prometheus, or only answers of query_range as files"
             )
         for source in inputs.sources:
-            source.note = warn
+            source.note = quiet if share else warn
         with reading_progress(inputs.sources) as progress:
             answer = answer_for(inputs, context, spool, progress)
         return _print(answer, context, show_all=show_all, as_json=as_json, share=share)
@@ -132,13 +135,14 @@ def _print(answer: Answer, context: Context, *, show_all: bool, as_json: bool, s
     Raises:
         InputError: the answer is that the input was not understood.
     """
-    for failure in answer.failures:
-        _print_message(failure)
-    if share:
+    if share:  # nothing else is printed: people copy standard error along with the excerpt
         from detectors.inspect.output.share import excerpt
 
         click.echo("\n".join(map(on_one_line, excerpt(answer, context))))
-    elif as_json:
+        return answer.exit_status
+    for failure in answer.failures:
+        _print_message(failure)
+    if as_json:
         for found in answer.shown(show_all=show_all):
             click.echo(json.dumps(found.to_json(), ensure_ascii=False))
     else:

@@ -46,7 +46,7 @@ def answer_for(inputs: Inputs, context: Context, spool: InputSpool, progress: Pr
         batches=analyzed,
         abstentions=[verdict.abstention for verdict in verdicts if verdict.abstention],
         file_count=max(len(inputs.sources) - failure_count, 0),
-        is_complete=not (inputs.skipped or failure_count or is_cut_off),
+        is_complete=not (inputs.missed or failure_count or is_cut_off),
         is_kind_guessed=guessed,
     )
 

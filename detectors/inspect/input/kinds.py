@@ -329,11 +329,16 @@ def check_readable(source: Source, kind: str | None) -> None:
         return  # a pickle
     if is_events(head) and kind in (None, "loss_history", "train_log"):
         return
+    if is_binary(head):
+        raise InputError("is binary data, or text that is not UTF-8", file=source.name)
+
+
+def is_binary(head: bytes) -> bool:
+    """Return whether the beginning of a file has too many bytes that are no text."""
     head = re.sub(rb"\0{16,}", b"", head) or head  # a crash leaves a run of NUL bytes in a log
     strange = (
         len(head)
         - len(head.translate(None, _CONTROL))
         + head.decode("utf-8", "replace").count("\ufffd")
     )
-    if strange > len(head) / 10:
-        raise InputError("is binary data, or text that is not UTF-8", file=source.name)
+    return strange > len(head) / 10

@@ -1,16 +1,26 @@
 """Open the files that the user has named, and group them by kind."""
 
 import os
+import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from detectors.inspect.context import Context
-from detectors.inspect.input.kinds import KINDS, check_readable, kind_by_messages, kind_of
+from detectors.inspect.input.kinds import (
+    KINDS,
+    check_readable,
+    is_binary,
+    kind_by_messages,
+    kind_of,
+)
 from detectors.inspect.input.sources import HEAD_BYTES, TAIL_BYTES, Source
 from detectors.inspect.input.spool import Extent, InputSpool
+from detectors.inspect.input.unknown_lines import has_failure
 from outrider.errors import InputError
+from outrider.parsers.training.scanner import parse_line
+from outrider.parsers.training.tracebacks import HEADER
 
 #: Of so many files, less of each beginning is kept, which decides about its kind: 320 MiB in all.
 MANY_FILES: Final = 1000
@@ -18,6 +28,22 @@ SHORT_HEAD_BYTES: Final = 1 << 14
 SHORT_TAIL_BYTES: Final = 1 << 12
 #: A folder with more files does not hold the logs of one incident.
 FILES_MAX: Final = 20_000
+#: Names of logs, dumps and archives, perhaps rotated or compressed.
+_EVIDENCE_NAME: Final = re.compile(
+    r"(?i)(?:(?:^|[._-])(?:log|out|err|stdout|stderr|dmesg|syslog|messages|journal|zip|tar|tgz|7z|rar)"
+    r"|\.[oe]\d+|(?:trace|flight|dump)\w*\d)(?:[.-]\d+)*(?:\.(?:gz|bz2|xz|zst|lz4))?$"
+)
+#: Names of checkpoints that are archives, or are named like one.
+_CHECKPOINT_NAME: Final = re.compile(r"(?i)\.(?:nemo|(?:pth?|ckpt)\.tar)$")
+#: Names of notes, settings and programs, whose words may be those of a log.
+_DOCUMENT_NAME: Final = re.compile(
+    r"(?i)^(?:readme|notes?|todo|vocab|merges)(?![a-z])|[._-]notes?\.txt$"
+    r"|\.(?:md|rst|tex|ya?ml|toml|ini|cfg|py|sh|sbatch)$"
+)
+#: An ELF file of the type ET_CORE.
+_CORE_DUMP: Final = re.compile(rb"\x7fELF.{12}\x04\x00", re.DOTALL)
+#: Keys of a flight record. Weights and other objects are stored as pickles, too.
+_FLIGHT_RECORD_KEY: Final = re.compile(rb"pg_config|pg_status|pg_id|entries|record_id")
 
 
 class InputFile(NamedTuple):
@@ -40,13 +66,20 @@ class Inputs:
 
     Attributes:
         by_kind: the files that can be analyzed.
-        skipped: why each other file cannot.
+        missed: why each file that may show a failure cannot.
+        unrelated: why each other file cannot: weights, notes and the like, in a folder or archive.
         is_kind_guessed: the user has not named a kind.
     """
 
     is_kind_guessed: bool
     by_kind: dict[str, list[Source]] = field(default_factory=dict)
-    skipped: list[InputError] = field(default_factory=list)
+    missed: list[InputError] = field(default_factory=list)
+    unrelated: list[InputError] = field(default_factory=list)
+
+    @property
+    def skipped(self) -> list[InputError]:
+        """Why each file that is not analyzed was left out."""
+        return self.missed + self.unrelated
 
     @property
     def sources(self) -> list[Source]:
@@ -81,21 +114,24 @@ def open_inputs(
             raise InputError(why)
         archives = []
         for file in track(files):
+            source = None
             try:
                 source = _open(file, file_count)
                 if _is_archive(file, source):
                     archives.append(source)
                 elif file.is_named or source.head or source.early_damage:
-                    inputs.by_kind.setdefault(_kind(source, kind, context), []).append(source)
+                    found = _kind(source, kind, context, is_named=file.is_named)
+                    inputs.by_kind.setdefault(found, []).append(source)
                 else:  # a rank that printed nothing
                     empty.append(InputError("is empty", file=source.name))
             except InputError as error:
-                inputs.skipped.append(error)
+                is_missed = file.is_named or source is None or _may_show_a_failure(source)
+                (inputs.missed if is_missed else inputs.unrelated).append(error)
         return archives
 
     files = _find_files(paths)
     if archives := add_all(files, len(files)):
-        members = _unpack(archives, spool, inputs.skipped)
+        members = _unpack(archives, spool, inputs.missed)
         add_all(members, len(files) + len(members))
         empty.append(InputError("has no files", file=archives[0].name))
     if files and not inputs.by_kind:
@@ -117,7 +153,54 @@ def _open(file: InputFile, file_count: int) -> Source:
 def _is_archive(file: InputFile, source: Source) -> bool:
     """Return whether to open a file as an archive: not one inside another, nor a checkpoint."""
     is_meant_as_zip = file.is_named or source.name.lower().endswith(".zip")
-    return file.content is None and (source.is_tar or (source.is_zip and is_meant_as_zip))
+    is_meant_as_tar = file.is_named or not _CHECKPOINT_NAME.search(source.name)
+    return file.content is None and (
+        (source.is_tar and is_meant_as_tar) or (source.is_zip and is_meant_as_zip)
+    )
+
+
+def _may_show_a_failure(source: Source) -> bool:
+    """Return whether a file of no known kind keeps its folder from being called healthy.
+
+    Readable text does not: with the lines of a failure it would have been taken for a log.
+    """
+    if source.early_damage or _CORE_DUMP.match(source.head):
+        return True
+    if _CHECKPOINT_NAME.search(source.name) or not source.head.strip():
+        return False
+    is_text = not (source.is_zip or source.head[:1] == b"\x80" or is_binary(source.head))
+    return source.is_tar or (
+        not is_text and (_is_named_as_evidence(source) or _has_failure_in_text(source))
+    )
+
+
+def _is_named_as_evidence(source: Source) -> bool:
+    return _EVIDENCE_NAME.search(Path(source.name).name) is not None
+
+
+def _has_failure_in_text(source: Source) -> bool:
+    """Return whether whole lines between the bytes of a binary file report a failure."""
+    lines = re.findall(rb"(?m)^[ -~]{20,}$", source.head)
+    return has_failure(b"\n".join(lines).decode())
+
+
+def _is_document(source: Source, kind: str | None, context: Context) -> bool:
+    """Return whether a file is a note or a script, into which no known line was pasted."""
+    name = Path(source.name).name
+    if not _DOCUMENT_NAME.search(name) or _is_named_as_evidence(source):
+        return False
+    text = source.head_text
+    if kind == "metrics":
+        return "# TYPE " not in text and '="' not in text
+    if kind != "train_log" or source.is_longer_than_head or HEADER in text:
+        return False
+    return not any(parse_line(line, book=context.messages) for line in text.split("\n"))
+
+
+def _is_other_pickle(source: Source) -> bool:
+    return source.head[:1] == b"\x80" and not (
+        _FLIGHT_RECORD_KEY.search(source.head) or _is_named_as_evidence(source)
+    )
 
 
 def _unpack(archives: list[Source], spool: InputSpool, errors: list[InputError]) -> list[InputFile]:
@@ -135,7 +218,7 @@ def _unpack(archives: list[Source], spool: InputSpool, errors: list[InputError])
     return sorted(files, key=lambda file: file.path or Path())
 
 
-def _kind(source: Source, named_kind: str | None, context: Context) -> str:
+def _kind(source: Source, named_kind: str | None, context: Context, *, is_named: bool) -> str:
     """Return the kind of a file.
 
     Raises:
@@ -143,7 +226,12 @@ def _kind(source: Source, named_kind: str | None, context: Context) -> str:
     """
     try:
         check_readable(source, named_kind)
-        if kind := kind_of(source, named_kind) or kind_by_messages(source, context):
+        if not is_named and _is_other_pickle(source):
+            raise InputError("is binary data, and no flight record", file=source.name)
+        kind = kind_of(source, named_kind) or kind_by_messages(source, context)
+        if not (is_named or named_kind) and _is_document(source, kind, context):
+            raise InputError("is no log, by its name and its lines", file=source.name)
+        if kind:
             return kind
         why = f"is not of a known kind ({', '.join(KINDS)}): name one with --kind"
         raise InputError(why, file=source.name)

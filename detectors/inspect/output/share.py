@@ -1,4 +1,4 @@
-"""A short excerpt of a result for a bug report, without names, paths and secrets."""
+"""A short excerpt of a result for a bug report, with only what is known to be public."""
 
 import re
 from collections.abc import Iterator
@@ -9,8 +9,9 @@ import outrider
 from detectors.inspect.answer import Answer
 from detectors.inspect.context import Context
 from detectors.inspect.findings import TEXT_MAX, Finding
-from detectors.inspect.output.redaction import LogRedactor
-from outrider.parsers.training.tracebacks import TracebackFrame
+from detectors.inspect.output.public_text import PublicText
+from outrider.catalogue import FAULTS
+from outrider.catalogue.message_book import MESSAGES
 
 _FINDINGS_SHOWN: Final = 3
 _LINES_SHOWN: Final = 3
@@ -34,19 +35,23 @@ def excerpt(answer: Answer, context: Context) -> list[str]:
     sample = [*_sample(answer), *(line.text for found in findings for line in found.evidence)]
     sample = [line[:_LINE_CHARS_MAX] for line in sample]
     nodes = (found.subject.node for found in answer.findings)
-    redactor = LogRedactor(sample, filter(None, (context.node, *context.nodes, *nodes)))
+    public = PublicText(sample, filter(None, (context.node, *context.nodes, *nodes)))
     versions = {name.lower(): number for line in sample for name, number in _VERSION.findall(line)}
     lines = [
         f"outrider {outrider.__version__}, input: {', '.join(answer.kinds)}",
         f"versions: {', '.join(map(' '.join, versions.items())) or 'none in the input'}",
     ]
     for found in findings:
-        lines += ["", *_describe(found, redactor)]
+        lines += ["", *_describe(found, public)]
     if (abstention := answer.abstention) is not None:
         why = str(abstention).removeprefix(f"{abstention.file}: ")
-        lines += ["", f"no answer: {redactor.redact(why)}"]
+        why, _, quoted = why.partition(": ")  # our own words, and perhaps a line of the input
+        parts = filter(None, map(public.line, (why, quoted.strip("'\""))))
+        lines += ["", f"no answer: {': '.join(parts)}"]
     elif not findings:
         lines += ["", "no finding"]
+    if not answer.is_complete:
+        lines.append("not all of the input was analyzed; without --share, inspect says why")
     return lines
 
 
@@ -57,28 +62,22 @@ def _sample(answer: Answer) -> Iterator[str]:
         yield from (text for _, text in islice(source.last_lines(), _LINES_READ))
 
 
-def _describe(found: Finding, redactor: LogRedactor) -> Iterator[str]:
-    entry = f", {found.data.message}" if found.data.message else ""
-    earlier = f", {found.data.earlier}" if found.data.earlier else ""
-    yield f"finding{earlier}: {redactor.redact(found.title)} ({found.fault}{entry})"
+def _describe(found: Finding, public: PublicText) -> Iterator[str]:
+    entry = MESSAGES.named(found.data.message or "")  # a site's own entry is not public
+    if entry is not None and entry.headline == found.title:
+        title = found.title
+    else:
+        is_public = not found.data.message and public.line(found.title) == found.title
+        title = found.title if is_public else FAULTS[found.fault].summary.rstrip(".")
+    earlier = f", {public.line(found.data.earlier)}" if found.data.earlier else ""
+    yield f"finding{earlier}: {title} ({found.fault}{f', {entry.name}' if entry else ''})"
     for number, line in enumerate(found.evidence[:_LINES_SHOWN]):
-        text = redactor.redact(line.text[:_LINE_CHARS_MAX])[:TEXT_MAX]
+        text = public.line(line.text[:_LINE_CHARS_MAX])[:TEXT_MAX]
         yield f"{'then:' if number else 'first error:':12} {text}"
     if frames := found.failure.frames[:_FRAMES_SHOWN]:
         yield "frames, the innermost first:"
-        yield from (f"  {_describe_frame(frame)}" for frame in frames)
+        yield from (f"  {public.frame(frame)}" for frame in frames)
     ranks = found.failure.ranks or [rank for rank in [found.subject.rank] if rank is not None]
     if ranks:
         more = f" and {len(ranks) - _RANKS_SHOWN} more" if len(ranks) > _RANKS_SHOWN else ""
         yield f"ranks with errors: {', '.join(map(str, ranks[:_RANKS_SHOWN]))}{more}"
-
-
-def _describe_frame(frame: TracebackFrame) -> str:
-    """Return a frame with its path inside its package; the program's own files are not named."""
-    name = frame.path.rpartition("/")[2]
-    if frame.package:
-        file = frame.path.rpartition("-packages/")[2]
-    else:
-        file = name if not frame.is_own or ".so" in name else "<own code>"
-    location = f"{file}:{frame.line}" if frame.line else file
-    return f"{location} in {frame.function}" if frame.function else location

@@ -2,6 +2,7 @@
 
 import io
 import json
+import pickle
 import tarfile
 import zipfile
 from pathlib import Path
@@ -11,6 +12,7 @@ from click.testing import CliRunner, Result
 
 from detectors.inspect.command import inspect
 from detectors.inspect.input import archives
+from outrider.errors import InputError
 
 HEALTHY = b"".join(b"step %d loss %.2f\n" % (step, 3 - step / 10) for step in range(1, 9))
 FAILED = HEALTHY + b"[rank1]: torch.OutOfMemoryError: CUDA out of memory.\n"
@@ -90,3 +92,51 @@ def test_folder_with_a_skipped_file_is_not_called_healthy(tmp_path: Path) -> Non
     assert run(tmp_path).return_value == 0
     (tmp_path / "rank2.log").write_bytes(bytes(range(32)) * 9)
     assert run(tmp_path).return_value == 2
+
+
+def _checkpoint() -> bytes:
+    stream = io.BytesIO()
+    with zipfile.ZipFile(stream, "w") as packed:
+        packed.writestr("model/data.pkl", pickle.dumps({"step": 1}, 2))
+    return stream.getvalue()
+
+
+BINARY = bytes(range(256)) * 9
+TRACEBACK = b'Traceback (most recent call last):\n  File "a.py", line 1, in f\nKeyError: 3\n'
+
+
+@pytest.mark.parametrize("is_packed", [False, True])
+@pytest.mark.parametrize(
+    ("name", "content", "status"),
+    [
+        ("model.safetensors", BINARY, 0),
+        ("model.pt", _checkpoint(), 0),
+        ("best.pth.tar", _checkpoint(), 0),
+        ("rank0.pkl", pickle.dumps({"weight": [1.0]}, 2), 0),
+        ("about.txt", b"the baseline for the paper\n", 0),
+        ("README.md", b"The first try failed because of a typo.\n", 0),
+        ("hparams.yaml", b"lr: 0.1\nsteps: 100\n", 0),
+        ("run.sh", b'srun python fit.py || echo "job failed"\n', 0),
+        ("notes.md", TRACEBACK, 1),
+        ("slurm-7.out", BINARY, 2),
+        ("rank1.log.1", BINARY, 2),
+        ("rank1.log.gz", b"\x1f\x8bnot gzip at all", 2),
+        ("core.71", b"\x7fELF" + bytes(12) + b"\x04\x00" + BINARY, 2),
+        ("output", BINARY + b"\nRuntimeError: CUDA error: launch failed\n", 2),
+        ("nccl_trace_rank_1", b"\x80\x02}", 2),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_only_a_file_that_may_show_a_failure_counts(tmp_path, name, content, status, is_packed):
+    files = {"rank0.log": HEALTHY, name: content}
+    for file, data in files.items():
+        (tmp_path / file).write_bytes(data)
+    result = run(pack(tmp_path / "run.tar", files) if is_packed else tmp_path)
+    assert (2 if isinstance(result.exception, InputError) else result.return_value) == status
+    assert status or f"{name}: is " in result.stderr
+
+
+def test_weights_that_the_user_names_are_not_called_healthy(tmp_path):
+    (tmp_path / "rank0.log").write_bytes(HEALTHY)
+    (tmp_path / "model.bin").write_bytes(BINARY)
+    assert run(tmp_path / "rank0.log", tmp_path / "model.bin").return_value == 2
