@@ -21,8 +21,8 @@ from outrider.snapshots.inventory import (
 from outrider.snapshots.layout import job_folder, why_not_a_folder
 from outrider.snapshots.restore import SnapshotSet, usable_sets
 from outrider.snapshots.retention import KEEP, KEEP_MIN, check_and_prune
-from outrider.snapshots.rollback import Rollback, write_rollback
-from outrider.snapshots.rollback_history import retire
+from outrider.snapshots.rollback import read_rollbacks
+from outrider.snapshots.rollback_order import order_rollback
 from outrider.snapshots.validation import why_invalid
 
 
@@ -157,9 +157,9 @@ def export(
 def rollback(root: Path, job: str, step: int) -> int:
     """Make a job continue from an earlier snapshot at its next start.
 
-    Later snapshots move to the job's folder `retired`. The rollback happens only once: after a
-    later fault, the job resumes from the steps that it has trained since the rollback. A running
-    job keeps training until `outrider restart JOB` or any other restart.
+    All later steps are abandoned, also those of the script's later runs; their snapshots stay until
+    you remove them. After a later fault, the job resumes from the steps that it has trained since
+    the rollback. A running job keeps training until `outrider restart JOB` or any other restart.
     """
     snapshot = _newest_valid(root, job, lambda found: found <= step)
     if snapshot is None:
@@ -170,20 +170,22 @@ def rollback(root: Path, job: str, step: int) -> int:
         )
     folder = job_folder(root, job)
     try:
-        write_rollback(folder, Rollback(snapshot.step))
-        retired = retire(folder, snapshot.step)
+        order_rollback(folder, snapshot.step)
     except OSError as error:
         raise InputError(f"cannot be written: {error.strerror}", file=str(folder)) from None
     click.echo(f"{job} continues after step {snapshot.step} at its next start")
-    if retired is not None:
-        click.echo(f"the later snapshots are now in {retired}")
+    click.echo(
+        f"if its script loads checkpoints of its own, remove those with more than "
+        f"{snapshot.step + 1} steps: the job refuses to start from one"
+    )
     click.echo(f"if the job is running, restart it: {outrider_command('restart', job)}")
     return 0
 
 
 def _newest_valid(root: Path, job: str, is_wanted: Callable[[int], bool]) -> SnapshotSet | None:
     """Return the newest valid snapshot of a wanted step, and name those that are skipped."""
-    for snapshot in usable_sets(root, _jobs(root, job)[0]).sets:
+    rollbacks = read_rollbacks(job_folder(root, _jobs(root, job)[0]))
+    for snapshot in usable_sets(root, job, rollbacks=rollbacks).sets:
         if is_wanted(snapshot.step):
             if (why := why_invalid(snapshot, values=_has_torch())) is None:
                 return snapshot
@@ -203,9 +205,8 @@ def _show(root: Path, job: str | None, *, as_json: bool, verify: bool) -> int:
             click.echo(f"outrider: {listing.fence_damage}", err=True)
         found += list_snapshots(root, name, listing, verify=verify, values=verify and _has_torch())
     _print(found, as_json=as_json, empty="no snapshots")
-    return int(
-        damaged or any(snapshot.problem for snapshot in found if snapshot.state != "incomplete")
-    )
+    faulty = [snapshot for snapshot in found if snapshot.state not in ("incomplete", "abandoned")]
+    return int(damaged or any(snapshot.problem for snapshot in faulty))
 
 
 def _jobs(root: Path, job: str | None) -> list[str]:

@@ -1,7 +1,6 @@
 """Watch and save the training of a `transformers.Trainer`, and continue at its last step."""
 
 import contextlib
-import itertools
 import json
 import math
 import os
@@ -9,7 +8,7 @@ import tempfile
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import transformers.trainer
 from transformers import Trainer, TrainerCallback
@@ -34,20 +33,23 @@ from outrider.protocol.resume_trace import check_folder
 from outrider.rank_environment import job_name
 from outrider.sdk.attaching import next_identity, open_previous_copies
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.restore.state_finder import agreed_rollback, newest_valid_step
+from outrider.sdk.restore.state_finder import newest_valid_step
+from outrider.sdk.restore.timeline import agreed_history
 from outrider.sdk.run_ids import run_id
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, FrameworkExtra
 from outrider.sdk.state.run_identity import CONTINUE_VARIABLE, continues_any
 from outrider.snapshots.errors import RestoreError
-from outrider.snapshots.rollback_history import RETIRED
+from outrider.snapshots.fence import DAMAGE_ERRORS
+from outrider.snapshots.rollback import Rollbacks
 from outrider.system.atomic_files import replace_file
 
 #: The file that a Trainer reads its step from.
 _STATE_FILE = "trainer_state.json"
-#: In each of the Trainer's checkpoints: which job has written it.
+#: In each of the Trainer's checkpoints: which job has written it, and on which timeline.
 _OWNER_FILE = "outrider_job.json"
-_OWNER_FORMAT = 1
+#: Format 1 has no timeline.
+_OWNER_FORMAT = 2
 
 
 def attach(trainer: Trainer, **options: Any) -> str | None:
@@ -75,12 +77,13 @@ def attach(trainer: Trainer, **options: Any) -> str | None:
     trainer.add_callback(callback)
     callback.undo_at_end.callback(continue_wandb_run(identity))
     _continue_tensorboard(trainer, identity)
-    rollback = agreed_rollback(identity) if identity.root is not None else None
-    callback.abandoned_after = None if rollback is None else rollback.step + 1
-    own, state = _own_checkpoint(trainer, callback.abandoned_after) or (None, TrainerState())
+    rollbacks = Rollbacks()
+    if identity.root is not None:
+        rollbacks = agreed_history(identity, asks_archive=True).rollbacks
+    own, state = _own_checkpoint(trainer, identity, rollbacks) or (None, TrainerState())
     if (previous := open_previous_copies(identity)) is not None:
         callback.previous = callback.kept.enter_context(previous)
-    saved = newest_valid_step(identity, callback.previous)
+    saved = newest_valid_step(identity, callback.previous, rollbacks)
     if saved is None or (own is not None and state.global_step > saved + 1):
         callback.kept.close()
         if own is not None:
@@ -124,37 +127,37 @@ def _checkpoints(args: Any) -> list[tuple[int, Path]]:
     return sorted(((int(step), steps[step]) for step in steps if step.isdecimal()), reverse=True)
 
 
-def _retire_checkpoints(args: Any, steps: int) -> None:
-    """Move the checkpoints with more steps to `retired/N`, where no later start finds them."""
-    later = [folder for count, folder in _checkpoints(args) if count > steps]
-    if not (later and args.should_save):
-        return
-    names = (later[0].parent / RETIRED / str(number) for number in itertools.count(1))
-    target = next(name for name in names if not name.exists())
-    try:
-        target.mkdir(parents=True)
-        for folder in later:
-            folder.rename(target / folder.name)
-    except OSError as error:
-        warn_once("retire", f"a later start may resume from the wrong step: {error}")
-    else:
-        info(f"the Trainer's later checkpoints are now in {target}", always=True)
-
-
-def _own_checkpoint(trainer: Trainer, steps_max: int | None) -> tuple[str, TrainerState] | None:
-    """Return the Trainer's last checkpoint that was written to its end, and the state in it.
+def _own_checkpoint(
+    trainer: Trainer, identity: RankIdentity, rollbacks: Rollbacks
+) -> tuple[str, TrainerState] | None:
+    """Return the Trainer's last whole checkpoint that is not abandoned, and the state in it.
 
     The state names the best checkpoint, which the Trainer would otherwise remove in its turn.
     """
     for steps, folder in _checkpoints(trainer.args):
-        if steps_max is None or steps <= steps_max:
+        owner = _read_owner(folder)
+        timeline = owner.timeline if owner and owner.job == identity.job else 0
+        if not rollbacks.abandoning(steps - 1, timeline):
             with contextlib.suppress(OSError, ValueError):
                 return str(folder), TrainerState.load_from_json(folder / _STATE_FILE)
     return None
 
 
-def _owner(identity: RankIdentity) -> dict[str, object]:
-    return {"format": _OWNER_FORMAT, "job": identity.job, "run": identity.run}
+class _Owner(NamedTuple):
+    """Which run of which job has written a checkpoint."""
+
+    job: str
+    run: int
+    timeline: int
+
+
+def _read_owner(checkpoint: Path) -> _Owner | None:
+    """Return the owner of a checkpoint; None: it is not known."""
+    with contextlib.suppress(OSError, *DAMAGE_ERRORS):
+        table = json.loads((checkpoint / _OWNER_FILE).read_bytes())
+        if table["format"] in (1, _OWNER_FORMAT):
+            return _Owner(str(table["job"]), int(table["run"]), int(table.get("timeline", 0)))
+    return None
 
 
 def _check_owner(checkpoint: str, identity: RankIdentity) -> None:
@@ -162,13 +165,10 @@ def _check_owner(checkpoint: str, identity: RankIdentity) -> None:
 
     A name that the scheduler gives changes with each submission, and so shows no new experiment.
     """
-    try:
-        owner = dict(json.loads(Path(checkpoint, _OWNER_FILE).read_bytes()))
-    except (OSError, ValueError, TypeError):
-        owner = {}
-    if owner == _owner(identity):
+    owner = _read_owner(Path(checkpoint))
+    if owner and (owner.job, owner.run) == (identity.job, identity.run):
         return
-    other = owner.get("job") if owner.get("format") == _OWNER_FORMAT else None
+    other = owner and owner.job
     is_named = identity.job != (job_name({**os.environ, "OUTRIDER_JOB": ""}) or "job")
     if other not in (None, identity.job) and is_named and not continues_any():
         raise RestoreError(
@@ -198,14 +198,12 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         restores: the step after which the training continues; None: from the Trainer's own state.
         undo: lets the Trainer load checkpoints again.
         previous: the agent's copies of the last attempt; `kept` closes them.
-        abandoned_after: checkpoints with more steps were given up by a rollback; None: none.
     """
 
     def __init__(self, trainer: Trainer, options: Mapping[str, Any]) -> None:
         self._trainer = trainer
         self._options = dict(options)
         self._extra = self._options.pop("extra", None)
-        self.abandoned_after: int | None = None
         self.undo_at_end = contextlib.ExitStack()
         self._carried = CarriedBatches(trainer)
         self._position: Any = None
@@ -246,8 +244,6 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         )
         self._run.loop.framework = True
         self._run.unsaved.covered += evaluations.callbacks()
-        if self.abandoned_after is not None:
-            _retire_checkpoints(args, self.abandoned_after)
         steps = _steps_per_epoch(args, train_dataloader)
         if state.global_step >= state.max_steps > 0:
             # The Trainer looks at its limit only after a step.
@@ -389,8 +385,10 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         """Note in the Trainer's new checkpoint which job has written it."""
         folder = Path(args.output_dir or ".", f"checkpoint-{state.global_step}")
         if self._run is not None and args.should_save and folder.is_dir():
+            owner = _Owner(self._run.place.job, self._run.place.run, self._run.timeline)
+            text = json.dumps({"format": _OWNER_FORMAT, **owner._asdict()})
             try:
-                replace_file(folder / _OWNER_FILE, json.dumps(_owner(self._run.place)).encode())
+                replace_file(folder / _OWNER_FILE, text.encode())
             except OSError as error:
                 warn_once("owner", f"{folder / _OWNER_FILE}: {error.strerror}")
 
@@ -409,6 +407,6 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         if self._is_done:
             del self._trainer.get_batch_samples
             self._is_done = False
-        self.restores = self.abandoned_after = None
+        self.restores = None
         self.undo_at_end.close()
         self._run.close()

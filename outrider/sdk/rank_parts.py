@@ -188,7 +188,7 @@ class RankParts:
         if self.states is not None and self.identity.root is not None:
             with contextlib.suppress(OSError):
                 check_fence(self.identity.root, self.identity.job, self.identity.fence)
-                self.states.publish_node(range(step - 1, step + 2))
+                self.states.publish_node(range(step - 1, step + 2), self.progress.timeline)
 
     def _notify_snapshot(
         self, state: str, step: int | None, text: str | None = None, **data: Any
@@ -216,6 +216,7 @@ class RankParts:
             "seeds": self.random.seeds,
             "series": self.holders.found.series,
             "run": run,
+            "timeline": self.progress.timeline,
             "takes_any_rng": self.options.leaves_random_open,
         }
 

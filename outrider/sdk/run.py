@@ -26,7 +26,7 @@ from outrider.sdk.state.loop_state import StepCount
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.step_loop import StepLoop
 from outrider.sdk.watch.failures import describe_failure
-from outrider.snapshots.layout import shard_name, step_name
+from outrider.snapshots.layout import shard_name
 
 
 class Run:
@@ -100,6 +100,11 @@ class Run:
             step = StepCount(step)
             step.passes = self.loop.passes
         return step
+
+    @property
+    def timeline(self) -> int:
+        """The timeline of this attempt: 0, or the number of the job's last rollback."""
+        return self._progress.timeline
 
     @property
     def not_saved(self) -> str:
@@ -177,7 +182,7 @@ class Run:
 
         Args:
             after: only a later step is loaded; for a script with a checkpoint of its own.
-            up_to: no later step is loaded. If the script then trains, later snapshots are retired.
+            up_to: no later step is loaded. If the script then trains, later steps are abandoned.
 
         Returns:
             The step after which the training continues; None: there is no snapshot.
@@ -185,7 +190,8 @@ class Run:
         Raises:
             RestoreError: there are snapshots, but they are another run's, do not fit this job, are
                 all damaged or all later than `up_to`, or the output for the fixed batch is not the
-                recorded one. Or OUTRIDER_SNAPSHOTS is a URL.
+                recorded one. Or a rollback has abandoned step `after`, or OUTRIDER_SNAPSHOTS is a
+                URL.
             StaleFenceError: a newer attempt of this job has replaced this one.
         """
         return self._restore(range(after + 1, up_to + 1), rolls_back=up_to < sys.maxsize)
@@ -247,6 +253,9 @@ class Run:
 
         Args:
             step: number of the next step; the checkpoint has all before it.
+
+        Raises:
+            RestoreError: a rollback has abandoned steps of that checkpoint.
         """
         self._start.continue_from(step)
 
@@ -311,7 +320,7 @@ class Run:
         """Write this rank's shard, and offer it to the archive: another rank may commit it."""
         self.writer.write_here(request)
         step = request.label.step
-        shard = request.spec.folder / step_name(step) / shard_name(request.slot, request.spec.fence)
+        shard = request.spec.step_folder(step) / shard_name(request.slot, request.spec.fence)
         if self._parts.archiver is not None and shard.exists():
             self._parts.archiver.add(step)
 

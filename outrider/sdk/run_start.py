@@ -102,6 +102,8 @@ class RunStart:
 
     def continue_from(self, step: int) -> None:
         """Count on from a checkpoint of the script's own, with `step` as the next one."""
+        if self._resumer is not None:
+            self._resumer.continue_from(step)
         launcher_notes.note_resumes()
         if step:  # the script's checkpoint has changed the parameter groups
             self._parts.run_facts["groups"] = {}

@@ -115,7 +115,7 @@ class StepLoop:
         """Record that a step begins."""
         try:
             if not self.steps_begun and self._resumer is not None:
-                self._resumer.retire_later(self._progress.finished)
+                self._resumer.begin_training()
             if self.steps_begun.bit_count() == 1:  # after 1, 2, 4, 8, .. steps
                 self._check_for_changes()
                 self._check_for_unsaved_state()
@@ -215,7 +215,7 @@ class StepLoop:
         boundary = self._progress.boundary
         if self._parts.recorder is not None and states is not None and self.has_trained:
             arguments = (boundary.step, self._redundancy.proof, dict(boundary.parts))
-            self._parts.recorder.add(lambda: states.publish(*arguments))
+            self._parts.recorder.add(lambda: states.publish(*arguments, self._progress.timeline))
 
     def _check_for_changes(self) -> None:
         """Find out whether the script has changed the state since the last step's end."""

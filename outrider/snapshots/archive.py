@@ -1,6 +1,7 @@
 """Snapshots in object storage, or anywhere else that fsspec reaches.
 
     <url>/<job>/step-00001200/slot-00000.f7.safetensors, .., INDEX.DIGEST, MANIFEST.json
+    <url>/<job>/ROLLBACK.json      a copy, for when the shared folder is lost
 
 The names are those of the shared folder, and the MANIFEST is written last here too. fsspec comes
 with torch; a protocol may need a package of its own, such as s3fs.
@@ -13,13 +14,15 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
 from outrider.snapshots.errors import RestoreError, SnapshotError
-from outrider.snapshots.layout import FORMATS_READ, MANIFEST, step_name, step_of
+from outrider.snapshots.layout import FORMATS_READ, MANIFEST, step_name, step_of, timeline_of
 from outrider.snapshots.manifest_index import index_path, read_index_with
 from outrider.snapshots.restore import MANIFEST_ERRORS, SnapshotSet, read_set
-from outrider.snapshots.retention import KEEP_MIN
+from outrider.snapshots.retention import KEEP_MIN, competes
+from outrider.snapshots.rollback import NAME, Rollback, Rollbacks, parse_rollbacks
 
 #: Read ahead in an index. The default of fsspec is megabytes, which is the whole file.
 _BLOCK_BYTES: Final = 4096
+#: The MANIFEST of a snapshot that release 0.3.0 has given up at a rollback.
 _RETIRED: Final = f"{MANIFEST}.retired"
 _CREDENTIALS: Final = re.compile(r"(?<=://)[^/]*@|\?.+")
 
@@ -44,33 +47,44 @@ class Archive:
             text = text.replace(secret, "")
         return text
 
-    def has(self, step: int) -> bool:
+    def has(self, step: int, timeline: int = 0) -> bool:
         """Return whether the snapshot of a step is complete."""
         with self._open() as (storage, base):
-            return bool(storage.exists(f"{base}/{step_name(step)}/{MANIFEST}"))
+            return bool(storage.exists(f"{base}/{step_name(step, timeline)}/{MANIFEST}"))
 
-    def retire(self, after: int) -> None:
-        """Keep the snapshots of later steps from being restored; their shards stay."""
-        later = [step for step in self.steps() if step > after]
+    def remove_retired(self, name: str) -> None:
+        """Make room for a snapshot in the folder of this name: old shards would pass for its."""
         with self._open() as (storage, base):
-            for step in later:
-                path = f"{base}/{step_name(step)}/{MANIFEST}"
-                storage.mv(path, f"{base}/{step_name(step)}/{_RETIRED}")
-
-    def remove_retired(self, step: int) -> None:
-        """Make room for a new snapshot of a step: old shards would pass for its own."""
-        with self._open() as (storage, base):
-            if storage.exists(f"{base}/{step_name(step)}/{_RETIRED}"):
-                storage.rm(f"{base}/{step_name(step)}", recursive=True)
+            if storage.exists(f"{base}/{name}/{_RETIRED}"):
+                storage.rm(f"{base}/{name}", recursive=True)
 
     def steps(self) -> list[int]:
-        """Return the steps of complete snapshots, newest first."""
+        """Return the steps of complete snapshots of all timelines, newest first."""
+        return [step for step, _ in self.snapshots(Rollbacks())]
+
+    def snapshots(self, rollbacks: Rollbacks) -> list[tuple[int, int]]:
+        """Return step and timeline of complete snapshots that are not abandoned, newest first."""
         with self._open() as (storage, base):
             return [
-                step
-                for step in _begun(storage, base)
-                if storage.exists(f"{base}/{step_name(step)}/{MANIFEST}")
+                found
+                for found in _begun(storage, base)
+                if not rollbacks.abandoning(*found)
+                and storage.exists(f"{base}/{step_name(*found)}/{MANIFEST}")
             ]
+
+    def rollbacks(self, folder: Path) -> list[Rollback]:
+        """Return the archived rollbacks of the run with this folder. Raises RestoreError too."""
+        with self._open() as (storage, base):
+            if not storage.exists(f"{base}/{NAME}"):
+                return []
+            text = storage.cat_file(f"{base}/{NAME}")
+        return parse_rollbacks(text, folder, f"{self}/{NAME}")
+
+    def upload_rollbacks(self, rollbacks: Rollbacks) -> None:
+        """Replace the archived rollbacks."""
+        with self._open() as (storage, base):
+            storage.makedirs(base, exist_ok=True)
+            storage.pipe_file(f"{base}/{NAME}", rollbacks.to_json())
 
     def upload(self, path: Path) -> None:
         """Upload a file of a step's folder."""
@@ -87,19 +101,21 @@ class Archive:
     def missing(self, snapshot: SnapshotSet) -> int:
         """Return how many shards of a snapshot have not arrived yet."""
         with self._open() as (storage, base):
-            sizes = _sizes(storage, f"{base}/{step_name(snapshot.step)}")
+            sizes = _sizes(storage, f"{base}/{snapshot.folder.name}")
         shards = snapshot.manifest["shards"]
         return len(
             {shard["file"] for shard in shards if sizes.get(shard["file"]) != shard["bytes"]}
         )
 
-    def download(self, step: int, slots: Iterable[int], folder: Path) -> SnapshotSet:
+    def download(
+        self, step: int, slots: Iterable[int], folder: Path, timeline: int = 0
+    ) -> SnapshotSet:
         """Download the MANIFEST and the shards of these slots, into a step's folder in `folder`.
 
         Raises:
             RestoreError: the MANIFEST is damaged.
         """
-        target = folder / step_name(step)
+        target = folder / step_name(step, timeline)
         target.mkdir()
         self._get(target / MANIFEST)
         try:
@@ -113,7 +129,7 @@ class Archive:
             self._get(target / name)
         return snapshot
 
-    def download_slot(self, step: int, slot: int, folder: Path) -> SnapshotSet:
+    def download_slot(self, step: int, slot: int, folder: Path, timeline: int = 0) -> SnapshotSet:
         """Do as `download` for one slot, but read its rows of the index in place of the MANIFEST.
 
         As with `read_set`, one rank of a job should still read all of the MANIFEST.
@@ -121,22 +137,29 @@ class Archive:
         snapshot = None
         # Not every protocol can read a part of a file.
         with contextlib.suppress(ArchiveError, *MANIFEST_ERRORS):
-            snapshot = self._read_part(step, slot, folder / step_name(step))
+            snapshot = self._read_part(step, slot, folder / step_name(step, timeline))
         if snapshot is None:
-            return self.download(step, [slot], folder)
+            return self.download(step, [slot], folder, timeline)
         snapshot.folder.mkdir()
         self._get(snapshot.folder / snapshot.shard(slot)["file"])
         return snapshot
 
-    def prune(self, keep: int, newest: int) -> None:
+    def prune(self, keep: int, newest: int, timeline: int, rollbacks: Rollbacks) -> None:
         """Remove what is older than the last `keep` complete snapshots up to step `newest`."""
-        kept = [step for step in self.steps() if step <= newest][: max(keep, KEEP_MIN)]
         with self._open() as (storage, base):
-            for step in _begun(storage, base):
+            names = [(found[0], step_name(*found)) for found in _begun(storage, base)]
+            paths = [
+                (step, f"{base}/{name}")
+                for step, name in names
+                if step <= newest and competes(rollbacks, (newest, timeline), step, name)
+            ]
+            complete = [step for step, path in paths if storage.exists(f"{path}/{MANIFEST}")]
+            kept = complete[: max(keep, KEEP_MIN)]
+            for step, path in paths:
                 if kept and step < kept[-1]:
                     with contextlib.suppress(FileNotFoundError):
-                        storage.rm_file(f"{base}/{step_name(step)}/{MANIFEST}")
-                    storage.rm(f"{base}/{step_name(step)}", recursive=True)
+                        storage.rm_file(f"{path}/{MANIFEST}")
+                    storage.rm(path, recursive=True)
 
     def _read_part(self, step: int, slot: int, target: Path) -> SnapshotSet | None:
         """Return what the index has about a slot; None: it is missing, or anything is wrong."""
@@ -180,6 +203,8 @@ def _sizes(storage: Any, folder: str) -> dict[str, int]:
     return {PurePosixPath(entry["name"]).name: entry["size"] for entry in listed}
 
 
-def _begun(storage: Any, base: str) -> list[int]:
-    steps = map(step_of, _sizes(storage, base))
-    return sorted((step for step in steps if step is not None), reverse=True)
+def _begun(storage: Any, base: str) -> list[tuple[int, int]]:
+    """Return step and timeline of all step folders, newest first."""
+    names = _sizes(storage, base)
+    found = [(step, timeline_of(name)) for name in names if (step := step_of(name)) is not None]
+    return sorted(found, reverse=True)

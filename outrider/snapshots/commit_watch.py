@@ -15,7 +15,7 @@ from outrider.snapshots.errors import (
     StaleFenceError,
     UnknownReplicaError,
 )
-from outrider.snapshots.layout import MANIFEST, lease_name, step_name, step_of
+from outrider.snapshots.layout import MANIFEST, lease_name, step_of
 from outrider.snapshots.publish import SnapshotCommit, SnapshotSpec, unfinished_shards
 from outrider.snapshots.work_lease import WorkLease
 
@@ -51,7 +51,7 @@ class CommitWatch:
     def __init__(self, spec: SnapshotSpec, step: int, cause: str) -> None:
         self._spec = spec
         self._commit = SnapshotCommit(spec)
-        path = spec.folder / step_name(step) / lease_name(f"commit-{cause}", spec.fence)
+        path = spec.step_folder(step) / lease_name(f"commit-{cause}", spec.fence)
         self._turn = WorkLease(path) if spec.world > FEW_RANKS else None
         self._state = CommitState()
         self._measure_at = 0.0
@@ -89,7 +89,7 @@ class CommitWatch:
 
     def _from_note(self, note: bytes) -> CommitState:
         step, begun, unfinished, kind, text = json.loads(note)
-        manifest = None if step is None else self._spec.folder / step_name(step) / MANIFEST
+        manifest = None if step is None else self._spec.step_folder(step) / MANIFEST
         return CommitState(
             # The note may be that of an earlier start without a fence of its own.
             manifest if manifest and manifest.exists() else None,

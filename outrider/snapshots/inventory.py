@@ -8,14 +8,21 @@ from typing import Literal, NamedTuple
 
 from outrider.errors import InputError
 from outrider.snapshots.errors import SnapshotError
-from outrider.snapshots.layout import EXTENSION, INVALID_MARKER, job_folder, step_folders
+from outrider.snapshots.layout import (
+    EXTENSION,
+    INVALID_MARKER,
+    job_folder,
+    step_folders,
+    timeline_of,
+)
 from outrider.snapshots.manifest import read_entry
 from outrider.snapshots.restore import SnapshotListing, SnapshotSet
 from outrider.snapshots.validation import why_invalid
 
 #: `complete`: only the MANIFEST was read. `sound`: everything was. `incomplete`: being written, or
-#: its ranks were lost. `untrusted`: completed by an attempt that had been replaced.
-State = Literal["complete", "sound", "incomplete", "damaged", "untrusted"]
+#: its ranks were lost. `untrusted`: completed by an attempt that had been replaced. `abandoned`:
+#: given up by a rollback.
+State = Literal["complete", "sound", "incomplete", "damaged", "untrusted", "abandoned"]
 
 
 class SnapshotStatus(NamedTuple):
@@ -65,20 +72,26 @@ def list_snapshots(
         verify: read every shard.
         values: check with it that the numbers are finite. That needs torch.
     """
-    usable = {snapshot.step: snapshot for snapshot in found.sets}
+    usable = {snapshot.folder.name: snapshot for snapshot in found.sets}
     rejected: dict[int, tuple[State, str]] = {}
     for untrusted in found.untrusted:
         rejected[untrusted.step] = "untrusted", untrusted.reason
     for damaged in found.damaged:
         rejected[damaged.step] = "damaged", damaged.reason
-    folders = dict(step_folders(job_folder(root, job)))
-    for step in sorted(folders.keys() | rejected.keys(), reverse=True):
-        if (snapshot := usable.get(step)) is not None:
+    folders: list[tuple[int, Path | None]] = [*step_folders(job_folder(root, job))]
+    folders += [(step, None) for step in rejected.keys() - {step for step, _ in folders}]
+    for step, folder in sorted(folders, key=lambda pair: -pair[0]):
+        if folder is None:
+            yield SnapshotStatus(job, step, *rejected[step])
+        elif rollback := found.rollbacks.abandoning(step, timeline_of(folder.name)):
+            problem = f"{folder}: abandoned by the rollback to {rollback}; you may remove it"
+            yield SnapshotStatus(job, step, "abandoned", problem, folder=str(folder))
+        elif (snapshot := usable.get(folder.name)) is not None:
             state, problem = _check(snapshot, values=values) if verify else _quick_state(snapshot)
             yield _status(snapshot, state, problem)
-            continue
-        state, problem = rejected.get(step) or ("incomplete", _progress(folders[step]))
-        yield SnapshotStatus(job, step, state, problem, folder=str(folders.get(step, "")))
+        else:
+            state, problem = rejected.get(step) or ("incomplete", _progress(folder))
+            yield SnapshotStatus(job, step, state, problem, folder=str(folder))
 
 
 def _progress(folder: Path) -> str:

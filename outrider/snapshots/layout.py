@@ -20,7 +20,8 @@ ARCHIVING: Final = "ARCHIVING"
 RANK_STATES: Final = "ranks"
 EXTENSION: Final = "safetensors"
 
-_STEP = re.compile(r"step-(\d{8,})")
+_STEP = re.compile(r"step-(\d{8,})(?:\.t([1-9]\d*))?")
+_RUN = re.compile(r"run-([1-9]\d*)")
 _ENTRY = re.compile(r"slot-(\d{5,})\.f(\d+)\.(json|same)")
 #: A `Path` keeps one slash of `s3://`, and fsspec chains protocols with `::`.
 _URL = re.compile(r"\s*([A-Za-z][A-Za-z0-9+._-]*):[:/]")
@@ -53,9 +54,24 @@ def job_folder(root: Path | str, job: str) -> Path:
     return Path(root) / job
 
 
-def step_name(step: int) -> str:
-    """Return the name of a step's folder: `step-00001200`."""
-    return f"step-{step:08d}"
+def first_run_of(folder: Path) -> tuple[Path, int]:
+    """Return the folder of a job's first run, and which run has `folder`: `<job>/run-2/<job>`."""
+    whole = Path(os.path.abspath(folder))
+    if (match := _RUN.fullmatch(whole.parent.name)) and whole.parent.parent.name == whole.name:
+        return whole.parent.parent, int(match[1])
+    return folder, 1
+
+
+def run_folders(folder: Path) -> list[Path]:
+    """Return the folders of all runs of a job, given one of them."""
+    first, _ = first_run_of(folder)
+    later = [path for path in first.glob("run-*") if _RUN.fullmatch(path.name)]
+    return [first, *(path / first.name for path in later if (path / first.name).is_dir())]
+
+
+def step_name(step: int, timeline: int = 0) -> str:
+    """Return the name of a step's folder: `step-00001200`, after a rollback `step-00001200.t1`."""
+    return f"step-{step:08d}" + (f".t{timeline}" if timeline else "")
 
 
 def step_of(name: str) -> int | None:
@@ -63,9 +79,14 @@ def step_of(name: str) -> int | None:
     return int(match[1]) if (match := _STEP.fullmatch(name)) else None
 
 
-def rank_states_folder(job: Path, step: int) -> Path:
+def timeline_of(name: str) -> int:
+    """Return the timeline (`outrider.snapshots.rollback`) in the name of a step's folder."""
+    return int(match[2] or 0) if (match := _STEP.fullmatch(name)) else 0
+
+
+def rank_states_folder(job: Path, step: int, timeline: int = 0) -> Path:
     """Return the folder of the ranks' small states after a step, in a job's folder."""
-    return job / RANK_STATES / step_name(step)
+    return job / RANK_STATES / step_name(step, timeline)
 
 
 def next_loss_name(slot: int, fence: int) -> str:
@@ -94,11 +115,11 @@ def lease_name(task: str, fence: int) -> str:
 
 
 def step_folders(folder: Path) -> list[tuple[int, Path]]:
-    """Return (step, folder) of all step folders, newest first."""
+    """Return (step, folder) of the step folders of all timelines, newest first."""
     if not folder.is_dir():
         return []
     found = [(step, path) for path in folder.iterdir() if (step := step_of(path.name)) is not None]
-    return sorted(found, reverse=True)
+    return sorted(found, key=lambda pair: (pair[0], timeline_of(pair[1].name)), reverse=True)
 
 
 def entry_files(step_folder: Path, fence: int) -> dict[int, str]:

@@ -81,6 +81,7 @@ class RankFacts(TypedDict):
         series: equal in the copies that the ranks of one attempt make after each step.
         run: since format 2.
         takes_any_rng: the script has not chosen `rng`.
+        timeline: on which the attempt trains (`outrider.snapshots.rollback`); absent: 0.
     """
 
     job: str
@@ -97,6 +98,7 @@ class RankFacts(TypedDict):
     series: NotRequired[str]
     run: NotRequired[RunFacts]
     takes_any_rng: NotRequired[bool]
+    timeline: NotRequired[int]
 
 
 class ShardFacts(RankFacts):

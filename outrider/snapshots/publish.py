@@ -29,6 +29,7 @@ from outrider.snapshots.layout import (
     skipped_name,
     step_folders,
     step_name,
+    timeline_of,
 )
 from outrider.snapshots.manifest import (
     Manifest,
@@ -62,6 +63,7 @@ class SnapshotSpec:
             record or a newer one.
         copied: the ranks copy their states while they train, so the copies of lost ones may be
             older than the survivors' states.
+        timeline: on which the attempt trains (`outrider.snapshots.rollback`).
     """
 
     root: Path
@@ -72,10 +74,15 @@ class SnapshotSpec:
     step: int | None = None
     recorded_at: int | None = None
     copied: bool = False
+    timeline: int = 0
 
     @property
     def folder(self) -> Path:
         return job_folder(self.root, self.job)
+
+    def step_folder(self, step: int) -> Path:
+        """Return the folder into which a step is written."""
+        return self.folder / step_name(step, self.timeline)
 
 
 def write_shard(
@@ -90,7 +97,7 @@ def write_shard(
         StaleFenceError: a newer attempt has begun.
         OSError: the storage is full, read-only or unreachable.
     """
-    folder = spec.folder / step_name(entry["step"])
+    folder = spec.step_folder(entry["step"])
     check_fence(spec.root, spec.job, spec.fence)
     folder.mkdir(parents=True, exist_ok=True)
 
@@ -111,7 +118,7 @@ def write_entry(spec: SnapshotSpec, entry: ShardEntry) -> None:
     check_fence(spec.root, spec.job, spec.fence)
     name = entry_name(entry["slot"], spec.fence, has_shard=bool(entry["file"]))
     with contextlib.suppress(FileExistsError):
-        files.write_new(spec.folder / step_name(entry["step"]) / name, [to_json(entry)])
+        files.write_new(spec.step_folder(entry["step"]) / name, [to_json(entry)])
 
 
 def write_skipped(spec: SnapshotSpec, why: str) -> None:
@@ -121,7 +128,7 @@ def write_skipped(spec: SnapshotSpec, why: str) -> None:
     """
     assert spec.step is not None
     check_fence(spec.root, spec.job, spec.fence)
-    folder = spec.folder / step_name(spec.step)
+    folder = spec.step_folder(spec.step)
     folder.mkdir(parents=True, exist_ok=True)
     with contextlib.suppress(FileExistsError):
         files.write_new(folder / skipped_name(spec.fence), [why.encode()])
@@ -131,7 +138,7 @@ def why_skipped(spec: SnapshotSpec) -> str:
     """Return what `write_skipped` was given; empty: no rank has left this snapshot out."""
     assert spec.step is not None
     try:
-        return (spec.folder / step_name(spec.step) / skipped_name(spec.fence)).read_text("utf-8")
+        return (spec.step_folder(spec.step) / skipped_name(spec.fence)).read_text("utf-8")
     except FileNotFoundError:
         return ""
 
@@ -175,7 +182,7 @@ class SnapshotCommit:
         if not found:
             return None
         for step in found:
-            path = spec.folder / step_name(step) / MANIFEST
+            path = spec.step_folder(step) / MANIFEST
             if path.exists() and _fence_of(path) == spec.fence:
                 return path
         if max(found) - min(found) >= 2 and not spec.copied:
@@ -191,7 +198,7 @@ class SnapshotCommit:
         return _complete_newest(spec, entries)
 
     def _read(self, step: int, names: dict[int, str]) -> dict[int, ShardEntry]:
-        folder = self._spec.folder / step_name(step)
+        folder = self._spec.step_folder(step)
         for name in names.values():
             if (step, name) not in self._entries:
                 self._entries[step, name] = read_entry(folder / name)
@@ -263,8 +270,9 @@ def _records_of(spec: SnapshotSpec, entry: ShardEntry) -> replicas.Records:
 
 def _folders(spec: SnapshotSpec) -> list[tuple[int, Path]]:
     if spec.step is not None:
-        return [(spec.step, spec.folder / step_name(spec.step))]
-    return step_folders(spec.folder)[:_FOLDERS_MAX]
+        return [(spec.step, spec.step_folder(spec.step))]
+    found = step_folders(spec.folder)
+    return [pair for pair in found if timeline_of(pair[1].name) == spec.timeline][:_FOLDERS_MAX]
 
 
 def _find_entries(spec: SnapshotSpec) -> dict[int, dict[int, str]]:
@@ -278,7 +286,7 @@ def _find_entries(spec: SnapshotSpec) -> dict[int, dict[int, str]]:
 
 
 def _link(spec: SnapshotSpec, step: int, manifest: Manifest) -> Path:
-    path = spec.folder / step_name(step) / MANIFEST
+    path = spec.step_folder(step) / MANIFEST
     body = seal(to_json(manifest))
     check_fence(spec.root, spec.job, spec.fence)
     write_index(path.parent, manifest, body)

@@ -5,7 +5,7 @@
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -20,16 +20,19 @@ from outrider.snapshots.layout import (
     job_folder,
     step_folders,
     step_name,
+    timeline_of,
 )
 from outrider.snapshots.manifest import BY_SLOT, Manifest, ManifestShard, RankFacts
 from outrider.snapshots.manifest_index import read_index
-from outrider.snapshots.rollback_history import is_retired
+from outrider.snapshots.rollback import Rollbacks, read_rollbacks
 
 #: What `read_set` raises for a damaged MANIFEST.
 MANIFEST_ERRORS: Final = (OSError, *DAMAGE_ERRORS, IndexError, AttributeError)
 EXPORT_ADVICE: Final = (
     "start the job with as many ranks, or convert the snapshot with `outrider snapshots export`"
 )
+#: Has the snapshots that release 0.3.0 has moved away at a rollback.
+_RETIRED: Final = "retired"
 #: What must be equal to resume exactly, and what to do if it is not.
 _ADVICE: Final = {
     "world_size": (
@@ -79,19 +82,24 @@ class SnapshotListing:
         sets: those that may be restored, newest first.
         damaged: others whose MANIFEST is damaged or missing.
         untrusted: others that an outdated attempt completed, or that were removed.
-        fence_damage: what is wrong with the fence file, and what is used instead.
+        fence_damage: what is wrong with the fence file or the rollbacks, and what is used instead.
+        rollbacks: the job's. The snapshots that they abandon are in none of the lists.
     """
 
     sets: tuple[SnapshotSet, ...]
     damaged: tuple[RejectedSet, ...] = ()
     untrusted: tuple[RejectedSet, ...] = ()
     fence_damage: str = ""
+    rollbacks: Rollbacks = field(default_factory=Rollbacks)
 
 
-def usable_sets(root: Path | str, job: str, *, slot: int | None = None) -> SnapshotListing:
-    """Return the committed snapshots that the job's fence admits.
+def usable_sets(
+    root: Path | str, job: str, *, slot: int | None = None, rollbacks: Rollbacks | None = None
+) -> SnapshotListing:
+    """Return the committed snapshots that the job's fence admits, and no rollback has abandoned.
 
     Without a readable fence every committed snapshot is admitted. For `slot`, see `read_set`.
+    `rollbacks` are read from the job's folder unless they are given.
 
     Raises:
         LaterReleaseError: the fence or a snapshot is of a later release.
@@ -102,10 +110,21 @@ def usable_sets(root: Path | str, job: str, *, slot: int | None = None) -> Snaps
         raise
     except SnapshotError as error:
         record = FenceRecord(damage=f"{error}: every complete snapshot is trusted")
+    damage = record.damage
+    try:
+        rollbacks = rollbacks or read_rollbacks(job_folder(root, job))
+    except LaterReleaseError:
+        raise
+    except RestoreError as error:
+        rollbacks = Rollbacks()
+        damage = str(error)
     sets = []
     damaged = []
     untrusted = []
-    for step, folder in step_folders(job_folder(root, job)):
+    folders = step_folders(job_folder(root, job))
+    for step, folder in folders:
+        if rollbacks.abandoning(step, timeline_of(folder.name)):
+            continue
         try:
             found = read_set(step, folder, job, slot=slot)
         except FileNotFoundError:
@@ -123,8 +142,10 @@ def usable_sets(root: Path | str, job: str, *, slot: int | None = None) -> Snaps
             untrusted.append(RejectedSet(step, reason))
     newest = max((snapshot.step for snapshot in sets), default=-1)
     for step, fence in sorted(record.sets, reverse=True):
-        path = job_folder(root, job) / step_name(step) / MANIFEST
-        if step <= newest or path.exists() or is_retired(job_folder(root, job), step):
+        if step <= newest:
+            break
+        path = _missing_manifest(job_folder(root, job), step, folders, rollbacks)
+        if path is None:
             continue
         # Whoever removes a whole folder wants to roll back to an earlier step.
         where = damaged if path.parent.exists() else untrusted
@@ -134,8 +155,25 @@ def usable_sets(root: Path | str, job: str, *, slot: int | None = None) -> Snaps
         sets=tuple(sets),
         damaged=tuple(damaged),
         untrusted=tuple(untrusted),
-        fence_damage=record.damage,
+        fence_damage=damage,
+        rollbacks=rollbacks,
     )
+
+
+def _missing_manifest(
+    folder: Path, step: int, folders: list[tuple[int, Path]], rollbacks: Rollbacks
+) -> Path | None:
+    """Return where a snapshot that was once complete is missing; None: it is there, or abandoned.
+
+    The fence file does not name its timeline.
+    """
+    found = [path for at, path in folders if at == step]
+    if any((path / MANIFEST).exists() for path in found):
+        return None
+    if not found and any((folder / _RETIRED).glob(f"*/{step_name(step)}")):
+        return None
+    path = found[0] if found else folder / step_name(step)
+    return None if rollbacks.abandoning(step, timeline_of(path.name)) else path / MANIFEST
 
 
 def newest_step(root: Path | str, job: str) -> int | None:

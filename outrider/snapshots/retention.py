@@ -3,14 +3,12 @@
 The ranks remove old snapshots after each periodic one, `outrider snapshots prune` at any time.
 """
 
-import contextlib
 import re
 import shutil
 from pathlib import Path
 from typing import Final
 
 from outrider.snapshots.digest import unseal
-from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.fence import FenceRecord, check_fence, read_fence
 from outrider.snapshots.inventory import SnapshotStatus, list_snapshots
 from outrider.snapshots.layout import (
@@ -20,10 +18,11 @@ from outrider.snapshots.layout import (
     RANK_STATES,
     job_folder,
     step_folders,
+    timeline_of,
 )
 from outrider.snapshots.loss_spikes import before_spikes
 from outrider.snapshots.restore import usable_sets
-from outrider.snapshots.rollback import read_rollback
+from outrider.snapshots.rollback import Rollbacks, read_rollbacks
 from outrider.snapshots.validation import mark_invalid
 
 #: Valid snapshots that are kept unless `attach` or `prune` say otherwise.
@@ -34,7 +33,25 @@ KEEP_MIN: Final = 2
 _FENCE: Final = re.compile(rb'"fence":(\d+),"format":')
 
 
-def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = None) -> None:
+def competes(rollbacks: Rollbacks, written: tuple[int, int] | None, step: int, name: str) -> bool:
+    """Return whether a new snapshot counts towards the removal of the one in a step's folder.
+
+    Abandoned snapshots and valid ones never displace each other. An attempt that trains on after
+    its steps were abandoned thus keeps the snapshot that the job will return to.
+
+    Args:
+        written: step and timeline of the new snapshot; None: of any valid one.
+    """
+    timeline = timeline_of(name)
+    is_abandoned = rollbacks.abandoning(step, timeline) is not None
+    if written is None or not rollbacks.abandoning(*written):
+        return not is_abandoned
+    return is_abandoned and timeline == written[1]
+
+
+def prune(
+    root: Path, job: str, fence: int, *, keep: int, step: int | None = None, timeline: int = 0
+) -> None:
     """Remove all snapshots but the newest valid ones, what is newer, and those before a spike.
 
     Args:
@@ -43,6 +60,7 @@ def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = Non
         fence: of the attempt that removes them.
         keep: how many valid ones to keep; at least `KEEP_MIN` are.
         step: snapshots of later steps do not count; None: all do.
+        timeline: on which `step` was trained.
 
     Raises:
         SnapshotError: a new attempt has begun, or the storage cannot be read.
@@ -50,7 +68,14 @@ def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = Non
     """
     record = check_fence(root, job, fence)
     keep = max(keep, KEEP_MIN)
-    folders = step_folders(job_folder(root, job))
+    rollbacks = read_rollbacks(job_folder(root, job))
+    written = None if step is None else (step, timeline)
+
+    def competing(parent: Path) -> list[tuple[int, Path]]:
+        found = step_folders(parent)
+        return [(at, path) for at, path in found if competes(rollbacks, written, at, path.name)]
+
+    folders = competing(job_folder(root, job))
     if sum((folder / MANIFEST).exists() for _, folder in folders) <= keep:
         return
     valid = [
@@ -62,14 +87,11 @@ def prune(root: Path, job: str, fence: int, *, keep: int, step: int | None = Non
         return
     uploading = next((at for at, folder in folders if (folder / ARCHIVING).exists()), None)
     held = {*before_spikes([entry for entry in folders if entry[0] in valid])}
-    with contextlib.suppress(RestoreError):  # the next start reports it
-        if (rollback := read_rollback(job_folder(root, job))) and not rollback.is_done:
-            held.add(rollback.step)  # the job runs on until it is restarted
     for at, folder in folders:
         if at < valid[keep - 1] and at != uploading and at not in held:
             (folder / MANIFEST).unlink(missing_ok=True)
             shutil.rmtree(folder, ignore_errors=True)
-    for at, folder in step_folders(job_folder(root, job) / RANK_STATES):
+    for at, folder in competing(job_folder(root, job) / RANK_STATES):
         if at < valid[keep - 1] and at not in held:
             shutil.rmtree(folder, ignore_errors=True)
 
@@ -95,8 +117,8 @@ def check_and_prune(root: Path, job: str, *, keep: int, values: bool) -> list[Sn
         elif snapshot.state == "sound":
             (Path(snapshot.folder) / INVALID_MARKER).unlink(missing_ok=True)
     prune(root, job, read_fence(root, job).fence, keep=keep)
-    left = {step for step, _ in step_folders(job_folder(root, job))}
-    return [snapshot for snapshot in before if snapshot.folder and snapshot.step not in left]
+    left = {str(folder) for _, folder in step_folders(job_folder(root, job))}
+    return [snapshot for snapshot in before if snapshot.folder and snapshot.folder not in left]
 
 
 def _is_valid(step: int, folder: Path, record: FenceRecord) -> bool:

@@ -1,6 +1,5 @@
-"""Set later snapshots aside after a rollback, and record the steps that the job skips."""
+"""Set later snapshots aside for a rerun, and record the steps that the job skips."""
 
-import itertools
 import json
 import shutil
 from pathlib import Path
@@ -10,12 +9,11 @@ from outrider.formats import refusal
 from outrider.snapshots import files
 from outrider.snapshots.errors import LaterReleaseError, SnapshotError
 from outrider.snapshots.fence import DAMAGE_ERRORS
-from outrider.snapshots.layout import RANK_STATES, step_folders, step_name
+from outrider.snapshots.layout import RANK_STATES, step_folders, timeline_of
+from outrider.snapshots.rollback import Rollbacks
 
 #: Folder with the snapshots that the last rerun rolled back past.
 SET_ASIDE: Final = "set-aside"
-#: Has a numbered folder with the later snapshots of each rollback. People remove them.
-RETIRED: Final = "retired"
 #: File with the `RerunRecord`.
 RERUNS_FILE: Final = "REPLAYS.json"
 FORMAT: Final = 1
@@ -33,54 +31,31 @@ class RerunRecord(NamedTuple):
     skipped: list[tuple[int, int]]
 
 
-def set_aside(folder: Path, after: int) -> list[int]:
+def set_aside(folder: Path, after: int, rollbacks: Rollbacks) -> list[int]:
     """Move the snapshots of later steps out of the way, and return their steps.
 
     They would be restored at the next start, and displace the new ones. Those that an earlier call
-    has set aside are removed.
+    has set aside are removed. Those that a rollback has abandoned stay where they are.
 
     Raises:
         OSError: the job's folder cannot be written.
     """
-    if not _has_later(folder, after):
+
+    def later(parent: Path) -> list[tuple[int, Path]]:
+        return [
+            (step, path)
+            for step, path in step_folders(parent)
+            if step > after and not rollbacks.abandoning(step, timeline_of(path.name))
+        ]
+
+    if not (snapshots := later(folder)):
         return []
-    shutil.rmtree(folder / SET_ASIDE, ignore_errors=True)
-    return _move_later(folder, after, folder / SET_ASIDE)
-
-
-def retire(folder: Path, after: int) -> Path | None:
-    """Move the snapshots of later steps into a new folder and return it; None: there are none.
-
-    Raises:
-        OSError: the job's folder cannot be written.
-    """
-    if not _has_later(folder, after):
-        return None
-    names = (folder / RETIRED / str(number) for number in itertools.count(1))
-    target = next(name for name in names if not name.exists())
-    _move_later(folder, after, target)
-    return target
-
-
-def is_retired(folder: Path, step: int) -> bool:
-    """Return whether a snapshot of this step was retired, and the job's folder has none."""
-    name = step_name(step)
-    return not (folder / name).exists() and any((folder / RETIRED).glob(f"*/{name}"))
-
-
-def _has_later(folder: Path, after: int) -> bool:
-    return any(step > after for step, _ in step_folders(folder))
-
-
-def _move_later(folder: Path, after: int, target: Path) -> list[int]:
-    later = [(step, path) for step, path in step_folders(folder) if step > after]
+    target = folder / SET_ASIDE
+    shutil.rmtree(target, ignore_errors=True)
     (target / RANK_STATES).mkdir(parents=True, exist_ok=True)
-    for _, path in later:
-        path.rename(target / path.name)
-    for step, path in step_folders(folder / RANK_STATES):
-        if step > after:
-            path.rename(target / RANK_STATES / path.name)
-    return [step for step, _ in later]
+    for _, path in [*snapshots, *later(folder / RANK_STATES)]:
+        path.rename(target / path.relative_to(folder))
+    return [step for step, _ in snapshots]
 
 
 def read_reruns(folder: Path) -> RerunRecord:

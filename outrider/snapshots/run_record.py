@@ -7,12 +7,14 @@ import json
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from outrider.formats import refusal
 from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import DAMAGE_ERRORS
 
 NAME: Final = "RUN.json"
-_FORMAT: Final = 1
+#: Format 1 has no timeline.
+FORMAT: Final = 2
 
 
 class RunRecord(NamedTuple):
@@ -20,12 +22,13 @@ class RunRecord(NamedTuple):
 
     step: int
     finished: bool = False
+    timeline: int = 0
 
 
 def write_record(job_folder: Path, record: RunRecord) -> None:
     """Replace the record. Raises OSError."""
     job_folder.mkdir(parents=True, exist_ok=True)
-    text = json.dumps({"format": _FORMAT, **record._asdict()})
+    text = json.dumps({"format": FORMAT, **record._asdict()})
     files.replace(job_folder / NAME, f"{text}\n".encode())
 
 
@@ -34,9 +37,9 @@ def read_record(job_folder: Path) -> RunRecord | None:
     path = job_folder / NAME
     try:
         table = json.loads(path.read_bytes())
-        if table["format"] != _FORMAT:
-            raise ValueError(f"format {table['format']} is not supported (only {_FORMAT})")
-        return RunRecord(int(table["step"]), bool(table["finished"]))
+        if reason := refusal(table["format"], FORMAT):
+            raise ValueError(reason)
+        return RunRecord(int(table["step"]), bool(table["finished"]), int(table.get("timeline", 0)))
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, *DAMAGE_ERRORS) as error:

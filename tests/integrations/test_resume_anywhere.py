@@ -108,7 +108,7 @@ def test_transformers(start, tmp_path):
         assert (rest, found) == (steps[done:], expected), done
 
 
-def test_a_rollback_retires_the_trainers_own_checkpoints(start, tmp_path):
+def test_a_rollback_abandons_the_trainers_own_checkpoints(start, tmp_path):
     from outrider.cli.shell import main
 
     expected, steps = start(with_transformers, "job", keep=9)
@@ -116,7 +116,7 @@ def test_a_rollback_retires_the_trainers_own_checkpoints(start, tmp_path):
     with pytest.raises(SystemExit, match=r"^0$"):
         main(["snapshots", "rollback", "--root", root, "--job", "j", "--step", "2"])
     assert start(with_transformers, "job", 5)[1] == [4, 5]
-    assert (tmp_path / "job/retired/1/checkpoint-9").is_dir()
+    assert (tmp_path / "job/checkpoint-9").is_dir()
     assert start(with_transformers, "job") == (expected, steps[5:])
 
 

@@ -13,7 +13,6 @@ from outrider.snapshots.layout import FORMAT_VERSION
 from outrider.snapshots.manifest import to_json
 from outrider.snapshots.manifest_index import write_index
 from outrider.snapshots.restore import check_fit, newest_step, read_set, usable_sets
-from outrider.snapshots.rollback_history import retire
 
 
 def rewrite(path, change, *, sealed=True):
@@ -45,7 +44,8 @@ def test_older_snapshots_are_listed_behind_an_incomplete_a_damaged_and_an_untrus
 def test_a_lost_manifest_is_damage_but_a_removed_retired_or_pruned_snapshot_is_not(tmp_path):
     paths = {step: commit(tmp_path, step) for step in (10, 20, 30, 40, 50, 60)}
     raise_fence(tmp_path, "j", 8)
-    retire(tmp_path / "j", 50)
+    (retired := tmp_path / "j/retired/1").mkdir(parents=True)  # as release 0.3.0 left it
+    paths[60].parent.rename(retired / paths[60].parent.name)
     paths[50].write_text("{")
     paths[40].unlink()
     shutil.rmtree(paths[30].parent)

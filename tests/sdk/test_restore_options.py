@@ -15,7 +15,6 @@ from outrider.sdk.save import lost_rank
 from outrider.sdk.settings import RankIdentity
 from outrider.snapshots import raise_fence
 from outrider.snapshots.archive import Archive, ArchiveError
-from outrider.snapshots.layout import step_folders
 
 pytestmark = pytest.mark.real
 
@@ -62,15 +61,15 @@ def test_going_back_further_than_any_snapshot_raises(tmp_path, place):
 
 
 @pytest.mark.parametrize("steps", [14, 16])
-def test_training_after_going_back_retires_the_later_snapshots(tmp_path, steps):
+def test_training_after_going_back_abandons_the_later_snapshots(tmp_path, steps):
     archive = {"OUTRIDER_ARCHIVE": f"file://{tmp_path}/archive"}
     attempt(tmp_path, training(16, keep=9), **archive)
     for number in (1, 2):
         again = training(steps, rate=0.01, restore=up_to(7), keep=9)
         _, (first, last), lines = attempt(tmp_path, again, **archive)
         assert first[0] == 7 and said(lines, "steps are lost", "up_to=7")
-        assert step_folders(tmp_path / f"snapshots/job/retired/{number}")
-    assert [step for step, _ in step_folders(tmp_path / "snapshots/job/retired/1")] == [15, 11]
+        assert (tmp_path / f"snapshots/job/step-00000011.t{number}/MANIFEST.json").exists()
+    assert (tmp_path / "snapshots/job/step-00000015/MANIFEST.json").exists()
     assert attempt(tmp_path, training(0))[1][0] == last
     shutil.rmtree(tmp_path / "snapshots")
     assert attempt(tmp_path, training(0), **archive)[1][0] == last
@@ -94,7 +93,7 @@ def test_a_finished_run_that_goes_back_trains_its_epochs_again(tmp_path):
     assert attempt(tmp_path, lambda record: train(record, up_to(1)))[1] == [[2], [3]]
 
 
-def test_looking_at_an_earlier_state_retires_nothing(tmp_path):
+def test_looking_at_an_earlier_state_abandons_nothing(tmp_path):
     attempt(tmp_path, training(16, keep=9))
     assert attempt(tmp_path, training(0, restore=up_to(7)))[1][0][0] == 7
     assert attempt(tmp_path, training(0))[1][0][0] == 15

@@ -45,7 +45,6 @@ def start(folder, number, steps, *, gradient=1.0, after_step=lambda run: None):
 def test_a_rollback_happens_once_and_later_faults_resume_the_new_steps(tmp_path):
     start(tmp_path, 1, 14)
     assert roll_back(tmp_path, 9) == 0
-    assert (tmp_path / "snapshots/job/retired/1/step-00000011/MANIFEST.json").exists()
     # A start that does not train leaves the request in force, and the old steps in memory.
     assert start(tmp_path, 2, 0)[:2] == (7, 8.0)
     step, weight, lines = start(tmp_path, 3, 11, gradient=100.0)
@@ -62,8 +61,61 @@ def test_a_running_job_keeps_the_chosen_snapshot_until_it_is_restarted(tmp_path)
     start(tmp_path, 1, 30, after_step=ask)
     assert start(tmp_path, 2, 6, gradient=100.0)[:2] == (3, 4.0)
     assert start(tmp_path, 3, 6)[:2] == (5, 204.0)
-    retired = {path.name for path in tmp_path.glob("snapshots/job/retired/*/step-*")}
-    assert {"step-00000007", "step-00000027"} <= retired
+    assert (tmp_path / "snapshots/job/step-00000027/MANIFEST.json").exists()
+
+
+def test_each_rollback_trains_the_same_steps_anew_and_changes_no_earlier_file(tmp_path):
+    start(tmp_path, 1, 12)
+    record = tmp_path / "snapshots/job/ROLLBACK.json"
+    for gradient, step, weight in [(10.0, 3, 4.0), (100.0, 7, 44.0)]:
+        assert roll_back(tmp_path, step) == 0
+        written = record.read_bytes()
+        assert start(tmp_path, 1, 12, gradient=gradient)[:2] == (step, weight)
+        assert start(tmp_path, 1, 0)[:2] == (11, weight + gradient * (11 - step))
+        assert record.read_bytes() == written
+
+
+def test_later_runs_start_again_once_even_if_they_began_after_the_order(tmp_path):
+    def phases(record, gradient, between=lambda: None):
+        model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(model.weight)
+        for value in (gradient, 1.0):
+            optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+            with outrider.attach(model=model, optimizer=optimizer, save_every_steps=4) as run:
+                restored = run.restore()
+                for _ in run.epochs(1):
+                    while run.next_step < 8:
+                        with run.step():
+                            model.weight.grad = torch.full((1, 1), value)
+                            optimizer.step()
+                        run.writer.wait()
+            record([restored, -model.weight.item()])
+            between()
+            between = bool
+
+    attempt(tmp_path, lambda record: phases(record, 1000.0, lambda: roll_back(tmp_path, 3)))
+    again = attempt(tmp_path, lambda record: phases(record, 1.0))
+    assert again[1] == [[3, 4004.0], [None, 4012.0]], again
+    assert attempt(tmp_path, lambda record: phases(record, 1.0))[1] == [[7, 4004.0], [7, 4012.0]]
+
+
+@pytest.mark.parametrize("method", ["resume", "continue_from"])
+def test_an_abandoned_checkpoint_of_the_script_is_refused_and_a_new_one_is_not(tmp_path, method):
+    def with_own(steps_done):
+        def train(record):
+            run = outrider.attach(model=torch.nn.Linear(1, 1, bias=False), optimizer=None)
+            getattr(run, method)(steps_done)
+            record([run.next_step])
+
+        return attempt(tmp_path, train)
+
+    start(tmp_path, 1, 12)
+    assert roll_back(tmp_path, 3) == 0
+    status, _, lines = with_own(5)
+    assert status == 1 and "Remove its checkpoints with more than 4 steps" in lines[-1]
+    assert with_own(4)[:2] == (0, [[4]])
+    start(tmp_path, 1, 6)
+    assert with_own(10)[:2] == (0, [[10]])
 
 
 def test_a_step_before_all_snapshots_is_refused_and_changes_nothing(tmp_path, capsys):
@@ -73,7 +125,7 @@ def test_a_step_before_all_snapshots_is_refused_and_changes_nothing(tmp_path, ca
     assert start(tmp_path, 2, 0)[0] == 8
 
 
-@pytest.mark.parametrize(("text", "why"), [("{", "damaged"), ('{"format": 2}', "has format 2")])
+@pytest.mark.parametrize(("text", "why"), [("{", "damaged"), ('{"format": 3}', "has format 3")])
 def test_a_request_that_cannot_be_read_is_not_ignored(tmp_path, text, why):
     start(tmp_path, 1, 5)
     (tmp_path / "snapshots/job/ROLLBACK.json").write_text(text)

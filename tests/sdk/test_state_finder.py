@@ -14,8 +14,9 @@ from test_restore import rewrite
 from test_snapshot_sets import entry
 
 from outrider.protocol import area
-from outrider.sdk.restore import collectives, from_replicas, state_finder
-from outrider.sdk.restore.state_finder import StateFinder, agreed_rollback, newest_valid_step
+from outrider.sdk.restore import collectives, from_replicas, state_finder, timeline
+from outrider.sdk.restore.state_finder import StateFinder, newest_valid_step
+from outrider.sdk.restore.timeline import JobHistory, agreed_history
 from outrider.sdk.settings import RankIdentity
 from outrider.snapshots import StaleFenceError, raise_fence, replicas, validation
 from outrider.snapshots.digest import digest
@@ -23,7 +24,14 @@ from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.holders import LAST_HOLDERS, Holders, read_holders, write_holders
 from outrider.snapshots.layout import INVALID_MARKER, MANIFEST, shard_name, step_name
 from outrider.snapshots.publish import SnapshotSpec, try_complete, write_entry, write_shard
-from outrider.snapshots.rollback import NAME, Rollback, write_rollback
+from outrider.snapshots.rollback import (
+    NAME,
+    Rollback,
+    Rollbacks,
+    read_rollbacks,
+    record_rollback,
+    write_rollbacks,
+)
 from outrider.snapshots.shard import lay_out, read_facts
 
 KEY = "key of the last attempt"
@@ -48,15 +56,17 @@ class Job:
         self.has_group = world > 1
         self.identity = {}
         self.kept = {}
+        self.kept_facts = {}
         self.reported = []
         self._thread = threading.local()
         self._values = [None] * world
         self._barrier = threading.Barrier(world, timeout=60)
-        for module in (collectives, from_replicas, state_finder):
+        for module in (collectives, from_replicas, state_finder, timeline):
             monkeypatch.setattr(module, "all_reduce_max", self._all_reduce_max)
-        monkeypatch.setattr(
-            state_finder, "has_process_group", lambda world: world > 1 and self.has_group
-        )
+        for module in (state_finder, timeline):
+            monkeypatch.setattr(
+                module, "has_process_group", lambda world: world > 1 and self.has_group
+            )
         monkeypatch.setattr(state_finder, "fetch_copy", self._fetch_copy)
         monkeypatch.setattr(from_replicas, "_transfer", self._transfer)
         monkeypatch.setattr(validation, "not_finite", self._not_finite)
@@ -77,7 +87,13 @@ class Job:
         for step in steps:
             slots = frozenset(range(world))
             spec = SnapshotSpec(
-                root=self.root, job="j", fence=fence, world=world, expected=slots, step=step
+                root=self.root,
+                job="j",
+                fence=fence,
+                world=world,
+                expected=slots,
+                step=step,
+                timeline=changes.get("timeline", 0),
             )
             for slot in sorted(slots):
                 data = self.shard(slot, step, **changes)
@@ -184,6 +200,7 @@ class Job:
 
             here = None if slot in idle else self.facts(slot, **facts)
             options = {"reshards": True} if reshards else {}
+            options["rollbacks"] = read_rollbacks(self.folder)
             with StateFinder(
                 identity, here, notify, self.root / f"agent-{slot}", **options
             ) as finder:
@@ -202,7 +219,10 @@ class Job:
         ]
 
     def newest_sound_steps(self):
-        return self.on_ranks(lambda rank: newest_valid_step(rank, self.root / f"agent-{rank.slot}"))
+        rollbacks = read_rollbacks(self.folder)
+        return self.on_ranks(
+            lambda rank: newest_valid_step(rank, self.root / f"agent-{rank.slot}", rollbacks)
+        )
 
     # --- in place of torch and the network ---
 
@@ -227,7 +247,7 @@ class Job:
         if place not in self.kept:
             raise ConnectionRefusedError
         step = max((step for step in self.kept[place] if step in steps), default=None)
-        return None if step is None else self.shard(slot, step)
+        return None if step is None else self.shard(slot, step, **self.kept_facts)
 
     @staticmethod
     def _not_finite(data, prefix, *_, **__):
@@ -643,20 +663,22 @@ def test_an_archived_snapshot_of_another_size_is_not_resharded(job):
 # --- rollbacks and replays ---
 
 
-@pytest.mark.parametrize("rollback", [None, Rollback(0), Rollback(10, is_done=True)])
+@pytest.mark.parametrize(
+    "entries", [(), (Rollback(1, 1, -1),), (Rollback(1, 1, 0, False), Rollback(3, 2, 10))]
+)
 @pytest.mark.parametrize("has_group", [True, False])
-def test_all_ranks_get_the_same_rollback(job, rollback, has_group):
+def test_all_ranks_get_the_same_rollbacks(job, entries, has_group):
     job.has_group = has_group
     job.save(0)
-    if rollback:
-        write_rollback(job.folder, rollback)
-    assert job.on_ranks(agreed_rollback) == [rollback] * 2
+    if entries:
+        write_rollbacks(job.folder, entries)
+    assert job.on_ranks(agreed_history) == [JobHistory(Rollbacks(1, entries), 0)] * 2
 
 
 def test_an_unreadable_rollback_stops_all_ranks(job):
     job.save(10)
     (job.folder / NAME).write_text("{")
-    first, second = job.on_ranks(agreed_rollback)
+    first, second = job.on_ranks(agreed_history)
     assert "damaged" in str(first) and "rank 0" in str(second)
 
 
@@ -665,12 +687,35 @@ def test_after_a_rollback_no_later_step_counts_in_any_place(single):
     single.archive()
     single.save(10, 20)
     single.copy(0, 15, 16)
-    write_rollback(single.folder, Rollback(15))
+    record_rollback(single.folder, 15)
     assert single.newest_sound_steps() == [15]
-    write_rollback(single.folder, Rollback(10))
+    record_rollback(single.folder, 10)
     assert single.newest_sound_steps() == [10]
     shutil.rmtree(single.folder / step_name(10))
     assert single.newest_sound_steps() == [10]
+
+
+@pytest.mark.parametrize("place", ["memory", "partner"])
+@pytest.mark.parametrize(("trained_on", "step"), [(0, 10), (1, 21)])
+def test_a_copy_is_restored_only_if_it_is_of_the_new_timeline(job, place, trained_on, step):
+    job.save(10, 20)
+    record_rollback(job.folder, 10)
+    job.compare()
+    if place == "partner":
+        job.kept = {"partner": [21]}
+        job.kept_facts = {"timeline": trained_on}
+    else:
+        for slot in (0, 1):
+            job.copy(slot, 21, facts={"timeline": trained_on})
+    assert job.resumes() == [(step, place if trained_on else "disk")] * 2
+
+
+def test_the_archive_gives_the_new_timeline_of_a_step_that_both_have(job):
+    job.save(10, 20, 30)
+    job.save(20, timeline=1)
+    job.archive()
+    write_rollbacks(job.folder, [Rollback(1, 1, 10)])
+    assert [state.snapshot.folder.name for state in job.states()] == ["step-00000020.t1"] * 2
 
 
 def test_the_steps_that_a_rollback_abandons_are_those_of_snapshots_and_copies(single):

@@ -27,7 +27,8 @@ def find_own_state(
     tree, facts, _ = contents
     in_shard = {name: tensor_bytes(tensor) for name, tensor in tree.get("loop", {}).items()}
     is_own = facts.get("slot", identity.slot) == identity.slot
-    own = states.find(saved.step, facts.get("held", {})) | (in_shard if is_own else {})
+    own = states.find(saved.step, facts.get("held", {}), facts.get("timeline", 0))
+    own |= in_shard if is_own else {}
     own = own if in_shard and "end" in own else {}
     try:
         end: StepEndState = (

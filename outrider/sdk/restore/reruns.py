@@ -12,6 +12,7 @@ from outrider.sdk.log import info, warn_once
 from outrider.sdk.restore.collectives import all_reduce_max, has_process_group
 from outrider.sdk.settings import RankIdentity
 from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.rollback import Rollbacks
 from outrider.snapshots.rollback_history import (
     SET_ASIDE,
     RerunRecord,
@@ -54,7 +55,10 @@ class Reruns:
         skipped: first and last step of each run of steps that are skipped.
     """
 
-    def __init__(self, identity: RankIdentity, folder: Path, own: RerunOrder | None) -> None:
+    def __init__(
+        self, identity: RankIdentity, folder: Path, own: RerunOrder | None, rollbacks: Rollbacks
+    ) -> None:
+        self._rollbacks = rollbacks
         self._identity = identity
         self._folder = folder
         self.order: RerunOrder | None = None
@@ -102,7 +106,7 @@ class Reruns:
             return
         info(text, always=True)
         try:
-            if step is not None and (later := set_aside(self._folder, step)):
+            if step is not None and (later := set_aside(self._folder, step, self._rollbacks)):
                 info(
                     f"the snapshots of steps {sorted(later)} are now in {self._folder / SET_ASIDE}",
                     always=True,

@@ -18,7 +18,14 @@ from outrider.sdk.restore.resume_check import (
     why_not_loaded,
     why_other_output,
 )
-from outrider.sdk.restore.state_finder import SavedState, StateFinder, agreed_rollback
+from outrider.sdk.restore.state_finder import SavedState, StateFinder
+from outrider.sdk.restore.timeline import (
+    JobHistory,
+    agreed_history,
+    agreed_next_timeline,
+    note_timeline,
+    read_history,
+)
 from outrider.sdk.restore.world_size_change import resume_on_other_world
 from outrider.sdk.save.recorder import Recorder
 from outrider.sdk.save.snapshotter import FINAL, RankContext
@@ -29,14 +36,12 @@ from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.rank_states import Parts, RankStates, proof_of
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.watch.progress import Boundary
-from outrider.snapshots.archive import Archive
 from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
 from outrider.snapshots.fence import raise_fence
-from outrider.snapshots.layout import job_folder, next_loss_name
+from outrider.snapshots.layout import job_folder, next_loss_name, timeline_of
 from outrider.snapshots.manifest import RankFacts, ShardFacts
-from outrider.snapshots.rollback import Rollback, write_rollback
-from outrider.snapshots.rollback_history import retire
-from outrider.snapshots.run_record import read_record
+from outrider.snapshots.rollback import Rollback, record_rollback
+from outrider.snapshots.run_record import RunRecord, read_record, write_record
 from outrider.snapshots.shard import ShardContents, lay_out, read_shard
 
 
@@ -75,6 +80,9 @@ class Resumer:
         self._reported = False
         self.was_finished = False
         self.needs_snapshot = False
+        #: None: not read yet.
+        self._history: JobHistory | None = None
+        #: The rollback since which this run has not trained.
         self._rollback: Rollback | None = None
         self.rerun_steps: range | None = None
         self.skipped: list[tuple[int, int]] = []
@@ -84,6 +92,8 @@ class Resumer:
         self._wrong_step: int | None = None
         #: The script's `up_to`, if the job had come further.
         self._up_to: int | None = None
+        #: The timeline that begins if the script then trains.
+        self._next_timeline = 0
 
     def restore(
         self,
@@ -111,21 +121,16 @@ class Resumer:
         if identity.run > 1 and identity.slot == 0:  # a scheduler has the first run's folder only
             with contextlib.suppress(OSError):
                 raise_fence(identity.root, identity.job, identity.fence)
-        reruns = Reruns(identity, job_folder(identity.root, identity.job), order)
-        self._rollback = agreed_rollback(identity)
-        if self._rollback is not None:
-            last = min(self._rollback.step, steps.stop - 1)
-            if steps.start > last + 1:
-                info(
-                    f"the script's own checkpoint has steps after the rollback to step {last}: "
-                    "remove it, or a later start continues from it again",
-                    always=identity.slot == 0,
-                )
-            steps = range(steps.start if steps.start <= last else 0, last + 1)
-            rolls_back |= not self._rollback.is_done
+        history = agreed_history(identity, asks_archive=facts is not None)
+        self._follow(history)
+        history.check_own_checkpoint(steps.start, self._folder())
+        rollbacks = history.rollbacks
+        reruns = Reruns(identity, self._folder(), order, rollbacks)
         notify = self._context.notify
         reshards = self._state.is_data_parallel(identity.world)
-        with StateFinder(identity, facts, notify, previous, reshards=reshards) as finder:
+        with StateFinder(
+            identity, facts, notify, previous, reshards=reshards, rollbacks=rollbacks
+        ) as finder:
             try:
                 saved = self._find(finder, reruns, steps)
             except StaleFenceError as stale:
@@ -135,8 +140,11 @@ class Resumer:
                     f"{stale}. It was started by `outrider run` or a scheduler before: start it "
                     "so again, or set OUTRIDER_FENCE to that number if no rank of it is running"
                 ) from None
-            if rolls_back and self._wrong_step is None:
-                self._check_rollback(finder, steps, is_lost=saved is None and facts is not None)
+            if self._wrong_step is None:
+                is_lost = saved is None and facts is not None and not steps.start
+                if rolls_back:
+                    self._check_up_to(finder, steps.stop - 1, is_lost=is_lost)
+                self._check_rollback(is_lost=is_lost)
             if saved is None or saved.step < steps.start:
                 self.report(steps.start, self._why_not_later(None, finder), together=True)
                 return None
@@ -145,10 +153,11 @@ class Resumer:
         assert facts is not None
         self._check_run(contents.facts, facts)
         self._load(saved, contents)
-        self.needs_snapshot = self._rollback is not None or saved.is_resharded
+        self.needs_snapshot = bool(self._rollback or self._next_timeline or saved.is_resharded)
         on_disk = saved.snapshot if saved.source != "archive" else None
         if on_disk:
             self._context.progress.restored_on_disk = saved.step
+            self._context.progress.restored_timeline = timeline_of(on_disk.folder.name)
         self._context.notify(
             "restored",
             saved.step,
@@ -206,28 +215,57 @@ class Resumer:
             self.skipped = reruns.skipped
         return saved
 
-    def _check_rollback(self, finder: StateFinder, steps: range, *, is_lost: bool) -> None:
-        """Note whether the job had come beyond `steps`. Collective.
+    def _follow(self, history: JobHistory) -> None:
+        self._history = history
+        self._rollback = history.pending
+        self._set_timeline(history.rollbacks.timeline)
+
+    def _set_timeline(self, timeline: int) -> None:
+        self._context.progress.timeline = timeline
+        note_timeline(self._identity, timeline)
+
+    def continue_from(self, steps_done: int) -> None:
+        """Accept a checkpoint of the script's own. Not a collective.
+
+        Raises:
+            RestoreError: a rollback has abandoned steps of it, or the rollbacks cannot be read.
+        """
+        history = self._history or read_history(self._identity)
+        self._follow(history)
+        history.check_own_checkpoint(steps_done, self._folder())
+
+    def _check_rollback(self, *, is_lost: bool) -> None:
+        """Raise RestoreError if the state is gone to which this run was rolled back."""
+        rollback = self._rollback
+        assert self._history is not None
+        run = self._history.rollbacks.run
+        if is_lost and rollback and rollback.run == run and rollback.step >= 0:
+            raise RestoreError(
+                f"rollback to {rollback}: no snapshot in {self._folder()} is that old. Put it "
+                "back, or set OUTRIDER_JOB to another name to start from scratch"
+            )
+
+    def _check_up_to(self, finder: StateFinder, up_to: int, *, is_lost: bool) -> None:
+        """Note whether the job had come beyond the script's `up_to`. Collective.
 
         Raises:
             RestoreError: it had, and neither a snapshot nor the script has an earlier state.
         """
         identity = self._identity
-        up_to = steps.stop - 1
         later = finder.later_steps(up_to)
-        reached = max([*later, self._recorded_step()])
+        reached = max([*later, -1 if self._rollback else self._recorded_step()])
         reached = all_reduce_min_max(reached, identity.world)[1]
-        if reached <= up_to and self._rollback is None:
+        if reached <= up_to:
             return
-        if is_lost and not steps.start:
+        if is_lost:
             oldest = f"the oldest is of step {later[0]}" if later else "there is none"
-            request = f"rollback to step {up_to}" if self._rollback else f"restore(up_to={up_to})"
             raise RestoreError(
-                f"{request}: the job had finished step {reached}, and no snapshot in "
+                f"restore(up_to={up_to}): the job had finished step {reached}, and no snapshot in "
                 f"{self._folder()} is that old: {oldest}. Choose a later step, or set OUTRIDER_JOB "
                 "to another name to start from scratch"
             )
         self._up_to = up_to
+        self._next_timeline = agreed_next_timeline(identity)
 
     def _folder(self) -> Path:
         assert self._identity.root is not None
@@ -244,29 +282,36 @@ class Resumer:
         """Return whether a step of this job is on record."""
         return self._recorded_step() >= 0
 
-    def retire_later(self, step: int) -> None:
-        """Give up the snapshots after `step` if the script rolled back. Call it as training begins.
+    def begin_training(self) -> None:
+        """Begin a new timeline if the script rolled back. All ranks call it before the first step.
 
-        The next start would restore them, and they would displace the new ones. A script that only
-        evaluates an earlier state does not come here.
+        A script that only evaluates an earlier state does not come here, and abandons nothing.
         """
-        identity = self._identity
-        if self._up_to is None or identity.slot != 0:
+        progress = self._context.progress
+        if self._history is None:  # the script restores nothing, and must not wait for the storage
+            self._recorder.add(lambda: self._follow(read_history(self._identity)))
             return
+        step = progress.finished
+        is_first = self._identity.slot == 0
+        if self._next_timeline:
+            if is_first:
+                self._record_up_to(step)
+            self._set_timeline(self._next_timeline)
+        if is_first and (self._rollback or self._next_timeline):
+            record = RunRecord(step, timeline=progress.timeline)  # in place of the abandoned one
+            self._recorder.add(lambda: write_record(self._folder(), record))
+
+    def _record_up_to(self, step: int) -> None:
         try:
-            if (target := retire(self._folder(), step)) is not None:
-                advice = ". Remove `up_to` from the script, or each restart rolls back again"
-                info(
-                    f"the snapshots after step {step} are now in {target}"
-                    + ("" if self._rollback else advice),
-                    always=True,
-                )
-            if identity.archive:
-                Archive(identity.archive, identity.job).retire(step)
-            if self._rollback is not None:
-                write_rollback(self._folder(), Rollback(max(step, 0), is_done=True))
+            record_rollback(self._folder(), step, self._next_timeline)
         except (OSError, SnapshotError) as error:
             warn_once("going back", f"a later start may resume from the wrong step: {error}")
+        else:
+            info(
+                f"the steps after step {step} are abandoned. Remove `up_to` from the script, or "
+                "each restart rolls back again",
+                always=True,
+            )
 
     def report(self, next_step: int, why: str, *, together: bool = False) -> None:
         """Log, once, how many steps are lost by beginning with this one."""
@@ -275,7 +320,13 @@ class Resumer:
             self.was_finished = report_start(
                 self._identity, self._states, next_step, why, together=together
             )
-            self.was_finished &= self._up_to is None
+            self.was_finished &= self._up_to is None and not self._is_record_abandoned()
+
+    def _is_record_abandoned(self) -> bool:
+        history = self._history
+        if history is None or self._rollback is None:
+            return False
+        return history.rollbacks.abandoning(self._recorded_step(), history.trained_on) is not None
 
     def _report_unknown_loss(self, saved: SavedState) -> None:
         """Warn that the archive may be behind, where no record shows how far the job had come."""
@@ -294,7 +345,7 @@ class Resumer:
         if self._wrong_step is not None:
             return f"step {self._wrong_step} went wrong"
         if self._rollback is not None:
-            return f"the job was rolled back to step {self._rollback.step}"
+            return f"the job was rolled back to {self._rollback}"
         if self._up_to is not None:
             return f"the script calls restore(up_to={self._up_to})"
         if saved and saved.source == "archive":
@@ -384,7 +435,8 @@ class Resumer:
         progress.finished = saved.step
         self.proof = proof_of(facts.get("held", {}))
         if own and saved.source != "archive":  # for the next start from this snapshot
-            self._recorder.add(lambda: self._states.publish(saved.step, self.proof, own))
+            timeline = facts.get("timeline", 0)
+            self._recorder.add(lambda: self._states.publish(saved.step, self.proof, own, timeline))
 
     def _check_restored(self, saved: SavedState, contents: ShardContents) -> None:
         """Compare the loaded state with what was recorded (`outrider.sdk.restore.resume_check`)."""

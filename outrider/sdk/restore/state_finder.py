@@ -35,7 +35,7 @@ from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts
 from outrider.snapshots.replicas import RankInfo, read_last_attempt
 from outrider.snapshots.restore import SnapshotSet, check_fit, usable_sets, why_unfit
-from outrider.snapshots.rollback import Rollback, read_rollback
+from outrider.snapshots.rollback import Rollbacks
 from outrider.snapshots.shard import read_facts
 from outrider.snapshots.shard_digests import shard_matches
 from outrider.snapshots.validation import (
@@ -49,6 +49,7 @@ from outrider.snapshots.validation import (
 Source = Literal["memory", "partner", "replica", "disk", "archive"]
 #: Instead of a step, from a rank that a snapshot does not fit.
 _REFUSED: Final = -2
+_NO_ROLLBACKS: Final = Rollbacks()
 
 
 class SavedState(NamedTuple):
@@ -98,6 +99,7 @@ class StateFinder(contextlib.ExitStack):
         notify: notifies the agent of damaged snapshots.
         previous: the copy area of this slot's last attempt on this node; empty: none.
         reshards: this job can load the snapshot of another number of ranks.
+        rollbacks: of the job; no state that they abandon is found.
     """
 
     def __init__(
@@ -108,8 +110,10 @@ class StateFinder(contextlib.ExitStack):
         previous: SharedFile,
         *,
         reshards: bool = False,
+        rollbacks: Rollbacks = _NO_ROLLBACKS,
     ) -> None:
         super().__init__()
+        self._rollbacks = rollbacks
         self._reshards = reshards
         assert identity.root is not None
         self._identity = identity
@@ -129,7 +133,7 @@ class StateFinder(contextlib.ExitStack):
         # A first attempt may be meant to roll back, after someone removed the newest snapshots.
         if identity.attempt > 1 and len(self._slots) == 1:
             self._last = read_holders(self._folder, LAST_HOLDERS, slot=identity.slot)
-            self._copies = _copies_in((previous, identity.copies), identity)
+            self._copies = _copies_in((previous, identity.copies), identity, rollbacks)
         home = self._last.homes.get(identity.slot, "") if self._last.send_every else ""
         holders = (self._last.partner_addresses, self._last.second_partner_addresses)
         addresses = [keeper_of.get(identity.slot, "") for keeper_of in holders]
@@ -208,7 +212,8 @@ class StateFinder(contextlib.ExitStack):
             raise
         except SnapshotError:
             pass  # the listing reports that, and which snapshots are trusted then
-        found = usable_sets(self._root, self._identity.job, slot=_only_slot(self._identity))
+        slot = _only_slot(self._identity)
+        found = usable_sets(self._root, self._identity.job, slot=slot, rollbacks=self._rollbacks)
         if found.fence_damage:
             warn_once("fence damage", found.fence_damage)
         for _, reason in (*found.damaged, *found.untrusted):
@@ -243,9 +248,11 @@ class StateFinder(contextlib.ExitStack):
                 return
             if data is None:
                 return
-            copy = SavedState(read_facts(data)["step"], "partner", data)
-            self._copies.append(copy)
-            yield copy
+            facts = read_facts(data)
+            copy = SavedState(facts["step"], "partner", data)
+            if not self._rollbacks.abandoning(copy.step, facts.get("timeline", 0)):
+                self._copies.append(copy)
+                yield copy
             steps = range(steps.start, min(copy.step, steps.stop - 1))
 
     def _in_memory(self, steps: range) -> SavedState | None:
@@ -356,8 +363,9 @@ class StateFinder(contextlib.ExitStack):
         """Download snapshots of the archive one by one, newest first."""
         archive = Archive(self._identity.archive, self._identity.job)
         try:
-            self._archived_steps = archive.steps()
-            for step in self._archived_steps:
+            archived = archive.snapshots(self._rollbacks)
+            self._archived_steps = [step for step, _ in archived]
+            for step, timeline in archived:
                 if step > limit:
                     continue
                 self._folder.mkdir(parents=True, exist_ok=True)
@@ -365,9 +373,9 @@ class StateFinder(contextlib.ExitStack):
                 folder = Path(self.enter_context(name))
                 try:
                     if (slot := _only_slot(self._identity)) is None:
-                        yield archive.download(step, self._slots, folder)
+                        yield archive.download(step, self._slots, folder, timeline)
                     else:
-                        yield archive.download_slot(step, slot, folder)
+                        yield archive.download_slot(step, slot, folder, timeline)
                 except RestoreError as damage:
                     self._skip(step, str(damage))
         except (ArchiveError, OSError) as error:
@@ -413,42 +421,26 @@ def _why_share_invalid(snapshot: SnapshotSet, identity: RankIdentity) -> str | N
     return None
 
 
-def agreed_rollback(identity: RankIdentity) -> Rollback | None:
-    """Return the rollback that limits this restore, as slot 0 reads it. Collective.
-
-    Raises:
-        RestoreError: the request cannot be read.
-    """
-    assert identity.root is not None
-    rollback = None
-    if identity.slot == 0 or not has_process_group(identity.world):
-        try:
-            rollback = read_rollback(job_folder(identity.root, identity.job))
-        except RestoreError:
-            all_reduce_max([-1, 0, 1], identity.world)
-            raise
-    step, is_done, has_failed = all_reduce_max([*(rollback or (-1, 0)), 0], identity.world)
-    if has_failed:
-        raise RestoreError("rank 0 cannot read the job's rollback: its log says why")
-    return Rollback(step, bool(is_done)) if step >= 0 else None
-
-
 def _only_slot(identity: RankIdentity) -> int | None:
     """Return the slot whose part of a MANIFEST this rank reads; None: it checks all of it."""
     return identity.slot if identity.slot and has_process_group(identity.world) else None
 
 
-def _copies_in(files: Iterable[SharedFile], identity: RankIdentity) -> list[SavedState]:
+def _copies_in(
+    files: Iterable[SharedFile], identity: RankIdentity, rollbacks: Rollbacks
+) -> list[SavedState]:
     """Return the copies that this run made in the last attempt that made any, newest first."""
     found = []
     for file in files:
         with contextlib.suppress(OSError, ValueError, KeyError, RestoreError):
             area = CopyArea.open(file)
             for label in area.whole():
-                run = read_facts(area.view(label)).get("run")
+                facts = read_facts(area.view(label))
+                run = facts.get("run")
                 if (
                     label.attempt < identity.attempt
                     and (run["number"] if run else 1) == identity.run
+                    and not rollbacks.abandoning(label.step, facts.get("timeline", 0))
                 ):
                     found.append(
                         (label.attempt, SavedState(label.step, "memory", area.view(label)))
@@ -460,12 +452,14 @@ def _copies_in(files: Iterable[SharedFile], identity: RankIdentity) -> list[Save
     )
 
 
-def newest_valid_step(identity: RankIdentity, previous: SharedFile = "") -> int | None:
+def newest_valid_step(
+    identity: RankIdentity, previous: SharedFile = "", rollbacks: Rollbacks = _NO_ROLLBACKS
+) -> int | None:
     """Return the step of the newest valid snapshot, before there is a state to load it into.
 
     For a single process, a copy in its launcher's area or in the agent's, `previous`, counts too.
 
-    After a rollback, no later step counts.
+    What `rollbacks` abandon does not count.
 
     Collective, if there is a process group: then each rank reads its own shard only.
     """
@@ -481,9 +475,9 @@ def newest_valid_step(identity: RankIdentity, previous: SharedFile = "") -> int 
             snapshot, [at for at in slots if at == identity.slot or not together]
         )
 
-    sets = usable_sets(identity.root, identity.job, slot=_only_slot(identity)).sets
-    rollback = agreed_rollback(identity)
-    step = limit = sys.maxsize if rollback is None else rollback.step
+    slot = _only_slot(identity)
+    sets = usable_sets(identity.root, identity.job, slot=slot, rollbacks=rollbacks).sets
+    step = sys.maxsize
     largest = None
     while step != largest:
         own = next(
@@ -491,14 +485,13 @@ def newest_valid_step(identity: RankIdentity, previous: SharedFile = "") -> int 
         )
         step, largest = all_reduce_min_max(own, identity.world)
     if identity.world == 1 and identity.attempt > 1:
-        for copy in _copies_in([previous, identity.copies], identity):
+        for copy in _copies_in([previous, identity.copies], identity, rollbacks):
             assert isinstance(copy.shard, memoryview)
             facts = read_facts(copy.shard)
-            is_usable = copy.step <= limit and facts["world_size"] == 1
-            if is_usable and not why_not_finite(facts, copy.shard, moments=True):
+            if facts["world_size"] == 1 and not why_not_finite(facts, copy.shard, moments=True):
                 step = max(step, copy.step)
     if step < 0 and identity.archive:
-        archived = Archive(identity.archive, identity.job).steps()
-        own = max((found for found in archived if found <= limit), default=-1)
+        archived = Archive(identity.archive, identity.job).snapshots(rollbacks)
+        own = max((found for found, _ in archived), default=-1)
         step, _ = all_reduce_min_max(own, identity.world)
     return step if step >= 0 else None

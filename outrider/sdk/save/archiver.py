@@ -5,6 +5,7 @@ the same ones: slot 0 marks the newest in the shared folder whenever the last up
 """
 
 import collections
+import contextlib
 import threading
 import time
 from pathlib import Path
@@ -13,9 +14,11 @@ from typing import Final
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.save.snapshotter import RankContext
 from outrider.snapshots.archive import Archive, ArchiveError
+from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import check_fence
-from outrider.snapshots.layout import ARCHIVING, job_folder, step_name
+from outrider.snapshots.layout import ARCHIVING, job_folder, step_name, timeline_of
 from outrider.snapshots.restore import read_set
+from outrider.snapshots.rollback import read_rollbacks
 
 _POLL_SECONDS: Final = 0.5
 _WAITING_MAX: Final = 8
@@ -35,6 +38,9 @@ class Archiver(threading.Thread):
         self._steps: collections.deque[int] = collections.deque(maxlen=_WAITING_MAX)
         self._done = -1
         self._closed = False
+        self._folder = job_folder(root, self._identity.job)
+        #: The timeline whose rollbacks the archive has.
+        self._timeline = 0
 
     def add(self, step: int) -> None:
         """Offer a snapshot that may have a shard of this rank; it need not be complete yet."""
@@ -54,7 +60,11 @@ class Archiver(threading.Thread):
 
     def run(self) -> None:
         """Upload until `close` is called."""
+        tried = 0
         while not self._closed or self._waiting():
+            if tried != (tried := self._context.progress.timeline):
+                with contextlib.suppress(SnapshotError):  # the next snapshot tries again, and warns
+                    self._upload_rollbacks()
             for step in self._waiting():
                 try:
                     if not self._upload(step):
@@ -70,10 +80,23 @@ class Archiver(threading.Thread):
     def _waiting(self) -> list[int]:
         return [step for step in sorted(self._steps.copy(), reverse=True) if step > self._done]
 
+    def _upload_rollbacks(self) -> None:
+        timeline = self._context.progress.timeline
+        if self._identity.slot == 0 and timeline != self._timeline:
+            self._archive.upload_rollbacks(read_rollbacks(self._folder))
+            self._timeline = timeline
+
+    def _folder_of(self, step: int) -> Path:
+        """Return the folder of a step that this attempt has trained, or restored from disk."""
+        progress = self._context.progress
+        is_restored = step == progress.restored_on_disk
+        timeline = progress.restored_timeline if is_restored else progress.timeline
+        return self._folder / step_name(step, timeline)
+
     def _upload(self, step: int) -> bool:
         """Upload this rank's part; return False if it is not complete, or not chosen by slot 0."""
         identity = self._identity
-        folder = job_folder(self._root, identity.job) / step_name(step)
+        folder = self._folder_of(step)
         try:
             snapshot = read_set(step, folder, identity.job, slot=identity.slot)
         except FileNotFoundError:
@@ -81,10 +104,12 @@ class Archiver(threading.Thread):
         has_shard = snapshot.owner(identity.slot) == identity.slot
         if identity.slot and not has_shard:
             return True
-        if step == self._context.progress.restored_on_disk and self._archive.has(step):
+        is_restored = step == self._context.progress.restored_on_disk
+        if is_restored and self._archive.has(step, timeline_of(folder.name)):
             return True
         if identity.slot == 0:
-            self._archive.remove_retired(step)
+            self._upload_rollbacks()
+            self._archive.remove_retired(folder.name)
             (folder / ARCHIVING).touch()
         elif not (folder / ARCHIVING).exists():
             return False
@@ -112,4 +137,5 @@ class Archiver(threading.Thread):
         self._archive.upload_index(snapshot)
         check_fence(self._root, self._identity.job, self._identity.fence)
         self._archive.upload(snapshot.manifest_path)
-        self._archive.prune(self._context.options.keep, step)
+        keep = self._context.options.keep
+        self._archive.prune(keep, step, timeline_of(folder.name), read_rollbacks(self._folder))

@@ -101,6 +101,7 @@ def write_lost_rank(lost: LostRank) -> Path | None:
     from outrider.snapshots.errors import SnapshotError
     from outrider.snapshots.layout import job_folder
     from outrider.snapshots.publish import SnapshotSpec, has_written
+    from outrider.snapshots.shard import read_facts
 
     began = time.monotonic()
     _check_within(job_folder(lost.root, lost.job), lost.within)
@@ -109,6 +110,8 @@ def write_lost_rank(lost: LostRank) -> Path | None:
     labels = [label for label in area.whole() if label.cause == EACH_STEP]
     if not labels:
         raise SnapshotError(f"there is no copy of rank {lost.slot}")
+    with area.view(labels[0]) as data:
+        timeline = read_facts(data).get("timeline", 0)
     spec = SnapshotSpec(
         root=Path(lost.root),
         job=lost.job,
@@ -116,6 +119,7 @@ def write_lost_rank(lost: LostRank) -> Path | None:
         world=lost.world,
         expected=frozenset({*lost.ranks, lost.slot}),
         copied=True,
+        timeline=timeline,
     )
     while time.monotonic() < began + lost.after_seconds:
         if has_written(spec, lost.slot, labels[0].step):  # another partner's may be stale
@@ -148,8 +152,9 @@ def main(arguments: str) -> int:
         return 1
     if manifest is None:
         return 0
-    step = int(manifest.parent.name.removeprefix("step-"))
-    print(json.dumps({"step": step, "manifest": str(manifest)}))
+    from outrider.snapshots.layout import step_of
+
+    print(json.dumps({"step": step_of(manifest.parent.name), "manifest": str(manifest)}))
     return 0
 
 

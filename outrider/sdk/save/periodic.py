@@ -23,7 +23,7 @@ from outrider.sdk.save.snapshotter import FINAL, RankContext
 from outrider.sdk.save.writer import WriteRequest
 from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
-from outrider.snapshots.layout import next_loss_name, step_name
+from outrider.snapshots.layout import next_loss_name
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, write_skipped
 from outrider.snapshots.replicas import SnapshotSchedule
 
@@ -194,6 +194,7 @@ class PeriodicSnapshots:
             expected=writers,
             step=label.step,
             recorded_at=recorded_at,
+            timeline=self._context.progress.timeline,
         )
         return WriteRequest(
             label=label,
@@ -231,7 +232,7 @@ class PeriodicSnapshots:
         context.notify("begin", step, cause="periodic", fence=identity.fence)
         context.writer.start(request)
         name = next_loss_name(identity.slot, identity.fence)
-        self._loss_path = request.spec.folder / step_name(step) / name
+        self._loss_path = request.spec.step_folder(step) / name
 
     def step_ended(self, loss: float | None) -> None:
         """Record the loss of the step after a snapshot: a resumed job must find it again."""

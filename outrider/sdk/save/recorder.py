@@ -69,9 +69,8 @@ class Recorder(threading.Thread):
 
     def _record_due(self) -> RunRecord | None:
         progress = self._progress
-        record = RunRecord(
-            progress.finished if self._finished else progress.completed, self._finished
-        )
+        step = progress.finished if self._finished else progress.completed
+        record = RunRecord(step, self._finished, progress.timeline)
         has_trained = progress.progress_page.step >= 0 and not self._copier.not_saved
         is_due = self._identity.slot == 0 and has_trained and record != self._recorded
         return record if is_due else None

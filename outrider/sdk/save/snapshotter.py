@@ -25,6 +25,7 @@ from outrider.sdk.state.state_check import StateHolders
 from outrider.sdk.watch.progress import RankProgress
 from outrider.snapshots.errors import SnapshotError, StaleFenceError
 from outrider.snapshots.fence import check_fence
+from outrider.snapshots.layout import step_of
 from outrider.snapshots.publish import SnapshotSpec
 
 #: How long a copy is tried while the optimizer changes the state.
@@ -295,6 +296,7 @@ class Snapshotter:
                 expected=frozenset(expected),
                 step=step,
                 copied=bool(self._context.holders.found.copied),
+                timeline=self._context.progress.timeline,
             )
             request = WriteRequest(
                 label=label,
@@ -353,7 +355,8 @@ class Snapshotter:
         if ordered:
             self._results = {request.number: result.manifest is not None}
         if result.manifest is not None:
-            step = int(result.manifest.parent.name.removeprefix("step-"))
+            step = step_of(result.manifest.parent.name)
+            assert step is not None
             self.written = max(self.written, step)
             if ordered:
                 self.ordered_step = request.label.step

@@ -77,8 +77,11 @@ def write_copies(node: StoppedNode) -> int | None:
     for step in sorted(by_step, reverse=True):
         if (saved := newest_step(root, node.job)) is not None and saved >= step:
             return None
+        _, area, label = by_step[step][0]
+        with area.view(label) as data:
+            timeline = read_facts(data).get("timeline", 0)
         try:
-            if _write_step(replace(spec, step=step), by_step[step]):
+            if _write_step(replace(spec, step=step, timeline=timeline), by_step[step]):
                 return step
         except SnapshotError as error:
             missing = missing or error

@@ -20,7 +20,7 @@ from outrider.snapshots.errors import (
     UnknownReplicaError,
 )
 from outrider.snapshots.fence import check_fence
-from outrider.snapshots.layout import FORMAT_VERSION, lease_name, shard_name, step_name
+from outrider.snapshots.layout import FORMAT_VERSION, lease_name, shard_name
 from outrider.snapshots.manifest import ShardEntry, to_json
 from outrider.snapshots.publish import (
     LEFT_OUT,
@@ -203,7 +203,7 @@ class _Shards:
             lease = None
             if request.has_replicas and entry["same_as"]:
                 name = lease_name(entry["same_as"].partition(":")[2], spec.fence)
-                lease = WorkLease(spec.folder / step_name(label.step) / name)
+                lease = WorkLease(spec.step_folder(label.step) / name)
                 check_fence(spec.root, spec.job, spec.fence)
             if lease and not lease.take(time.monotonic()) and _is_published(entry, data, spec):
                 write_entry(spec, entry | {"file": ""})
@@ -275,7 +275,8 @@ def _is_published(entry: ShardEntry, data: memoryview, spec: SnapshotSpec) -> bo
         for name, entry in tensors.items()
         if name.startswith("loop/")
     }
-    kept = RankStates(spec.folder, entry["slot"]).published(entry["step"], entry.get("held", {}))
+    states = RankStates(spec.folder, entry["slot"])
+    kept = states.published(entry["step"], entry.get("held", {}), spec.timeline)
     return "end" in own and own.items() <= kept.items()
 
 
@@ -298,7 +299,14 @@ def _prune(request: WriteRequest) -> None:
         return
     try:
         spec = request.spec
-        prune(spec.root, spec.job, spec.fence, keep=request.keep, step=request.label.step)
+        prune(
+            spec.root,
+            spec.job,
+            spec.fence,
+            keep=request.keep,
+            step=request.label.step,
+            timeline=spec.timeline,
+        )
     except (OSError, SnapshotError):
         return
 

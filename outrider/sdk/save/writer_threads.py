@@ -26,7 +26,7 @@ from outrider.snapshots.errors import (
     StaleFenceError,
     UnknownReplicaError,
 )
-from outrider.snapshots.layout import step_name
+from outrider.snapshots.layout import step_of
 from outrider.snapshots.manifest import ShardEntry
 
 #: One periodic snapshot that hangs in storage, and an emergency snapshot beside it.
@@ -124,7 +124,7 @@ class SnapshotWriter:
 
     def has_committed(self, step: int) -> bool:
         """Return whether the last snapshot that this rank saw complete is of this step."""
-        return self._committed == step_name(step)
+        return step_of(self._committed) == step
 
     def wait(self, deadline: float | None = None) -> None:
         """Wait for all writes, until `deadline` in monotonic seconds at most."""

@@ -144,19 +144,22 @@ class RankStates:
             with contextlib.suppress(OSError):
                 os.pwrite(self._descriptor, _DEVICE_STEP.pack(_MAGIC, step), _CELLS * CELL_BYTES)
 
-    def find(self, step: int, held: Mapping[str, str]) -> Parts:
-        """Return this slot's parts of a step, whose shard has these fingerprints."""
-        return self._find(step, held, list(self._local(self._path)))
+    def find(self, step: int, held: Mapping[str, str], timeline: int = 0) -> Parts:
+        """Return this slot's parts of a step, whose shard has these fingerprints and timeline."""
+        return self._find(step, held, timeline, list(self._local(self._path)))
 
-    def published(self, step: int, held: Mapping[str, str]) -> Parts:
+    def published(self, step: int, held: Mapping[str, str], timeline: int = 0) -> Parts:
         """Return what `find` would on another node."""
-        return self._find(step, held, [])
+        return self._find(step, held, timeline, [])
 
-    def _find(self, step: int, held: Mapping[str, str], found: list[_Entry]) -> Parts:
+    def _find(
+        self, step: int, held: Mapping[str, str], timeline: int, found: list[_Entry]
+    ) -> Parts:
         proofs = {proof_of({at: data}) for at, data in held.items()}
         for proof in proofs:
             with contextlib.suppress(OSError):
-                found += _unpack_all(self._published(self._slot, step, proof).read_bytes())
+                path = self._published(self._slot, step, proof, timeline)
+                found += _unpack_all(path.read_bytes())
         return _parts([entry for entry in found if entry.step == step and entry.proof in proofs])
 
     def last_step(self) -> int | None:
@@ -169,22 +172,21 @@ class RankStates:
             return int(_DEVICE_STEP.unpack(raw)[1])
         return newest.step
 
-    def publish(self, step: int, proof: bytes, parts: Parts) -> None:
+    def publish(self, step: int, proof: bytes, parts: Parts, timeline: int = 0) -> None:
         """Write this slot's parts of a step to the shared folder. Raises OSError."""
         now = time.time_ns()
         entries = [_Entry(step, proof, PARTS.index(part), now, parts[part]) for part in parts]
-        _write(self._published(self._slot, step, proof), entries)
+        _write(self._published(self._slot, step, proof, timeline), entries)
 
-    def publish_node(self, steps: range) -> None:
+    def publish_node(self, steps: range, timeline: int = 0) -> None:
         """Write what the job's ranks on this node have of these steps. Raises OSError."""
         for path in self._folder.glob(f"{self._job}.*"):
             slot = int(path.suffix[1:])
             by_file: dict[Path, list[_Entry]] = {}
             for entry in self._local(path):
                 if entry.step in steps:
-                    by_file.setdefault(self._published(slot, entry.step, entry.proof), []).append(
-                        entry
-                    )
+                    target = self._published(slot, entry.step, entry.proof, timeline)
+                    by_file.setdefault(target, []).append(entry)
             for target, entries in by_file.items():
                 if slot == self._slot or not target.exists():
                     _write(target, entries)
@@ -200,8 +202,9 @@ class RankStates:
             with contextlib.suppress(OSError):
                 self._path.unlink()
 
-    def _published(self, slot: int, step: int, proof: bytes) -> Path:
-        return rank_states_folder(self._job_folder, step) / f"slot-{slot:05d}.{proof[:6].hex()}"
+    def _published(self, slot: int, step: int, proof: bytes, timeline: int) -> Path:
+        folder = rank_states_folder(self._job_folder, step, timeline)
+        return folder / f"slot-{slot:05d}.{proof[:6].hex()}"
 
     def _reserve(self, start: int, size: int) -> None:
         """Allocate a cell's memory: to write to a mapping in a full file system would be fatal."""

@@ -57,7 +57,9 @@ class RankProgress:
             sees.
         finished: the host's last step, also if an earlier attempt finished it; -1: none.
         restored_on_disk: the restored step, if the shared folder has its snapshot; -1: none.
+        restored_timeline: of that snapshot.
         own_checkpoint: the last step in the script's checkpoint that was loaded; -1: none.
+        timeline: on which this attempt trains (`outrider.snapshots.rollback`).
         boundary: state at the end of the last step that can be saved.
         failure: the exception that left a step.
         released: set when the training thread may let that exception end the process.
@@ -69,7 +71,9 @@ class RankProgress:
         self.progress_page = progress_page.ProgressWriter(self.memory)
         self.finished = -1
         self.restored_on_disk = -1
+        self.restored_timeline = 0
         self.own_checkpoint = -1
+        self.timeline = 0
         self.boundary = Boundary()
         self.failure: StepFailure | None = None
         self.ending = False
