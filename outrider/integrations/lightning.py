@@ -2,7 +2,7 @@
 
 import os
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -38,10 +38,22 @@ class OutriderCallback(Callback):  # type: ignore[misc]
     With `fit(ckpt_path=..)` the training begins from that checkpoint, and nothing is restored.
 
     Args:
+        call_save_hooks: classes of the module and of callbacks whose `on_save_checkpoint` is called
+            after each step, so that snapshots have its state; True: all. It must write no files.
         options: as `outrider.attach` takes them, except model, optimizer, scheduler and data.
+
+    Raises:
+        TypeError: `call_save_hooks` is neither a bool nor a list of classes.
     """
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, *, call_save_hooks: bool | Sequence[type] = False, **options: Any) -> None:
+        if isinstance(call_save_hooks, bool):
+            call_save_hooks = [object] if call_save_hooks else []
+        if not isinstance(call_save_hooks, list | tuple) or not all(
+            isinstance(kind, type) for kind in call_save_hooks
+        ):
+            raise TypeError("call_save_hooks must be True, False or a list of classes")
+        self._call_save_hooks = call_save_hooks
         self._extra = options.pop("extra", None)
         self._options = options
         # Lightning starts its loggers before it calls any hook.
@@ -83,7 +95,7 @@ class OutriderCallback(Callback):  # type: ignore[misc]
                 f"{started} ranks were started, but the Trainer has {trainer.world_size}: they "
                 "train separately, and snapshots may stay incomplete; set devices and num_nodes",
             )
-        states = self._states = CheckpointStates(trainer, self)
+        states = self._states = CheckpointStates(trainer, self, self._call_save_hooks)
         self._epoch_end = EpochEnd(trainer, self._report_inexact_resume)
         self._ends_late = states.change_after_own_hook() or is_overridden(
             "on_train_batch_end", pl_module, LightningModule
@@ -101,6 +113,8 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         )
         self._run.loop.framework = self._run.loop.repeats_gap = True
         self._run.unsaved.covered += states.covered()
+        if self._run.place.root is not None and not self._run.not_saved:
+            states.name_uncalled_hooks()
         for observer in self._early:
             self._run.loop.observe(observer)
         if trainer.ckpt_path:
@@ -118,7 +132,10 @@ class OutriderCallback(Callback):  # type: ignore[misc]
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Count on from the steps of a checkpoint that Lightning has loaded."""
-        if trainer.ckpt_path:
+        self._continue_from_checkpoint(trainer)
+
+    def _continue_from_checkpoint(self, trainer: Trainer) -> None:
+        if trainer.ckpt_path and self._run.finished < 0:
             self._run.continue_from(trainer.fit_loop.epoch_loop.total_batch_idx + 1)
 
     def on_train_batch_start(
@@ -191,6 +208,7 @@ class OutriderCallback(Callback):  # type: ignore[misc]
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """End the run."""
+        self._continue_from_checkpoint(trainer)  # one with no step left skips `on_train_start`
         self._run.close()
 
     def _on_resumed(self) -> None:

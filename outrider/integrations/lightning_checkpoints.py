@@ -1,14 +1,14 @@
 """Keep what a Lightning checkpoint has of the module, the data module and the callbacks.
 
-Their checkpoint hooks are called at the end of each step of the optimizer, with a checkpoint that
-has the counters and the live weights. An owner whose hooks fail or would slow the training is left
-out and named.
+Their `state_dict` is read at the end of each step of the optimizer. A script's `on_save_checkpoint`
+may write files, so it is called there only on request, with a checkpoint that has the counters and
+the live weights. An owner whose hooks fail or would slow the training is left out and named.
 """
 
 import math
 import operator
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import lightning
@@ -42,11 +42,16 @@ _CHANGE_OPTIMIZERS: Final = (BaseFinetuning, StochasticWeightAveraging)
 class _Owner:
     """The module, the data module or a callback, and its state at the end of the last step.
 
+    Args:
+        may_call: the script lets its `on_save_checkpoint` be called after each step.
+
     Attributes:
         why_left_out: its state is no longer read; empty: it is.
+        has_hooks: it has an `on_save_checkpoint` that is called.
+        needs_request: it has one that is not called, although it loads a state from checkpoints.
     """
 
-    def __init__(self, trainer: Trainer, owner: Any) -> None:
+    def __init__(self, trainer: Trainer, owner: Any, *, may_call: bool) -> None:
         self.owner = owner
         self.captured = CapturedState()
         self.why_left_out = ""
@@ -66,9 +71,13 @@ class _Owner:
             self.title = f"the module {type(owner).__name__}"
         self.has_state_dict = base is not LightningModule and _overrides(owner, base, "state_dict")
         # Lightning no longer calls a data module's hook of this name.
-        self.has_hooks = base is not LightningDataModule and _overrides(
+        self.overrides_hook = base is not LightningDataModule and _overrides(
             owner, base, "on_save_checkpoint"
         )
+        # Without the other hook, nothing that it saves would be restored.
+        keeps_state = self.overrides_hook and _overrides(owner, base, "on_load_checkpoint")
+        self.has_hooks = keeps_state and (may_call or _is_lightnings(owner.on_save_checkpoint))
+        self.needs_request = keeps_state and not self.has_hooks
 
     def capture(self, new_checkpoint: Callable[[], StateDict]) -> None:
         """Call the owner's hooks in Lightning's order, and hold what they return."""
@@ -92,10 +101,14 @@ class _Owner:
             return f"reading it would take {1000 * seconds:.0f} ms in every step"
         return self._failure
 
+    def has_hook_state(self) -> bool:
+        """Return whether a snapshot had what its `on_save_checkpoint` saves."""
+        return self.overrides_hook and self.captured.is_restored and "set" in self.captured.value()
+
     def load(self, checkpoint: StateDict) -> None:
         """Give the owner its saved state, in Lightning's order."""
         saved = self.captured.value()
-        if self.has_hooks and "set" in saved:
+        if self.has_hook_state():
             weights = checkpoint["state_dict"]
             for section, added in saved["added"].items():
                 checkpoint[section].update(added)
@@ -147,21 +160,24 @@ class CheckpointStates:
 
     Args:
         ends_step: the callback that reports the steps.
+        may_call: classes whose `on_save_checkpoint` may be called after each step.
     """
 
-    def __init__(self, trainer: Trainer, ends_step: Callback) -> None:
+    def __init__(self, trainer: Trainer, ends_step: Callback, may_call: Sequence[type]) -> None:
         self._trainer = trainer
         callbacks = list(trainer.callbacks)
         self._later = callbacks[callbacks.index(ends_step) + 1 :]
         candidates = {"module": trainer.lightning_module, "data module": trainer.datamodule}
         candidates |= {f"callback {callback.state_key}": callback for callback in callbacks}
         owners = {
-            key: _Owner(trainer, candidate)
+            key: _Owner(trainer, candidate, may_call=isinstance(candidate, tuple(may_call)))
             for key, candidate in candidates.items()
             if candidate is not None
         }
         self._owners = {
-            key: owner for key, owner in owners.items() if owner.has_state_dict or owner.has_hooks
+            key: owner
+            for key, owner in owners.items()
+            if owner.has_state_dict or owner.overrides_hook
         }
         for owner in self._owners.values():
             if isinstance(owner.owner, _CHANGE_OPTIMIZERS):
@@ -176,7 +192,22 @@ class CheckpointStates:
 
     def covered(self) -> list[object]:
         """Return the owners that answer for their own attributes."""
-        return [owner.owner for owner in self._owners.values()]
+        return [
+            owner.owner
+            for owner in self._owners.values()
+            if owner.has_state_dict or owner.has_hooks
+        ]
+
+    def name_uncalled_hooks(self) -> None:
+        """Log what to pass so that the state of the script's checkpoint hooks is saved."""
+        for owner in self._owners.values():
+            if owner.needs_request and self._trainer.is_global_zero:
+                warn_once(
+                    f"hook of {owner.title}",
+                    f"what {owner.title} saves in `on_save_checkpoint` starts over after a "
+                    "restart. If that hook writes no files, pass OutriderCallback(call_save_hooks="
+                    f"[{type(owner.owner).__name__}]) to have it called after each step",
+                )
 
     def change_after_own_hook(self) -> bool:
         """Return whether a later callback's `on_train_batch_end` may change its state."""
@@ -246,7 +277,11 @@ class CheckpointStates:
             callback = owner.owner
             if isinstance(callback, ModelCheckpoint) and callback.monitor is None:
                 continue  # it only tracks which file to remove next
-            if owner.why_left_out:
+            if owner.needs_request and not owner.has_hook_state():
+                yield f"{owner.title} starts over: `call_save_hooks` does not name it", True
+            elif not (owner.has_state_dict or owner.has_hooks):
+                continue
+            elif owner.why_left_out:
                 yield f"{owner.title} starts over: {owner.why_left_out}", True
             elif not owner.captured.is_restored:
                 yield f"{owner.title} may start over: its checkpoint state is not saved", False
@@ -279,6 +314,11 @@ class CheckpointStates:
 
 def _overrides(owner: object, base: Any, method: str) -> bool:
     return getattr(type(owner), method) is not getattr(base, method)
+
+
+def _is_lightnings(hook: Any) -> bool:
+    """Return whether a hook is one of Lightning's own, none of which writes files."""
+    return str(getattr(hook, "__module__", "")).startswith("lightning.pytorch.")
 
 
 def _items(value: Any) -> list[object]:

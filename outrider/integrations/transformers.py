@@ -4,6 +4,7 @@ import contextlib
 import json
 import math
 import os
+import re
 import tempfile
 import time
 from collections.abc import Mapping
@@ -50,6 +51,7 @@ _STATE_FILE = "trainer_state.json"
 _OWNER_FILE = "outrider_job.json"
 #: Format 1 has no timeline.
 _OWNER_FORMAT = 2
+_SUBMISSION_NUMBERS = ("SLURM_JOB_ID", "SLURM_ARRAY_JOB_ID", "SLURM_ARRAY_TASK_ID")
 
 
 def attach(trainer: Trainer, **options: Any) -> str | None:
@@ -160,17 +162,30 @@ def _read_owner(checkpoint: Path) -> _Owner | None:
     return None
 
 
-def _check_owner(checkpoint: str, identity: RankIdentity) -> None:
-    """Refuse another job's checkpoint, or log that it is continued.
+def _may_be_same_job(name: str, other: str) -> bool:
+    """Return whether two names of jobs differ only in what the scheduler has given.
 
-    A name that the scheduler gives changes with each submission, and so shows no new experiment.
+    That changes with each submission and each task of an array, and so shows no new experiment.
     """
+    if name == (job_name({**os.environ, "OUTRIDER_JOB": ""}) or "job"):
+        return True
+    given = {os.environ.get(variable) for variable in _SUBMISSION_NUMBERS}
+    pattern = "".join(
+        r"\d+" if part.isdecimal() and part in given else re.escape(part)
+        for part in re.split(r"(\d+)", name)
+    )
+    # The batch scripts of release 0.2.0 named each task of an array that continues one run.
+    task = r"(-\d+)?" if "SLURM_ARRAY_TASK_ID" in os.environ else ""
+    return re.fullmatch(pattern + task, other) is not None
+
+
+def _check_owner(checkpoint: str, identity: RankIdentity) -> None:
+    """Refuse another job's checkpoint, or log that it is continued."""
     owner = _read_owner(Path(checkpoint))
     if owner and (owner.job, owner.run) == (identity.job, identity.run):
         return
     other = owner and owner.job
-    is_named = identity.job != (job_name({**os.environ, "OUTRIDER_JOB": ""}) or "job")
-    if other not in (None, identity.job) and is_named and not continues_any():
+    if other and not _may_be_same_job(identity.job, other) and not continues_any():
         raise RestoreError(
             f"{checkpoint} was written by job {other!r}, and this is job {identity.job!r}. For a "
             f"new run, set output_dir to another folder. To continue that one, set "
@@ -207,6 +222,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         self.undo_at_end = contextlib.ExitStack()
         self._carried = CarriedBatches(trainer)
         self._position: Any = None
+        self._evaluations: Any = None
         #: The next pass is the saved one.
         self._continues_pass = False
         self._begins_pass = False
@@ -224,7 +240,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         """Attach to what the Trainer has made, and load the saved state into it."""
         trainer = self._trainer
         totals = Totals(trainer)
-        evaluations = EvaluationState(trainer)
+        evaluations = self._evaluations = EvaluationState(trainer)
         self._position = DataPosition(args)
         objects = {
             "totals": totals,
@@ -279,7 +295,10 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         self._report_unrestored_state(args, evaluations, is_stream=steps is None)
         state.epoch = state.global_step / (steps or state.max_steps)
         flow = DefaultFlowCallback()
-        due = flow.on_step_end(args, state, TrainerControl())
+        # A script's callback may have called off what the arguments ask for.
+        due = TrainerControl(**evaluations.due)
+        if not evaluations.due:
+            due = flow.on_step_end(args, state, due)
         if state.epoch.is_integer():
             due = flow.on_epoch_end(args, state, due)
         if due.should_evaluate:
@@ -371,6 +390,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """End the step."""
+        self._evaluations.step_ended(control)
         self._step.__exit__(None, None, None)
         if self._run.place.slot == 0 and self._run.place.root is not None:
             self._carried.step_ended()

@@ -15,6 +15,7 @@ from outrider.sdk.state.stamp import tensors_in
 from outrider.snapshots.shard import StateDict
 
 _BEST: Final = ("best_metric", "best_global_step", "best_model_checkpoint")
+_DUE: Final = ("should_log", "should_evaluate", "should_save")
 #: Steps in which a subclass's attributes are looked at.
 _WATCHED_STEPS: Final = 32
 
@@ -68,11 +69,20 @@ class Totals:
 
 
 class EvaluationState:
-    """The best metric so far, and the callbacks with a state, such as early stopping."""
+    """The best metric so far, and the callbacks with a state, such as early stopping.
+
+    Attributes:
+        due: what the callbacks have asked for at the end of the last step; empty: not known.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
+        self.due: dict[str, bool] = {}
         self.is_restored = False
+
+    def step_ended(self, control: Any) -> None:
+        """Note whether the Trainer is about to log, evaluate and save."""
+        self.due = {name: bool(getattr(control, name)) for name in _DUE}
 
     def callbacks(self) -> list[Any]:
         """Return the callbacks whose state the Trainer's own checkpoints have."""
@@ -83,6 +93,7 @@ class EvaluationState:
         """Return both. A callback's arguments are left to the script, which may change them."""
         state = self._trainer.state
         return {
+            "due": self.due,
             "best": {name: getattr(state, name) for name in _BEST if hasattr(state, name)},
             "callbacks": [
                 (type(callback).__name__, callback.state().get("attributes", {}))
@@ -93,6 +104,7 @@ class EvaluationState:
     def load_state_dict(self, saved: StateDict) -> None:
         """Set both, as the Trainer does from a checkpoint of its own."""
         self.is_restored = True
+        self.due = dict(saved.get("due", {}))
         vars(self._trainer.state).update(saved["best"])
         by_name = collections.defaultdict(list)
         for name, attributes in saved["callbacks"]:

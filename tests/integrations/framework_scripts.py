@@ -92,7 +92,9 @@ def train_lightning(network, folder, attached, sampler, estimates=False, callbac
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-        callbacks=[OutriderCallback(), *callbacks] if attached else list(callbacks),
+        callbacks=[OutriderCallback(call_save_hooks=True), *callbacks]
+        if attached
+        else list(callbacks),
     ).fit(module, loader_of(network.data, sampler), torch.utils.data.DataLoader(network.data[:1]))
 
 
@@ -243,6 +245,9 @@ class SlowHook(lightning.Callback):
         while time.thread_time() < end:
             pass
 
+    def on_load_checkpoint(self, *_):
+        pass
+
 
 class UnknownValue(lightning.Callback):
     def state_dict(self):
@@ -320,7 +325,9 @@ def train_with_checkpoint_hooks(network, folder, attached, _):
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-        callbacks=[OutriderCallback(), Average()] if attached else [Average()],
+        callbacks=[OutriderCallback(call_save_hooks=[Module]), Average()]
+        if attached
+        else [Average()],
     )
     trainer.fit(module, Data())
     best = trainer.lr_scheduler_configs[0].scheduler.best

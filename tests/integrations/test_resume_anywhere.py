@@ -4,6 +4,7 @@ With epochs, accumulated gradients, evaluations, and checkpoints of their own.
 """
 
 import contextlib
+import shutil
 from pathlib import Path
 
 import pytest
@@ -111,13 +112,16 @@ def test_transformers(start, tmp_path):
 def test_a_rollback_abandons_the_trainers_own_checkpoints(start, tmp_path):
     from outrider.cli.shell import main
 
-    expected, steps = start(with_transformers, "job", keep=9)
+    _, steps = start(with_transformers, "job", keep=9)
     root = str(tmp_path / "job/snapshots")
     with pytest.raises(SystemExit, match=r"^0$"):
         main(["snapshots", "rollback", "--root", root, "--job", "j", "--step", "2"])
-    assert start(with_transformers, "job", 5)[1] == [4, 5]
+    assert start(with_transformers, "job", 4)[1] == [4]
     assert (tmp_path / "job/checkpoint-9").is_dir()
-    assert start(with_transformers, "job") == (expected, steps[5:])
+    assert start(with_transformers, "job", 7)[1] == [5, 6, 7]
+    for folder in (tmp_path / "job/snapshots/j").glob("step-*.t1"):
+        shutil.rmtree(folder)
+    assert start(with_transformers, "job")[1] == steps[6:], "from its own new checkpoint"
 
 
 def test_trackers_get_the_same_run_in_every_start(start, tmp_path, monkeypatch):
@@ -298,6 +302,120 @@ def test_transformers_refuses_the_checkpoints_of_another_job(start, tmp_path, ca
     assert f"continues from {tmp_path}/folder/checkpoint-4" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "variable"),
+    [("llm-1", "llm-2", "SLURM_ARRAY_TASK_ID"), ("llm7b-1", "llm7b-2", "SLURM_JOB_ID")],
+)
+def test_transformers_continues_the_checkpoint_of_the_submission_before(
+    start, monkeypatch, first, second, variable
+):
+    from outrider.snapshots import RestoreError
+
+    monkeypatch.setenv("OUTRIDER_JOB", first)
+    start(with_transformers, "folder", 5)
+    monkeypatch.setenv(variable, "2")
+    monkeypatch.setenv("OUTRIDER_JOB", "other-2")
+    with pytest.raises(RestoreError, match="was written by job"):
+        start(with_transformers, "folder")
+    monkeypatch.setenv("OUTRIDER_JOB", second)
+    assert start(with_transformers, "folder", 5)[1] == [5]
+
+
+def test_transformers_neither_evaluates_nor_saves_where_a_callback_calls_it_off(start):
+    import transformers
+
+    class CallsOff(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if state.global_step == 4:
+                control.should_evaluate = control.should_save = False
+
+        def on_evaluate(self, args, state, control, **_):
+            calls.append(state.global_step)
+
+        on_save = on_evaluate
+
+    calls = []
+    start(with_transformers, "job", 4, callbacks=[CallsOff()])
+    assert start(with_transformers, "job", 7, callbacks=[CallsOff()])[1] == [5, 6, 7]
+    assert set(calls) == {2, 6}
+
+
+def with_save_hooks(folder, between_steps, calls, checkpoint=None, **options):
+    import lightning
+    import torch
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    from outrider.integrations.lightning import OutriderCallback
+
+    layers, data = network()
+
+    class Module(lightning.LightningModule):
+        count = 0
+
+        def training_step(self, batch):
+            between_steps(self.global_step)
+            self.count += 1
+            return self.layers(batch).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters())
+
+        def on_save_checkpoint(self, checkpoint):
+            calls.append("module")
+            checkpoint["count"] = self.count
+
+        def on_load_checkpoint(self, checkpoint):
+            self.count = checkpoint["count"]
+
+    class Export(lightning.Callback):
+        def on_save_checkpoint(self, *_):
+            calls.append("export")
+
+    module = Module()
+    module.layers = layers
+    trainer = lightning.Trainer(
+        max_epochs=1,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        callbacks=[Export(), OutriderCallback(save_every_steps=1, **options)],
+    )
+    trainer.fit(module, StatefulDataLoader(data, 2), ckpt_path=checkpoint)
+    trainer.save_checkpoint(folder / "last.ckpt")
+    return module.count
+
+
+def test_lightning_calls_no_save_hook_unless_it_is_asked_to_and_says_so(start, caplog):
+    from outrider.sdk import log
+
+    log._logged.clear()
+    calls = []
+    start(with_save_hooks, "job", calls=calls)
+    assert calls == ["export", "module"], "only for the script's own checkpoint"
+    assert "call_save_hooks=[Module]" in caplog.text and "Export" not in caplog.text
+
+
+def test_lightning_restores_a_saved_hook_state_once_and_never_a_stale_one(start):
+    calls = []
+    for name in ("once", "twice"):
+        start(with_save_hooks, name, 2, calls=calls, call_save_hooks=True)
+    assert set(calls) == {"module"}
+    assert start(with_save_hooks, "once", calls=[])[0] == 5
+    start(with_save_hooks, "twice", 4, calls=[])
+    assert start(with_save_hooks, "twice", calls=[])[0] == 1
+
+
+def test_lightning_refuses_a_checkpoint_that_a_rollback_has_abandoned(start, tmp_path):
+    from outrider.snapshots import RestoreError
+    from outrider.snapshots.rollback import record_rollback
+
+    start(with_save_hooks, "job", calls=[], keep=9)
+    record_rollback(tmp_path / "job/snapshots/j", 1)
+    with pytest.raises(RestoreError, match="rolled back to step 1"):
+        start(with_save_hooks, "job", calls=[], checkpoint=tmp_path / "job/last.ckpt")
+
+
 @pytest.mark.parametrize("why", ["the scheduler names the job", "the checkpoint names no job"])
 def test_transformers_names_a_checkpoint_that_may_be_another_jobs(
     start, tmp_path, caplog, monkeypatch, why
@@ -333,8 +451,6 @@ def test_lightning_saves_its_last_step_before_it_moves_the_model(start, tmp_path
 
 
 def test_transformers_continues_from_the_agents_copy(start, tmp_path, monkeypatch):
-    import shutil
-
     from outrider.sdk import attaching
     from tests.sdk.sdk_fakes import FakeAgent, until
 
