@@ -122,6 +122,28 @@ def test_a_plan_keeps_its_fields_and_defaults():
     assert outrider.snapshots.newest_step is restore.newest_step
 
 
+def test_a_rule_may_inherit_methods_under_their_old_names_and_override_them_again():
+    class Mixin:
+        def note_steps(self, state, steps, now):
+            return "inherited"
+
+        def loss_is_spoiled(self, state, fault, response, now):
+            return "page"
+
+    with pytest.warns(DeprecationWarning, match="is deprecated"):
+
+        class Old(Mixin, Rule):
+            pass
+
+    class New(Old):
+        def loss_is_corrupted(self, state, fault, response, now):
+            return "watch"
+
+    assert Old.__new__(Old).loss_is_corrupted(None, "job.loss_nan", None, 0.0) == "page"
+    assert New.__new__(New).loss_is_corrupted(None, "job.loss_nan", None, 0.0) == "watch"
+    assert New.__new__(New).record_steps_fast_path(None, "steps", 0.0) == "inherited"
+
+
 def test_a_rule_of_the_second_guide_is_called_for_the_steps_of_a_node():
     with pytest.warns(DeprecationWarning, match="record_steps_fast_path"):
 

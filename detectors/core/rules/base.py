@@ -156,6 +156,7 @@ class RuleContext:
 _RENAMED_METHODS = {
     "can_note_steps": "can_record_steps_fast_path",
     "note_steps": "record_steps_fast_path",
+    "loss_is_spoiled": "loss_is_corrupted",
 }
 
 
@@ -169,9 +170,11 @@ class Rule(Events):
         """Keep calling the methods of a rule that has them under their names of release 0.2."""
         super().__init_subclass__()
         for old, new in _RENAMED_METHODS.items():
-            if old in vars(cls) and new not in vars(cls):
+            # It may come from a base class that is no rule.
+            nearest = next(vars(base) for base in cls.__mro__ if {old, new} & vars(base).keys())
+            if new not in nearest:
                 warn_renamed(f"{cls.__name__}.{old}", new)
-                setattr(cls, new, vars(cls)[old])
+                setattr(cls, new, nearest[old])
 
     def __init__(self, context: RuleContext) -> None:
         self.cluster = context.cluster
