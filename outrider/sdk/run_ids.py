@@ -1,12 +1,13 @@
 """A name for a run that stays the same across its restarts, for experiment trackers."""
 
 import contextlib
-import os
 import secrets
+import zlib
 from typing import Final
 
 from outrider.sdk.log import warn_once
 from outrider.sdk.settings import RankIdentity
+from outrider.snapshots import files
 from outrider.snapshots.layout import job_folder
 
 #: In the job's folder, so a job that starts from scratch in an emptied folder gets a new name.
@@ -24,19 +25,22 @@ def run_id(identity: RankIdentity | None = None) -> str:
     returns a new name, since every start is then a new run.
     """
     identity = identity or RankIdentity.from_environment()
-    name = f"{identity.job[:_JOB_LENGTH_MAX]}-{secrets.token_hex(4)}"
+    prefix = identity.job[:_JOB_LENGTH_MAX]
+    name = f"{prefix}-{secrets.token_hex(4)}"
     if identity.root is None:
         return name
     path = job_folder(identity.root, identity.job) / _FILE
     try:
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
-            draft = path.with_name(f".{_FILE}.{name}")
-            draft.write_text(f"{name}\n")
             with contextlib.suppress(FileExistsError):  # the first rank's name counts
-                os.link(draft, path)
-            draft.unlink()
-        return path.read_text(errors="replace").strip() or name
+                files.write_new(path, [f"{name}\n".encode()])
+        if stored := path.read_text(errors="replace").strip():
+            return stored
+        # Emptied by a loss of power. All ranks derive the same name from it, and none writes.
+        name = f"{prefix}-{zlib.crc32(str(path.stat().st_mtime_ns).encode()):08x}"
+        warn_once("run id", f"{path} is empty: the run continues in trackers as {name}")
+        return name
     except OSError as error:
         warn_once("run id", f"{path}: {error.strerror}: a restart begins a new run in trackers")
         return name

@@ -189,3 +189,5 @@ def test_the_id_of_a_run_lasts_as_long_as_its_folder(tmp_path, monkeypatch):
     assert first.startswith("llm-") and outrider.run_id() == first
     shutil.rmtree(tmp_path / "llm")
     assert outrider.run_id() != first
+    (tmp_path / "llm/RUN_ID").write_text("")
+    assert outrider.run_id() == outrider.run_id() != first
