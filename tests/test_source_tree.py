@@ -8,6 +8,8 @@ from importlib.metadata import entry_points
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
+from support.releases import last_release
 
 from outrider import __version__
 from outrider.cli.shell import main
@@ -90,3 +92,15 @@ def test_the_chart_and_its_page_have_the_packages_version(name) -> None:
     assert set(re.findall(r"[:\s\"](0\.\d+\.\d+)\b(?!\.)", (ROOT / name).read_text())) == {
         __version__
     }
+
+
+def test_the_changelog_names_the_commit_of_the_last_release() -> None:
+    version, _ = last_release((ROOT / "CHANGELOG.md").read_text())
+    assert Version(version) <= Version(__version__)
+
+
+def test_only_the_commit_of_a_release_may_upgrade_from_the_release_before() -> None:
+    released = "## 0.9.0\n\n- A change.\n\n## 0.8.0\n\nThis release is commit 0123abcd.\n"
+    assert last_release(released) == ("0.8.0", "0123abcd")
+    with pytest.raises(ValueError, match=r"0\.9\.0"):
+        last_release(f"## Unreleased\n\n{released}")

@@ -11,6 +11,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from support.releases import last_release
 
 from drills.drill.single_faults import wait_for_step
 from drills.harness.network import make_network
@@ -20,40 +21,34 @@ from drills.harness.training.cluster import DrillCluster
 from drills.harness.training.records import newest_step, read_run
 from drills.harness.training.site import NODES, WITNESSES, Site
 from outrider import __version__
-from outrider.system import linux
 
 pytestmark = pytest.mark.real
-LAST_RELEASE = "37a2955e"
-#: The last release needs these, and conda's Python lacks them.
-MISSING_CALLS = f"""
-import fcntl, os, runpy
-
-if not hasattr(os, "memfd_create"):
-    linux = runpy.run_path({linux.__file__!r})
-    vars(fcntl).update({{name: value for name, value in linux.items() if name.startswith("F_")}})
-    os.MFD_CLOEXEC, os.MFD_ALLOW_SEALING = 1, 2
-    os.memfd_create = lambda name, flags=1: linux["memory_file"](name, sealable=bool(flags & 2))
-    os.pidfd_open = linux["pidfd_open"]
-"""
 SERVICES = (*(f"witness:{name}" for name in WITNESSES), "deliverer")
 
 
 @pytest.fixture
 def released(tmp_path):
     """Unpack the last release, and return the words that start its Python."""
-    archive = subprocess.run(
-        ["git", "archive", LAST_RELEASE], cwd=Path(__file__).parents[2], capture_output=True
+    root = Path(__file__).parents[2]
+    version, commit = last_release((root / "CHANGELOG.md").read_text())
+    shallow = subprocess.run(
+        ["git", "rev-parse", "--is-shallow-repository"], cwd=root, capture_output=True, text=True
     )
-    if archive.returncode:
+    if shallow.stdout.strip() != "false":
         pytest.skip("the checkout has no history")
+    archive = subprocess.run(["git", "archive", commit], cwd=root, capture_output=True, check=True)
     folder = tmp_path / "released"
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extractall(folder, filter="data")
-    (folder / "sitecustomize.py").write_text(MISSING_CALLS)
+    # Until the next release raises it, both have the same version.
+    source = (folder / "outrider/__init__.py").read_text()
+    assert f'__version__ = "{version}"' in source, f"{commit} is not release {version}"
+    source = source.replace(f'"{version}"', f'"{version}+released"')
+    (folder / "outrider/__init__.py").write_text(source)
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
-    about = folder / f"outrider-{project['version']}.dist-info"
+    about = folder / f"outrider-{version}.dist-info"
     about.mkdir()
-    (about / "METADATA").write_text(f"Name: outrider\nVersion: {project['version']}\n")
+    (about / "METADATA").write_text(f"Name: outrider\nVersion: {version}\n")
     (about / "entry_points.txt").write_text(
         "".join(
             f"[{group}]\n" + "".join(f"{name} = {target}\n" for name, target in points.items())
@@ -82,8 +77,7 @@ class SiteOfServices(DrillCluster):
     async def restart(self, name, python):
         if name in self.services.names:
             await asyncio.to_thread(self.services.end, name, seconds=END_SECONDS)
-        # Both releases know this name.
-        words = [*python, "-m", "detectors.witness.up", name, str(self.site.config_path())]
+        words = [*python, "-m", "detectors.operators.up", name, str(self.site.config_path())]
         self.services.start(name, *words)
         if witness := name.partition(":")[2]:
             await until(lambda: self.client.is_up(witness), f"{name} is not up")
@@ -117,7 +111,7 @@ async def test_the_job_goes_on_and_a_fault_meanwhile_is_recovered(tmp_path, rele
     async with SiteOfServices(site, released) as cluster:
         await cluster.submit()
         await cluster.train(20)
-        assert (await cluster.ask("w1", "/v1/status"))["version"] != __version__
+        assert (await cluster.ask("w1", "/v1/status"))["version"].endswith("+released")
         await cluster.command("pause", "--reason", "upgrade")
         for name in SERVICES:
             await cluster.restart(name, (sys.executable,))
