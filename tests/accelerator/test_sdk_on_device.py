@@ -19,6 +19,8 @@ from outrider.protocol.area import CopyArea
 from outrider.sdk.devices.device import CpuDevice, device_of
 from outrider.sdk.restore.collectives import all_reduce_min_max
 from outrider.sdk.state.randomness import RandomGenerators
+from outrider.sdk.state.training_state import TrainingState
+from outrider.sdk.state.unsaved_state import UnsavedState
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.shard import read_shard
 
@@ -188,6 +190,25 @@ def test_the_sdk_adds_no_wait_to_an_ordinary_step(tmp_path: Path) -> None:
                 step()
     assert run.finished == 11 and not run.not_saved
     assert causes(waits) == {}
+
+
+def test_a_buffer_that_is_not_saved_is_named_without_a_wait() -> None:
+    model = torch.nn.Linear(2, 2).to(THIRD)
+    for name in ("balance", "table"):
+        model.register_buffer(name, torch.zeros(1000, device=THIRD), persistent=False)
+    objects = dict.fromkeys(("optimizer", "scheduler", "scaler", "data", "sampler", "extra"))
+    generators = RandomGenerators(0, 0, "recorded", torch.device(THIRD))
+    unsaved = UnsavedState(TrainingState(model=model, **objects), generators)
+    lines = log_lines()
+    with control.Hold(torch.accelerator.current_stream(3)), control.counting_waits() as waits:
+        for steps_done in (1, 2, 4):
+            model.balance.add_(1)
+            unsaved.check(steps_done)
+    assert (causes(waits), lines) == ({}, [])
+    control.settle()
+    unsaved.check(8)
+    (line,) = lines
+    assert "the buffer `model.balance` changes" in line
 
 
 def test_the_generator_of_the_models_device_is_recorded_without_set_device() -> None:

@@ -12,6 +12,7 @@ NEED_TORCH = [
     "test_deliberate_changes.py",
     "test_memory_for_copies.py",
     "test_world_size_change.py",
+    "test_inner_state.py",
     "test_ordinary_loops.py",
     "test_parameter_changes.py",
     "test_randomness.py",

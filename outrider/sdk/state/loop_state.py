@@ -17,7 +17,9 @@ from typing import Any, Final, NamedTuple, TypedDict
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import loader_hooks, loader_positions
 from outrider.sdk.state.counted_passes import CountedPasses
+from outrider.sdk.state.fabric_loaders import unwrapped_loader
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
+from outrider.sdk.state.first_step import FirstStep
 from outrider.sdk.state.frozen import NotSmallError, freeze, freeze_plain, thaw
 from outrider.sdk.state.passes import OrderOnly, Passes
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
@@ -25,6 +27,7 @@ from outrider.sdk.state.rank_states import Parts, RankStates
 from outrider.sdk.state.resume_conditions import open_conditions, shuffle_buffer
 from outrider.sdk.state.run_identity import CONTINUE_VARIABLE
 from outrider.sdk.state.sample_order import Order
+from outrider.sdk.state.script_loops import running_loops
 from outrider.sdk.state.small_objects import SmallValues
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.manifest import ShardFacts
@@ -153,6 +156,9 @@ class LoopState:
         self._before_head: SmallValues | None = None
         #: What the restored shard records about its state, until the first step begins.
         self._restored: ShardFacts | None = None
+        self._steps_restored = 0
+        self._lacks_data = False
+        self._first_step: FirstStep | None = None
 
     @property
     def generators(self) -> RandomGenerators:
@@ -250,8 +256,12 @@ class LoopState:
         """Note that the script begins a step."""
         if self._resume is not None or (self._parts and "next" not in self._parts):
             self._guarded(self._reach, "step")
+        if self._first_step is not None:
+            self._guarded(self._report_first_step, self._first_step)
+            self._first_step = None
         if self._restored is not None:
             self._guarded(self._report_open_conditions, self._restored)
+            self._guarded(self._watch_first_step)
             self._restored = None
         self._is_back = True
         self._parts = None
@@ -307,6 +317,7 @@ class LoopState:
         end = resume.end
         self._resume = resume
         self._restored = facts
+        self._steps_restored = resume.step + 1
         self._may_be_exact = resume.is_exact
         self._scheduler_step = self._state.scheduler_step()
         self.counted_epoch = end.get("counted_epoch")
@@ -340,10 +351,17 @@ class LoopState:
         if not is_sure:
             ahead = f"always fetches {depth}" if depth else "fetches no batch"
             self.report_inexact(f"the loop {ahead} ahead of its step")
-        elif self._state.data is None and not self._generators.reseeds:
-            self.report_inexact(
-                "each step chooses its batch itself, by its number or at random; no data position "
-                "is saved, and no batch that was fetched ahead"
+        else:
+            self._lacks_data = self._state.data is None and not self._generators.reseeds
+
+    def _report_first_step(self, first_step: FirstStep) -> None:
+        for condition in first_step.conditions():
+            self.report_inexact(condition)
+
+    def _watch_first_step(self) -> None:
+        if self._should_log and self._may_be_exact:
+            self._first_step = FirstStep(
+                self._state, self._steps_restored, lacks_data=self._lacks_data
             )
 
     def _report_open_conditions(self, facts: ShardFacts) -> None:
@@ -375,6 +393,9 @@ class LoopState:
 
     def enumerate(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
         """Yield each batch of a pass with its number in the whole pass."""
+        if (inner := unwrapped_loader(loader)) is not loader and loader_hooks.can_observe(inner):
+            yield from ((inner._iterator._num_yielded - 1, batch) for batch in loader)
+            return
         batches = iter(loader)
         counted = self._counted if loader is self._state.data else None
         first = getattr(batches, "_num_yielded", 0)
@@ -409,6 +430,8 @@ class LoopState:
             return
         random = resume.end["random"]
         restores_position = at == "step" and not self.framework
+        if moment is None and restores_position and _nothing_follows_step():
+            return
         if moment is None or not resume.has_random_state:
             self.report_inexact(
                 f"what the script does after step {resume.step} (an evaluation) draws no random "
@@ -520,6 +543,12 @@ class LoopState:
             if self._state.sampler is not None:
                 self._state.sampler.set_epoch(epoch)
             yield epoch
+
+
+def _nothing_follows_step() -> bool:
+    """Return whether the script's only loop has no code after `with run.step()`."""
+    loops = running_loops()
+    return len(loops) == 1 and loops[0].ends_with_step
 
 
 def _changed(now: Any, before: Any) -> Any:

@@ -14,12 +14,13 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from outrider.sdk.log import warn_once
-from outrider.sdk.state import loader_hooks, loader_positions
+from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
 from outrider.sdk.state.resume_conditions import enumerates_batches
 from outrider.sdk.state.rng_state import TorchState
 from outrider.sdk.state.sample_order import Order, drawing, own_generators
+from outrider.sdk.state.script_loops import running_loops
 from outrider.sdk.state.training_state import detached
 
 #: More steps than a loop makes of the batches that it has fetched ahead.
@@ -287,8 +288,18 @@ class Passes(OrderOnly):
                 )
         return self.loader._iterator or outdated
 
+    def _continue_epochs_of_fabric(self, saved_epoch: int) -> None:
+        """Correct the epoch that Fabric has set, unless the script repeats the earlier ones."""
+        repeats_epochs = any(loop.counts_from_zero for loop in running_loops()[-1:])
+        if self.has_epoch or not repeats_epochs:
+            epoch = saved_epoch + (self.divided == 0 and not self.has_epoch)
+            self._sampler.set_epoch(epoch)
+            fabric_loaders.continue_count(self.loader, epoch)
+
     def _return_to(self, saved: LoaderPosition) -> Any:
         """Return an iterator for the script's epoch; None: that is a later one than was saved."""
+        if saved.epoch is not None and fabric_loaders.is_wrapped(self.loader):
+            self._continue_epochs_of_fabric(saved.epoch)
         epoch = self._epoch()
         shift = 0 if epoch is None or saved.epoch is None else epoch - saved.epoch
         if shift < 0 and self.divided is None and epoch != self._skipped_epoch:

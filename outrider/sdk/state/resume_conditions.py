@@ -36,11 +36,6 @@ def open_conditions(state: TrainingState, saved: ShardFacts) -> Iterator[str]:
             f"off, and {saved.get('frozen', 0)} had it when the step was saved. Code for earlier "
             "epochs does not run again: write `if epoch >= k`, not `==`"
         )
-    if _lacks_scheduler(state):
-        yield (
-            "the learning rate follows from the step's number: the optimizer has a scheduler that "
-            "was not attached, and starts again; pass it as `scheduler=`"
-        )
     if any(map(_regroups_gradients, state.given_models.values())):
         yield (
             "the order of sums does not matter: DDP groups the gradients of its first pass in "
@@ -95,19 +90,6 @@ def enumerates_batches() -> bool:
 
 def _items(value: Any) -> list[Any]:
     return value[:_STAGES_MAX] if type(value) is list else [value]
-
-
-def _lacks_scheduler(state: TrainingState) -> bool:
-    """Return whether one of torch's schedulers has marked an optimizer, and none is attached."""
-    others = state.others
-    if others["scheduler"] or any(
-        hasattr(stateful, "last_epoch") for stateful in others["extra"].values()
-    ):
-        return False
-    groups = (
-        getattr(optimizer.inner, "param_groups", ()) for optimizer in state.optimizers.values()
-    )
-    return any("initial_lr" in group for param_groups in groups for group in param_groups)
 
 
 def _regroups_gradients(model: Any) -> bool:

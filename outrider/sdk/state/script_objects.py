@@ -8,13 +8,15 @@ dictionaries only: no property or method of the script's objects is called.
 import collections
 import itertools
 import random
+import re
 import sys
 import types
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Literal, NamedTuple
 
 from outrider.sdk.state.generator_state import GeneratorState, is_generator
 from outrider.sdk.state.sharding import is_sharded, named_parameters
+from outrider.sdk.state.tensor_samples import is_readable
 from outrider.sdk.state.training_state import TrainingState
 
 #: `object`: anything else with `state_dict` and `load_state_dict`. `weights`: a list or dict of
@@ -27,6 +29,7 @@ _OBJECTS_MAX: Final = 20_000
 _ITEMS_MAX: Final = 64
 _NOT_FOLLOWED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
 _SCALARS: Final = frozenset({int, float, bool, str, bytes, type(None)})
+_INSTALLED: Final = re.compile(r"-packages/|/lib/python\d|^<frozen")
 #: The flag of a function's code; `inspect.CO_OPTIMIZED`.
 _HAS_FAST_LOCALS: Final = 1
 
@@ -46,7 +49,7 @@ def unattached_objects(state: TrainingState, covered: Iterable[object]) -> list[
         covered: further objects whose state is saved in another way.
     """
     search = _Search(state, covered)
-    queue = collections.deque((name, value, 0) for name, value in _variables())
+    queue = collections.deque((name, value, 0) for name, value in _variables(script_frames()))
     seen: set[int] = set()
     found = []
     while queue and len(seen) < _OBJECTS_MAX:
@@ -62,6 +65,59 @@ def unattached_objects(state: TrainingState, covered: Iterable[object]) -> list[
     return found
 
 
+def saved_tensors(state: TrainingState) -> Callable[[Any], bool]:
+    """Return a test of whether a tensor shares its memory with one that is saved now."""
+
+    def storage(tensor: Any) -> int:
+        local = tensor._local_tensor if is_sharded(tensor) else tensor
+        return int(local.untyped_storage().data_ptr())
+
+    tensors = [tensor for group in state.tensor_groups() for tensor in group.tensors]
+    tensors += _leaves(dict(state.listed_tensors), 2)
+    saved = {storage(tensor) for tensor in tensors if is_readable(tensor)}
+    return lambda tensor: storage(tensor) in saved
+
+
+def reachable_values() -> Iterator[tuple[str, Any]]:
+    """Yield the variables of `own_frames`, and what their attributes and small containers hold.
+
+    Modules and optimizers are not entered. For the training thread.
+    """
+    import torch
+
+    queue = collections.deque((name, value, 0) for name, value in _variables(own_frames()))
+    seen: set[int] = set()
+    while queue and len(seen) < _OBJECTS_MAX:
+        name, value, depth = queue.popleft()
+        kind = type(value)
+        if kind in _SCALARS or id(value) in seen or issubclass(kind, _NOT_FOLLOWED):
+            continue
+        seen.add(id(value))
+        if str(kind.__module__).startswith("outrider."):
+            continue
+        yield name, value
+        if depth == _DEPTH_MAX or issubclass(kind, torch.nn.Module | torch.optim.Optimizer):
+            continue
+        members = (
+            _items(value) if kind in (list, tuple) or issubclass(kind, dict) else _named(value)
+        )
+        queue += ((name + suffix, inner, depth + 1) for suffix, inner in members)
+
+
+def _items(container: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the items of a small list or dict, each with the text that selects it."""
+    if not isinstance(container, dict):
+        if len(container) <= _ITEMS_MAX:
+            yield from ((f"[{index}]", item) for index, item in enumerate(container))
+    elif dict.__len__(container) <= _ITEMS_MAX:
+        items = list(dict.items(container))
+        yield from ((f"[{key!r}]", item) for key, item in items if type(key) in (str, int))
+
+
+def _named(value: object) -> Iterator[tuple[str, Any]]:
+    return ((f".{key}", attribute) for key, attribute in attributes_of(value).items())
+
+
 def held_values(found: ScriptObject) -> list[Any]:
     """Return the tensors and generators that an object holds, as they are now."""
     value = found.value
@@ -71,7 +127,7 @@ def held_values(found: ScriptObject) -> list[Any]:
         return [*named_parameters(value).values(), *_buffers(value)]
     if found.kind == "optimizer":
         return list(_leaves([value.state, value.param_groups], 4))
-    return list(_leaves(value if found.kind == "weights" else _attributes(value), 3))
+    return list(_leaves(value if found.kind == "weights" else attributes_of(value), 3))
 
 
 class _Search:
@@ -111,7 +167,7 @@ class _Search:
         for stateful in (*extra, *covered_objects):
             kind: Kind = "module" if isinstance(stateful, torch.nn.Module) else "object"
             self.cover(ScriptObject("", kind, stateful))
-            for inner in _attributes(stateful).values():  # such as the module of an average
+            for inner in attributes_of(stateful).values():  # such as the module of an average
                 if issubclass(type(inner), torch.nn.Module):
                     self.cover(ScriptObject("", "module", inner))
 
@@ -136,29 +192,23 @@ class _Search:
             # A wrapper around an attached model is searched for its other members.
             return "module" if tensors and not any(map(self._is_known, tensors)) else None
         if issubclass(kind, torch.optim.Optimizer):
-            return "optimizer" if "state" in _attributes(value) else None
+            return "optimizer" if "state" in attributes_of(value) else None
         if kind in (list, tuple) or issubclass(kind, dict):
             return "weights" if self._copies_weights(value) else None
         if _has_state_dict(value) and not hasattr(kind, "__iter__"):
-            tensors = [leaf for leaf in _leaves(_attributes(value), 2) if not is_generator(leaf)]
+            tensors = [leaf for leaf in _leaves(attributes_of(value), 2) if not is_generator(leaf)]
             return "object" if any(not self._is_known(tensor) for tensor in tensors) else None
         return None
 
     def members(self, value: Any) -> Iterator[tuple[str, Any]]:
         """Yield the members to search, each with the text that selects it."""
         kind = type(value)
-        if kind in (list, tuple):
-            if len(value) <= _ITEMS_MAX:
-                yield from ((f"[{index}]", item) for index, item in enumerate(value))
-            return
-        if issubclass(kind, dict):
-            if dict.__len__(value) <= _ITEMS_MAX:
-                items = list(dict.items(value))
-                yield from ((f"[{key!r}]", item) for key, item in items if type(key) in (str, int))
+        if kind in (list, tuple) or issubclass(kind, dict):
+            yield from _items(value)
             return
         if issubclass(kind, _NOT_FOLLOWED) or kind.__module__.startswith("outrider."):
             return
-        attributes = _attributes(value)
+        attributes = attributes_of(value)
         if issubclass(kind, self._torch.nn.Module):
             attributes |= attributes.pop("_modules", {})
         elif issubclass(kind, self._torch.utils.data.DataLoader):
@@ -208,7 +258,8 @@ def _has_state_dict(value: object) -> bool:
     return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
 
 
-def _attributes(value: object) -> dict[str, Any]:
+def attributes_of(value: object) -> dict[str, Any]:
+    """Return an object's instance dictionary, without calling any of its code."""
     try:
         return dict(object.__getattribute__(value, "__dict__"))
     except (AttributeError, TypeError):
@@ -229,22 +280,45 @@ def _leaves(value: Any, depth: int) -> Iterator[Any]:
                 yield from _leaves(inner, depth - 1)
 
 
-def _variables() -> Iterator[tuple[str, Any]]:
-    """Yield the variables of the script's functions that are running, the outermost first."""
+def script_frames() -> list[types.FrameType]:
+    """Return the frames of the script's functions that are running, the innermost first."""
     frames = []
     frame: types.FrameType | None = sys._getframe()
     while frame is not None:
         if not str(frame.f_globals.get("__name__")).startswith("outrider."):
             frames.append(frame)
         frame = frame.f_back
+    return frames
+
+
+def own_frames() -> list[types.FrameType]:
+    """Return those of `script_frames` that are not of Python or of an installed package."""
+    return [frame for frame in script_frames() if not _INSTALLED.search(frame.f_code.co_filename)]
+
+
+def running_code() -> Iterator[types.CodeType]:
+    """Yield the code of the script's running functions, and of the functions that they name."""
+    for frame in script_frames():
+        yield frame.f_code
+        values = (value for _, value in frame_variables(frame))
+        yield from (value.__code__ for value in values if type(value) is types.FunctionType)
+
+
+def frame_variables(frame: types.FrameType) -> list[tuple[str, Any]]:
+    """Return the variables of a running function, and the global ones that it uses."""
+    variables = frame.f_locals
+    found = list(variables.items())
+    # Before Python 3.13 a function keeps this copy of its variables, and so their values. The
+    # three references are the frame's, `variables`, and the argument.
+    is_copy = type(variables) is dict and frame.f_code.co_flags & _HAS_FAST_LOCALS
+    if is_copy and sys.getrefcount(variables) <= 3:
+        variables.clear()
+    used = frame.f_code.co_names
+    return found + [(name, frame.f_globals[name]) for name in used if name in frame.f_globals]
+
+
+def _variables(frames: list[types.FrameType]) -> Iterator[tuple[str, Any]]:
+    """Yield the variables of the script's functions that are running, the outermost first."""
     yield from list(vars(sys.modules["__main__"]).items())
     for frame in reversed(frames):
-        variables = frame.f_locals
-        yield from list(variables.items())
-        # Before Python 3.13 a function keeps this copy of its variables, and so their values. The
-        # three references are the frame's, `variables`, and the argument.
-        is_copy = type(variables) is dict and frame.f_code.co_flags & _HAS_FAST_LOCALS
-        if is_copy and sys.getrefcount(variables) <= 3:
-            variables.clear()
-        used = frame.f_code.co_names
-        yield from [(name, frame.f_globals[name]) for name in used if name in frame.f_globals]
+        yield from frame_variables(frame)

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import sharding, state_check
+from outrider.sdk.state.fabric_loaders import unwrapped_loader
 from outrider.sdk.state.master_weights import PlainAttributes, adapt_optimizer
 from outrider.sdk.state.optimizers import AttachedOptimizer
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, PLAIN, extra_objects
@@ -170,6 +171,7 @@ class TrainingState:
         }
         #: Their values at the end of the last step.
         self._counts: StateDict = {}
+        data = unwrapped_loader(data)
         self._data = data
         self._sampler = _sampler_of(data) if sampler is None else sampler
         self.small = SmallObjects(self.others, self.optimizers)

@@ -1,35 +1,57 @@
-"""Warn about objects of the script that change during training and are not saved.
+"""Warn about state of the script that changes during training and is not saved.
 
-They are searched once, after the first step. A few of their values are compared with those of that
-time after 2, 4, 8, .. steps, up to `_LAST_STEP`. An object that never changes, such as a frozen
-teacher model, need not be saved and is not named.
+That is objects that are not attached, and attributes inside those that are. They are searched once,
+after the first step. A few of their values are compared with those of that time after 2, 4, 8, ..
+steps, up to `_LAST_STEP`. What never changes, such as a frozen teacher model or a mask, need not be
+saved and is not named. Values on a device are compared at a later check, once they have arrived.
 """
 
+import collections
 import weakref
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import Any, Final
 
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.state.frozen import freeze, tensor_bytes
+from outrider.sdk.state import inner_state
+from outrider.sdk.state.frozen import freeze
 from outrider.sdk.state.generator_state import GeneratorState, is_generator
+from outrider.sdk.state.inner_state import InnerAttribute
 from outrider.sdk.state.randomness import RandomGenerators
-from outrider.sdk.state.script_objects import Kind, ScriptObject, held_values, unattached_objects
-from outrider.sdk.state.sharding import is_sharded
-from outrider.sdk.state.state_check import samples
+from outrider.sdk.state.script_objects import (
+    Kind,
+    ScriptObject,
+    held_values,
+    saved_tensors,
+    unattached_objects,
+)
+from outrider.sdk.state.tensor_samples import TensorSample, is_readable
 from outrider.sdk.state.training_state import TrainingState
 
 _LAST_STEP: Final = 1024
 #: Tensors of an object that are compared, evenly spaced.
 _TENSORS_MAX: Final = 16
 
+#: Plain values and samples of tensors, by their place in an object.
+_Reading = dict[object, object]
 
-class _Watched(NamedTuple):
-    """An object and its first values. `read` returns the present ones; None: it is gone."""
 
-    name: str
-    read: Callable[[], object]
-    first: object
-    advice: str
+@dataclass(slots=True)
+class _Watched:
+    """An object or an attribute, and its values.
+
+    Attributes:
+        read: returns the present values; None: it is gone, or is no state.
+        report: names it, given the number of steps after which it had changed.
+        later: readings that are not compared yet, each with its number of steps.
+        may_grow: values in new places are no change, as in a cache with a table for each length.
+    """
+
+    read: Callable[[], _Reading | None]
+    report: Callable[[int], None]
+    first: _Reading
+    may_grow: bool = False
+    later: collections.deque[tuple[int, _Reading]] = field(default_factory=collections.deque)
 
 
 class UnsavedState:
@@ -44,6 +66,8 @@ class UnsavedState:
         self._generators = generators
         self.covered: list[object] = []
         self._watched: list[_Watched] = []
+        #: Attributes that have changed, by class: one decision and one line do for all layers.
+        self._judged: set[tuple[type, str, bool]] = set()
 
     def find(self) -> list[ScriptObject]:
         """Return the unattached objects that the script has now."""
@@ -56,18 +80,71 @@ class UnsavedState:
         """Search or compare. Call it between two steps, after 1, 2, 4, .. of them."""
         try:
             if steps_done == 1:
+                attributes = inner_state.inner_attributes(self._state, self.covered)
+                is_saved = saved_tensors(self._state)
                 self._watched = [self._watch(found) for found in self.find()]
+                self._watched += [self._watch_inner(found, is_saved) for found in attributes]
             else:
-                self._watched = [watched for watched in self._watched if _is_unchanged(watched)]
+                self._watched = [item for item in self._watched if _is_unchanged(item, steps_done)]
         except Exception as error:  # the script's objects may be anything
             info(f"the search for state that is not saved has failed: {error!r}")
-            self._watched = []
-        if steps_done >= _LAST_STEP:
             self._watched = []
 
     def _watch(self, found: ScriptObject) -> _Watched:
         read = _reader(found)
-        return _Watched(found.name, read, read(), self._advice(found))
+        key, advice = f"unsaved {found.name}", self._advice(found)
+        return _Watched(read, lambda _: warn_once(key, advice), read() or {})
+
+    def _watch_inner(self, attribute: InnerAttribute, is_saved: Callable[[Any], bool]) -> _Watched:
+        read_values = _attribute_reader(attribute, is_saved)
+        value = attribute.value()
+        is_table = isinstance(value, dict) and not any(
+            isinstance(item, int | float) for item in dict.values(value)
+        )
+        try:
+            first: Callable[[], object] | None = weakref.ref(value)
+        except TypeError:  # a number, list or dict, which is kept for one step
+            first = [value].pop
+        is_replaced = False
+
+        def read() -> _Reading | None:
+            nonlocal first, is_replaced
+            if first is not None:
+                is_replaced = first() is not attribute.value()
+                first = None
+            return read_values()
+
+        def report(steps: int) -> None:
+            self._report_inner(attribute, is_replaced=steps == 2 and is_replaced)
+
+        return _Watched(
+            read,
+            report,
+            read_values() or {},
+            may_grow=(is_table and len(value) > 0) or attribute.is_named_as_cache,
+        )
+
+    def _report_inner(self, attribute: InnerAttribute, *, is_replaced: bool) -> None:
+        """Name an attribute that has changed. `is_replaced`: the very next step assigned it."""
+        state = self._state
+        kind = (type(attribute.owner()), attribute.key, is_replaced)
+        if kind in self._judged:
+            return
+        self._judged.add(kind)
+        if is_replaced and inner_state.is_overwritten(attribute, state):
+            return
+        if inner_state.is_saved_elsewhere(attribute, state):
+            return
+        what = "attribute"
+        how = f'return it as "{attribute.key}" from the `state_dict` of an object in `extra`'
+        if attribute.is_buffer:
+            what = "buffer"
+            how = "register it with `persistent=True`"
+        warn_once(
+            f"unsaved {attribute.name}",
+            f"the {what} `{attribute.name}` changes during training but is in no `state_dict`, so "
+            f"it starts over after a restart. To save it, {how}",
+        )
 
     def _advice(self, found: ScriptObject) -> str:
         name = found.name
@@ -95,15 +172,36 @@ class UnsavedState:
         )
 
 
-def _is_unchanged(watched: _Watched) -> bool:
-    """Return whether an object is still to be watched; name it if it has changed."""
-    now = watched.read()
-    if now is not None and now != watched.first:
-        warn_once(f"unsaved {watched.name}", watched.advice)
-    return now == watched.first
+def _is_unchanged(watched: _Watched, steps_done: int) -> bool:
+    """Return whether something is still to be watched; name it if it has changed."""
+    if steps_done <= _LAST_STEP:
+        if (reading := watched.read()) is None:
+            return False
+        watched.later.append((steps_done, reading))
+    while watched.later and _is_ready(watched.first) and _is_ready(watched.later[0][1]):
+        steps, reading = watched.later.popleft()
+        first, now = _values(watched.first), _values(reading)
+        if watched.may_grow:
+            places = first.keys() & now.keys()
+            first, now = ({place: values[place] for place in places} for values in (first, now))
+        if now != first:
+            watched.report(steps)
+            return False
+    return steps_done < _LAST_STEP or bool(watched.later)
 
 
-def _reader(found: ScriptObject) -> Callable[[], object]:
+def _is_ready(reading: _Reading) -> bool:
+    return all(value.is_ready for value in reading.values() if isinstance(value, TensorSample))
+
+
+def _values(reading: _Reading) -> _Reading:
+    return {
+        place: value.values() if isinstance(value, TensorSample) else value
+        for place, value in reading.items()
+    }
+
+
+def _reader(found: ScriptObject) -> Callable[[], _Reading | None]:
     """Return a function that reads some values of an object, and keeps no tensor of it alive."""
     if found.kind == "generator":
         return _generator_reader(found.value)
@@ -113,20 +211,48 @@ def _reader(found: ScriptObject) -> Callable[[], object]:
     reference = weakref.ref(found.value)
     name, kind, _ = found
 
-    def read() -> object:
+    def read() -> _Reading | None:
         value = reference()
         return None if value is None else _sample(held_values(ScriptObject(name, kind, value)))
 
     return read
 
 
-def _generator_reader(generator: Any) -> Callable[[], object]:
+def _attribute_reader(
+    attribute: InnerAttribute, is_saved: Callable[[Any], bool]
+) -> Callable[[], _Reading | None]:
+    """Return a function that reads an attribute, without what belongs to a pass or is saved."""
+    import torch
+
+    is_cache = attribute.is_named_as_cache
+    if is_generator(value := attribute.value()):
+        # The search for objects finds those of modules.
+        is_found = isinstance(attribute.owner(), torch.nn.Module)
+        return (lambda: None) if is_found else _generator_reader(value)
+
+    def read() -> _Reading | None:
+        reading: _Reading = {}
+        for place, leaf in inner_state.leaves(attribute.value()):
+            if isinstance(leaf, torch.Tensor):
+                if not leaf.requires_grad and is_readable(leaf) and not is_saved(leaf):
+                    reading[place, leaf.shape] = TensorSample(leaf)
+            elif isinstance(leaf, int | float):
+                if not (is_cache and "len" in f"{attribute.key} {place}"):
+                    reading[place] = repr(leaf)  # NaN equals itself
+            elif not is_generator(leaf):
+                reading[place, leaf.shape] = leaf.flat[:: max(1, leaf.size // 256)].tobytes()
+        return reading
+
+    return read
+
+
+def _generator_reader(generator: Any) -> Callable[[], _Reading | None]:
     """Return a reader that gives None for a generator that the script seeds again and again."""
     state = GeneratorState(generator)
     first = state.state_dict()["state"]
     first_seed = generator.initial_seed() if hasattr(generator, "initial_seed") else None
 
-    def read() -> object:
+    def read() -> _Reading | None:
         now = state.state_dict()["state"]
         if first_seed is not None and generator.initial_seed() != first_seed:
             return None
@@ -138,7 +264,7 @@ def _generator_reader(generator: Any) -> Callable[[], object]:
             and frozen != freeze(first)
         ):
             return None
-        return frozen
+        return {"state": frozen}
 
     return read
 
@@ -148,15 +274,9 @@ def _position(rng_state: tuple[Any, ...]) -> int:
     return int(rng_state[2] if isinstance(rng_state[0], str) else rng_state[1][-1])
 
 
-def _sample(values: list[Any]) -> list[bytes] | None:
+def _sample(values: list[Any]) -> _Reading | None:
     if any(value is None for value in values):
         return None
-    tensors = [value for value in values if not is_generator(value)]
-    local = (tensor._local_tensor if is_sharded(tensor) else tensor for tensor in tensors)
-    readable = [
-        tensor
-        for tensor in local
-        if not (tensor.is_meta or tensor.is_sparse or tensor.is_quantized)
-    ]
+    readable = [value for value in values if not is_generator(value) and is_readable(value)]
     chosen = readable[:: -(-len(readable) // _TENSORS_MAX) or 1]
-    return [tensor_bytes(samples(tensor.detach()).cpu().contiguous()) for tensor in chosen]
+    return dict(enumerate(map(TensorSample, chosen)))

@@ -1,0 +1,100 @@
+"""Read from the source of a script what the loops around its running line do."""
+
+import ast
+import functools
+import linecache
+import types
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from outrider.sdk.state.script_objects import frame_variables, own_frames
+
+
+class ScriptLoop(NamedTuple):
+    """A loop that is running, and the frame of its function."""
+
+    node: ast.For | ast.While
+    frame: types.FrameType
+
+    @property
+    def range_call(self) -> ast.Call | None:
+        """The call of `range` or its like that it counts with, also inside a progress bar."""
+        call = self.node.iter if isinstance(self.node, ast.For) else None
+        while isinstance(call, ast.Call) and _called(call) == "tqdm" and call.args:
+            call = call.args[0]
+        is_range = isinstance(call, ast.Call) and _called(call) in ("range", "trange", "count")
+        return call if is_range and isinstance(call, ast.Call) else None
+
+    @property
+    def takes_items(self) -> bool:
+        """Whether it is a `for` over anything but numbers."""
+        return isinstance(self.node, ast.For) and self.range_call is None
+
+    @property
+    def counts_from_zero(self) -> bool:
+        """Whether it is a `for` over numbers that begin with 0 in every run of the script."""
+        call = self.range_call
+        if call is None:
+            return False
+        has_start = len(call.args) > (_called(call) != "count")
+        return not has_start or ast.unparse(call.args[0]) in ("0", "1")
+
+    @property
+    def ends_with_step(self) -> bool:
+        """Whether `with run.step():` is its last statement."""
+        last = self.node.body[-1]
+        return isinstance(last, ast.With) and any(
+            isinstance(item.context_expr, ast.Call) and _called(item.context_expr) == "step"
+            for item in last.items
+        )
+
+    def carried_values(self) -> dict[str, Any]:
+        """Return the variables that one turn assigns and the next one reads."""
+        assigned: set[str] = set()
+        read_first: set[str] = set()
+        for name in _names_in_order(self.node):
+            if isinstance(name.ctx, ast.Store):
+                assigned.add(name.id)
+            elif name.id not in assigned:
+                read_first.add(name.id)
+        variables = dict(frame_variables(self.frame))
+        return {name: variables[name] for name in assigned & read_first if name in variables}
+
+
+def running_loops() -> list[ScriptLoop]:
+    """Return the running loops of the script, the innermost first; none without source."""
+    loops: list[ScriptLoop] = []
+    for frame in own_frames():
+        first, line = frame.f_code.co_firstlineno, frame.f_lineno
+        nodes = reversed(_loops_in(frame.f_code.co_filename))
+        around = (node for node in nodes if first <= node.lineno <= line <= (node.end_lineno or 0))
+        loops += [ScriptLoop(node, frame) for node in around]
+    return loops
+
+
+@functools.lru_cache(maxsize=32)
+def _loops_in(file: str) -> list[ast.For | ast.While]:
+    """Return the loops of a file, each before those inside it."""
+    try:
+        tree = ast.parse("".join(linecache.getlines(file)))
+    except (SyntaxError, ValueError):  # the file has been edited since
+        return []
+    return [node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While)]
+
+
+def _called(call: ast.Call) -> str:
+    return ast.unparse(call.func).rpartition(".")[2]
+
+
+def _names_in_order(node: ast.AST) -> Iterator[ast.Name]:
+    """Yield the uses of variables in the order in which they run."""
+    if isinstance(node, ast.Name):
+        yield node
+        return
+    children = list(ast.iter_child_nodes(node))
+    if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
+        yield ast.Name(node.target.id, ast.Load())
+    if isinstance(node, ast.Assign | ast.AugAssign | ast.AnnAssign | ast.NamedExpr):
+        children.sort(key=lambda child: child is not node.value)
+    for child in children:
+        yield from _names_in_order(child)
