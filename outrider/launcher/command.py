@@ -386,6 +386,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         nodes_max=counts[1],
         max_restarts=RESTARTS if given["max_restarts"] is None else given["max_restarts"],
         guards_checkpoints=given["max_restarts"] is None,
+        has_snapshots=bool(environment.get("OUTRIDER_SNAPSHOTS")),
         launch=launch_of(environment) or str(int(time.time())),
         first_attempt=first_attempt_in(start_of(environment)),
         master_port=None if endpoint and endpoint[1] == master_port else master_port,

@@ -44,6 +44,7 @@ from outrider.launcher.restart_budget import Failure, has_progressed, why_restar
 from outrider.protocol.wire import Placement
 from outrider.recovery.failure_record import FailureRecord, NodeFailure
 from outrider.recovery.placement import place
+from outrider.snapshots.fixed_size import FixedSize
 
 #: A launcher whose connection broke may open it again within this time, seconds.
 RECONNECT_SECONDS: Final = 1.0
@@ -102,6 +103,7 @@ class JobPlan:
         node_seconds: how long the nodes of the first attempt are waited for.
         wait_seconds: how long a job that has run waits for a node, unless its site sets that.
         join_seconds: how long more nodes than `nodes_min` are waited for.
+        has_snapshots: the job has a folder for snapshots, which may fix its size.
     """
 
     job: str
@@ -118,6 +120,7 @@ class JobPlan:
     node_seconds: float = 600.0
     wait_seconds: float = 3600.0
     join_seconds: float = 30.0
+    has_snapshots: bool = False
 
 
 @dataclass(slots=True)
@@ -189,6 +192,8 @@ class Coordinator:
         self._failure_before: Failure | None = None
         self._record = FailureRecord()
         self._wait_seconds = plan.wait_seconds
+        self._fixed_size: FixedSize | None = None
+        self._knows_size = False  # since the phase began
         self._took_over = False
         self._unfinished = 0  # ranks of the running attempt
         #: Node that has a slot -> its first rank.
@@ -298,6 +303,24 @@ class Coordinator:
             if changed and not self._awaits_launchers(now):
                 self._publish_layout(now)
         return self._take_messages()
+
+    @property
+    def needs_fixed_size(self) -> bool:
+        """Whether the nodes of the next attempt are chosen only after `set_fixed_size`."""
+        plan = self.plan
+        may_change = plan.has_snapshots and plan.nodes_min < plan.nodes_max
+        return may_change and self.phase is Phase.WAITING and not self._knows_size
+
+    def set_fixed_size(self, size: FixedSize | None, now: float) -> list[tuple[str, ToLauncher]]:
+        """Note how many ranks the job's saved state needs; None: any number will do."""
+        if size is not None and size != self._fixed_size:
+            self.log.append(
+                f"the job's saved state needs {size.world} ranks, because {size.reason}: it waits "
+                "for nodes as a job of fixed size does"
+            )
+        self._fixed_size = size
+        self._knows_size = True
+        return self.advance(now)
 
     def has_majority(self, now: float) -> bool:
         """Return whether at least half as many launchers respond as the job has nodes."""
@@ -717,7 +740,21 @@ class Coordinator:
     def _nodes_text(self, now: float) -> str:
         """Return how many of the needed nodes can run ranks, such as `3 of 4 nodes`."""
         ready = set(self._usable(now)).difference(self.layout.placement.avoided)
-        return f"{len(ready)} of {len(self.layout.slots) or self.plan.nodes_max} nodes"
+        needed = self._fixed_nodes() or len(self.layout.slots) or self.plan.nodes_max
+        return f"{len(ready)} of {needed} nodes"
+
+    def _fixed_nodes(self) -> int | None:
+        """Return how many nodes the saved state needs; None: any, or a number that is not allowed.
+
+        In that case the user has asked for another size, and the restore decides.
+        """
+        if self._fixed_size is None or not self.nodes:
+            return None
+        world = self._fixed_size.world
+        if sum(self.layout.ranks) == world:
+            return len(self.layout.slots)
+        count, rest = divmod(world, max(1, *(node.join.ranks for node in self.nodes.values())))
+        return count if not rest and self.plan.nodes_min <= count <= self.plan.nodes_max else None
 
     def _may_decide(self, now: float) -> bool:
         """Return whether no other coordinator can start the job at the same time.
@@ -743,10 +780,15 @@ class Coordinator:
     def _next_slots(self, now: float) -> tuple[str, ...] | None:
         """Return the node of each slot; None: too few nodes so far."""
         usable = self._usable(now)
-        if not self.layout.slots:
-            return self._first_slots(usable, now)
-        if now - self._held_t < self.plan.order_seconds:
+        if self.needs_fixed_size or (
+            self.layout.slots and now - self._held_t < self.plan.order_seconds
+        ):
             return None
+        fixed = self._fixed_nodes()
+        least = fixed or self.plan.nodes_min
+        most = fixed or self.plan.nodes_max
+        if not self.layout.slots or fixed not in (None, len(self.layout.slots)):
+            return self._first_slots(usable, least, most, now)
         moves = self._moves(set(usable), now)
         found = tuple(filter(None, (moves.get(name, name) for name in self.layout.slots)))
         if len(found) == len(self.layout.slots):
@@ -757,9 +799,8 @@ class Coordinator:
             if self._record.note_start({old: str(new) for old, new in moves.items()}, now):
                 self.layout = replace(self.layout, restarts=min(self.layout.restarts, 1))
             return found
-        elastic = self.plan.nodes_min < self.plan.nodes_max
         waited = now - self._since >= self.plan.join_seconds
-        return found if elastic and len(found) >= self.plan.nodes_min and waited else None
+        return found if len(found) >= least and waited else None
 
     def _moves(self, usable: set[str], now: float) -> dict[str, str | None]:
         """Return the nodes that give up their slots, each with the spare that takes it."""
@@ -778,15 +819,16 @@ class Coordinator:
         last_choices = (name for name, node in self.nodes.items() if node.join.is_last_choice)
         return self._record.suspects(now).union(self.layout.placement.suspects, last_choices)
 
-    def _first_slots(self, usable: list[str], now: float) -> tuple[str, ...] | None:
-        plan = self.plan
+    def _first_slots(
+        self, usable: list[str], least: int, most: int, now: float
+    ) -> tuple[str, ...] | None:
         node_ranks = {name: self.nodes[name].join.node_rank for name in usable}
         ordered = sorted(usable, key=lambda name: (node_ranks[name] is None, node_ranks[name] or 0))
         # The scheduler may not have learned of a quarantine yet; or a person has ended it there.
         ordered.sort(key=lambda name: self.nodes[name].join.is_last_choice)
         waited = now - self._since
-        if len(ordered) >= plan.nodes_max:
-            first = ordered[: plan.nodes_max]
+        if len(ordered) >= most:
+            first = ordered[:most]
             joins = (node.join for node in self.nodes.values())
             failed = {join.node_rank for join in joins if join.preflight == "failed"}
             positions = (at for at in range(len(self.nodes)) if at not in failed)
@@ -796,8 +838,8 @@ class Coordinator:
             )
             is_chosen = in_order or waited >= ORDER_OF_NODES_SECONDS
             return self._in_previous_order(first) if is_chosen else None
-        enough = len(ordered) >= plan.nodes_min and waited >= plan.join_seconds
-        return tuple(ordered) if enough and plan.nodes_min < plan.nodes_max else None
+        enough = len(ordered) >= least and waited >= self.plan.join_seconds
+        return tuple(ordered) if enough else None
 
     def _in_previous_order(self, names: list[str]) -> tuple[str, ...]:
         """Order the nodes of a requeued job so that ranks start where their copies are."""
@@ -860,3 +902,4 @@ class Coordinator:
         self.phase = phase
         self._since = now
         self._failure = None
+        self._knows_size = False

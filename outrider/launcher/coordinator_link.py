@@ -52,6 +52,7 @@ from outrider.protocol.wire import UNREADABLE
 from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import raise_fence, read_fence
+from outrider.snapshots.fixed_size import FixedSize, read_fixed_size
 from outrider.snapshots.layout import job_folder
 from outrider.system.site_commands import fill, run_command, unsafe_value
 
@@ -266,6 +267,7 @@ class CoordinatorLink:
         self._has_refused = False  # a launcher without a secret
         self._upstream: AuthenticatedChannel | None = None  # to the coordinator on another node
         self._prepared_attempt = 0  # the newest one whose fence is being raised
+        self._reads_size = False
         self.port = 0
         self._first_server: asyncio.Server | None = None  # at the job's endpoint
         self._following: asyncio.Task[None] | None = None
@@ -521,6 +523,9 @@ class CoordinatorLink:
                 if id(message) not in lines:
                     lines[id(message)] = encode(message)
                 channel.send(lines[id(message)])
+        if coordinator.needs_fixed_size and not self._reads_size:
+            self._reads_size = True
+            self._spawn(self._read_fixed_size(coordinator))
         attempt = coordinator.layout.attempt
         if coordinator.phase is Phase.PREPARING and attempt != self._prepared_attempt:
             self._prepared_attempt = attempt
@@ -555,6 +560,22 @@ class CoordinatorLink:
                 self._log(f"asked for a spare in place of {lost}: {result.output or 'accepted'}")
                 return
             self._log(f"{warning}: {result.failure} (try {number} of {len(REQUEST_WAITS_SECONDS)})")
+
+    async def _read_fixed_size(self, coordinator: Coordinator) -> None:
+        """Let the coordinator know whether the job's saved state fits another number of ranks."""
+        folder = job_folder(self._options.snapshots, self._options.plan.job)
+        try:
+            async with asyncio.timeout(FENCE_SECONDS):
+                size = await asyncio.to_thread(read_fixed_size, folder)
+        except (TimeoutError, SnapshotError) as error:
+            reason = str(error) or f"{folder}: no answer in {FENCE_SECONDS:g} s"
+            world = sum(coordinator.layout.ranks)
+            size = (
+                FixedSize(world, f"no other number is known to fit ({reason})") if world else None
+            )
+        self._reads_size = False
+        if coordinator is self._coordinator:
+            self._dispatch(coordinator.set_fixed_size(size, self._clock.now()))
 
     async def _prepare(self, coordinator: Coordinator, attempt: int) -> None:
         """Raise the fence, so that nothing of the attempt before writes a snapshot any more."""

@@ -26,6 +26,7 @@ from outrider.launcher.messages import (
     ToLauncher,
 )
 from outrider.protocol.wire import Placement
+from outrider.snapshots.fixed_size import FixedSize
 
 TICK = 0.1
 
@@ -57,6 +58,7 @@ class SimulatedJob:
         self.plan = JobPlan(job="j", **settings)  # type: ignore[arg-type]
         self.coordinator = Coordinator(self.plan, "n0", self.now)
         self.layout = Layout()
+        self.fixed_size: FixedSize | None = None
         self.launchers: dict[str, SimulatedLauncher] = {}
         for number in range(nodes + spares):
             self.join(SimulatedLauncher(f"n{number}", number))
@@ -103,6 +105,8 @@ class SimulatedJob:
                     self.layout = message
                 case _:
                     pass
+        if self.coordinator.needs_fixed_size:
+            self.deliver(self.coordinator.set_fixed_size(self.fixed_size, self.now))
         if self.coordinator.phase is Phase.PREPARING:
             self.deliver(self.coordinator.begin(7, self.now))
 
@@ -376,6 +380,48 @@ def test_range_of_nodes_shrinks_after_a_while() -> None:
     assert job.running_on == ()
     job.wait(5)
     assert job.running_on == ("n0", "n2")
+
+
+def elastic_job(nodes: int) -> SimulatedJob:
+    return SimulatedJob(nodes=nodes, nodes_min=1, nodes_max=3, join_seconds=5.0, has_snapshots=True)
+
+
+@pytest.mark.parametrize("comes", [True, False])
+def test_a_job_whose_state_needs_its_size_waits_for_a_node(comes: bool) -> None:
+    job = elastic_job(3)
+    job.fixed_size = FixedSize(6, "`data` differs between the ranks")
+    job.kill("n1")
+    job.wait(20)
+    assert job.running_on == ()
+    if comes:
+        job.join(SimulatedLauncher("n3", 3))
+        assert job.running_on == ("n0", "n3", "n2")
+    else:
+        job.wait(20)
+        assert job.coordinator.exit_code == module.NO_NODE
+
+
+@pytest.mark.parametrize(("world", "nodes"), [(None, 3), (4, 2), (2, 1), (5, 3), (8, 3)])
+def test_a_new_start_has_the_size_that_the_state_needs_if_that_is_allowed(world, nodes) -> None:
+    job = elastic_job(0)
+    job.fixed_size = world and FixedSize(world, "why")
+    for number in range(3):
+        job.join(SimulatedLauncher(f"n{number}", number))
+    assert len(job.running_on) == nodes
+
+
+def test_a_job_returns_to_its_size_after_a_refused_restore() -> None:
+    job = elastic_job(3)
+    job.kill("n1")
+    job.wait(10)
+    assert job.running_on == ("n0", "n2")
+    job.fixed_size = FixedSize(6, "why")
+    job.exit("n0", 1)
+    job.wait(10)
+    assert job.running_on == ()
+    job.join(SimulatedLauncher("n3", 3))
+    job.wait(module.ORDER_OF_NODES_SECONDS)
+    assert job.running_on == ("n0", "n2", "n3")
 
 
 def test_cancelled_job_is_not_restarted() -> None:
