@@ -32,7 +32,8 @@ from outrider.integrations.transformers_state import (
 from outrider.protocol.area import SharedFile
 from outrider.protocol.resume_trace import check_folder
 from outrider.rank_environment import job_name
-from outrider.sdk.attaching import next_identity, open_previous_copies
+from outrider.sdk.agent_connection import EarlyAgentQuery
+from outrider.sdk.attaching import next_identity
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.restore.state_finder import newest_valid_step
 from outrider.sdk.restore.timeline import agreed_history
@@ -83,9 +84,9 @@ def attach(trainer: Trainer, **options: Any) -> str | None:
     if identity.root is not None:
         rollbacks = agreed_history(identity, asks_archive=True).rollbacks
     own, state = _own_checkpoint(trainer, identity, rollbacks) or (None, TrainerState())
-    if (previous := open_previous_copies(identity)) is not None:
-        callback.previous = callback.kept.enter_context(previous)
-    saved = newest_valid_step(identity, callback.previous, rollbacks)
+    agent = callback.kept.enter_context(EarlyAgentQuery(identity))
+    saved = newest_valid_step(identity, agent.status, rollbacks)
+    callback.previous = agent.finish()
     if saved is None or (own is not None and state.global_step > saved + 1):
         callback.kept.close()
         if own is not None:

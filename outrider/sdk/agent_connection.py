@@ -10,6 +10,7 @@ import json
 import os
 import socket
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,8 +20,9 @@ from typing import Any, Final, TypedDict
 from outrider.protocol.area import SharedFile
 from outrider.rank_environment import AGENT_LOCK
 from outrider.sdk.log import warn_once
-from outrider.sdk.restore.late_copies import Silence
+from outrider.sdk.restore.late_copies import AgentStatus, Silence
 from outrider.sdk.restore.reruns import RerunOrder
+from outrider.sdk.settings import RankIdentity
 from outrider.sdk.watch.stack_reporter import report_stacks
 from outrider.system.safe_paths import check_listener
 
@@ -29,6 +31,7 @@ _EVENTS_MAX: Final = 500
 _LINE_BYTES_MAX: Final = 65536
 #: Any start waits this long for the agent's memory, so that its first copy is made there.
 _FIRST_ANSWER_SECONDS: Final = 3.0
+_QUERY_POLL_SECONDS: Final = 0.01
 #: The agent reserves the memory before it answers, at about 2 GB a second.
 _RESERVED_BYTES_PER_SECOND: Final = 0.5e9
 #: The files of the agent's answer, in the order of their descriptors.
@@ -102,6 +105,30 @@ class RankHello(TypedDict):
     saves: bool | None
 
 
+def rank_hello(identity: RankIdentity) -> RankHello:
+    """Return the first line of a rank that asks for no copy area and has no partner."""
+    return {
+        "hello": "rank",
+        "job": identity.job,
+        "attempt": identity.attempt,
+        "slot": identity.slot,
+        "rank": identity.rank,
+        "world": identity.world,
+        "pid": os.getpid(),
+        "fence": identity.fence,
+        "copy_bytes": 0,
+        "gpu": identity.gpu,
+        "gpu_uuid": None,
+        "launch": identity.launch or None,
+        "base": identity.base,
+        "snapshots": str(identity.root) if identity.root else None,
+        "partner": None,
+        "second_partner": None,
+        "copies_key": None,
+        "saves": None,
+    }
+
+
 class AgentConnection:
     """Connection to the agent. For the side thread, except `notify` and `wait_for_answer`.
 
@@ -147,6 +174,14 @@ class AgentConnection:
         if not (self._tried.wait(_FIRST_ANSWER_SECONDS) or self._tried.wait(self._reserve_seconds)):
             self._tried.set()
 
+    def status(self, files: AgentFiles | None) -> AgentStatus:
+        """Return what a restore needs to know. `files`: the last that `on_files` has accepted."""
+        if files is not None:
+            return AgentStatus(files.node, files.previous, files.gone)
+        # An answer may have come since the caller read `files`.
+        silence = self.silence or ("late" if self._connected else None)
+        return AgentStatus(Path(self._path).parent.name, silence=silence)
+
     def notify(
         self, kind: str, value: float | int | str | None, text: str | None = None, **data: Any
     ) -> None:
@@ -174,7 +209,7 @@ class AgentConnection:
 
     def reconnect(self) -> None:
         """Open a new connection, to announce the rank again with a larger state."""
-        self._close()
+        self.close()
         self._next_attempt = 0.0
 
     def ask_again(self) -> None:
@@ -203,7 +238,7 @@ class AgentConnection:
                     f"agent at {self._path}: {error}; training continues without it, "
                     "and the connection is retried",
                 )
-                self._close()
+                self.close()
                 self.silence = self._silence_after(error)
 
     def _silence_after(self, error: Exception) -> Silence | None:
@@ -227,7 +262,7 @@ class AgentConnection:
         try:
             connection.connect(self._path)
         except BlockingIOError:  # its queue of connections is full
-            self._close()
+            self.close()
             self.silence = "late"
             raise
         self.silence = "late"
@@ -300,7 +335,8 @@ class AgentConnection:
         while self._unsent:
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
 
-    def _close(self) -> None:
+    def close(self) -> None:
+        """Disconnect, until the next `poll`."""
         self._tried.set()
         if self._socket is not None:
             self._socket.close()
@@ -314,3 +350,46 @@ class AgentConnection:
 def _inode(file: SharedFile) -> tuple[int, int]:
     status = os.stat(file.fileno() if isinstance(file, io.FileIO) else file)
     return status.st_dev, status.st_ino
+
+
+class EarlyAgentQuery(contextlib.ExitStack):
+    """Asks the agent for the last attempt's copies before there is a run. For the training thread.
+
+    The copy area stays open until the context ends: an agent of release 0.3.0 removes it when the
+    run announces itself.
+    """
+
+    def __init__(self, identity: RankIdentity) -> None:
+        super().__init__()
+        self._files: AgentFiles | None = None
+        self._connection: AgentConnection | None = None
+        if identity.attempt > 1 and identity.agent and identity.root:
+            self._connection = AgentConnection(
+                identity.agent,
+                hello=lambda: rank_hello(identity),
+                reconnect_seconds=0.0,
+                on_files=self._keep,
+            )
+            self.callback(self._connection.close)
+        self._first_answer_by = time.monotonic() + _FIRST_ANSWER_SECONDS
+
+    def status(self) -> AgentStatus:
+        """Return the agent's answer, or why there is none yet."""
+        if (connection := self._connection) is None:
+            return AgentStatus()
+        while self._files is None:
+            connection.poll(now := time.monotonic())
+            if connection.silence != "late" or now >= self._first_answer_by:
+                break
+            time.sleep(_QUERY_POLL_SECONDS)
+        return connection.status(self._files)
+
+    def finish(self) -> SharedFile:
+        """Disconnect, and return the last attempt's copy area; empty: there is none."""
+        if self._connection is not None:
+            self._connection.close()
+        return self._files.previous if self._files is not None else ""
+
+    def _keep(self, files: AgentFiles) -> None:
+        self._files = files
+        self.callback(close_files, files.previous)

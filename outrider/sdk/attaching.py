@@ -2,7 +2,6 @@
 
 import atexit
 import functools
-import io
 import math
 import sys
 import threading
@@ -118,19 +117,6 @@ def watch(trained: Iterable[Any]) -> Run:
     state = TrainingState(**dict.fromkeys(_OBJECTS))
     options = RunOptions()
     return _register(Run(state, next_identity(), options, not_saved=_NOTHING, trained=trained))
-
-
-def open_previous_copies(identity: RankIdentity) -> io.FileIO | None:
-    """Return the agent's copy area of a single rank's last attempt, before there is a state.
-
-    A run that saves nothing asks for it, and lasts until `attach`. The agent then removes the area,
-    which stays readable for as long as it is open.
-    """
-    if identity.world > 1 or identity.attempt == 1 or not (identity.agent and identity.root):
-        return None
-    run = watch(())
-    before_attach.append(run.end)
-    return run.open_previous_copies()
 
 
 def _register(run: Run) -> Run:

@@ -143,6 +143,7 @@ class RankParts:
                 self.losses,
                 self.report_mismatch,
                 arguments,
+                self.side.agent_status,
             )
         if not_saved:
             self.copier.stop(not_saved)

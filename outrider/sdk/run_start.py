@@ -10,6 +10,7 @@ from outrider.sdk.log import NO_SNAPSHOTS, warn_once
 from outrider.sdk.rank_parts import RankParts
 from outrider.sdk.redundancy import ranks_differ
 from outrider.sdk.restore.collectives import all_reduce_max
+from outrider.sdk.restore.lost_steps import LossReason
 from outrider.snapshots.errors import RestoreError
 
 
@@ -69,7 +70,6 @@ class RunStart:
             if (self._identity.attempt > 1 or self._redundancy.step_copier) and (
                 files := self._parts.side.agent_files()
             ):
-                previous = previous or files.previous
                 order = files.rerun if self._identity.run == 1 else None
         with self._device.as_current():  # the ranks compare their findings on it
             saved = self._resumer.restore(facts, previous, steps, order, rolls_back=rolls_back)
@@ -109,7 +109,8 @@ class RunStart:
             self._parts.run_facts["groups"] = {}
             self._report_foreign_checkpoint(step)
         if self._resumer is not None:
-            self._resumer.report(step, "no later step is restored than the script's own checkpoint")
+            why = LossReason("no later step is restored than the script's own checkpoint")
+            self._resumer.report(step, why)
         self._progress.finished = self._progress.own_checkpoint = step - 1
         self._parts.periodic.schedule_next()
         if self._random.reseeds:

@@ -14,13 +14,18 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any, Final
 
 from outrider.protocol import cells, progress_page
 from outrider.protocol.area import EACH_STEP, LAST_CELLS, CopyArea, Label
 from outrider.sdk import overhead
-from outrider.sdk.agent_connection import AgentConnection, AgentFiles, RankHello, close_files
+from outrider.sdk.agent_connection import (
+    AgentConnection,
+    AgentFiles,
+    RankHello,
+    close_files,
+    rank_hello,
+)
 from outrider.sdk.devices import graph_captures
 from outrider.sdk.log import warn_once
 from outrider.sdk.restore.late_copies import AgentStatus
@@ -147,10 +152,7 @@ class SideThread(threading.Thread):
         """Return what the agent has for a restore, or why it has not answered. For any thread."""
         if self._connection is None:
             return AgentStatus(self.node)
-        silence = self._connection.silence  # first: an answer sets the files, and then clears it
-        if (files := self._files) is not None:
-            return AgentStatus(self.node, previous=files.previous, gone=files.gone)
-        return AgentStatus(Path(self._identity.agent or "").parent.name, silence=silence)
+        return self._connection.status(self._files)
 
     def set_partners(self, nodes: tuple[str, str], copies_key: str) -> None:
         """Have the agent send copies of this rank's state to two other nodes; "": none."""
@@ -258,25 +260,12 @@ class SideThread(threading.Thread):
     # The agent.
 
     def _hello(self) -> RankHello:
-        identity = self._identity
         copy_bytes = 0
         if not self._copier.not_saved and not self._has_no_room():
             copy_bytes = self._wanted_bytes()
-        return {
-            "hello": "rank",
-            "job": identity.job,
-            "attempt": identity.attempt,
-            "slot": identity.slot,
-            "rank": identity.rank,
-            "world": identity.world,
-            "pid": os.getpid(),
-            "fence": identity.fence,
+        return rank_hello(self._identity) | {
             "copy_bytes": copy_bytes,
-            "gpu": identity.gpu,
             "gpu_uuid": self._gpu_uuid,
-            "launch": identity.launch or None,
-            "base": identity.base,
-            "snapshots": str(identity.root) if identity.root else None,
             "partner": self._partners[0] or None,
             "second_partner": self._partners[1] or None,
             "copies_key": self._copies_key or None,

@@ -23,6 +23,7 @@ CASES = [
     ("megatron-tp-distributed", "rank", MEMORY),
     ("megatron-tp-pp", "job", MEMORY),
     ("torchtitan", "job", MEMORY),
+    ("transformers-zero2", "job+node", PARTNER),
     ("accelerate", "rank", ["disk", *MEMORY[1:]]),
     ("torchao-8bit", "job", MEMORY),
     ("tp", "job", MEMORY),
@@ -50,10 +51,27 @@ def test_continues_after_the_last_step(cluster, kind, fault, sources):
     assert (found.problem, found.lost, sorted(found.sources)) == ("", 0, sources)
 
 
-@pytest.mark.parametrize(("fault", "source"), [("corrupt", "disk"), ("site", "archive")])
-def test_goes_back_to_the_periodic_snapshot_without_usable_copies(cluster, fault, source):
+@pytest.mark.parametrize("fault", ["late", "restarted"])
+def test_waits_for_the_agents_that_have_the_last_step(cluster, fault):
+    found = cluster.trial("fsdp2", fault, 0, settled=True)
+    assert (found.problem, found.lost) == ("", 0)
+
+
+@pytest.mark.parametrize(
+    ("fault", "source", "why"), [("corrupt", "disk", "discarded"), ("site", "archive", "archive")]
+)
+def test_goes_back_to_the_periodic_snapshot_without_usable_copies(cluster, fault, source, why):
     found = cluster.trial("zero1-bf16", fault, 0, settled=True)
     assert (found.problem, found.lost, set(found.sources)) == ("", 2, {source})
+
+    def reports():
+        own = (
+            signal for signal in list(cluster.witness.signals) if signal.job == found.folder.name
+        )
+        return [signal for signal in own if signal.data.get("state") == "lost"]
+
+    (report,) = until(reports)
+    assert report.data["steps"] == 2 and why in report.text
 
 
 @pytest.mark.parametrize(("fault", "lost"), [("rank", 0), ("node", 2), ("job+node", 2)])

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outrider.sdk.restore import state_finder
-from outrider.sdk.restore.state_finder import SavedState, agree_on_step
+from outrider.sdk.restore import memory_finder, state_finder
+from outrider.sdk.restore.saved_state import SavedState, agree_on_step
 from outrider.sdk.settings import RankIdentity
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.holders import Holders
@@ -61,15 +61,13 @@ def test_a_copy_in_memory_counts_only_if_all_ranks_copied_in_its_attempt(
     last = Holders(copied=frozenset({0, 1}), copies_key="of the last attempt")
     here = {"world_size": 2, "threads": 1, "layout": {}, "rng": {}, "rng_kinds": []}
     facts = here | {"step": 7, "rank": 0, "series": Holders(copies_key=series).series}
-    monkeypatch.setattr(state_finder, "has_process_group", lambda world: True)
-    monkeypatch.setattr(state_finder, "all_reduce_min_max", lambda value, world: (value, value))
-    monkeypatch.setattr(state_finder, "all_reduce_max", lambda values, world: [0] * len(values))
-    monkeypatch.setattr(state_finder, "on_all_ranks", lambda holds, world: holds)
-    monkeypatch.setattr(state_finder, "read_holders", lambda *_, **__: last)
-    monkeypatch.setattr(state_finder, "read_facts", lambda _: facts | {"attempt": 1})
-    monkeypatch.setattr(state_finder, "why_not_finite", lambda *_, **__: None)
+    monkeypatch.setattr(memory_finder, "has_process_group", lambda world: True)
+    monkeypatch.setattr(memory_finder, "read_holders", lambda *_, **__: last)
+    monkeypatch.setattr(memory_finder, "read_facts", lambda _: facts | {"attempt": 1})
+    monkeypatch.setattr(memory_finder, "why_not_finite", lambda *_, **__: None)
+    monkeypatch.setattr(memory_finder.MemoryFinder, "_from_replicas", lambda *_: None)
     copy = SavedState(7, "memory", memoryview(b""))
-    monkeypatch.setattr(state_finder, "_copies_in", lambda *_: [copy])
+    monkeypatch.setattr(memory_finder.MemoryFinder, "_copies_in", lambda *_: [copy])
     identity = RankIdentity(job="j", root=tmp_path, world=2, attempt=2)
     found = state_finder.StateFinder(identity, here, lambda *_, **__: None, "").find()
     assert (found and found.step) == step

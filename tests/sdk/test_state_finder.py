@@ -14,7 +14,16 @@ from test_restore import rewrite
 from test_snapshot_sets import entry
 
 from outrider.protocol import area
-from outrider.sdk.restore import collectives, from_replicas, state_finder, timeline
+from outrider.protocol.copy_wire import NoAnswerError
+from outrider.sdk.restore import (
+    collectives,
+    from_replicas,
+    late_copies,
+    memory_finder,
+    state_finder,
+    timeline,
+)
+from outrider.sdk.restore.late_copies import AgentStatus
 from outrider.sdk.restore.state_finder import StateFinder, newest_valid_step
 from outrider.sdk.restore.timeline import JobHistory, agreed_history
 from outrider.sdk.settings import RankIdentity
@@ -61,13 +70,13 @@ class Job:
         self._thread = threading.local()
         self._values = [None] * world
         self._barrier = threading.Barrier(world, timeout=60)
-        for module in (collectives, from_replicas, state_finder, timeline):
+        for module in (collectives, from_replicas, late_copies, memory_finder, timeline):
             monkeypatch.setattr(module, "all_reduce_max", self._all_reduce_max)
-        for module in (state_finder, timeline):
+        for module in (memory_finder, state_finder, timeline):
             monkeypatch.setattr(
                 module, "has_process_group", lambda world: world > 1 and self.has_group
             )
-        monkeypatch.setattr(state_finder, "fetch_copy", self._fetch_copy)
+        monkeypatch.setattr(memory_finder, "fetch_copy", self._fetch_copy)
         monkeypatch.setattr(from_replicas, "_transfer", self._transfer)
         monkeypatch.setattr(validation, "not_finite", self._not_finite)
 
@@ -221,10 +230,13 @@ class Job:
     def newest_sound_steps(self):
         rollbacks = read_rollbacks(self.folder)
         return self.on_ranks(
-            lambda rank: newest_valid_step(rank, self.root / f"agent-{rank.slot}", rollbacks)
+            lambda rank: newest_valid_step(rank, lambda: self.agent_status(rank.slot), rollbacks)
         )
 
     # --- in place of torch and the network ---
+
+    def agent_status(self, slot):
+        return AgentStatus(f"n{slot}", self.root / f"agent-{slot}")
 
     def _all_gather(self, value):
         self._values[self._thread.slot] = value
@@ -242,10 +254,10 @@ class Job:
     def _transfer(self, identity, senders, own, lengths):
         return self._all_gather([own])[senders.get(identity.slot, identity.slot)][0]
 
-    def _fetch_copy(self, place, key, job, slot, steps):
+    def _fetch_copy(self, place, key, job, slot, steps, seconds):
         assert (key, job) == (KEY, "j")
         if place not in self.kept:
-            raise ConnectionRefusedError
+            raise NoAnswerError(ConnectionRefusedError(), is_listening=False)
         step = max((step for step in self.kept[place] if step in steps), default=None)
         return None if step is None else self.shard(slot, step, **self.kept_facts)
 

@@ -28,9 +28,9 @@ _NO_STEP: Final = 1 << 62
 
 #: Why copies were not used, from the least to the most telling. `{}`: a rank.
 _REASONS: Final = {
+    "partner": "the node with the copies of rank {} is lost, or did not answer",
     "expired": "the agent of rank {} had freed its copies, because the job was down for too long",
     "evicted": "the agent of rank {} had freed its copies for another job",
-    "partner": "the node with the copies of rank {} is lost, or did not answer",
     "agent": "the agent of rank {} did not answer",
     "discarded": "the site had the copies discarded, because they may be corrupted",
 }
@@ -64,6 +64,10 @@ class OwnNode:
     agent: Callable[[], AgentStatus] = AgentStatus
     last_step: int | None = None
     report_progress: Callable[[], None] = lambda: None
+
+
+#: For a rank without an agent, that knows nothing of its last attempt.
+NO_NODE: Final = OwnNode()
 
 
 class SilentHolder(NamedTuple):
@@ -118,7 +122,7 @@ class LateCopies:
         self._sources = sources
         self._began: float | None = None
         self._progress_t = 0.0
-        self._is_in_job: dict[str, bool] = {}
+        self._is_in_job = {"": False}  # the first format of `holders` has no names
 
     def wait(self, best: int, limit: int) -> bool:
         """Wait until a silent holder answers; return False if none is worth waiting for.
@@ -133,17 +137,19 @@ class LateCopies:
         while True:
             awaited = self._awaited()
             own = [has_answered, self._identity.slot if awaited else -1]
-            has_answered, slot = all_reduce_max(own, self._identity.world)
-            if has_answered or slot < 0:
-                return bool(has_answered)
+            any_has_answered, slot = all_reduce_max(own, self._identity.world)
+            if any_has_answered or slot < 0:
+                return bool(any_has_answered)
             self._pause(slot)
             has_answered = self._sources.ask_again(range(best + 1, limit + 1))
 
-    def why_missing(self) -> tuple[str, bool]:
+    def why_missing(self, *, has_copies: bool) -> tuple[str, bool]:
         """Return why a rank lacks copies, and whether the site ordered that; empty: not known."""
         world = self._identity.world
         own = {"agent" if holder.is_own else "partner" for holder in self._sources.silent()}
         own.add(self._node.agent().gone)
+        if has_copies:  # no partner has a later one than the rank's own node
+            own &= {"agent", "discarded"}
         kinds = list(_REASONS)
         index = max((kinds.index(kind) for kind in own if kind in kinds), default=-1)
         (highest,) = all_reduce_max([index * world + world - 1 - self._identity.slot], world)

@@ -2,7 +2,7 @@
 
 from outrider.sdk.log import warn_once
 from outrider.sdk.restore.collectives import all_reduce_min_max, has_process_group, on_all_ranks
-from outrider.sdk.restore.state_finder import SavedState
+from outrider.sdk.restore.saved_state import SavedState
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.frozen import tensor_bytes, thaw
 from outrider.sdk.state.loop_state import Moment, RestoredLoop, StepEndState, read_moments

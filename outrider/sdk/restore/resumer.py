@@ -9,7 +9,8 @@ from pathlib import Path
 from outrider.protocol.area import SharedFile
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.restore.collectives import all_reduce_min_max, on_all_ranks
-from outrider.sdk.restore.lost_steps import report_start
+from outrider.sdk.restore.late_copies import AgentStatus, OwnNode
+from outrider.sdk.restore.lost_steps import EarlierProgress, LossReason, notify_loss, report_start
 from outrider.sdk.restore.own_state import find_own_state
 from outrider.sdk.restore.reruns import RerunOrder, Reruns
 from outrider.sdk.restore.resume_check import (
@@ -18,7 +19,8 @@ from outrider.sdk.restore.resume_check import (
     why_not_loaded,
     why_other_output,
 )
-from outrider.sdk.restore.state_finder import SavedState, StateFinder
+from outrider.sdk.restore.saved_state import SavedState
+from outrider.sdk.restore.state_finder import StateFinder
 from outrider.sdk.restore.timeline import (
     JobHistory,
     agreed_history,
@@ -66,7 +68,9 @@ class Resumer:
         losses: LossCheck,
         report_mismatch: Callable[[str], None],
         arguments: Sequence[str],
+        agent: Callable[[], AgentStatus],
     ) -> None:
+        self._agent = agent
         self._arguments = arguments
         self._context = context
         self._identity = context.identity
@@ -77,7 +81,8 @@ class Resumer:
         self._recorder = recorder
         self._losses = losses
         self._report_mismatch = report_mismatch
-        self._reported = False
+        #: How far the run had come, and why no later step is restored; None: not reported yet.
+        self._reported: tuple[EarlierProgress, LossReason] | None = None
         self.was_finished = False
         self.needs_snapshot = False
         #: None: not read yet.
@@ -108,7 +113,7 @@ class Resumer:
 
         Args:
             facts: of this rank; None: its state is not saved.
-            previous: the agent's copy area of the last attempt.
+            previous: the agent's copy area of the last attempt, if it was opened before.
             order: of a rerun, if this rank's agent has one.
             rolls_back: the script has chosen the last of `steps`, and gives up later ones.
 
@@ -128,8 +133,13 @@ class Resumer:
         reruns = Reruns(identity, self._folder(), order, rollbacks)
         notify = self._context.notify
         reshards = self._state.is_data_parallel(identity.world)
+        node = OwnNode(
+            agent=self._agent,
+            last_step=self._states.last_step(),
+            report_progress=lambda: self._context.progress.set_phase("init", time.monotonic_ns()),
+        )
         with StateFinder(
-            identity, facts, notify, previous, reshards=reshards, rollbacks=rollbacks
+            identity, facts, notify, previous, reshards=reshards, rollbacks=rollbacks, node=node
         ) as finder:
             try:
                 saved = self._find(finder, reruns, steps)
@@ -145,8 +155,11 @@ class Resumer:
                 if rolls_back:
                     self._check_up_to(finder, steps.stop - 1, is_lost=is_lost)
                 self._check_rollback(is_lost=is_lost)
-            if saved is None or saved.step < steps.start:
-                self.report(steps.start, self._why_not_later(None, finder), together=True)
+            if saved is not None and saved.step < steps.start:
+                saved = None
+            why = self._why_not_later(saved, finder)
+            if saved is None:
+                self.report(steps.start, why, together=True)
                 return None
             verified = time.monotonic()
             contents = read_shard(saved.shard)
@@ -175,7 +188,7 @@ class Resumer:
             + (f" ({on_disk.folder})" if on_disk else ""),
             always=identity.slot == 0,
         )
-        self.report(saved.step + 1, self._why_not_later(saved, finder), together=True)
+        self.report(saved.step + 1, why, together=True)
         if identity.slot == 0 and saved.source == "archive":
             self._report_unknown_loss(saved)
         if saved.is_resharded:
@@ -283,10 +296,12 @@ class Resumer:
         return self._recorded_step() >= 0
 
     def begin_training(self) -> None:
-        """Begin a new timeline if the script rolled back. All ranks call it before the first step.
+        """Report lost steps, and begin a new timeline if the script rolled back.
 
-        A script that only evaluates an earlier state does not come here, and abandons nothing.
+        All ranks call it before the first step. A script that only evaluates an earlier state does
+        not come here, and abandons nothing.
         """
+        self._notify_loss()
         progress = self._context.progress
         if self._history is None:  # the script restores nothing, and must not wait for the storage
             self._recorder.add(lambda: self._follow(read_history(self._identity)))
@@ -313,14 +328,23 @@ class Resumer:
                 always=True,
             )
 
-    def report(self, next_step: int, why: str, *, together: bool = False) -> None:
+    def report(self, next_step: int, why: LossReason, *, together: bool = False) -> None:
         """Log, once, how many steps are lost by beginning with this one."""
-        if not self._reported:
-            self._reported = True
-            self.was_finished = report_start(
-                self._identity, self._states, next_step, why, together=together
+        if self._reported is None:
+            earlier = report_start(self._identity, self._states, next_step, why, together=together)
+            self._reported = earlier, why
+            self.was_finished = (
+                earlier.was_finished and self._up_to is None and not self._is_record_abandoned()
             )
-            self.was_finished &= self._up_to is None and not self._is_record_abandoned()
+
+    def _notify_loss(self) -> None:
+        """Report lost steps to the site, now that the script has loaded all that it will."""
+        progress = self._context.progress
+        # A script whose state is not saved may have loaded a checkpoint without saying so.
+        knows_step = not self._context.copier.not_saved or progress.own_checkpoint >= 0
+        if self._reported is not None and self._identity.slot == 0 and knows_step:
+            earlier, why = self._reported
+            notify_loss(self._context.notify, earlier, progress.finished + 1, why)
 
     def _is_record_abandoned(self) -> bool:
         history = self._history
@@ -338,26 +362,38 @@ class Resumer:
                 always=True,
             )
 
-    def _why_not_later(self, saved: SavedState | None, finder: StateFinder) -> str:
-        identity = self._identity
+    def _why_not_later(self, saved: SavedState | None, finder: StateFinder) -> LossReason:
+        """Return why no later step than `saved` is restored, whichever rank knows. Collective."""
+        missing, is_discarded = finder.memory.why_missing()
+        is_damaged = not on_all_ranks(not finder.skipped, self._identity.world)
         if why := self._context.copier.not_saved:
-            return f"its state is not saved, because {why}"
+            return LossReason(f"its state is not saved, because {why}")
         if self._wrong_step is not None:
-            return f"step {self._wrong_step} went wrong"
+            return LossReason(f"step {self._wrong_step} went wrong", "user")
         if self._rollback is not None:
-            return f"the job was rolled back to {self._rollback}"
+            return LossReason(f"the job was rolled back to {self._rollback}", "user")
         if self._up_to is not None:
-            return f"the script calls restore(up_to={self._up_to})"
+            return LossReason(f"the script calls restore(up_to={self._up_to})", "user")
+        if is_discarded:
+            return LossReason(missing, "site")
         if saved and saved.source == "archive":
-            return "the shared folder has no valid snapshot, and the archive none of a later step"
-        if finder.skipped:
-            return "a newer snapshot is damaged"
+            return LossReason(
+                "the shared folder has no valid snapshot, and the archive none of a later step"
+            )
+        if is_damaged:
+            return LossReason("a newer snapshot is damaged")
+        return LossReason(missing or self._why_not_copied(saved))
+
+    def _why_not_copied(self, saved: SavedState | None) -> str:
+        identity = self._identity
         if saved and saved.source == "memory" and (not saved.snapshot or identity.world == 1):
             return "no later step was copied before the fault"
         if identity.world == 1 and not (identity.agent or identity.copies):
             cause = "a single process keeps its last step only under `outrider run` or an agent"
+        elif identity.attempt == 1:
+            cause = "no snapshot was completed at its end, and a new submission reads no copies"
         else:
-            cause = "no snapshot was completed at the fault, and no copy in memory has a later step"
+            cause = "no snapshot was completed at the fault, and no later step is whole in memory"
         return f"{cause}; save_every_steps and save_every_seconds limit such a loss"
 
     def _check_run(self, saved: ShardFacts, here: RankFacts) -> None:

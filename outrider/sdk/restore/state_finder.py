@@ -1,93 +1,49 @@
 """Choose the state from which all ranks resume, and where each one reads it.
 
-1. Copies in memory, if every rank has one of a step that is newer than all snapshots: the ranks
-   were lost together, or the storage failed. A rank asks its own node first, then its partners.
-2. Such copies of a replica, for the ranks that have none (`from_replicas`).
-3. The newest valid snapshot. A shard is read from disk only if neither node has the same bytes.
-4. The newest valid snapshot of the archive, if the shared folder has none.
+1. Copies in memory of a step that is newer than all snapshots (`memory_finder`): the ranks were
+   lost together, the storage failed, or the restart did not wait for it.
+2. The newest valid snapshot. A shard is read from disk only if neither node has the same bytes.
+3. The newest valid snapshot of the archive, if the shared folder has none.
 """
 
 import contextlib
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Final, Literal, NamedTuple, cast
+from typing import Final
 
-from outrider.protocol.area import CopyArea, SharedFile
-from outrider.protocol.copy_wire import fetch_copy
+from outrider.protocol.area import SharedFile
 from outrider.sdk.log import warn_once
 from outrider.sdk.restore.collectives import (
-    all_reduce_max,
     all_reduce_min_max,
     has_process_group,
     on_all_ranks,
 )
-from outrider.sdk.restore.from_replicas import share_newest, state_classes
+from outrider.sdk.restore.late_copies import NO_NODE, AgentStatus, OwnNode
+from outrider.sdk.restore.memory_finder import MemoryFinder
 from outrider.sdk.restore.resharding import old_slots, with_slot
+from outrider.sdk.restore.saved_state import SavedState, Source, agree_on_step
 from outrider.sdk.save.snapshotter import NotifySnapshot
 from outrider.sdk.settings import RankIdentity
+from outrider.sdk.state.rank_states import RankStates
 from outrider.snapshots.archive import Archive, ArchiveError
 from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
 from outrider.snapshots.fence import check_fence
-from outrider.snapshots.holders import LAST_HOLDERS, Holders, read_holders, remove_holders
+from outrider.snapshots.holders import LAST_HOLDERS, remove_holders
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts
-from outrider.snapshots.replicas import RankInfo, read_last_attempt
 from outrider.snapshots.restore import SnapshotSet, check_fit, usable_sets, why_unfit
 from outrider.snapshots.rollback import Rollbacks
-from outrider.snapshots.shard import read_facts
 from outrider.snapshots.shard_digests import shard_matches
 from outrider.snapshots.validation import (
     check_contents,
     find_repeated,
     mark_invalid,
     why_invalid,
-    why_not_finite,
 )
 
-Source = Literal["memory", "partner", "replica", "disk", "archive"]
-#: Instead of a step, from a rank that a snapshot does not fit.
-_REFUSED: Final = -2
 _NO_ROLLBACKS: Final = Rollbacks()
-
-
-class SavedState(NamedTuple):
-    """A rank's state at the end of a step.
-
-    Attributes:
-        snapshot: that the shard belongs to; None: the step was in memory only.
-        is_resharded: the snapshot is of another number of ranks, and `shard` one of theirs.
-        infos: of this slot and of the replica that has sent `shard`; None: none has.
-    """
-
-    step: int
-    source: Source
-    shard: Path | memoryview
-    snapshot: SnapshotSet | None = None
-    is_resharded: bool = False
-    infos: tuple[RankInfo, RankInfo] | None = None
-
-    def own_seeds(self, slot: int) -> Mapping[str, int] | None:
-        """Return a slot's seeds, where the shard may be a replica's; None: the shard has them."""
-        if self.infos is not None:
-            return self.infos[0].seeds
-        seeds = self.snapshot.manifest.get("seeds") if self.snapshot else None
-        return seeds[slot] if seeds else None
-
-    def same_random(self, slot: int) -> list[str]:
-        """Return the kinds of generators that drew the same numbers on the shard's rank."""
-        if self.infos is not None:
-            own, replica = self.infos
-            return sorted(kind for kind, _ in own.drawn.items() & replica.drawn.items())
-        return self.snapshot.shard(slot).get("same_random", []) if self.snapshot else []
-
-    def differs(self, slot: int) -> bool:
-        """Return whether a slot may have held another state than slot 0."""
-        if self.snapshot is None or self.is_resharded:
-            return True
-        classes = self.snapshot.manifest.get("classes", ())
-        return slot < len(classes) and classes[slot] != 0
 
 
 class StateFinder(contextlib.ExitStack):
@@ -100,6 +56,10 @@ class StateFinder(contextlib.ExitStack):
         previous: the copy area of this slot's last attempt on this node; empty: none.
         reshards: this job can load the snapshot of another number of ranks.
         rollbacks: of the job; no state that they abandon is found.
+        node: what the rank can learn on its node.
+
+    Attributes:
+        memory: finds the copies of the last attempt.
     """
 
     def __init__(
@@ -111,6 +71,7 @@ class StateFinder(contextlib.ExitStack):
         *,
         reshards: bool = False,
         rollbacks: Rollbacks = _NO_ROLLBACKS,
+        node: OwnNode = NO_NODE,
     ) -> None:
         super().__init__()
         self._rollbacks = rollbacks
@@ -126,21 +87,10 @@ class StateFinder(contextlib.ExitStack):
         self._slots = [identity.slot] if together else list(range(identity.world))
         self._damaged: list[str] = []
         self._verified: dict[Path, SavedState] = {}
-        self._copies: list[SavedState] = []
         self._sets: Sequence[SnapshotSet] = ()
         self._archived_steps: list[int] = []
-        self._last = Holders()
-        # A first attempt may be meant to roll back, after someone removed the newest snapshots.
-        if identity.attempt > 1 and len(self._slots) == 1:
-            self._last = read_holders(self._folder, LAST_HOLDERS, slot=identity.slot)
-            self._copies = _copies_in((previous, identity.copies), identity, rollbacks)
-        home = self._last.homes.get(identity.slot, "") if self._last.send_every else ""
-        holders = (self._last.partner_addresses, self._last.second_partner_addresses)
-        addresses = [keeper_of.get(identity.slot, "") for keeper_of in holders]
-        #: Nodes that may have copies of this slot. A rank that has moved may have lost its own.
-        self._copy_addresses = list(
-            filter(None, [home, *addresses] if self._copies else [*addresses, home])
-        )
+        fits = None if facts is None else lambda saved: not why_unfit(saved, facts)
+        self.memory = MemoryFinder(identity, fits, previous, rollbacks, node)
 
     def find(self, limit: int = sys.maxsize) -> SavedState | None:
         """Return the newest valid state up to step `limit`; None: nothing was ever saved.
@@ -153,9 +103,7 @@ class StateFinder(contextlib.ExitStack):
         """
         sets = self._sets = self._list()
         newest = sets[0].step if sets else -1
-        found = self._agree(lambda last: self._in_memory(range(newest + 1, last + 1)), limit)
-        found = found or self._from_replicas(range(newest + 1, limit + 1))
-        if found is not None:
+        if (found := self.memory.find(newest, limit)) is not None:
             return found
         if self._identity.slot == 0:  # later attempts must not return to those copies
             with contextlib.suppress(OSError):
@@ -197,7 +145,7 @@ class StateFinder(contextlib.ExitStack):
 
     def later_steps(self, limit: int) -> list[int]:
         """Return the steps after `limit` that this rank has found anywhere, oldest first."""
-        steps = {saved.step for saved in self._sets} | {saved.step for saved in self._copies}
+        steps = {saved.step for saved in self._sets} | {copy.step for copy in self.memory.at_hand}
         return sorted(step for step in steps.union(self._archived_steps) if step > limit)
 
     @property
@@ -228,85 +176,6 @@ class StateFinder(contextlib.ExitStack):
         return agree_on_step(
             find_newest, limit, lambda step: all_reduce_min_max(step, self._identity.world)
         )
-
-    def _copies_of(self, steps: range) -> Iterator[SavedState]:
-        """Yield this slot's copies of these steps: those at hand, then those that nodes keep."""
-        yield from [copy for copy in self._copies if copy.step in steps]
-        for address in list(self._copy_addresses):
-            yield from self._fetch(address, steps)
-
-    def _fetch(self, address: str, steps: range) -> Iterator[SavedState]:
-        identity = self._identity
-        while steps:
-            try:
-                data = fetch_copy(
-                    address, self._last.copies_key, identity.job, identity.slot, steps
-                )
-            except (OSError, ValueError) as error:
-                warn_once(f"partner {address}", f"no copy from the node at {address}: {error}")
-                self._copy_addresses.remove(address)
-                return
-            if data is None:
-                return
-            facts = read_facts(data)
-            copy = SavedState(facts["step"], "partner", data)
-            if not self._rollbacks.abandoning(copy.step, facts.get("timeline", 0)):
-                self._copies.append(copy)
-                yield copy
-            steps = range(steps.start, min(copy.step, steps.stop - 1))
-
-    def _in_memory(self, steps: range) -> SavedState | None:
-        """Return the newest valid copy that the last attempt made after one of these steps."""
-        is_alone = self._identity.world == 1  # then no other rank's copy has to match
-        series = None if is_alone else self._last.series
-        copies = self._copies_of(steps) if self._last.copied or is_alone else ()
-        return next((copy for copy in copies if self._is_usable(copy, series)), None)
-
-    def _is_usable(self, copy: SavedState, series: str | None) -> bool:
-        """Return whether a copy is this rank's, fits and is valid. `series` None: of any."""
-        assert self._facts is not None and isinstance(copy.shard, memoryview)
-        try:
-            facts = read_facts(copy.shard)
-            if series not in (None, facts.get("series", "")) or why_unfit(facts, self._facts):
-                return False
-            if (facts["step"], facts["rank"]) != (copy.step, self._identity.rank):
-                return False
-            why = why_not_finite(facts, copy.shard, moments=True)
-        except (RestoreError, ValueError, KeyError):
-            why = "it is not a shard"
-        if why is not None:
-            warn_once(why, f"copy of step {copy.step} skipped: {why}")
-        return why is None
-
-    def _from_replicas(self, steps: range) -> SavedState | None:
-        """Return the newest of these steps that a replica of every rank has in memory."""
-        identity = self._identity
-        if not has_process_group(identity.world):
-            return None
-        is_saved = self._facts is not None
-        usable = [
-            copy
-            for copy in self._copies
-            if is_saved and copy.step in steps and self._is_usable(copy, None)
-        ]
-        attempts = [read_facts(cast(memoryview, copy.shard))["attempt"] for copy in usable]
-        # Copies of different attempts may belong to different lines of steps.
-        attempt, is_unsaved = all_reduce_max(
-            [max(attempts, default=0), not is_saved], identity.world
-        )
-        if not attempt or is_unsaved:
-            return None
-        own = {copy.step: copy for copy, of in zip(usable, attempts, strict=True) if of == attempt}
-        recorded = read_last_attempt(self._folder, identity.slot)
-        classes = state_classes(identity, recorded.held)
-        shards = {step: cast(memoryview, copy.shard) for step, copy in own.items()}
-        if classes is None or (shared := share_newest(identity, classes, shards)) is None:
-            return None
-        step, shard = shared
-        if step in own:
-            return own[step]
-        replica = read_last_attempt(self._folder, read_facts(shard)["slot"])
-        return SavedState(step, "replica", shard, infos=(recorded.info, replica.info))
 
     def _first_valid(self, candidates: Iterable[SnapshotSet], source: Source) -> SavedState | None:
         assert self._facts is not None
@@ -353,7 +222,7 @@ class StateFinder(contextlib.ExitStack):
         """Return a valid copy with the bytes of this slot's shard, or that was compared with it."""
         slot = self._identity.slot
         shard = snapshot.shard(slot)
-        for copy in self._copies_of(range(snapshot.step, snapshot.step + 1)):
+        for copy in self.memory.copies_of(range(snapshot.step, snapshot.step + 1)):
             assert isinstance(copy.shard, memoryview)
             if shard_matches(copy.shard, shard.get("compared", shard["digest"])):
                 return None if check_contents(snapshot, slot, copy.shard, values=True) else copy
@@ -382,30 +251,6 @@ class StateFinder(contextlib.ExitStack):
             raise RestoreError(f"there is no snapshot here, and no access to {error}") from None
 
 
-def agree_on_step(
-    newest: Callable[[int], SavedState | None],
-    limit: int,
-    of_all_ranks: Callable[[int], tuple[int, int]],
-) -> SavedState | None:
-    """Return this rank's state of the newest step up to `limit` that every rank has.
-
-    Args:
-        newest: returns this rank's newest state up to a step.
-        of_all_ranks: returns the lowest and the highest of the values that the ranks give it.
-    """
-    while True:
-        try:
-            own = newest(limit)
-        except RestoreError:
-            of_all_ranks(_REFUSED)  # the other ranks wait for this one's answer
-            raise
-        limit, largest = of_all_ranks(-1 if own is None else own.step)
-        if limit == _REFUSED:
-            raise RestoreError("another rank cannot load the snapshot: its log says why")
-        if limit == largest:
-            return own
-
-
 def _share_of(snapshot: SnapshotSet, identity: RankIdentity) -> range:
     return old_slots(identity.slot, identity.world, snapshot.manifest["world_size"])
 
@@ -426,38 +271,12 @@ def _only_slot(identity: RankIdentity) -> int | None:
     return identity.slot if identity.slot and has_process_group(identity.world) else None
 
 
-def _copies_in(
-    files: Iterable[SharedFile], identity: RankIdentity, rollbacks: Rollbacks
-) -> list[SavedState]:
-    """Return the copies that this run made in the last attempt that made any, newest first."""
-    found = []
-    for file in files:
-        with contextlib.suppress(OSError, ValueError, KeyError, RestoreError):
-            area = CopyArea.open(file)
-            for label in area.whole():
-                facts = read_facts(area.view(label))
-                run = facts.get("run")
-                if (
-                    label.attempt < identity.attempt
-                    and (run["number"] if run else 1) == identity.run
-                    and not rollbacks.abandoning(label.step, facts.get("timeline", 0))
-                ):
-                    found.append(
-                        (label.attempt, SavedState(label.step, "memory", area.view(label)))
-                    )
-    last = max((attempt for attempt, _ in found), default=0)
-    return sorted(
-        (candidate for attempt, candidate in found if attempt == last),
-        key=lambda snapshot: -snapshot.step,
-    )
-
-
 def newest_valid_step(
-    identity: RankIdentity, previous: SharedFile = "", rollbacks: Rollbacks = _NO_ROLLBACKS
+    identity: RankIdentity,
+    agent: Callable[[], AgentStatus] = AgentStatus,
+    rollbacks: Rollbacks = _NO_ROLLBACKS,
 ) -> int | None:
-    """Return the step of the newest valid snapshot, before there is a state to load it into.
-
-    For a single process, a copy in its launcher's area or in the agent's, `previous`, counts too.
+    """Return the step of the newest valid snapshot or copy, before there is a state to load.
 
     What `rollbacks` abandon does not count.
 
@@ -484,12 +303,13 @@ def newest_valid_step(
             (snapshot.step for snapshot in sets if snapshot.step <= step and is_sound(snapshot)), -1
         )
         step, largest = all_reduce_min_max(own, identity.world)
-    if identity.world == 1 and identity.attempt > 1:
-        for copy in _copies_in([previous, identity.copies], identity, rollbacks):
-            assert isinstance(copy.shard, memoryview)
-            facts = read_facts(copy.shard)
-            if facts["world_size"] == 1 and not why_not_finite(facts, copy.shard, moments=True):
-                step = max(step, copy.step)
+    states = RankStates(job_folder(identity.root, identity.job), identity.slot)
+    node = OwnNode(agent=agent, last_step=states.last_step())
+    memory = MemoryFinder(
+        identity, lambda saved: saved["world_size"] == identity.world, "", rollbacks, node
+    )
+    if (copy := memory.find(step, sys.maxsize)) is not None:
+        step = copy.step
     if step < 0 and identity.archive:
         archived = Archive(identity.archive, identity.job).snapshots(rollbacks)
         own = max((found for found, _ in archived), default=-1)

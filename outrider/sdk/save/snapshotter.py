@@ -229,10 +229,11 @@ class Snapshotter:
 
     def _is_on_other_node(self) -> bool:
         """Return whether a spare could get this rank's state from a replica or a partner node."""
-        return (
-            self._is_replicated()
-            or self._identity.slot in self._context.holders.found.partner_addresses
-        )
+        area = self._context.copier.area
+        # The newest copy may still be on its way.
+        due_step = self._context.copier.last_step - self._context.holders.found.every
+        has_arrived = area is not None and area.sent_step >= max(0, due_step)
+        return self._is_replicated() or has_arrived
 
     def result(self, number: int) -> bool | None:
         """Return whether the snapshot of this command succeeded; None: not finished."""

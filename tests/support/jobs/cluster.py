@@ -19,7 +19,7 @@ from typing import NamedTuple
 from support.jobs.rank import run_rank
 
 from drills.harness.ports import free_port
-from drills.harness.processes import ChildProcesses
+from drills.harness.processes import ChildProcesses, child_pids, send_signal
 from drills.harness.settings import node_settings
 from outrider.config.security import SecuritySection, write_secret
 from outrider.protocol.area import CopyArea
@@ -75,6 +75,8 @@ FAULTS = {
     "apart": "with `always_copy`, a rank is killed when the survivors are a step apart",
     "job": "all ranks are killed at once, so no snapshot is written",
     "job+node": "the same, and one node loses its agent and its memory",
+    "late": "the same, and the other agents are frozen until the restarted ranks wait for them",
+    "restarted": "the same, but the other agents are down until then",
     "corrupt": "all ranks are killed after an order not to trust their last state",
     "site": "all memory and the shared folder are lost; the archive is left",
 }
@@ -364,7 +366,10 @@ class Cluster:
         if record_held:
             job.variables["RECORD_HELD"] = 1
         job.options |= {"save_every_steps": None, "save_every_seconds": 0}
-        job.start(0)
+        if fault in ("late", "restarted"):
+            self._start_before_agents(job, set(range(WORLD)) - {victim}, is_frozen=fault == "late")
+        else:
+            job.start(0)
         found = job.finish()
         first = int(found[0][0].split()[1])
         logs = [job.log(rank).read_text() for rank in range(WORLD)]
@@ -373,6 +378,21 @@ class Cluster:
         return Outcome(
             problem, job.folder, max(0, finished - first), tuple(source[0] for source in sources)
         )
+
+    def _start_before_agents(self, job, nodes, *, is_frozen):
+        pids = [self.agents.pid(f"agent-{node}") for node in nodes]
+        pids += [child for pid in pids for child in child_pids(pid)]
+        send_signal(pids, signal.SIGSTOP if is_frozen else signal.SIGKILL)
+        job.start(0)
+        logs = [job.log(rank) for rank in range(WORLD)]
+        job.until(
+            lambda: any(log.exists() and "the job waits for" in log.read_text() for log in logs),
+            "the ranks to wait",
+        )
+        send_signal(pids, signal.SIGCONT)
+        for node in () if is_frozen else nodes:
+            self.kill_agent(node)
+        self.start_agents()
 
     def _run_until_settled(self, job, step):
         folder = job.root / job.name
@@ -433,7 +453,7 @@ class Cluster:
                 job.ranks[rank].kill()
         else:
             job.kill()
-        if fault in ("node", "replica", "job+node", "site", "sigterm"):
+        if fault in ("node", "replica", "job+node", "late", "restarted", "site", "sigterm"):
             for node in range(WORLD) if fault in ("site", "sigterm") else victims:
                 self.kill_agent(node, with_memory=True)
         if fault == "site":
