@@ -1,0 +1,126 @@
+"""A job in the shape of a real one: two nodes with eight ranks each and a spare, on a whole site.
+
+The site runs in a process of its own, which moves into a network namespace where that is allowed.
+"""
+
+import asyncio
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from drills.harness.network import make_network
+from drills.harness.processes import OUTRIDER, until
+from drills.harness.training.cluster import DrillCluster
+from drills.harness.training.scheduler import LocalScheduler
+from drills.harness.training.site import JOB, NODES, Site
+from drills.job import MODULES, SPLIT_MODULES
+from outrider.protocol.area import CopyArea
+from outrider.snapshots.holders import read_holders
+
+pytestmark = pytest.mark.real
+
+SCRIPT = Path(__file__).parents[1] / "support/jobs/own_files_train.py"
+RANKS = 8
+WORLD = 2 * RANKS
+STEPS = 12
+SECONDS = 240.0
+PRELOAD = f"--preload={','.join((*MODULES, *SPLIT_MODULES, 'torchdata.stateful_dataloader'))}"
+
+
+class EightRanks(LocalScheduler):
+    def launcher_command(self, *options):
+        node = next(word for word in options if word.startswith("--node=")).partition("=")[2]
+        return [
+            *("env", f"OUTRIDER_LOCAL_DIR={self.site.run_dir / node}", *OUTRIDER, "run", PRELOAD),
+            *("--nnodes=2", f"--nproc-per-node={RANKS}"),
+            *(f"--status-file={self.site.status_file()}", *options, str(SCRIPT)),
+        ]
+
+
+def lines(folder, attempt, rank):
+    path = folder / f"{attempt}-{rank}.steps"
+    return path.read_text().splitlines() if path.exists() else []
+
+
+def attempts(folder):
+    return sorted({int(path.name.partition("-")[0]) for path in folder.glob("*.steps")})
+
+
+async def train_until(site, step):
+    """Let the newest attempt finish the step before `step`, and wait until its copies are safe."""
+    records = site.records()
+
+    def has_finished(last):
+        newest = max(attempts(records), default=0)
+        ends = (lines(records, newest, rank)[-1:] for rank in range(WORLD))
+        return all(end and end[0].split()[0] == str(last) for end in ends)
+
+    def agents_know_partners():
+        key = read_holders(site.snapshots() / JOB).copies_key
+        slots = site.run_dir.glob("*/slots/*.json")
+        return bool(key) and sum(key in path.read_text() for path in slots) == WORLD
+
+    def partners_have_copies():
+        kept = site.run_dir.glob("*/partner/*.copy")
+        return sum(step - 1 in CopyArea.open(path).steps() for path in kept) == WORLD
+
+    await until(lambda: has_finished(step - 2), "the job does not train", SECONDS)
+    await until(agents_know_partners, "the ranks are not compared", SECONDS)
+    (records / f"hold-{step - 1}").unlink()
+    await until(lambda: has_finished(step - 1), "the job does not continue", SECONDS)
+    await until(partners_have_copies, "the copies do not arrive", SECONDS)
+
+
+async def run_site(folder):
+    site = Site(folder, make_network()[0], 600.0, NODES[:3], world=2)
+    site.prepare()
+    records = site.records()
+    for step in (3, 4, 7, 8):
+        (records / f"hold-{step}").touch()
+    async with DrillCluster(site, 1, scheduler=EightRanks, steps=STEPS) as cluster:
+        await cluster.scheduler.submit(cluster.job_environment())
+        await train_until(site, 4)
+        os.kill(int((records / "1-11.pid").read_text()), signal.SIGKILL)
+        (records / "hold-4").unlink()
+
+        await train_until(site, 8)
+        pid = int((records / f"{attempts(records)[-1]}-{RANKS}.pid").read_text())
+        (lost,) = (node for node in cluster.nodes.values() if node.find_rank(pid))
+        lost.lose()
+        shutil.rmtree(site.run_dir / lost.name)
+        (records / "hold-8").unlink()
+
+        await until(lambda: cluster.exit_status() is not None, "the job does not end", SECONDS)
+        await until(lambda: not any(site.run_dir.glob("*/*/*.copy")), "copies are left", SECONDS)
+        faults = [record.view().fault for record in await cluster.incidents()]
+        (folder / "outcome.json").write_text(json.dumps([cluster.exit_status(), faults]))
+
+
+def test_a_killed_rank_and_a_lost_node_change_no_bit_and_cost_no_step(tmp_path):
+    pytest.importorskip("torchdata")
+    undisturbed = tmp_path / "undisturbed"
+    undisturbed.mkdir()
+    variables = {"DRILL_OUT": str(undisturbed), "DRILL_STEPS": str(STEPS), "OMP_NUM_THREADS": "1"}
+    command = [*OUTRIDER, "run", PRELOAD, f"--nproc-per-node={WORLD}", str(SCRIPT)]
+    subprocess.run(command, env=os.environ | variables | {"GLOO_SOCKET_IFNAME": "lo"}, check=True)
+
+    subprocess.run([sys.executable, __file__, tmp_path / "site"], check=True)
+    status, faults = json.loads((tmp_path / "site/outcome.json").read_text())
+    records = tmp_path / "site/records"
+    assert status == 0 and len(attempts(records)) == 3
+    assert "job.rank_exit" in faults and not {"job.steps_lost", "job.copies_missing"} & set(faults)
+    expected = [lines(undisturbed, 1, rank) for rank in range(WORLD)]
+    assert len({own[0] for own in expected}) == WORLD, "each rank has data of its own"
+    for rank in range(WORLD):
+        found = [line for attempt in attempts(records) for line in lines(records, attempt, rank)]
+        assert found == expected[rank] and len(found) == STEPS + 1
+
+
+if __name__ == "__main__":
+    asyncio.run(run_site(Path(sys.argv[1])))
