@@ -16,7 +16,7 @@ import math
 import mmap
 import os
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -55,6 +55,7 @@ from outrider.snapshots.shard import (
     read_shard,
 )
 from outrider.snapshots.shard import checksums as tensor_checksums
+from outrider.snapshots.tensor_names import plain_name
 
 #: Offset of a part in the whole tensor.
 Offset = tuple[int, ...]
@@ -197,8 +198,8 @@ def _export(snapshot: SnapshotSet, folder: Path, without: tuple[str, ...]) -> in
 def export_safetensors(snapshot: SnapshotSet, path: Path) -> int:
     """Write the models' weights and buffers as one safetensors file; return how many tensors.
 
-    The names are those of the model's `state_dict`; of several models, each after its own name. The
-    shards are read twice: for the header, which comes first, and for the values.
+    The names are those of the unwrapped model's `state_dict`; of several models, each after its own
+    name. The shards are read twice: for the header, which comes first, and for the values.
 
     Raises:
         InputError: the file exists or cannot be written.
@@ -285,7 +286,7 @@ def _named_values(
 ) -> tuple[Mapping[str, Any], Mapping[str, str]]:
     """Return a shard's values as torch's `get_state_dict` does, and checksums of the parameters."""
     tree, facts, _ = contents
-    values = {}
+    values: StateDict = {}
     models = tree["model"]
     prefixes = {name: "model" if len(models) == 1 else f"model.{name}" for name in models}
     buffers = set(facts.get("buffers", ()))
@@ -297,13 +298,28 @@ def _named_values(
             if own in checksums and own not in buffers:
                 named[f"{prefixes[name]}.{tensor}"] = checksums[own]
     if "fragments" in facts:
-        return _with_masters(contents, values, named)
-    optimizers = tree.get("optimizer", {})
+        _add_masters(contents, values)
+    names_of = {
+        name: _exported_names(values[prefix], facts.get("aliases", {}).get(name, {}))
+        for name, prefix in prefixes.items()
+    }
+    exported = {}
+    for name, prefix in prefixes.items():
+        values[prefix] = {new: values[prefix][old] for new, old in names_of[name].items()}
+        exported |= {f"{prefix}.{new}": f"{prefix}.{old}" for new, old in names_of[name].items()}
+    named = {new: named[old] for new, old in exported.items() if old in named}
+    # Of a tied parameter's names the first counts, as in torch's `get_optimizer_state_dict`.
+    first = {
+        f"model/{name}/{old}": new
+        for name, table in names_of.items()
+        for new, old in reversed(table.items())
+    }
+    optimizers = {} if "fragments" in facts else tree.get("optimizer", {})
     for name, state in optimizers.items():
         prefix = "optimizer" if len(optimizers) == 1 else f"optimizer.{name}"
         if name not in facts.get("parameters", {}):
             raise RestoreError("the snapshot was made by a version that does not name parameters")
-        names = [path.split("/", 2)[-1] for path in facts["parameters"][name]]
+        names = [first.get(path, "") for path in facts["parameters"][name]]
         if not all(names):
             raise RestoreError("the optimizer's master copies have no names: use --model-only")
         values[prefix] = {
@@ -316,9 +332,14 @@ def _named_values(
     return values, named
 
 
-def _with_masters(
-    contents: ShardContents, models: StateDict, checksums: Mapping[str, str]
-) -> tuple[Mapping[str, Any], Mapping[str, str]]:
+def _exported_names(saved: Collection[str], aliases: Mapping[str, str]) -> dict[str, str]:
+    """Return name in the unwrapped model -> name in the shard."""
+    renamed = set(aliases.values())
+    names = {plain_name(old): old for old in saved if old not in renamed}
+    return names | {new: old for new, old in aliases.items() if old in saved}
+
+
+def _add_masters(contents: ShardContents, models: StateDict) -> None:
     """Add the parameters and moments that lie in flat tensors to the models' other values."""
     tree, facts, _ = contents
     weights = models.setdefault("model", {})
@@ -335,13 +356,14 @@ def _with_masters(
             weights.setdefault(fragment.name, _Parts()).parts += _cut(master, fragment)
             if "optimizer" not in tree:
                 continue
-            own = moments.setdefault(fragment.name, {})
+            own = moments.setdefault(plain_name(fragment.name), {})
             for key, value in tree["optimizer"][name]["state"].get(fragment.master, {}).items():
                 if getattr(value, "shape", None) == master.shape:
                     own.setdefault(key, _Parts()).parts += _cut(value, fragment)
                 else:
                     own[key] = value
-    return models | ({"optimizer": {"state": moments}} if moments else {}), checksums
+    if moments:
+        models["optimizer"] = {"state": moments}
 
 
 def _cut(flat: Any, fragment: Fragment) -> Iterator[TensorPart]:

@@ -119,6 +119,7 @@ class ShardFacts(RankFacts):
             programs that read it without the model.
         fragments: the same for optimizers whose masters are saved in place of the parameters;
             empty where that is not known. Lists, when they are read.
+        aliases: for the same programs, `TrainingState.aliases`.
     """
 
     step: int
@@ -135,6 +136,7 @@ class ShardFacts(RankFacts):
     position: NotRequired[str]
     parameters: NotRequired[dict[str, list[str]]]
     fragments: NotRequired[dict[str, list[Fragment]]]
+    aliases: NotRequired[dict[str, dict[str, str]]]
 
 
 class ShardEntry(ShardFacts):

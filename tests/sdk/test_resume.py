@@ -105,7 +105,7 @@ def test_the_fixed_batch_does_not_change_the_training(tmp_path, monkeypatch, fai
     assert found[0] == found[1] and newest_step(tmp_path / "True", "job") == 9
 
 
-def test_reports_an_optimizer_that_changes_what_it_loads(tmp_path, sdk_log):
+def test_refuses_an_optimizer_that_changes_what_it_loads(tmp_path):
     def round_moments(optimizer):
         for state in optimizer.state.values():
             state["exp_avg"] = state["exp_avg"].bfloat16().float()
@@ -114,8 +114,8 @@ def test_reports_an_optimizer_that_changes_what_it_loads(tmp_path, sdk_log):
         job.train(10)
     with Job(tmp_path) as job:
         job.optimizer.register_load_state_dict_post_hook(round_moments)
-        job.run.restore()
-    assert "exp_avg has other values after loading" in sdk_log()[0]
+        with pytest.raises(RestoreError, match="exp_avg has other values after loading"):
+            job.run.restore()
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,9 @@
 """Small all-reduce helpers with which the ranks agree on values during a restore."""
 
 from collections.abc import Sequence
+from typing import Final
+
+_REASON_BYTES: Final = 2048
 
 
 def has_process_group(world: int) -> bool:
@@ -13,6 +16,16 @@ def has_process_group(world: int) -> bool:
 def on_all_ranks(condition: bool, world: int) -> bool:
     """Return whether a condition holds on every rank. Collective, if there is a process group."""
     return bool(all_reduce_min_max(condition, world)[0])
+
+
+def first_reason(why: str, slot: int, world: int) -> str:
+    """Return the text of the lowest slot that has one; empty: none has. Collective."""
+    first, _ = all_reduce_min_max(slot if why else world, world)
+    if first == world:
+        return ""
+    own = why.encode()[:_REASON_BYTES] if slot == first else b""
+    text = bytes(all_reduce_max(own.ljust(_REASON_BYTES, b"\0"), world))
+    return text.rstrip(b"\0").decode(errors="replace")
 
 
 def all_reduce_min_max(value: int, world: int) -> tuple[int, int]:

@@ -8,13 +8,13 @@ recorded: the loaded tensors, the output for a fixed batch, and the first loss.
 import collections
 import contextlib
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.state_check import samples
-from outrider.snapshots.shard import ShardLayout
+from outrider.snapshots.shard import StateDict, TensorPart, encode
 
 #: Relative difference that other kernels or another GPU may cause in 16-bit arithmetic.
 TOLERANCE: Final = 0.02
@@ -26,17 +26,38 @@ _LOSS_SHARE: Final = 0.2
 _LOSS_RANGES: Final = 2.0
 
 
-def why_not_loaded(live: ShardLayout, saved: Mapping[str, Any]) -> str:
-    """Return which tensor of the job is not what the shard has; empty: all are."""
-    for placed in live.tensors:
-        before = saved.get(placed.name)
-        if before is None or before.numel() < 2:  # optimizers convert their counts
+def why_not_loaded(live: StateDict, saved: StateDict) -> str:
+    """Return which tensor of the job is not what was loaded into it; empty: all are.
+
+    Args:
+        live, saved: trees of a shard. Only the keys of `live` are compared.
+    """
+    found = _tensors(live)
+    for name, before in _tensors({kind: saved.get(kind) for kind in live}).items():
+        tensor = found.get(name)
+        if tensor is None:
+            if name.startswith("optimizer/"):  # a module's hook may rename what it loads
+                return f"{name} is missing after loading"
             continue
-        if placed.tensor.dtype != before.dtype:
-            return f"{placed.name} was {before.dtype}, and is {placed.tensor.dtype} after loading"
-        if not samples(placed.tensor).cpu().nan_to_num().equal(samples(before).nan_to_num()):
-            return f"{placed.name} has other values after loading"
+        is_count = name.startswith("optimizer/") and name.endswith("/step")
+        if tensor.dtype != before.dtype and not is_count:  # optimizers convert their counts
+            return f"{name} was {before.dtype}, and is {tensor.dtype} after loading"
+        if not samples(tensor).cpu().nan_to_num().equal(samples(before).cpu().nan_to_num()):
+            return f"{name} has other values after loading"
     return ""
+
+
+def _tensors(tree: StateDict) -> StateDict:
+    """Return this rank's tensors and parts of tensors by their names in a shard."""
+
+    def local(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: local(inner) for key, inner in value.items()}
+        return value.local if isinstance(value, TensorPart) else value
+
+    tensors: StateDict = {}
+    encode(local(tree), "", tensors)
+    return tensors
 
 
 def probe_output(

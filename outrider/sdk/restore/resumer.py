@@ -8,7 +8,7 @@ from pathlib import Path
 
 from outrider.protocol.area import SharedFile
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.restore.collectives import all_reduce_min_max, on_all_ranks
+from outrider.sdk.restore.collectives import all_reduce_min_max, first_reason, on_all_ranks
 from outrider.sdk.restore.late_copies import AgentStatus, OwnNode
 from outrider.sdk.restore.lost_steps import EarlierProgress, LossReason, notify_loss, report_start
 from outrider.sdk.restore.own_state import find_own_state
@@ -33,7 +33,7 @@ from outrider.sdk.save.recorder import Recorder
 from outrider.sdk.save.snapshotter import FINAL, RankContext
 from outrider.sdk.state import run_identity
 from outrider.sdk.state.loader_positions import has_position
-from outrider.sdk.state.loop_state import LoopState
+from outrider.sdk.state.loop_state import LoopState, RestoredLoop
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.rank_states import Parts, RankStates, proof_of
 from outrider.sdk.state.training_state import TrainingState
@@ -44,7 +44,7 @@ from outrider.snapshots.layout import job_folder, next_loss_name, timeline_of
 from outrider.snapshots.manifest import RankFacts, ShardFacts
 from outrider.snapshots.rollback import Rollback, record_rollback
 from outrider.snapshots.run_record import RunRecord, read_record, write_record
-from outrider.snapshots.shard import ShardContents, lay_out, read_shard
+from outrider.snapshots.shard import ShardContents, StateDict, read_shard
 
 
 class Resumer:
@@ -181,7 +181,7 @@ class Resumer:
             verify_s=round(verified - began, 4),
             load_s=round(time.monotonic() - verified, 4),
         )
-        if not saved.is_resharded:  # the recorded tensors, losses and outputs are other ranks'
+        if not saved.is_resharded:  # the recorded losses and outputs are other ranks'
             self._check_restored(saved, contents)
         info(
             f"restored step {saved.step} from {saved.source}"
@@ -451,7 +451,7 @@ class Resumer:
             resume, own = find_own_state(identity, saved, contents, self._states, generators)
         end = resume.end
         small = end.get("small", {})
-        self._state.load(tree, resume.position, end["epoch"])
+        self._load_tree(tree, resume)
         if facts.get("slot", identity.slot) != identity.slot:
             self._state.load_small(small, small)
         is_wrapped = self._loop.passes is None and has_position(resume.position)
@@ -474,13 +474,33 @@ class Resumer:
             timeline = facts.get("timeline", 0)
             self._recorder.add(lambda: self._states.publish(saved.step, self.proof, own, timeline))
 
+    def _load_tree(self, tree: StateDict, resume: RestoredLoop) -> None:
+        """Load a state and compare the result with it. Collective.
+
+        Raises:
+            RestoreError: on all ranks, if it does not fit one of them or has changed there.
+        """
+        why = ""
+        try:
+            self._state.load(tree, resume.position, resume.end["epoch"])
+        except RestoreError as error:
+            why = str(error)
+        else:
+            with contextlib.suppress(SnapshotError):  # parameters that are not listed yet
+                if changed := why_not_loaded(self._state.tensor_tree(), tree):
+                    self._report_mismatch(changed)
+                    why = (
+                        f"step {resume.step} is not restored as it was saved: {changed}. Give the "
+                        "objects the saved types, and change them only after restore()"
+                    )
+        if first := first_reason(why, self._identity.slot, self._identity.world):
+            raise RestoreError(why or f"on another rank: {first}")
+
     def _check_restored(self, saved: SavedState, contents: ShardContents) -> None:
         """Compare the loaded state with what was recorded (`outrider.sdk.restore.resume_check`)."""
-        _, facts, tensors = contents
+        facts = contents.facts
         identity = self._identity
         probe = self._context.options.probe
-        with contextlib.suppress(SnapshotError):  # parameters that are not listed yet
-            self._report_mismatch(why_not_loaded(lay_out(self._state.trained()), tensors))
         is_own = facts.get("slot") == identity.slot  # a replica has other data, and so other losses
         if is_own and saved.step + 1 != self._wrong_step:
             found = saved.snapshot

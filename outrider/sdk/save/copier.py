@@ -683,6 +683,8 @@ class Copier:
             facts["buffers"] = buffers
         if frozen := self._state.frozen_count():
             facts["frozen"] = frozen
+        if aliases := self._state.aliases:
+            facts["aliases"] = aliases
         if fragments := self._state.fragments:
             facts["fragments"] = fragments
         return self._layouts.lay_out(tree, facts)

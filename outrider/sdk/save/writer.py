@@ -315,6 +315,7 @@ def _entry(data: memoryview, request: WriteRequest) -> ShardEntry:
     facts = read_facts(data)
     facts.pop("parameters", None)  # only programs that read the shard need the names
     facts.pop("fragments", None)
+    facts.pop("aliases", None)
     facts.pop("takes_any_rng", None)
     kind = readable_digest(data)
     # The agent also writes copies of the last release's SDK, whose ranks then read the entry.

@@ -12,7 +12,7 @@ import functools
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
-from outrider.sdk.state.optimizers import AttachedOptimizer, wrapper_chain
+from outrider.sdk.state.optimizers import AttachedOptimizer, load_with_saved_types, wrapper_chain
 from outrider.snapshots.manifest import Fragment
 from outrider.snapshots.shard import StateDict
 
@@ -130,7 +130,7 @@ class _WithMasters(AttachedOptimizer):
 
         before = [group["params"] for group in self.inner.param_groups]
         self._set_groups(self.groups())
-        self.inner.load_state_dict({key: saved[key] for key in ("state", "param_groups")})
+        load_with_saved_types(self.inner, {key: saved[key] for key in ("state", "param_groups")})
         self._set_groups(before)
         if scaler := self._scaler():
             scaler.load_state_dict(saved["loss_scaler"])

@@ -136,7 +136,36 @@ class AttachedOptimizer:
             raise ValueError(
                 f"it had {count} parameter groups, and has {len(self.groups())}: {ADD_GROUPS}"
             )
-        self.inner.load_state_dict(sharding.join_optimizer_state(self.trained(), saved))
+        load_with_saved_types(self.inner, sharding.join_optimizer_state(self.trained(), saved))
+
+
+def load_with_saved_types(optimizer: Any, saved: StateDict) -> None:
+    """Load an optimizer's state, and undo the conversions of torch's `load_state_dict`.
+
+    That casts every tensor but `step` to the type of its parameter, and garbles text.
+    """
+    optimizer.load_state_dict(saved)
+    for group, saved_group in zip(
+        optimizer.param_groups, saved.get("param_groups", ()), strict=False
+    ):
+        for parameter, index in zip(group["params"], saved_group["params"], strict=False):
+            state = optimizer.state.get(parameter, {})
+            for key, value in saved.get("state", {}).get(index, {}).items():
+                if key in state and key != "step":
+                    state[key] = _as_saved(state[key], value)
+
+
+def _as_saved(loaded: Any, saved: Any) -> Any:
+    """Return a loaded value with the saved tensors in place of those that have another type."""
+    import torch
+
+    if torch.is_tensor(loaded) and torch.is_tensor(saved):
+        return loaded if loaded.dtype == saved.dtype else saved.to(loaded.device)
+    if isinstance(loaded, dict) and isinstance(saved, dict):
+        loaded.update({key: _as_saved(loaded[key], saved[key]) for key in loaded if key in saved})
+    elif type(loaded) is type(saved) in (list, tuple) and len(loaded) == len(saved):
+        return type(loaded)(map(_as_saved, loaded, saved))
+    return saved if type(loaded) is type(saved) is str else loaded
 
 
 def _is_torch_step(optimizer: Any) -> bool:

@@ -134,6 +134,20 @@ def named_parameters(module: Any) -> StateDict:
     }
 
 
+def every_name(module: Any) -> StateDict:
+    """Return parameters and saved buffers under each of their names: a tied one has several."""
+    own = _own_parameters(module)
+    found = {
+        name: own.get(id(parameter), parameter)
+        for name, parameter in module.named_parameters(remove_duplicate=False)
+    }
+    for prefix, submodule in module.named_modules(remove_duplicate=False):
+        for key, buffer in submodule._buffers.items():
+            if buffer is not None and key not in submodule._non_persistent_buffers_set:
+                found[f"{prefix}.{key}" if prefix else key] = buffer
+    return found
+
+
 def load_tensors(tensors: Mapping[str, Any], saved: Mapping[str, Any]) -> None:
     """Copy saved values into a module's tensors, in place.
 

@@ -8,10 +8,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.state import sharding, state_check
+from outrider.sdk.state import module_names, sharding, state_check
 from outrider.sdk.state.fabric_loaders import unwrapped_loader
 from outrider.sdk.state.master_weights import PlainAttributes, adapt_optimizer
-from outrider.sdk.state.optimizers import AttachedOptimizer
+from outrider.sdk.state.optimizers import AttachedOptimizer, has_hooks, load_with_saved_types
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, PLAIN, extra_objects
 from outrider.sdk.state.randomness import SeedSource, megatron_tracker
 from outrider.sdk.state.sharding import is_sharded
@@ -21,6 +21,7 @@ from outrider.snapshots import replicas
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.manifest import Fragment
 from outrider.snapshots.shard import StateDict, lay_out
+from outrider.snapshots.tensor_names import plain_name
 
 #: Smaller buffers are copied at every step; that is cheaper than to find out whether they changed.
 _LARGE_BYTES: Final = 1 << 20
@@ -109,10 +110,8 @@ class BufferCopies:
         return index in self._uncounted
 
 
-#: DeepSpeed's engines, and what they count.
-_ENGINES: Final = ("DeepSpeedEngine", "PipelineEngine")
+#: What DeepSpeed's engines count.
 _ENGINE_COUNTERS: Final = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
-_MODULE_WRAPPERS: Final = ("DistributedDataParallel", "DataParallel", "Float16Module", *_ENGINES)
 _POSITION_LOST: Final = (
     "its position is not saved: after a restore it starts from the beginning, and the resumed job "
     "sees other data than one that was never stopped; torchdata's StatefulDataLoader has a "
@@ -137,6 +136,7 @@ class TrainingState:
         outdated: the optimizer has parameters that are not listed yet. The training thread lists
             them at the end of the next step.
         fragments: of each optimizer whose masters are saved in place of the parameters.
+        aliases: `module_names.aliases` of each model that has any.
         is_wrapped_in_ddp: a framework has attached the models without their DDP wrappers.
         not_in_snapshot: names in the script's `extra` for which the loaded state had nothing.
     """
@@ -167,7 +167,7 @@ class TrainingState:
         self._counters = {
             name: PlainAttributes(model, *_ENGINE_COUNTERS)
             for name, model in self.given_models.items()
-            if type(model).__name__ in _ENGINES
+            if type(model).__name__ in module_names.ENGINES
         }
         #: Their values at the end of the last step.
         self._counts: StateDict = {}
@@ -182,6 +182,8 @@ class TrainingState:
         self._buffer_copies = BufferCopies((module, key) for module, key, _, _ in self._buffers)
         self._tensors: dict[tuple[str, str], StateDict] = {}
         self._names: dict[int, str] = {}
+        self._saved_names: dict[tuple[str, str], dict[str, str]] = {}
+        self.aliases: dict[str, dict[str, str]] = {}
         #: Tensors that an optimizer trains and no attached module has: master copies.
         self._masters: dict[str, Mapping[str, Any]] = {}
         #: Modules whose tensors are listed and loaded without their `state_dict`.
@@ -256,6 +258,7 @@ class TrainingState:
                         "which is not called beside the training"
                     )
         self._tensors = tensors
+        self._list_names()
         # Of shared parameters the first name counts, as in torch's `get_optimizer_state_dict`.
         self._names = {
             id(tensor): f"model/{model}/{name}"
@@ -284,6 +287,25 @@ class TrainingState:
             self._buffer_copies.update()
         self._list_roles()
         self.outdated = False
+
+    def _list_names(self) -> None:
+        self._saved_names = {
+            key: module_names.saved_names(
+                module, self._tensors[key], in_place=key in self._in_place
+            )
+            for key, module in self._modules().items()
+        }
+        aliases = {
+            model: module_names.aliases(names)
+            for (kind, model), names in self._saved_names.items()
+            if kind == "model"
+        }
+        self.aliases = {model: names for model, names in aliases.items() if names}
+
+    def tensor_saved_as(self, module: tuple[str, str], name: str) -> Any:
+        """Return the live tensor for a name in a snapshot; None: the module has no such one."""
+        tensors = self._tensors[module]
+        return tensors.get(name, tensors.get(self._saved_names[module].get(plain_name(name), "")))
 
     def _list_buffers(self) -> list[tuple[Any, str, str, str]]:
         """Return module, key, full name and the model's name of each buffer that is saved."""
@@ -544,6 +566,11 @@ class TrainingState:
             }
         return tree
 
+    def tensor_tree(self) -> StateDict:
+        """Return the part of the tree with the modules and optimizers. Raises as `trained` does."""
+        extra = {name: table for (kind, name), table in self._tensors.items() if kind == "extra"}
+        return {**self.trained(), "extra": extra}
+
     def trained(self) -> StateDict:
         """Return the models' and optimizers' part of the tree.
 
@@ -579,11 +606,15 @@ class TrainingState:
         return state_check.fingerprint(lay_out(tree), self.buffer_names)
 
     def load(self, tree: Mapping[str, Any], data: Any, epoch: int | None) -> None:
-        """Load a saved state into the job's objects.
+        """Load a saved state into the job's objects. The tree gets the names that they have now.
 
         Raises:
             RestoreError: the state does not fit the objects.
         """
+        for (kind, name), listed in self._tensors.items():
+            if name in tree[kind]:
+                names = self._saved_names[kind, name]
+                tree[kind][name] = module_names.fitted(tree[kind][name], listed, names)
         for name, masters in self._masters.items():
             sharding.load_tensors(masters, tree.get("masters", {}).get(name, {}))
         kinds: Mapping[str, Mapping[str, Any]] = {
@@ -626,6 +657,11 @@ class TrainingState:
         self.small.apply(values, keys, self._load_one)
 
     def _load_one(self, kind: str, name: str, stateful: Any, saved: Any) -> None:
+        if (kind, name) in self._tensors:
+            _retype_buffers(self._tensors[kind, name], saved)
+        if has_hooks(stateful):  # an optimizer in `extra`
+            load_with_saved_types(stateful, saved)
+            return
         if (kind, name) in self._in_place:
             sharding.drop_gathered(stateful)
             sharding.load_tensors(self._tensors[kind, name], saved)
@@ -633,6 +669,16 @@ class TrainingState:
         if type(stateful).__name__ == "OptimizerParamScheduler":
             stateful.num_steps = 0  # Megatron's adds the saved steps to those it has
         stateful.load_state_dict(saved)
+
+
+def _retype_buffers(listed: Mapping[str, Any], saved: Mapping[str, Any]) -> None:
+    """Give buffers their saved types: a forward pass may have replaced them by wider ones."""
+    import torch
+
+    for name, live in listed.items():
+        value = saved.get(name)
+        if type(live) is type(value) is torch.Tensor and live.dtype != value.dtype:
+            live.data = live.data.to(value.dtype)
 
 
 def _state_of(kind: str, name: str, stateful: Any) -> Any:
@@ -679,7 +725,7 @@ def unwrapped(module: Any) -> Any:
     while True:
         if hasattr(module, "_orig_mod"):
             module = module._orig_mod
-        elif type(module).__name__ in _MODULE_WRAPPERS:
+        elif type(module).__name__ in module_names.WRAPPERS:
             module = module.module
         else:
             return module
