@@ -26,7 +26,7 @@ from outrider.sdk.state.loop_state import StepCount
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.step_loop import StepLoop
 from outrider.sdk.watch.failures import describe_failure
-from outrider.snapshots.layout import shard_name
+from outrider.snapshots.publish import has_written
 
 
 class Run:
@@ -320,8 +320,7 @@ class Run:
         """Write this rank's shard, and offer it to the archive: another rank may commit it."""
         self.writer.write_here(request)
         step = request.label.step
-        shard = request.spec.step_folder(step) / shard_name(request.slot, request.spec.fence)
-        if self._parts.archiver is not None and shard.exists():
+        if self._parts.archiver is not None and has_written(request.spec, request.slot, step):
             self._parts.archiver.add(step)
 
     @property

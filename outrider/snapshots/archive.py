@@ -122,10 +122,9 @@ class Archive:
             snapshot = read_set(step, target, self._job)
         except MANIFEST_ERRORS as error:
             raise RestoreError(f"{self}/{target.name}/{MANIFEST}: {error}") from None
-        wanted = set(slots)
-        for name in {
-            shard["file"] for shard in snapshot.manifest["shards"] if shard["slot"] in wanted
-        }:
+        known = (slot for slot in slots if slot < snapshot.manifest["world_size"])
+        sources = {source for slot in known for source in snapshot.sources(slot)}
+        for name in {snapshot.shard(source)["file"] for source in sources}:
             self._get(target / name)
         return snapshot
 
@@ -141,7 +140,8 @@ class Archive:
         if snapshot is None:
             return self.download(step, [slot], folder, timeline)
         snapshot.folder.mkdir()
-        self._get(snapshot.folder / snapshot.shard(slot)["file"])
+        for source in snapshot.sources(slot):
+            self._get(snapshot.folder / snapshot.shard(source)["file"])
         return snapshot
 
     def prune(self, keep: int, newest: int, timeline: int, rollbacks: Rollbacks) -> None:
@@ -173,6 +173,7 @@ class Archive:
         snapshot = SnapshotSet(step=step, fence=part["fence"], folder=target, manifest=part)
         file = snapshot.shard(slot)["file"]
         is_in_folder = file == Path(file).name == snapshot.shard(snapshot.owner(slot))["file"]
+        is_in_folder &= (whole := snapshot.base_path(slot)) is None or whole.parent == target
         return (
             snapshot if is_in_folder and (part["job"], part["step"]) == (self._job, step) else None
         )

@@ -52,6 +52,7 @@ from outrider.snapshots.shard import (
     copy_pairs,
     lay_out_plain,
     mapped,
+    read_facts,
     read_shard,
 )
 from outrider.snapshots.shard import checksums as tensor_checksums
@@ -264,12 +265,17 @@ def _weights_by_shard(
 def _values_by_shard(
     snapshot: SnapshotSet, without: tuple[str, ...]
 ) -> Iterator[tuple[Mapping[str, Any], Mapping[str, str]]]:
-    """Yield `_named_values` of each shard that the snapshot has."""
-    for slot in sorted({snapshot.owner(slot) for slot in range(snapshot.manifest["world_size"])}):
+    """Yield `_named_values` of each whole shard, with the buffers of the first rank it serves."""
+    first: dict[int, int] = {}
+    for slot in range(snapshot.manifest["world_size"]):
+        first.setdefault(snapshot.sources(slot)[-1], slot)
+    for slot in first.values():
         path = snapshot.folder / snapshot.shard(slot)["file"]
-        with mapped(path) as data:
+        base = snapshot.base_path(slot)
+        with mapped(base or path) as data:
             checksums = tensor_checksums(data, ("model/",))
-        yield _named_values(read_shard(path, without), checksums)
+            facts = read_facts(data)
+        yield _named_values(read_shard(path, without, base=base)._replace(facts=facts), checksums)
 
 
 def _check_whole(entries: Mapping[str, Any]) -> None:

@@ -7,8 +7,11 @@ from typing import Final
 
 #: Format 2 has what identifies the run, and the state of the loop, in each shard. Format 3 has
 #: checksums of groups of tensors instead of each, and entries of ranks that write no shard.
-FORMAT_VERSION: Final = 3
-FORMATS_READ: Final = (1, 2, 3)
+#: Format 4 has deltas (`outrider.snapshots.delta_shards`).
+FORMAT_VERSION: Final = 4
+#: Of entries, and of snapshots without deltas, which earlier releases can read too.
+FORMAT_WITHOUT_DELTAS: Final = 3
+FORMATS_READ: Final = (1, 2, 3, 4)
 MANIFEST: Final = "MANIFEST.json"
 FENCE: Final = "FENCE"
 FENCE_COPY: Final = "FENCE.copy"
@@ -22,7 +25,7 @@ EXTENSION: Final = "safetensors"
 
 _STEP = re.compile(r"step-(\d{8,})(?:\.t([1-9]\d*))?")
 _RUN = re.compile(r"run-([1-9]\d*)")
-_ENTRY = re.compile(r"slot-(\d{5,})\.f(\d+)\.(json|same)")
+_ENTRY = re.compile(r"slot-(\d{5,})\.f(\d+)\.(json|delta\.json|same)")
 #: A `Path` keeps one slash of `s3://`, and fsspec chains protocols with `::`.
 _URL = re.compile(r"\s*([A-Za-z][A-Za-z0-9+._-]*):[:/]")
 _JOB = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
@@ -99,6 +102,11 @@ def shard_name(slot: int, fence: int) -> str:
     return f"slot-{slot:05d}.f{fence}.{EXTENSION}"
 
 
+def delta_name(slot: int, fence: int, extension: str = EXTENSION) -> str:
+    """Return the name of a delta or its entry: `slot-00000.f7.delta.safetensors`."""
+    return f"slot-{slot:05d}.f{fence}.delta.{extension}"
+
+
 def entry_name(slot: int, fence: int | str, *, has_shard: bool = True) -> str:
     """Return the name of an entry: `slot-00000.f7.json`, or `.same` if it has no shard."""
     return f"slot-{slot:05d}.f{fence}.{'json' if has_shard else 'same'}"
@@ -123,7 +131,7 @@ def step_folders(folder: Path) -> list[tuple[int, Path]]:
 
 
 def entry_files(step_folder: Path, fence: int) -> dict[int, str]:
-    """Return slot -> name of its entry under `fence`; of two, the one that has a shard."""
+    """Return slot -> name of its entry under `fence`; of two, that of the whole shard."""
     found = {}
     for name in os.listdir(step_folder):
         match = _ENTRY.fullmatch(name)

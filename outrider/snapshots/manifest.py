@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, NotRequired, TypedDict, cast
 
 from outrider.snapshots.errors import DifferentStateError, SnapshotError
-from outrider.snapshots.layout import FORMATS_READ
+from outrider.snapshots.layout import FORMAT_VERSION, FORMATS_READ
 from outrider.snapshots.replicas import Records
 
 
@@ -120,6 +120,7 @@ class ShardFacts(RankFacts):
         fragments: the same for optimizers whose masters are saved in place of the parameters;
             empty where that is not known. Lists, when they are read.
         aliases: for the same programs, `TrainingState.aliases`.
+        is_replicated: other ranks may hold the same parameters, so a delta may do for this shard.
     """
 
     step: int
@@ -137,6 +138,7 @@ class ShardFacts(RankFacts):
     parameters: NotRequired[dict[str, list[str]]]
     fragments: NotRequired[dict[str, list[Fragment]]]
     aliases: NotRequired[dict[str, dict[str, str]]]
+    is_replicated: NotRequired[bool]
 
 
 class ShardEntry(ShardFacts):
@@ -147,6 +149,8 @@ class ShardEntry(ShardFacts):
         checksums: digests of groups of tensors (`outrider.snapshots.shard_digests`); before
             format 3, of each tensor of model and optimizer.
         same_as: equal on ranks of which one shard serves all.
+        base_digest: equal in a delta's entry and in those of the shards that can be its base.
+        delta_of: the file is a delta; the digest of the whole shard.
     """
 
     format: int
@@ -159,6 +163,8 @@ class ShardEntry(ShardFacts):
     checksums: dict[str, str]
     wall_time: float
     same_as: NotRequired[str]
+    base_digest: NotRequired[str]
+    delta_of: NotRequired[str]
 
 
 class ManifestShard(TypedDict):
@@ -168,6 +174,7 @@ class ManifestShard(TypedDict):
         state: `own`, or `replica_of` another slot, whose shard this slot loads.
         same_random: kinds of generators that drew the same numbers as that slot's.
         compared: this slot's own copy of the step had the same bits; the digest of that copy.
+        base: the file is a delta, and the shard of that slot has the rest.
     """
 
     slot: int
@@ -179,6 +186,7 @@ class ManifestShard(TypedDict):
     replica_of: NotRequired[int]
     same_random: NotRequired[list[str]]
     compared: NotRequired[str]
+    base: NotRequired[int]
 
 
 class Manifest(TypedDict):
@@ -218,6 +226,8 @@ class Manifest(TypedDict):
 
 #: Keys of a MANIFEST whose values have an item for each slot.
 BY_SLOT: Final = ("shards", "ranks", "classes", "seeds")
+#: Facts that are in a whole shard only.
+FOR_EXPORT: Final = ("parameters", "fragments", "aliases")
 #: Among checksums, that of the tensors that are not trained.
 BUFFERS: Final = "buffers"
 #: What all shards of one snapshot must have in common.
@@ -315,12 +325,27 @@ def build_manifest(
         "classes": [classes[replaced.get(slot, slot)] for slot in range(world)],
         "shards": [_shard(slot, found, replaced.get(slot, slot)) for slot in range(world)],
     }
+    bases = find_bases(found)
+    for slot, entry in found.items():
+        if "delta_of" in entry:
+            manifest["format"] = FORMAT_VERSION
+            manifest["shards"][slot]["base"] = bases[entry["base_digest"]]
+            manifest["shards"][slot]["compared"] = entry["delta_of"]
     if any(entry.get("seeds") for entry in found.values()):
         manifest["seeds"] = [
             dict(found[slot].get("seeds", {}) if slot in found else seeds[slot])
             for slot in range(world)
         ]
     return manifest
+
+
+def find_bases(found: Mapping[int, ShardEntry]) -> dict[str, int]:
+    """Return each `base_digest` of which a whole shard is written, with that shard's slot."""
+    return {
+        entry["base_digest"]: slot
+        for slot, entry in sorted(found.items(), reverse=True)
+        if entry["file"] and "base_digest" in entry and "delta_of" not in entry
+    }
 
 
 def to_json(table: Any) -> bytes:

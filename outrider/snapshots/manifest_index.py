@@ -50,7 +50,7 @@ def _index_name(manifest: BinaryIO) -> str:
 
 
 def read_index(folder: Path, slot: int) -> Manifest | None:
-    """Return the MANIFEST with the items of one slot and of the one whose shard it loads.
+    """Return the MANIFEST with the items of one slot and of those whose shards it loads.
 
     None: there is no undamaged index with that slot, so the MANIFEST has to be read.
     """
@@ -70,6 +70,8 @@ def read_index_with(open_file: Callable[[str], BinaryIO], slot: int) -> Manifest
             keys = table.head["columns"]
             owner = rows[slot][keys.index("shards")].get("replica_of", slot)
             rows[owner] = table.row(owner)
+            if (base := rows[owner][keys.index("shards")].get("base")) is not None:
+                rows[base] = table.row(base)
     except (OSError, ValueError):
         return None
     manifest = table.head["manifest"]

@@ -1,7 +1,8 @@
 """Write a rank's shard to the shared folder, and complete the snapshot.
 
-Each rank writes its shard and then, beside it, the entry; of ranks with the same bits one writes
-the shard, the others an entry alone. A rank that finds all entries links the MANIFEST; the ranks
+Each rank writes its shard and then, beside it, the entry. Of ranks with the same bits one writes
+the shard, the others an entry alone. Of those with the same parameters the others write a delta
+(`outrider.snapshots.delta_shards`). A rank that finds all entries links the MANIFEST; the ranks
 communicate through the folder only. Survivors of a failure may have finished step k or k-1. Each
 step's folder then has a part of the entries, and the newest folder is completed in which every slot
 has a shard, or a replica that holds the same state. Steps are never mixed.
@@ -23,6 +24,7 @@ from outrider.snapshots.layout import (
     EXTENSION,
     INVALID_MARKER,
     MANIFEST,
+    delta_name,
     entry_files,
     entry_name,
     job_folder,
@@ -35,6 +37,7 @@ from outrider.snapshots.manifest import (
     Manifest,
     ShardEntry,
     build_manifest,
+    find_bases,
     read_entry,
     to_json,
 )
@@ -117,6 +120,8 @@ def write_entry(spec: SnapshotSpec, entry: ShardEntry) -> None:
     """Write an entry into its step's folder, unless it exists. Raises as `write_shard` does."""
     check_fence(spec.root, spec.job, spec.fence)
     name = entry_name(entry["slot"], spec.fence, has_shard=bool(entry["file"]))
+    if "delta_of" in entry:
+        name = delta_name(entry["slot"], spec.fence, "json")
     with contextlib.suppress(FileExistsError):
         files.write_new(spec.step_folder(entry["step"]) / name, [to_json(entry)])
 
@@ -217,13 +222,19 @@ def unfinished_shards(spec: SnapshotSpec) -> dict[str, int]:
 
 def has_written(spec: SnapshotSpec, slot: int, first: int) -> bool:
     """Return whether this slot has a shard of this snapshot, of step `first` or a later one."""
-    name = entry_name(slot, spec.fence)
-    return any((folder / name).exists() for step, folder in _folders(spec) if step >= first)
+    names = entry_name(slot, spec.fence), delta_name(slot, spec.fence, "json")
+    folders = (folder for step, folder in _folders(spec) if step >= first)
+    return any((folder / name).exists() for folder in folders for name in names)
 
 
 def _owners(entries: dict[int, ShardEntry]) -> dict[int, int]:
     """Return slot -> slot whose shard has its bits, of those for which one is written."""
-    written = {slot: slot for slot in sorted(entries, reverse=True) if entries[slot]["file"]}
+    bases = find_bases(entries)
+    written = {
+        slot: slot
+        for slot, entry in sorted(entries.items(), reverse=True)
+        if entry["file"] and ("delta_of" not in entry or entry["base_digest"] in bases)
+    }
     by_state = {entries[slot].get("same_as"): slot for slot in written}
     return {
         slot: by_state[entry["same_as"]]

@@ -66,6 +66,17 @@ class SnapshotSet:
         """Return the slot whose shard this slot loads."""
         return self.shard(slot).get("replica_of", slot)
 
+    def sources(self, slot: int) -> list[int]:
+        """Return the slots whose files this slot loads: its owner, and the base of a delta."""
+        owner = self.owner(slot)
+        base = self.shard(owner).get("base")
+        return [owner] if base is None else [owner, base]
+
+    def base_path(self, slot: int) -> Path | None:
+        """Return the base of the delta that this slot loads; None: it loads a whole shard."""
+        bases = self.sources(slot)[1:]
+        return self.folder / self.shard(bases[0])["file"] if bases else None
+
 
 class RejectedSet(NamedTuple):
     """A snapshot that may not be restored, and why."""
@@ -249,6 +260,8 @@ def read_set(step: int, folder: Path, job: str, *, slot: int | None = None) -> S
         if Path(shard["file"]).name != shard["file"]:
             raise ValueError("names a file outside its folder")
         owner = shards[shard.get("replica_of", at)]
+        if "base" in shard and shards[shard["base"]].keys() & {"base", "replica_of"}:
+            raise ValueError(f"has no base for the delta of slot {at}")
         if shard["slot"] != at or any(
             shard[key] != owner[key] for key in ("file", "bytes", "digest")
         ):

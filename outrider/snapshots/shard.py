@@ -240,9 +240,7 @@ def assemble(
     first = json.dumps({"__metadata__": metadata})[:-1].encode()
     text = b", ".join([first, *(section.entries for section in sections)])
     data_bytes = sections[-1].end if sections else 0
-    is_large = data_bytes >= _PIECE_BYTES or len(text) >= _LARGE_HEADER_BYTES
-    padding = -(_LENGTH.size + len(text) + 1) % (_ALIGN_LARGE if is_large else _ALIGN)
-    head = b"".join([_LENGTH.pack(len(text) + 1 + padding), text, b"}", b" " * padding])
+    head = head_of(text + b"}", data_bytes)
     placements = [placement for section in sections for placement in section.placements]
     return ShardLayout(
         head=head,
@@ -250,6 +248,13 @@ def assemble(
         sources=[tensors[placement.name] for placement in placements],
         total_bytes=len(head) + data_bytes,
     )
+
+
+def head_of(header: bytes, data_bytes: int) -> bytes:
+    """Return what comes before the tensors in a file: length, header and padding."""
+    is_large = data_bytes >= _PIECE_BYTES or len(header) > _LARGE_HEADER_BYTES
+    padding = -(_LENGTH.size + len(header)) % (_ALIGN_LARGE if is_large else _ALIGN)
+    return b"".join([_LENGTH.pack(len(header) + padding), header, b" " * padding])
 
 
 def target_of(placement: TensorOffsets, memory: mmap.mmap, data_start: int) -> Any:
@@ -346,26 +351,31 @@ def mapped(path: Path) -> Iterator[memoryview]:
         yield data
 
 
-def read_shard(source: Path | memoryview, without: Collection[str] = ()) -> ShardContents:
+def read_shard(
+    source: Path | memoryview, without: Collection[str] = (), *, base: Path | None = None
+) -> ShardContents:
     """Read a shard from a file or from memory. Its tensors are copies.
 
     Args:
         source: the shard.
         without: keys of the tree to leave out.
+        base: has the rest, if `source` is a delta (`outrider.snapshots.delta_shards`).
 
     Raises:
         RestoreError: it is not a complete shard.
     """
-    where = str(source) if isinstance(source, Path) else "copy"
+    tree: StateDict = {}
+    tensors: StateDict = {}
     try:
-        with mapped(source) if isinstance(source, Path) else source[:] as data:
-            entries, metadata, start = read_header(data, where)
-            tensors = {
-                name: tensor_view(data, start, entry).clone() for name, entry in entries.items()
-            }
-        table = json.loads(metadata)
-        tree = {key: value for key, value in table["tree"].items() if key not in without}
-        return ShardContents(_decode(tree, tensors), table["facts"], tensors)
+        for part in (source,) if base is None else (base, source):
+            where = str(part) if isinstance(part, Path) else "copy"
+            with mapped(part) if isinstance(part, Path) else part[:] as data:
+                entries, metadata, start = read_header(data, where)
+                for name, entry in entries.items():
+                    tensors[name] = tensor_view(data, start, entry).clone()
+            table = json.loads(metadata)
+            tree |= {key: value for key, value in table["tree"].items() if key not in without}
+        return ShardContents(decode(tree, tensors), table["facts"], tensors)
     except (OSError, ValueError, KeyError, TypeError, struct.error) as error:
         raise RestoreError(f"{where}: not a complete shard: {error}") from None
 
@@ -509,19 +519,20 @@ def _encode_numpy(value: Any, name: str, tensors: StateDict) -> Any:
     return {"$numpy": name}
 
 
-def _decode(value: Any, tensors: StateDict) -> Any:
+def decode(value: Any, tensors: StateDict) -> Any:
+    """Return what `encode` was given; a DTensor becomes a `TensorPart`."""
     if isinstance(value, list):
-        return [_decode(inner, tensors) for inner in value]
+        return [decode(inner, tensors) for inner in value]
     if not isinstance(value, dict):
         return value
     match value:
         case {"$tensor": str(name)}:
             return tensors[name]
         case {"$part": part, "shape": list(shape), "offset": list(offset)}:
-            local = tensors[part] if isinstance(part, str) else _decode(part, tensors)
+            local = tensors[part] if isinstance(part, str) else decode(part, tensors)
             return TensorPart(local, tuple(shape), tuple(offset))
         case {"$subclass": [str(module), str(name)], "of": list(arguments)}:
-            return _decode_subclass(module, name, _decode(arguments, tensors))
+            return _decode_subclass(module, name, decode(arguments, tensors))
         case {"$dtype": str(code)}:
             import torch
 
@@ -535,7 +546,7 @@ def _decode(value: Any, tensors: StateDict) -> Any:
         case {"$bytes": str(text)}:
             return bytes.fromhex(text)
         case {"$tuple": list(items)}:
-            return tuple(_decode(inner, tensors) for inner in items)
+            return tuple(decode(inner, tensors) for inner in items)
         case {"$map": list(pairs)}:
-            return {_decode(key, tensors): _decode(inner, tensors) for key, inner in pairs}
-    return {key: _decode(inner, tensors) for key, inner in value.items()}
+            return {decode(key, tensors): decode(inner, tensors) for key, inner in pairs}
+    return {key: decode(inner, tensors) for key, inner in value.items()}

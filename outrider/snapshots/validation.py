@@ -51,7 +51,7 @@ def find_damage(snapshot: SnapshotSet, slots: Iterable[int], *, values: bool = F
     Raises:
         RestoreError: the digests need a package that is not installed.
     """
-    for owner in sorted({snapshot.owner(slot) for slot in slots}):
+    for owner in sorted({source for slot in slots for source in snapshot.sources(slot)}):
         shard = snapshot.shard(owner)
         path = snapshot.folder / shard["file"]
         try:

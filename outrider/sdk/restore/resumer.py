@@ -162,7 +162,7 @@ class Resumer:
                 self.report(steps.start, why, together=True)
                 return None
             verified = time.monotonic()
-            contents = read_shard(saved.shard)
+            contents = read_shard(saved.shard, base=saved.base)
         assert facts is not None
         self._check_run(contents.facts, facts)
         self._load(saved, contents)

@@ -20,6 +20,7 @@ class SavedState(NamedTuple):
         snapshot: that the shard belongs to; None: the step was in memory only.
         is_resharded: the snapshot is of another number of ranks, and `shard` one of theirs.
         infos: of this slot and of the replica that has sent `shard`; None: none has.
+        base: has the rest, if `shard` is a delta.
     """
 
     step: int
@@ -28,6 +29,7 @@ class SavedState(NamedTuple):
     snapshot: SnapshotSet | None = None
     is_resharded: bool = False
     infos: tuple[RankInfo, RankInfo] | None = None
+    base: Path | None = None
 
     def own_seeds(self, slot: int) -> Mapping[str, int] | None:
         """Return a slot's seeds, where the shard may be a replica's; None: the shard has them."""

@@ -195,7 +195,7 @@ class StateFinder(contextlib.ExitStack):
             if why is None:
                 check_fit(snapshot, self._facts, slot=slot, rng_kinds=rng_kinds)
                 path = snapshot.folder / snapshot.shard(slot)["file"]
-                found = copy or SavedState(snapshot.step, source, path)
+                found = copy or SavedState(snapshot.step, source, path, base=snapshot.base_path(slot))
                 return self._verified.setdefault(snapshot.folder, found._replace(snapshot=snapshot))
             self._skip(snapshot.step, why)
             mark_invalid(snapshot.folder, why)
@@ -210,7 +210,7 @@ class StateFinder(contextlib.ExitStack):
         slot = _share_of(snapshot, self._identity)[0]
         snapshot = with_slot(snapshot, slot)
         path = snapshot.folder / snapshot.shard(slot)["file"]
-        return SavedState(snapshot.step, "disk", path, snapshot, is_resharded=True)
+        return SavedState(snapshot.step, "disk", path, snapshot, is_resharded=True, base=snapshot.base_path(slot))
 
     def _skip(self, step: int, why: str) -> None:
         if why not in self._damaged:

@@ -683,6 +683,8 @@ class Copier:
             facts["buffers"] = buffers
         if frozen := self._state.frozen_count():
             facts["frozen"] = frozen
+        if self._state.most_parts < self._identity.world:
+            facts["is_replicated"] = True
         if aliases := self._state.aliases:
             facts["aliases"] = aliases
         if fragments := self._state.fragments:

@@ -5,12 +5,13 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from outrider.protocol.area import CopyArea, Label
 from outrider.sdk.settings import Limits
 from outrider.sdk.state.rank_states import RankStates
 from outrider.snapshots.commit_watch import GROWTH_SECONDS, CommitWatch
+from outrider.snapshots.delta_shards import base_digest, delta_of
 from outrider.snapshots.digest import digest
 from outrider.snapshots.errors import (
     DifferentStateError,
@@ -20,8 +21,8 @@ from outrider.snapshots.errors import (
     UnknownReplicaError,
 )
 from outrider.snapshots.fence import check_fence
-from outrider.snapshots.layout import FORMAT_VERSION, lease_name, shard_name
-from outrider.snapshots.manifest import ShardEntry, to_json
+from outrider.snapshots.layout import FORMAT_WITHOUT_DELTAS, delta_name, lease_name, shard_name
+from outrider.snapshots.manifest import FOR_EXPORT, ShardEntry, to_json
 from outrider.snapshots.publish import (
     LEFT_OUT,
     SnapshotSpec,
@@ -202,15 +203,41 @@ class _Shards:
             entry = self._checked_entry(data)
             lease = None
             if request.has_replicas and entry["same_as"]:
-                name = lease_name(entry["same_as"].partition(":")[2], spec.fence)
-                lease = WorkLease(spec.step_folder(label.step) / name)
-                check_fence(spec.root, spec.job, spec.fence)
+                lease = self._lease(label, entry["same_as"])
             if lease and not lease.take(time.monotonic()) and _is_published(entry, data, spec):
                 write_entry(spec, entry | {"file": ""})
                 self._left[label] = entry, lease
+            elif "base_digest" in entry:
+                self._write_base_or_delta(label, entry, data, lease)
             else:
                 self._write_shard(entry, data, lease)
         self._progress.written()
+
+    def _lease(self, label: Label, bits: str) -> WorkLease:
+        """Return the lease for writing what has this digest."""
+        spec = self._request.spec
+        check_fence(spec.root, spec.job, spec.fence)
+        name = lease_name(bits.partition(":")[2], spec.fence)
+        return WorkLease(spec.step_folder(label.step) / name)
+
+    def _write_base_or_delta(
+        self, label: Label, entry: ShardEntry, data: memoryview, lease: WorkLease | None
+    ) -> None:
+        """Write the whole shard as the first rank with these parameters, else its delta."""
+        base = self._lease(label, entry["base_digest"])
+        if base.take(time.monotonic()):
+            self._write_shard(entry, data, lease, base)
+            return
+        delta = delta_of(data)
+        delta_entry = entry | {
+            "file": delta_name(entry["slot"], entry["fence"]),
+            "bytes": len(delta),
+            "digest": shard_digests(delta, readable_digest(data)).whole,
+            "delta_of": entry["digest"],
+        }
+        self._write_shard(delta_entry, delta, lease)
+        if self._request.cause == "emergency":  # any other snapshot fails with one of its writers
+            self._left[label] = entry, base
 
     def write_more(self, begun: Collection[int], now: float) -> bool:
         """Write a step that other ranks have begun, or one whose writer has stopped, if any."""
@@ -231,7 +258,7 @@ class _Shards:
         for step in sorted(set(begun) - self._steps - self._asked, reverse=True):
             self._asked.add(step)
             if self._request.fetch and (held := self._request.fetch(step)) is not None:
-                self._write_shard(self._checked_entry(held), held, None)
+                self._write_shard(self._checked_entry(held), held)
                 self._progress.written()
                 return True
         return False
@@ -242,28 +269,32 @@ class _Shards:
         entry = _entry(data, self._request)
         if self._check is not None:
             self._check(entry, data)
+        if entry.get("is_replicated") and len(self._request.spec.expected) > 1:
+            entry["base_digest"] = base_digest(data, entry["checksums"], readable_digest(data))
         self._progress.advanced()
         check_changed(self._request.spec.folder, entry)
         return entry
 
-    def _write_shard(self, entry: ShardEntry, data: memoryview, lease: WorkLease | None) -> None:
+    def _write_shard(self, entry: ShardEntry, data: memoryview, *leases: WorkLease | None) -> None:
+        held = [lease for lease in leases if lease is not None]
         note_at = 0.0
 
         def advanced() -> None:
             nonlocal note_at
             self._progress.advanced()
-            if lease is not None and time.monotonic() >= note_at:
-                lease.advance()
+            if time.monotonic() >= note_at:
+                for lease in held:
+                    lease.advance()
                 note_at = time.monotonic() + _NOTE_SECONDS
 
         try:
             advanced()
             write_shard(self._request.spec, entry, data, advanced)
         except OSError:
-            if lease is not None:
+            for lease in held:
                 lease.give_up()
             raise
-        if lease is not None:
+        for lease in held:
             lease.advance(_WRITTEN)
 
 
@@ -313,10 +344,8 @@ def _prune(request: WriteRequest) -> None:
 
 def _entry(data: memoryview, request: WriteRequest) -> ShardEntry:
     facts = read_facts(data)
-    facts.pop("parameters", None)  # only programs that read the shard need the names
-    facts.pop("fragments", None)
-    facts.pop("aliases", None)
-    facts.pop("takes_any_rng", None)
+    for key in (*FOR_EXPORT, "takes_any_rng"):
+        cast(dict[str, object], facts).pop(key, None)
     kind = readable_digest(data)
     # The agent also writes copies of the last release's SDK, whose ranks then read the entry.
     digests = shard_digests(data, kind) if "run" in facts else None
@@ -327,7 +356,7 @@ def _entry(data: memoryview, request: WriteRequest) -> ShardEntry:
     return {
         **facts,
         "same_as": digest(memoryview(to_json(same)), kind) if digests else "",
-        "format": FORMAT_VERSION if digests else 1,
+        "format": FORMAT_WITHOUT_DELTAS if digests else 1,
         "job": request.spec.job,
         "fence": request.spec.fence,
         "cause": request.cause,

@@ -5,6 +5,7 @@ that call, and hooks of frameworks start collectives in it. Instead its tensors 
 on the training thread, and each rank saves and restores its own parts, in place.
 """
 
+import math
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
@@ -23,6 +24,14 @@ def is_sharded(tensor: Any) -> bool:
 def has_sharded_parameters(module: Any) -> bool:
     """Return whether any parameter is a DTensor."""
     return any(map(is_sharded, named_parameters(module).values()))
+
+
+def count_parts(tensor: Any) -> int:
+    """Return into how many different parts a tensor is divided."""
+    if not is_sharded(tensor):
+        return 1
+    sizes = zip(tensor.device_mesh.shape, tensor.placements, strict=True)
+    return math.prod(int(size) for size, placement in sizes if not placement.is_replicate())
 
 
 def is_data_parallel(module: Any, world: int) -> bool:

@@ -137,6 +137,7 @@ class TrainingState:
             them at the end of the next step.
         fragments: of each optimizer whose masters are saved in place of the parameters.
         aliases: `module_names.aliases` of each model that has any.
+        most_parts: into which a tensor is divided among the ranks; infinite: one for each.
         is_wrapped_in_ddp: a framework has attached the models without their DDP wrappers.
         not_in_snapshot: names in the script's `extra` for which the loaded state had nothing.
     """
@@ -194,6 +195,7 @@ class TrainingState:
         #: Large objects in `extra` other than modules: whether `state_dict` returns live tensors.
         self._shares_tensors: dict[str, bool] = {}
         self.fragments: dict[str, list[Fragment]] = {}
+        self.most_parts: float = 1
         self.is_wrapped_in_ddp = False
         self.not_in_snapshot: list[str] = []
         self.outdated = False
@@ -259,6 +261,9 @@ class TrainingState:
                     )
         self._tensors = tensors
         self._list_names()
+        parts = (sharding.count_parts(x) for table in tensors.values() for x in table.values())
+        is_partitioned = any(optimizer.is_partitioned for optimizer in self.optimizers.values())
+        self.most_parts = math.inf if is_partitioned else max(parts, default=1)
         # Of shared parameters the first name counts, as in torch's `get_optimizer_state_dict`.
         self._names = {
             id(tensor): f"model/{model}/{name}"
