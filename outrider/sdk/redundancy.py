@@ -9,11 +9,15 @@ from outrider.sdk.save.snapshotter import RankContext
 from outrider.sdk.save.step_copier import StepCopier
 from outrider.sdk.settings import RunOptions
 from outrider.sdk.side_thread import SideThread
+from outrider.sdk.state import rank_description
+from outrider.sdk.state.frozen import thaw
+from outrider.sdk.state.loop_state import StepEndState
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.rank_states import proof_of
 from outrider.sdk.state.state_check import ReplicaCheck, next_record_step
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.fixed_size import Description
 from outrider.snapshots.replicas import RECORDS_KEPT, Holders, RankInfo, StateRecord
 
 
@@ -57,6 +61,7 @@ class Redundancy:
         self._first_checked = 0
         self._replica_check: ReplicaCheck | None = None
         self._drawn: dict[str, str] = {}
+        self._described: dict[int, Description] = {}
         self.step_copier: StepCopier | None = None
         self.had_step_copier = False
         self.held: dict[str, str] = {}
@@ -120,6 +125,7 @@ class Redundancy:
             partners=files.partners if files else 1,
             always_copy=self._options.always_copy or self._changes_in_parts(),
             drawn=self._drawn,
+            described=self._described,
         )
 
     def _changes_in_parts(self) -> bool:
@@ -181,6 +187,25 @@ class Redundancy:
             self._copier.end_each_step()
         self._periodic.copies_each_step = self.step_copier is not None
 
+    def _describe(self, step: int) -> Description:
+        """Note what decides whether the job can change its size; return the large objects' part."""
+        boundary = self._progress.boundary
+        try:
+            large = rank_description.describe_large(self._state, boundary.small)
+        except (SnapshotError, RuntimeError):  # of the script's own code; a copy reports it
+            return {}
+        end: StepEndState = thaw(boundary.parts["end"]) if "end" in boundary.parts else {}
+        described = {
+            **large,
+            **rank_description.describe_trained(self._state, self._identity.world),
+            **rank_description.describe_small(boundary.small),
+            **rank_description.describe_data(boundary.data, end),
+        }
+        self._described = dict(
+            [*list(self._described.items())[1 - RECORDS_KEPT :], (step, described)]
+        )
+        return large
+
     def _check_state(self, step: int) -> None:
         """Check after the first optimizer step whether the state can be saved.
 
@@ -197,7 +222,8 @@ class Redundancy:
             if first and (why := self._state.why_not_saved()):
                 self._copier.stop(why)
                 return
-            fingerprint = self._state.fingerprint(self._progress.boundary.data)
+            large = self._describe(step) if self._replica_check is not None else {}
+            fingerprint = self._state.fingerprint(self._progress.boundary.data, large)
             if first:
                 self._drawn = self._random.digests()
             if self._random.mode["mode"] == "saved":  # no other rank has its random state

@@ -66,6 +66,8 @@ class Holders:
         copies_key: secret of this attempt, for which they do so. Those who can read it can read the
             job's snapshots too.
         schedule: of periodic snapshots whose interval is in seconds.
+        why_fixed_size: why the job cannot continue on another number of ranks. It is not in the
+            file, because only the launchers need it (`outrider.snapshots.fixed_size`).
     """
 
     step: int = -1
@@ -81,6 +83,7 @@ class Holders:
     homes: Mapping[int, str] = field(default_factory=dict)
     copies_key: str = ""
     schedule: SnapshotSchedule = field(default_factory=SnapshotSchedule)
+    why_fixed_size: str = ""
 
     @property
     def series(self) -> str:

@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from outrider.snapshots import files
 from outrider.snapshots.errors import DifferentStateError, SnapshotError, UnknownReplicaError
+from outrider.snapshots.fixed_size import Description, explain, find_obstacle
 from outrider.snapshots.holders import (
     FOLDER,
     HOLDERS,
@@ -78,6 +79,7 @@ class RankInfo(NamedTuple):
         drawn: digest of each kind of random generator after the attempt's first step.
         send_every: how often its node could send a copy to another.
         partners: to how many nodes its agent sends a copy.
+        described: its state at the recorded steps (`outrider.snapshots.fixed_size`).
     """
 
     node: str = ""
@@ -89,6 +91,7 @@ class RankInfo(NamedTuple):
     drawn: Mapping[str, str] = MappingProxyType({})
     send_every: int = 1
     partners: int = 1
+    described: Mapping[int, Description] = MappingProxyType({})
 
 
 NO_INFO: Final = RankInfo()
@@ -113,7 +116,11 @@ def record(job_folder: Path, slot: int, state: StateRecord, info: RankInfo = NO_
     before = sorted(step for step in known if step < state.step)
     kept = {step: known[step] for step in before[1 - RECORDS_KEPT :]}
     kept[state.step] = state.fingerprint
-    tables = {"seeds": dict(info.seeds), "drawn": dict(info.drawn)}
+    tables = {
+        "seeds": dict(info.seeds),
+        "drawn": dict(info.drawn),
+        "described": dict(info.described),
+    }
     files.replace(path, _json({"held": kept, **info._asdict(), **tables}))
 
 
@@ -165,6 +172,7 @@ def _read(path: Path) -> RankRecords:
                 drawn={str(kind): str(digest) for kind, digest in table.get("drawn", {}).items()},
                 send_every=int(table.get("send_every", 1)),
                 partners=int(table.get("partners", 1)),
+                described={int(at): dict(own) for at, own in table.get("described", {}).items()},
             ),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
@@ -222,7 +230,10 @@ def compare(job_folder: Path, world: int) -> Holders:
 
     every = max(member.info.every for member in found)
     send_every = max(member.info.send_every for member in found) if partners else 0
+    described = [member.info.described[step] for member in found if step in member.info.described]
+    obstacle = next(filter(None, (find_obstacle(described[0], own) for own in described)), None)
     return Holders(
+        why_fixed_size=explain(obstacle) if obstacle else "",
         step=step,
         first=tuple(first),
         copied=copied,

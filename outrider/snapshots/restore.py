@@ -35,10 +35,7 @@ EXPORT_ADVICE: Final = (
 _RETIRED: Final = "retired"
 #: What must be equal to resume exactly, and what to do if it is not.
 _ADVICE: Final = {
-    "world_size": (
-        "only DDP, FSDP2 and HSDP continue on another number of ranks, and not from the archive: "
-        + EXPORT_ADVICE
-    ),
+    "world_size": f"the archive is not used on another number of ranks: {EXPORT_ADVICE}",
     "threads": "call torch.set_num_threads with the same number, or sums come out different",
     "layout": "attach with the same `shards`",
     "rng": "attach with the same `seed` and `reseed`",

@@ -197,7 +197,7 @@ class Job:
         with ThreadPoolExecutor(self.world) as pool:
             return list(pool.map(run_rank, range(self.world)))
 
-    def with_finders(self, function, *, idle=(), reshards=False, **facts):
+    def with_finders(self, function, *, idle=(), **facts):
         """Do as `on_ranks` with each rank's finder. `idle`: slots that load nothing."""
 
         def run_finder(identity):
@@ -208,11 +208,8 @@ class Job:
                 self.reported.append((slot, step))
 
             here = None if slot in idle else self.facts(slot, **facts)
-            options = {"reshards": True} if reshards else {}
             options["rollbacks"] = read_rollbacks(self.folder)
-            with StateFinder(
-                identity, here, notify, self.root / f"agent-{slot}", **options
-            ) as finder:
+            with StateFinder(identity, here, notify, self.root / f"agent-{slot}") as finder:
                 return function(finder)
 
         return self.on_ranks(run_finder)
@@ -369,7 +366,7 @@ def test_no_rank_resumes_if_one_loads_nothing(job):
 def test_a_smaller_job_checks_all_shards_of_a_larger_one_and_starts_with_its_share(job):
     job.save(10, 20, world=4)
     job.damage(20, 3)
-    for old_slot, state in zip((0, 2), job.states(reshards=True), strict=True):
+    for old_slot, state in zip((0, 2), job.states(), strict=True):
         assert state[:3] == (10, "disk", job.path(10, old_slot))
         assert (
             state.is_resharded and state.snapshot.owner(old_slot) == old_slot and state.differs(0)
@@ -388,7 +385,7 @@ def test_ranks_that_cannot_ask_each_other_check_all_shards_of_a_larger_job(job):
 
 def test_a_job_of_the_same_size_is_not_resharded(job):
     job.save(10)
-    assert not any(state.is_resharded for state in job.states(reshards=True))
+    assert not any(state.is_resharded for state in job.states())
 
 
 @pytest.mark.parametrize(("fingerprints", "differs"), [("aa", False), ("ab", True)])
@@ -669,7 +666,7 @@ def test_a_job_starts_from_scratch_beside_an_empty_archive_but_not_an_unreadable
 def test_an_archived_snapshot_of_another_size_is_not_resharded(job):
     job.save(10, world=4)
     job.archive()
-    assert job.resumes(reshards=True) == [RestoreError] * 2
+    assert job.resumes() == [RestoreError] * 2
 
 
 # --- rollbacks and replays ---

@@ -124,10 +124,8 @@ def test_state_step_and_place_in_the_data_are_kept(tmp_path, layouts):
     assert len(seen) == len(set(seen)) == 24 * len(layouts)
 
 
-def test_a_damaged_shard_of_another_rank_is_found_and_ranks_without_ddp_are_refused(tmp_path):
+def test_a_damaged_shard_of_another_rank_is_found(tmp_path):
     job(tmp_path, 1, "fsdp2", 3, 2)
-    lines = job(tmp_path, 2, "single", 2, 4)[3]
-    assert any("world_size is 3, here 2" in line and "export" in line for line in lines), lines
     (shard,) = tmp_path.glob("snapshots/job/step-*/slot-00002.*.safetensors")
     shard.write_bytes(shard.read_bytes()[:-1] + b"\x55")
     lines = job(tmp_path, 3, "fsdp2", 2, 4)[3]

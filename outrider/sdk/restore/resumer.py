@@ -28,7 +28,7 @@ from outrider.sdk.restore.timeline import (
     note_timeline,
     read_history,
 )
-from outrider.sdk.restore.world_size_change import resume_on_other_world
+from outrider.sdk.restore.world_size_change import WorldSizeChange
 from outrider.sdk.save.recorder import Recorder
 from outrider.sdk.save.snapshotter import FINAL, RankContext
 from outrider.sdk.state import run_identity
@@ -132,14 +132,13 @@ class Resumer:
         rollbacks = history.rollbacks
         reruns = Reruns(identity, self._folder(), order, rollbacks)
         notify = self._context.notify
-        reshards = self._state.is_data_parallel(identity.world)
         node = OwnNode(
             agent=self._agent,
             last_step=self._states.last_step(),
             report_progress=lambda: self._context.progress.set_phase("init", time.monotonic_ns()),
         )
         with StateFinder(
-            identity, facts, notify, previous, reshards=reshards, rollbacks=rollbacks, node=node
+            identity, facts, notify, previous, rollbacks=rollbacks, node=node
         ) as finder:
             try:
                 saved = self._find(finder, reruns, steps)
@@ -436,23 +435,18 @@ class Resumer:
         generators.adopt(facts["rng"])
         own: Parts = {}
         if saved.snapshot is not None and saved.is_resharded:
-            generators.seeds = dict(facts.get("seeds", {}))
-            tree, resume = resume_on_other_world(
-                identity,
-                saved.snapshot,
-                contents,
-                self._state,
-                generators,
-                is_framework=self._loop.framework,
+            change = WorldSizeChange(
+                identity, saved.snapshot, self._state, generators, is_framework=self._loop.framework
             )
+            resume = change.restore(contents, self._load_tree)
         else:
             seeds = saved.own_seeds(identity.slot)
             generators.seeds = dict(facts.get("seeds", {}) if seeds is None else seeds)
             resume, own = find_own_state(identity, saved, contents, self._states, generators)
+            self._load_tree(tree, resume)
         end = resume.end
         small = end.get("small", {})
-        self._load_tree(tree, resume)
-        if facts.get("slot", identity.slot) != identity.slot:
+        if facts.get("slot", identity.slot) != identity.slot and not saved.is_resharded:
             self._state.load_small(small, small)
         is_wrapped = self._loop.passes is None and has_position(resume.position)
         if is_wrapped and not (generators.reseeds or self._loop.framework):

@@ -22,7 +22,7 @@ from outrider.sdk.restore.collectives import (
 )
 from outrider.sdk.restore.late_copies import NO_NODE, AgentStatus, OwnNode
 from outrider.sdk.restore.memory_finder import MemoryFinder
-from outrider.sdk.restore.resharding import old_slots, with_slot
+from outrider.sdk.restore.old_shards import old_slots, with_slot
 from outrider.sdk.restore.saved_state import SavedState, Source, agree_on_step
 from outrider.sdk.save.snapshotter import NotifySnapshot
 from outrider.sdk.settings import RankIdentity
@@ -54,7 +54,6 @@ class StateFinder(contextlib.ExitStack):
         facts: of this rank; None: it loads nothing, but takes part in the collectives.
         notify: notifies the agent of damaged snapshots.
         previous: the copy area of this slot's last attempt on this node; empty: none.
-        reshards: this job can load the snapshot of another number of ranks.
         rollbacks: of the job; no state that they abandon is found.
         node: what the rank can learn on its node.
 
@@ -69,13 +68,11 @@ class StateFinder(contextlib.ExitStack):
         notify: NotifySnapshot,
         previous: SharedFile,
         *,
-        reshards: bool = False,
         rollbacks: Rollbacks = _NO_ROLLBACKS,
         node: OwnNode = NO_NODE,
     ) -> None:
         super().__init__()
         self._rollbacks = rollbacks
-        self._reshards = reshards
         assert identity.root is not None
         self._identity = identity
         self._root = identity.root
@@ -185,7 +182,7 @@ class StateFinder(contextlib.ExitStack):
             if snapshot.folder in self._verified:
                 return self._verified[snapshot.folder]
             is_other_world = snapshot.manifest["world_size"] != self._identity.world
-            if is_other_world and self._reshards and source == "disk":
+            if is_other_world and source == "disk":
                 if found := self._verify_for_resharding(snapshot):
                     return self._verified.setdefault(snapshot.folder, found)
                 continue
@@ -195,7 +192,9 @@ class StateFinder(contextlib.ExitStack):
             if why is None:
                 check_fit(snapshot, self._facts, slot=slot, rng_kinds=rng_kinds)
                 path = snapshot.folder / snapshot.shard(slot)["file"]
-                found = copy or SavedState(snapshot.step, source, path, base=snapshot.base_path(slot))
+                found = copy or SavedState(
+                    snapshot.step, source, path, base=snapshot.base_path(slot)
+                )
                 return self._verified.setdefault(snapshot.folder, found._replace(snapshot=snapshot))
             self._skip(snapshot.step, why)
             mark_invalid(snapshot.folder, why)
@@ -210,7 +209,9 @@ class StateFinder(contextlib.ExitStack):
         slot = _share_of(snapshot, self._identity)[0]
         snapshot = with_slot(snapshot, slot)
         path = snapshot.folder / snapshot.shard(slot)["file"]
-        return SavedState(snapshot.step, "disk", path, snapshot, is_resharded=True, base=snapshot.base_path(slot))
+        return SavedState(
+            snapshot.step, "disk", path, snapshot, is_resharded=True, base=snapshot.base_path(slot)
+        )
 
     def _skip(self, step: int, why: str) -> None:
         if why not in self._damaged:

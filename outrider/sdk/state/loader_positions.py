@@ -30,9 +30,20 @@ def is_position(value: Any) -> bool:
 
 def has_position(value: Any) -> bool:
     """Return whether nested lists and dicts contain such a position."""
+    return bool(positions_in(value))
+
+
+def positions_in(value: Any) -> list[StateDict]:
+    """Return such positions in nested lists and dicts."""
     found: list[StateDict] = []
     replace_positions(value, found.append)
-    return bool(found)
+    return found
+
+
+def shuffles_itself(position: StateDict) -> bool:
+    """Return whether the loader shuffles all of its data set with a generator of its own."""
+    sampler = _without_workers(position)["_sampler_iter_state"] or {}
+    return "generator" in sampler.get("sampler_iter_state", {})
 
 
 def replace_positions(value: Any, replace: Callable[[StateDict], Any]) -> Any:
@@ -55,7 +66,7 @@ def fitted(position: StateDict, loader: Any) -> StateDict:
     if not is_position(position):
         return position
     workers = _workers(position)
-    if _is_in_data_set(position):
+    if is_in_data_set(position):
         if workers != loader.num_workers:
             raise RestoreError(
                 f"the data position was saved with num_workers={workers}, and the loader has "
@@ -84,12 +95,11 @@ def scaled(position: StateDict, factor: Fraction) -> StateDict | None:
     When ranks take turns in one order of the samples, as with `DistributedSampler`, this keeps the
     job's position in that order: the factor is the old global batch over the new one.
     """
-    if _is_in_data_set(position):
+    if is_in_data_set(position):
         return None
     plain = _without_workers(position)
     before = plain["_num_yielded"]
-    sampler = (plain["_sampler_iter_state"] or {}).get("sampler_iter_state", {})
-    if "generator" in sampler or not before:  # each rank shuffles all of its data by itself
+    if shuffles_itself(position) or not before:
         return position
     batches = math.floor(before * factor)
     samples = _samples(plain)
@@ -112,7 +122,7 @@ def _workers(position: Mapping[str, Any]) -> int:
     )
 
 
-def _is_in_data_set(position: Mapping[str, Any]) -> bool:
+def is_in_data_set(position: Mapping[str, Any]) -> bool:
     """Return whether the data set or its iterator holds a part of the position."""
     holders = [position]
     if "_snapshot" in position:

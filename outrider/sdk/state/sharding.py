@@ -6,7 +6,7 @@ on the training thread, and each rank saves and restores its own parts, in place
 """
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 from outrider.snapshots.errors import RestoreError, SnapshotError
@@ -32,6 +32,12 @@ def count_parts(tensor: Any) -> int:
         return 1
     sizes = zip(tensor.device_mesh.shape, tensor.placements, strict=True)
     return math.prod(int(size) for size, placement in sizes if not placement.is_replicate())
+
+
+def is_cut_in_rank_order(tensors: Iterable[Any], world: int) -> bool:
+    """Return whether the mesh of each sharded tensor has all ranks, in their order."""
+    meshes = {id(x.device_mesh): x.device_mesh for x in tensors if is_sharded(x)}
+    return all(mesh.mesh.flatten().tolist() == list(range(world)) for mesh in meshes.values())
 
 
 def is_data_parallel(module: Any, world: int) -> bool:

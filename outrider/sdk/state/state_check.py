@@ -25,7 +25,8 @@ from outrider.sdk.state.sharding import named_parameters
 from outrider.snapshots import replicas
 from outrider.snapshots.errors import SnapshotError, UnknownReplicaError
 from outrider.snapshots.fence import check_fence
-from outrider.snapshots.layout import job_folder
+from outrider.snapshots.fixed_size import FixedSize, write_fixed_size
+from outrider.snapshots.layout import first_run_of, job_folder
 from outrider.snapshots.replicas import shared_position
 from outrider.snapshots.shard import ShardLayout, lay_out
 
@@ -235,12 +236,18 @@ class ReplicaCheck(threading.Thread):
             schedule = self._plan(schedule, _NOTICE_SECONDS + time.monotonic() - self._recorded_at)
         return replace(found, copies_key=self._copies_key, schedule=schedule)
 
+    def _record_size(self, why_fixed: str) -> None:
+        if self._holders.step < 0 or why_fixed != self._holders.why_fixed_size:
+            size = FixedSize(self._identity.world, why_fixed) if why_fixed else None
+            write_fixed_size(first_run_of(self._folder)[0], size)
+
     def _update(self) -> bool:
         """Return whether the newest recorded step has been compared on all ranks."""
         if self._identity.slot == 0:
             try:
                 found = self._compare()
                 if found != self._holders:
+                    self._record_size(found.why_fixed_size)
                     replicas.write_holders(self._folder, found)
             except (UnknownReplicaError, OSError):
                 return False

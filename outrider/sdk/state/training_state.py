@@ -422,19 +422,39 @@ class TrainingState:
         partitioned = any(optimizer.is_partitioned for optimizer in self.optimizers.values())
         return partitioned or any(map(sharding.has_sharded_parameters, self.models.values()))
 
-    def is_data_parallel(self, world: int) -> bool:
-        """Return whether each of `world` ranks trains all of every model: DDP, FSDP2, HSDP."""
-        if any(
+    @property
+    def has_masters(self) -> bool:
+        """Whether an optimizer trains master copies in place of the parameters."""
+        return any(self._masters.values()) or any(
             optimizer.is_partitioned or optimizer.derived()
             for optimizer in self.optimizers.values()
-        ):
-            return False
-        models = self.given_models.values()
-        return world == 1 or all(
-            sharding.is_data_parallel(model, world)
-            or (self.is_wrapped_in_ddp and not sharding.has_sharded_parameters(model))
-            for model in models
         )
+
+    def broadcasts_buffers(self) -> list[str]:
+        """Return the models whose buffers DDP overwrites with rank 0's in each forward pass."""
+        return [
+            name
+            for name, model in self.given_models.items()
+            if getattr(model, "broadcast_buffers", self.is_wrapped_in_ddp)
+        ]
+
+    def large_objects(self, small: SmallValues) -> dict[tuple[str, str], Any]:
+        """Return the state of each scheduler and object in `extra` that is not among `small`.
+
+        Raises:
+            SnapshotError, RuntimeError: the `state_dict` of one has failed.
+        """
+        return {
+            (kind, name): self._state_of(kind, name)
+            for kind in ("scheduler", "extra")
+            for name in self.others[kind]
+            if (kind, name) not in small
+        }
+
+    def _state_of(self, kind: str, name: str) -> Any:
+        if (kind, name) in self._tensors:
+            return dict(self._tensors[kind, name])
+        return _state_of(kind, name, self.others[kind][name])
 
     @property
     def listed_tensors(self) -> Mapping[tuple[str, str], StateDict]:
@@ -563,12 +583,7 @@ class TrainingState:
         tree = self.trained()
         tree["counters"] = self._counts
         for kind, objects in self.others.items():
-            tree[kind] = {
-                name: dict(self._tensors[kind, name])
-                if (kind, name) in self._tensors
-                else _state_of(kind, name, stateful)
-                for name, stateful in objects.items()
-            }
+            tree[kind] = {name: self._state_of(kind, name) for name in objects}
         return tree
 
     def tensor_tree(self) -> StateDict:
@@ -599,15 +614,18 @@ class TrainingState:
         tree["masters"] = {name: dict(table) for name, table in self._masters.items() if table}
         return tree
 
-    def fingerprint(self, data: Any) -> str:
+    def fingerprint(self, data: Any, others: Mapping[str, str] | None = None) -> str:
         """Return a digest that ranks share only if they hold the same state.
 
         It covers parameters, moments and data position.
 
+        Args:
+            others: digests of what else a replica must have.
+
         Raises:
             SnapshotError: the state has values that cannot be saved.
         """
-        tree = {**self.trained(), "data": replicas.shared_position(data)}
+        tree = {**self.trained(), "data": replicas.shared_position(data), **(others or {})}
         return state_check.fingerprint(lay_out(tree), self.buffer_names)
 
     def load(self, tree: Mapping[str, Any], data: Any, epoch: int | None) -> None:
@@ -651,7 +669,13 @@ class TrainingState:
         if self._sampler is not None and epoch is not None:
             self._sampler.set_epoch(epoch)
         if self._data is not None and data is not None:
-            self._data.load_state_dict(data)
+            try:
+                self._data.load_state_dict(data)
+            except (AssertionError, RuntimeError, ValueError, KeyError, TypeError) as error:
+                reason = " ".join(str(error).split())[:300]
+                raise RestoreError(
+                    f"`data` does not accept its saved position: {reason}"
+                ) from error
         self._counts = tree.get("counters", {})
         if self._has_other_members():
             self.list_tensors()
