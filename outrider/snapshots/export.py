@@ -309,7 +309,7 @@ def _named_values(
         name: _exported_names(values[prefix], facts.get("aliases", {}).get(name, {}))
         for name, prefix in prefixes.items()
     }
-    exported = {}
+    exported: dict[str, str] = {}
     for name, prefix in prefixes.items():
         values[prefix] = {new: values[prefix][old] for new, old in names_of[name].items()}
         exported |= {f"{prefix}.{new}": f"{prefix}.{old}" for new, old in names_of[name].items()}

@@ -208,8 +208,10 @@ class Job:
                 self.reported.append((slot, step))
 
             here = None if slot in idle else self.facts(slot, **facts)
-            options["rollbacks"] = read_rollbacks(self.folder)
-            with StateFinder(identity, here, notify, self.root / f"agent-{slot}") as finder:
+            rollbacks = read_rollbacks(self.folder)
+            with StateFinder(
+                identity, here, notify, self.root / f"agent-{slot}", rollbacks=rollbacks
+            ) as finder:
                 return function(finder)
 
         return self.on_ranks(run_finder)

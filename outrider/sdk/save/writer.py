@@ -354,7 +354,7 @@ def _entry(data: memoryview, request: WriteRequest) -> ShardEntry:
         *map(facts.get, ("held", "position", "overwritten", "frozen")),
     ]
     return {
-        **facts,
+        **facts,  # type: ignore[typeddict-item]  # the keys of a delta are added later
         "same_as": digest(memoryview(to_json(same)), kind) if digests else "",
         "format": FORMAT_WITHOUT_DELTAS if digests else 1,
         "job": request.spec.job,

@@ -57,7 +57,7 @@ def interchangeable(
 
 def describe_small(small: SmallValues) -> dict[str, str]:
     """Describe schedulers, learning rates and the small objects in `extra`."""
-    found = {}
+    found: dict[str, str] = {}
     for (kind, name), frozen in small.items():
         if name == PLAIN:
             items = thaw(frozen)["items"].items()

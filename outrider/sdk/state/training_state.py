@@ -705,7 +705,7 @@ def _retype_buffers(listed: Mapping[str, Any], saved: Mapping[str, Any]) -> None
     import torch
 
     for name, live in listed.items():
-        value = saved.get(name)
+        value: Any = saved.get(name)
         if type(live) is type(value) is torch.Tensor and live.dtype != value.dtype:
             live.data = live.data.to(value.dtype)
 
