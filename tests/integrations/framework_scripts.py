@@ -1,5 +1,6 @@
 """Small trainings with Lightning, transformers and Accelerate, each attempt in a fork."""
 
+import os
 import signal
 import time
 
@@ -434,3 +435,64 @@ def train_on_a_stream(network, folder, attached, _):
     trainer = transformers.Trainer(network, arguments, train_dataset=Rows())
     output = trainer.train(with_transformers.attach(trainer) if attached else None)
     network.record_result([trainer.state.num_input_tokens_seen, round(output.training_loss, 5)])
+
+
+def train_ordinary_job(record, framework, folder, world, steps):
+    """Train with seeds, losses and timers that differ between the ranks."""
+    AcceleratorState._reset_state(reset_partial_state=True)
+    network = Network(lambda _: None, None)
+    data = torch.rand(48, 2)
+    torch.manual_seed(int(os.environ["RANK"]))
+    if framework == "transformers":
+        arguments = transformers.TrainingArguments(
+            output_dir=str(folder),
+            per_device_train_batch_size=2,
+            max_steps=steps,
+            save_strategy="no",
+            disable_tqdm=True,
+            use_cpu=True,
+        )
+        trainer = transformers.Trainer(
+            network, arguments, train_dataset=[{"labels": row} for row in data]
+        )
+        trainer.train(with_transformers.attach(trainer))
+    elif framework == "accelerate":
+        loading = DataLoaderConfiguration(use_stateful_dataloader=True)
+        accelerator = Accelerator(cpu=True, dataloader_config=loading)
+        model, optimizer, loader = accelerator.prepare(
+            network,
+            torch.optim.Adam(network.parameters()),
+            torch.utils.data.DataLoader(data, 2, shuffle=True),
+        )
+        run = with_accelerate.attach(accelerator, data=loader)
+        for batch in loader:
+            accelerator.backward(model(batch)["loss"])
+            optimizer.step()
+            if run.next_step == steps:
+                break
+        run.end()
+    else:
+
+        class Module(lightning.LightningModule):
+            def training_step(self, batch):
+                self.log("loss", loss := network(batch)["loss"], on_epoch=True)
+                return loss
+
+            def configure_optimizers(self):
+                return torch.optim.Adam(self.parameters())
+
+        module = Module()
+        module.network = network
+        lightning.Trainer(
+            max_steps=steps,
+            max_time="01:00:00:00",
+            devices=world,
+            strategy="ddp",
+            default_root_dir=folder,
+            logger=False,
+            enable_progress_bar=False,
+            callbacks=[OutriderCallback()],
+        ).fit(module, StatefulDataLoader(data, 2, shuffle=True))
+    record([attaching.runs[-1].next_step])
+    attaching.runs[-1].close()
+    torch.distributed.barrier()

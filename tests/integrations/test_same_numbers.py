@@ -151,6 +151,27 @@ def test_accelerate_continues_its_epoch_on_more_ranks(scripts, tmp_path):
     assert sorted(samples) == list(range(12))
 
 
+@pytest.mark.parametrize("framework", ["lightning", "transformers", "accelerate"])
+def test_an_ordinary_job_of_a_framework_continues_on_fewer_ranks(scripts, tmp_path, framework):
+    from support.forked_attempts import start
+
+    for number, world in enumerate((3, 2), 1):
+        with socket.socket() as free:
+            free.bind(("127.0.0.1", 0))
+            group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+        group |= {"WORLD_SIZE": str(world), "LOCAL_WORLD_SIZE": str(world)}
+        job = {"framework": framework, "folder": tmp_path, "world": world, "steps": 3 * number}
+        train = functools.partial(scripts.train_ordinary_job, **job)
+        ranks = [
+            start(tmp_path, train, number, RANK=str(rank), LOCAL_RANK=str(rank), **group)
+            for rank in range(world)
+        ]
+        results = [wait() for wait in ranks]
+        assert [result[:2] for result in results] == [(0, [[3 * number]])] * world, results
+        assert not (tmp_path / "snapshots/job/SIZE.json").exists()
+    assert any("continues on 2" in line for line in results[0][2]), results
+
+
 def test_lightning_goes_on_when_the_end_of_an_epoch_misses_its_batches(scripts, tmp_path):
     train = scripts.train_with_callback
     steps, lines = scripts.run_job(tmp_path, train, scripts.Collects, fault=("between epochs", 4))

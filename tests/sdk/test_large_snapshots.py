@@ -7,6 +7,7 @@ import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,7 @@ from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.manifest_index import write_index
 from outrider.snapshots.publish import SnapshotSpec, write_skipped
 from outrider.snapshots.restore import usable_sets
-from outrider.snapshots.shard import copy_pairs, lay_out
+from outrider.snapshots.shard import copy_pairs, lay_out, read_shard
 from outrider.snapshots.shard_digests import shard_digests, shard_matches
 from outrider.snapshots.validation import why_invalid
 
@@ -32,7 +33,7 @@ STEP = 20
 FENCE = 7
 
 
-def copy_of(slot, world, weight, held="same", mean=0.0):
+def copy_of(slot, world, weight, held="same", mean=0.0, **more_facts):
     """Return an area with a rank's copy, and its label."""
     facts = {
         "job": "j",
@@ -58,7 +59,7 @@ def copy_of(slot, world, weight, held="same", mean=0.0):
         "optimizer": {"m": torch.ones(4)},
         "loop": {"end": torch.tensor(list(b"rank %d" % slot), dtype=torch.uint8)},
     }
-    layout = lay_out(tree, facts)
+    layout = lay_out(tree, facts | more_facts)
     area = CopyArea.private(layout.total_bytes)
     for target, source in copy_pairs(layout, area.memory, area.start(0)):
         target.copy_(source)
@@ -154,6 +155,47 @@ def test_a_replica_takes_over_from_a_writer_that_stops(tmp_path, monkeypatch):
         finally:
             thawed.set()
     assert snapshot.owner(0) != 0 and why_invalid(snapshot) is None
+
+
+@pytest.mark.parametrize("cause", ["periodic", "emergency"])
+def test_ranks_with_the_same_parameters_write_deltas_of_one_base(tmp_path, patient, cause):
+    spec = spec_of(tmp_path, 20, step=STEP)
+
+    def rank(slot):
+        own = {"held": str(slot), "mean": float(slot), "is_replicated": True}
+        return save(spec, slot, float(slot % 2), cause=cause, **own)
+
+    together(20, rank)
+    assert sum("delta" not in name for name in shard_files(tmp_path)) == 2
+    for slot in range(20):
+        (snapshot,) = usable_sets(tmp_path, "j", slot=slot).sets
+        assert why_invalid(snapshot, [slot]) is None
+        path = snapshot.folder / snapshot.shard(slot)["file"]
+        tree = read_shard(path, base=snapshot.base_path(slot)).tree
+        assert (tree["model"]["w"][0], tree["model"]["mean"]) == (slot % 2, slot)
+        assert bytes(tree["loop"]["end"]) == b"rank %d" % slot
+
+
+def test_a_delta_is_of_no_use_until_its_rank_has_replaced_a_base_that_fails(tmp_path, monkeypatch):
+    monkeypatch.setattr(work_lease, "STALE_SECONDS", 0.05)
+    spec = spec_of(tmp_path, 2)
+    replicas.record(spec.folder, 0, replicas.StateRecord(15, "same"))
+
+    def write_shard(spec, entry, *rest):
+        if entry["slot"] == 0:
+            raise SystemExit  # killed with the lease
+        publish.write_shard(spec, entry, *rest)
+
+    monkeypatch.setattr(writer, "write_shard", write_shard)
+    with pytest.raises(SystemExit):
+        save(spec, 0, is_replicated=True)
+    monkeypatch.setattr(
+        writer, "CommitWatch", lambda _, *rest: CommitWatch(replace(spec, expected={1}), *rest)
+    )
+    save(spec, 1, mean=1.0, is_replicated=True)
+    (snapshot,) = usable_sets(tmp_path, "j").sets
+    assert len(shard_files(tmp_path)) == 2 and snapshot.sources(0) == [1]
+    assert why_invalid(snapshot) is None
 
 
 def test_a_skipped_periodic_snapshot_ends_the_wait_of_the_other_writers(tmp_path):
