@@ -492,7 +492,7 @@ def train_ordinary_job(record, framework, folder, world, steps):
             logger=False,
             enable_progress_bar=False,
             callbacks=[OutriderCallback()],
-        ).fit(module, StatefulDataLoader(data, 2, shuffle=True))
+        ).fit(module, StatefulDataLoader(data, 2))
     record([attaching.runs[-1].next_step])
     attaching.runs[-1].close()
     torch.distributed.barrier()

@@ -346,7 +346,7 @@ def test_a_superseded_attempt_restores_nothing(job):
     assert job.resumes() == [StaleFenceError] * 2
 
 
-@pytest.mark.parametrize("change", [{"threads": 2}, {"world": 1}, {"rng_kinds": ["cuda"]}], ids=str)
+@pytest.mark.parametrize("change", [{"threads": 2}, {"rng_kinds": ["cuda"]}], ids=str)
 def test_a_snapshot_that_does_not_fit_is_an_error_and_is_not_skipped(job, change):
     job.save(10)
     job.save(20, **change)

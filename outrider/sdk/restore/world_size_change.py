@@ -191,8 +191,9 @@ class WorldSizeChange:
             generators.seeds = {}
         alike = self._alike(generators.digests())
         if saved := end.get("random"):
-            # `substitute` derives the new seeds from torch's.
-            kept = {kind: saved[kind] for kind in saved if kind in alike or "loader" not in kind}
+            # Rank 0 keeps those of its loaders: Accelerate sends them to the others.
+            own = set() if self._identity.slot == 0 else {x for x in saved if "loader" in x} - alike
+            kept = {kind: state for kind, state in saved.items() if kind not in own}
             end["random"] = generators.substitute(kept, alike, self._snapshot.step + 1)
 
 

@@ -82,8 +82,14 @@ def describe_data(position: Any, end: StepEndState) -> dict[str, str]:
 
 
 def order_sources(end: StepEndState) -> Iterator[tuple[RandomState, str]]:
-    """Yield the generators before a sampler drew its order, and each kind that it may have used."""
+    """Yield the generators before a sampler drew its order, and each kind that it has used."""
     for order in end.get("orders", ()):
+        if "used" in order:
+            yield from ((order["used"], kind) for kind in order["used"])
+            continue
+        if "passes" not in end:  # a framework's ranks take their shares of one order
+            continue
+        # Earlier releases have not recorded that. Any that has changed since may be the one.
         for moment in filter(None, map(order.get, ("iter", "first"))):
             used = [kind for kind in moment if moment[kind] != end.get("random", {}).get(kind)]
             own = [kind for kind in used if kind.startswith("loader")]

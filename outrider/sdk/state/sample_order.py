@@ -15,6 +15,7 @@ from outrider.sdk.state.randomness import RandomGenerators, RandomState
 
 #: Moment -> the generators before it, if random numbers were drawn then. The moments are `loader`
 #: (it makes its iterator), `iter` (the sampler does) and `first` (the sampler's first index).
+#: `used` has those of them that the sampler has drawn from.
 Order = dict[str, RandomState]
 
 
@@ -78,12 +79,15 @@ class _Sampler:
             self._generators.apply(self._order[moment])
         before = self._generators.capture()
         yield
-        if self._generators.capture() == before:
+        after = self._generators.capture()
+        if after == before:
             return
         if self._repeats:
             self.unrecorded |= moment not in self._order
         else:
             self._order[moment] = before
+            used = {kind: state for kind, state in before.items() if after.get(kind) != state}
+            self._order["used"] = {**used, **self._order["used"]}
 
 
 @contextlib.contextmanager
@@ -100,6 +104,8 @@ def drawing(
         holder = loader.batch_sampler
         name = "sampler"
     sampler = getattr(holder, name)
+    if not repeats:
+        order["used"] = {}
     stand_in = _Sampler(sampler, order, generators, repeats=repeats)
     before = generators.capture()
     is_stream = hasattr(loader.dataset, "__iter__") and "Infinite" in type(loader.sampler).__name__
