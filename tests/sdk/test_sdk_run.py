@@ -516,7 +516,7 @@ def test_restore_returns_none_without_snapshots(job, tmp_path):
 @pytest.mark.parametrize(
     ("fields", "options", "message"),
     [
-        ({"world": 2}, {}, "world_size is 1, here 2"),
+        ({"world": 2}, {}, "this job has 2, but without a process group"),
         ({"rank": 1}, {}, "slot 0 was rank 0, here 1"),
         ({}, {"seed": 9}, "seed"),
         ({}, {"reseed": False}, "reseed"),

@@ -97,9 +97,9 @@ class WorldSizeChange:
     def _divide(self, tree: StateDict) -> tuple[StepEndState, Any]:
         """Put this rank's parts into a tree; return its step's end and data position."""
         identity = self._identity
-        slots = range(self._old_world)
-        if has_process_group(identity.world):
-            slots = old_slots(identity.slot, identity.world, self._old_world)
+        if identity.world > 1 and not has_process_group(identity.world):
+            raise self._refusal("without a process group its ranks cannot be compared")
+        slots = old_slots(identity.slot, identity.world, self._old_world)
         obstacle = rank_description.find_own_obstacle(self._state)
         why = ""
         has_compared = False
