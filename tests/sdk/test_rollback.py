@@ -1,5 +1,7 @@
 """`outrider snapshots rollback` takes a job back once, also one that is running."""
 
+import os
+import shutil
 import signal
 
 import pytest
@@ -116,6 +118,22 @@ def test_an_abandoned_checkpoint_of_the_script_is_refused_and_a_new_one_is_not(t
     assert with_own(4)[:2] == (0, [[4]])
     start(tmp_path, 1, 6)
     assert with_own(10)[:2] == (0, [[10]])
+
+
+def test_the_archive_remembers_a_rollback_when_the_shared_folder_is_lost(tmp_path):
+    def restored(record):
+        model = torch.nn.Linear(1, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        record([outrider.attach(model=model, optimizer=optimizer).restore()])
+        while not (tmp_path / "archive/job/ROLLBACK.json").exists():
+            os.sched_yield()
+
+    start(tmp_path, 1, 12)
+    shutil.copytree(tmp_path / "snapshots", tmp_path / "archive")
+    assert roll_back(tmp_path, 3) == 0
+    for _ in range(2):
+        assert attempt(tmp_path, restored, OUTRIDER_ARCHIVE=f"{tmp_path}/archive")[1] == [[3]]
+        shutil.rmtree(tmp_path / "snapshots")
 
 
 def test_a_step_before_all_snapshots_is_refused_and_changes_nothing(tmp_path, capsys):

@@ -72,7 +72,7 @@ def test_a_finished_run_repeats_no_step_and_can_be_extended(tmp_path):
     _, whole, _ = attempt(tmp_path / "whole", training(15))
     attempt(tmp_path, training(save_every_steps=4))
     record = json.loads((tmp_path / "snapshots/job/RUN.json").read_text())
-    assert record == {"format": 1, "step": 9, "finished": True}
+    assert record == {"format": 2, "step": 9, "finished": True, "timeline": 0}
     status, steps, lines = attempt(tmp_path, training())
     assert (status, steps) == (0, [])
     assert said(lines, "had finished with step 9")

@@ -9,6 +9,9 @@ import pytest
 from test_snapshot_sets import entry
 
 from outrider.cli.shell import main
+from outrider.protocol import area
+from outrider.sdk.save.lost_rank import LostRank, write_lost_rank
+from outrider.sdk.save.stopped_node import StoppedNode, write_copies
 from outrider.sdk.state.rank_states import RankStates, proof_of
 from outrider.snapshots import SnapshotError, raise_fence
 from outrider.snapshots.archive import Archive
@@ -107,6 +110,26 @@ def test_the_random_state_of_an_abandoned_step_is_not_that_of_the_new_one(tmp_pa
     assert states.published(20, held, 1) == {}
     states.publish(20, proof_of(held), {"end": b"new"}, 1)
     assert states.published(20, held, 1) == {"end": b"new"}
+
+
+@pytest.mark.parametrize("writer", ["agent", "launcher"])
+def test_the_copy_of_a_dead_rank_is_written_to_its_own_timeline(tmp_path, writer):
+    save(tmp_path, 10, *range(20, 30))
+    record_rollback(tmp_path / "j", 10)
+    head = lay_out({}, entry(0, 20, world_size=1, timeline=1) | RELEASE_3).head
+    area.create(path := tmp_path / "area", copy_bytes=len(head))
+    copies = area.CopyArea.open(path)
+    label = area.Label(
+        half=0, state="whole", attempt=2, step=20, length=len(head), cause=area.EACH_STEP
+    )
+    copies.view(label)[:] = head
+    copies.set_label(label)
+    job = {"root": str(tmp_path), "job": "j", "world": 1, "fence": 0}
+    if writer == "agent":
+        write_lost_rank(LostRank(copy=str(path), slot=0, incident="", ranks=(), seconds=60, **job))
+    else:
+        write_copies(StoppedNode(copies=[(0, str(path))], attempt=2, **job))
+    assert usable(tmp_path) == ["20.t1", "10"]
 
 
 def test_a_rerun_sets_no_abandoned_snapshot_aside(tmp_path):

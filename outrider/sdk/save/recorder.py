@@ -9,7 +9,7 @@ from typing import Final
 
 from outrider.sdk.log import info
 from outrider.sdk.save.snapshotter import RankContext
-from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.run_record import RunRecord, write_record
@@ -64,7 +64,7 @@ class Recorder(threading.Thread):
             try:
                 check_fence(self._root, self._identity.job, self._identity.fence)
                 task()
-            except (OSError, SnapshotError) as error:  # the snapshots warn of such storage
+            except (OSError, SnapshotError, RestoreError) as error:  # the snapshots warn too
                 info(f"a record of this rank was not written: {error}")
 
     def _record_due(self) -> RunRecord | None:
