@@ -573,6 +573,7 @@ class RankManager:
             "rack": self._partner.rack,
             "copies_at": self._partner.destination,
             "partners": self._partner.partners,
+            "serves": bool(self._partner.kept(slot.rank.job)),
             "stacks": True,
         }
         if why := self.copies.why_gone(slot.rank):

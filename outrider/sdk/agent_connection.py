@@ -64,6 +64,7 @@ class AgentFiles:
         wants_metrics: the site allows reruns of this job.
         rerun: the site's order for this attempt.
         gone: why the agent has no copies of the last attempt any more (`area.WhyGone`).
+        may_serve: the agent may have copies of this job for other nodes to fetch.
     """
 
     progress: SharedFile
@@ -77,6 +78,7 @@ class AgentFiles:
     wants_metrics: bool = False
     rerun: RerunOrder | None = None
     gone: str = ""
+    may_serve: bool = True
 
 
 class RankHello(TypedDict):
@@ -177,7 +179,7 @@ class AgentConnection:
     def status(self, files: AgentFiles | None) -> AgentStatus:
         """Return what a restore needs to know. `files`: the last that `on_files` has accepted."""
         if files is not None:
-            return AgentStatus(files.node, files.previous, files.gone)
+            return AgentStatus(files.node, files.previous, files.gone, files.may_serve)
         # An answer may have come since the caller read `files`.
         silence = self.silence or ("late" if self._connected else None)
         return AgentStatus(Path(self._path).parent.name, silence=silence)
@@ -311,9 +313,11 @@ class AgentConnection:
             RerunOrder.from_answer(answer.get("replay")),
         )
         copies = (rack, copies_address, int(answer.get("partners", 1)))
-        gone = str(answer.get("gone", ""))
+        last_attempt = (str(answer.get("gone", "")), bool(answer.get("serves", True)))
         self._on_files(
-            AgentFiles(progress, copy, node, inodes, previous, *copies, *rerun_settings, gone)
+            AgentFiles(
+                progress, copy, node, inodes, previous, *copies, *rerun_settings, *last_attempt
+            )
         )
         close_files(progress, copy)
         self._passed = []

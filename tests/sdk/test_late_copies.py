@@ -45,6 +45,7 @@ class Restart(Job):
         self.last_steps = [15, None]
         self.silent = {}
         self.gone = ""
+        self.may_serve = True
         self.waited = 0.0
         self.progress_reports = 0
         self._clock = threading.local()
@@ -71,7 +72,7 @@ class Restart(Job):
     def agent_status(self, slot):
         if slot == 0 and (silence := self._silence("agent")):
             return AgentStatus("n0", silence=silence)
-        return AgentStatus(self.nodes[slot], self.root / f"agent-{slot}", self.gone)
+        return AgentStatus(self.nodes[slot], self.root / f"agent-{slot}", self.gone, self.may_serve)
 
     def _report_progress(self):
         self.progress_reports += 1
@@ -133,6 +134,12 @@ def test_a_node_that_the_job_has_left_is_waited_for_briefly_if_at_all(restart, s
     restart.nodes[0] = "another spare"
     restart.silent = {"n0": (silence, math.inf)}
     assert (restart.outcome()[0], restart.waited) == (10, seconds)
+
+
+def test_a_rebooted_node_is_waited_for_only_until_its_agent_says_that_it_has_nothing(restart):
+    restart.silent = {"agent": ("down", 5), "n0": ("down", math.inf)}
+    restart.may_serve = False
+    assert (restart.outcome()[0], restart.waited) == (10, 5)
 
 
 @pytest.mark.parametrize("last_steps", [[10, None], [10, 11], [11, 10]], ids=str)

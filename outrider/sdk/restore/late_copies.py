@@ -43,11 +43,14 @@ class AgentStatus(NamedTuple):
         node: its name, as far as it is known.
         previous: the copy area of this slot's last attempt; empty: none, or no answer yet.
         gone: why it has freed that attempt's copies (`area.WhyGone`); empty: it has not.
+        may_serve: it has not said that it keeps no copies of this job for other nodes to fetch, as
+            it does after a reboot.
     """
 
     node: str = ""
     previous: SharedFile = ""
     gone: str = ""
+    may_serve: bool = True
     silence: Silence | None = None
 
 
@@ -92,8 +95,8 @@ def patience_seconds(silence: Silence, *, is_in_job: bool, wait_seconds: float) 
     """Return how long a job waits for a silent agent.
 
     Args:
-        is_in_job: ranks of this attempt run on its node. If not, the job may have left that node
-            because it was lost or is frozen.
+        is_in_job: ranks of this attempt run on its node, and it may still have the copies. A node
+            that the job has left may be lost or frozen.
         wait_seconds: how long the job may wait.
     """
     if is_in_job and silence == "late":
@@ -122,7 +125,7 @@ class LateCopies:
         self._sources = sources
         self._began: float | None = None
         self._progress_t = 0.0
-        self._is_in_job = {"": False}  # the first format of `holders` has no names
+        self._is_in_job: dict[str, bool] = {}
 
     def wait(self, best: int, limit: int) -> bool:
         """Wait until a silent holder answers; return False if none is worth waiting for.
@@ -133,6 +136,7 @@ class LateCopies:
         """
         if best >= limit or not can_gain_steps(best, *self._finished_steps()):
             return False
+        self._is_in_job = {"": False}  # the first format of `holders` has no names
         has_answered = False
         while True:
             awaited = self._awaited()
@@ -184,7 +188,8 @@ class LateCopies:
         world = self._identity.world
         unknown = {_number(node): node for node in nodes - self._is_in_job.keys()}
         while asked := all_reduce_max([max(unknown, default=0)], world)[0]:
-            (is_in_job,) = all_reduce_max([asked == _number(self._node.agent().node)], world)
+            own = self._node.agent()
+            (is_in_job,) = all_reduce_max([own.may_serve and asked == _number(own.node)], world)
             if asked in unknown:
                 self._is_in_job[unknown.pop(asked)] = bool(is_in_job)
 
