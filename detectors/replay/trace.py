@@ -256,6 +256,9 @@ def read_signals(
         elif signal.kind == "fleet":
             raise InputError("a second header", file=file, line=number, key="kind")
         yield number, signal
+    if (fleet.until or 0.0) - max(last, 0.0) > GAP_SECONDS_MAX:
+        reason = "is more than 1,000 years after the last line: times are in seconds"
+        raise InputError(reason, file=file, line=first - 1, key="until")
 
 
 def _check_delivery(

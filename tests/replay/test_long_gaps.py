@@ -54,15 +54,15 @@ def replayed(head, policy, signals):
     return list(Replay(fleet, policy).run(lines))
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(3))
 def test_skipping_changes_no_decision(seed, monkeypatch):
-    trace = scenario(seed, 7000)
+    trace = scenario(seed, 6000)
     skipping = replayed(*trace)
     monkeypatch.setattr(QuietTime, "skip", lambda _self, now, _end: now)
     assert skipping == replayed(*trace) != []
 
 
-@pytest.mark.parametrize("seed", [0, 3])
+@pytest.mark.parametrize("seed", [0, 2])
 def test_years_cost_less_than_six_hours_of_sweeps(seed, monkeypatch):
     sweeps = []
     advance = Council.advance

@@ -245,3 +245,6 @@ def test_a_time_in_another_unit_is_refused(tmp_path: Path) -> None:
     trace.write_text("".join(f"{json.dumps(line)}\n" for line in (fleet, *lines)))
     result = CliRunner().invoke(replay, [str(trace)], standalone_mode=False)
     assert "trace.jsonl:3: t: is more than 1,000 years" in str(result.exception)
+    trace.write_text(json.dumps(fleet | {"until": 1.7e18}))
+    result = CliRunner().invoke(replay, [str(trace)], standalone_mode=False)
+    assert "trace.jsonl:1: until: is more than 1,000 years" in str(result.exception)
