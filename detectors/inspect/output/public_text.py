@@ -22,6 +22,7 @@ _NUMBER: Final = re.compile(r"-?\d{1,12}(?:\.\d{1,6})?%?|0x[0-9a-f]{1,8}")
 _PUBLIC_FORM: Final = re.compile(
     r"(?:rank|default)\d{1,6}|mlx5_\d{1,2}|\d{1,6}(?:x\d{1,6})+|\d{1,9}(?:\.\d{1,3})?(?:m?s|[kmg]i?b)"
     r"|\d{1,7}/\d{1,7}|-+|\+|(?:cuda_error|(?:cu|hip|roc)[a-z]{2,8}_status)(?:_[a-z]{2,14}){1,6}"
+    r"|(?:dcgm_fi|dcgm_exp|node_infiniband)(?:_[a-z]{2,14}){1,8}"
 )
 _EXCEPTION: Final = re.compile(r"(?:[a-z_]\w*\.)+[A-Z]\w*(?:Error|Exception|Warning)")
 #: Too short to identify anything, unless it is part of an address or a time.

@@ -165,6 +165,11 @@ def test_technical_words_stay(line: str) -> None:
     assert PublicText().line(line) == line
 
 
+def test_a_sample_keeps_the_name_of_its_metric() -> None:
+    line = 'DCGM_FI_DEV_ROW_REMAP_PENDING{Hostname="merger"} 1'
+    assert PublicText().line(line) == "DCGM_FI_DEV_ROW_REMAP_PENDING <..>"
+
+
 def test_an_xid_keeps_its_number() -> None:
     line = "NVRM: Xid (PCI:0000:3b:00): 119, pid=12, name=merger, Timeout waiting for RPC"
     assert PublicText().line(line) == "NVRM: Xid 119, <..>, Timeout waiting for RPC"
