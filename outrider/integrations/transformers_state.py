@@ -8,6 +8,7 @@ import collections
 from collections.abc import Mapping
 from typing import Any, Final
 
+import torch
 from transformers.trainer_callback import ExportableState
 
 from outrider.sdk.log import warn_once
@@ -55,6 +56,16 @@ class Totals:
         else:
             trainer._tr_loss.fill_(saved["unlogged_loss"])
             trainer._globalstep_last_logged = saved["logged_step"]
+
+    def skip_log(self) -> None:
+        """Count the losses up to the restored step as logged, as they were then. Collective."""
+        trainer = self._trainer
+        if trainer._globalstep_last_logged < trainer.state.global_step:
+            if (world := trainer.args.world_size) > 1:
+                torch.distributed.all_reduce(trainer._tr_loss)
+            trainer._total_loss_scalar += trainer._tr_loss.item() / world
+            trainer._tr_loss.zero_()
+            trainer._globalstep_last_logged = trainer.state.global_step
 
     def before_report(self) -> None:
         """Make the final `train_loss` the mean of all steps: it is divided by this start's."""
