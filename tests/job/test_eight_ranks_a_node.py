@@ -115,6 +115,8 @@ def test_a_killed_rank_and_a_lost_node_change_no_bit_and_cost_no_step(tmp_path):
     records = tmp_path / "site/records"
     assert status == 0 and len(attempts(records)) == 3
     assert "job.rank_exit" in faults and not {"job.steps_lost", "job.copies_missing"} & set(faults)
+    logs = "".join(path.read_text() for path in (tmp_path / "site/logs").glob("launcher-*.log"))
+    assert "restored step 7" in logs and "exact" not in logs
     expected = [lines(undisturbed, 1, rank) for rank in range(WORLD)]
     assert len({own[0] for own in expected}) == WORLD, "each rank has data of its own"
     for rank in range(WORLD):

@@ -1,7 +1,14 @@
 """Assemble a rank's resume state: a shard, possibly a replica's, and its RNG and loader state."""
 
+from typing import Final
+
 from outrider.sdk.log import warn_once
-from outrider.sdk.restore.collectives import all_reduce_min_max, has_process_group, on_all_ranks
+from outrider.sdk.restore.collectives import (
+    all_reduce_max,
+    all_reduce_min_max,
+    has_process_group,
+    on_all_ranks,
+)
 from outrider.sdk.restore.saved_state import SavedState
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.frozen import tensor_bytes, thaw
@@ -10,6 +17,8 @@ from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.rank_states import Parts, RankStates
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.shard import ShardContents
+
+_NEXT_AT: Final = ("fetch", "step", "pass")
 
 
 def find_own_state(
@@ -59,8 +68,24 @@ def find_own_state(
             f"the resume is not exact: the random state of rank {gone} (and of any rank lost with "
             f"it) after step {saved.step} is gone, so it draws other numbers from here on",
         )
+    has_seen_gap = "next" in own
+    if (unchanged := _unchanged_gap(identity, moments["next"] if has_seen_gap else None)) and own:
+        moments.setdefault("next", unchanged)
+        has_seen_gap = True
     # Ranks that set their schedulers differently would drift apart.
     common = [name for name in ("next", "pass") if on_all_ranks(name in moments, world)]
-    has_rng_state = on_all_ranks("next" in own or generators.reseeds or is_gone, world)
+    has_rng_state = on_all_ranks(has_seen_gap or generators.reseeds or is_gone, world)
     moments = {name: moments[name] for name in common}
     return RestoredLoop(saved.step, position, end, moments, has_rng_state), own
+
+
+def _unchanged_gap(identity: RankIdentity, own: Moment | None) -> Moment | None:
+    """Return what a rank that was lost after the step would have recorded, if the others show it.
+
+    They do if the script's code between the steps changed nothing on any of them, and one of them
+    is rank 0, on which scripts run their extra work. Collective.
+    """
+    has_changed = own is not None and bool(own.random or own.small)
+    at = _NEXT_AT.index(own.at) if own is not None and identity.slot == 0 else -1
+    any_has_changed, at = all_reduce_max([has_changed, at], identity.world)
+    return None if any_has_changed or at < 0 else Moment(_NEXT_AT[at], {}, {})
