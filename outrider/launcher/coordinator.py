@@ -314,10 +314,7 @@ class Coordinator:
     def set_fixed_size(self, size: FixedSize | None, now: float) -> list[tuple[str, ToLauncher]]:
         """Note how many ranks the job's saved state needs; None: any number will do."""
         if size is not None and size != self._fixed_size:
-            self.log.append(
-                f"the job's saved state needs {size.world} ranks, because {size.reason}: it waits "
-                "for nodes as a job of fixed size does"
-            )
+            self.log.append(f"the job's state needs {size.world} ranks, because {size.reason}")
         self._fixed_size = size
         self._knows_size = True
         return self.advance(now)
