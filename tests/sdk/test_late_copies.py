@@ -126,7 +126,7 @@ def test_a_wait_that_runs_out_names_the_silent_node(restart, sdk_log, who, silen
     step, found = restart.outcome()
     assert (step, restart.waited) == (10, seconds) and why in found
     assert restart.progress_reports > 1, "the site must not take the wait for a hang"
-    assert sum("waits for the agent of n0" in line for line in sdk_log()) == 1
+    assert sum("waits for the agent of n0," in line for line in sdk_log()) == 1
 
 
 @pytest.mark.parametrize(("silence", "seconds"), [("down", 0), ("late", AGENT_RESTART_SECONDS)])

@@ -144,7 +144,7 @@ class LateCopies:
             any_has_answered, slot = all_reduce_max(own, self._identity.world)
             if any_has_answered or slot < 0:
                 return bool(any_has_answered)
-            self._pause(slot)
+            self._pause(awaited if slot == self._identity.slot else set())
             has_answered = self._sources.ask_again(range(best + 1, limit + 1))
 
     def why_missing(self, *, has_copies: bool) -> tuple[str, bool]:
@@ -168,20 +168,18 @@ class LateCopies:
         negated, highest = all_reduce_max(own, self._identity.world)
         return (None, None) if negated == -_NO_STEP else (-negated, highest)
 
-    def _awaited(self) -> bool:
-        """Return whether this rank still waits for one of its holders."""
+    def _awaited(self) -> set[str]:
+        """Return the nodes for which this rank still waits."""
         silent = self._sources.silent()
         self._find_in_job({holder.node for holder in silent if not holder.is_own})
         waited = 0.0 if self._began is None else time.monotonic() - self._began
-        return any(
-            waited
-            < patience_seconds(
-                holder.silence,
-                is_in_job=holder.is_own or self._is_in_job[holder.node],
-                wait_seconds=self._identity.wait_seconds,
-            )
-            for holder in silent
-        )
+
+        def patience(holder: SilentHolder) -> float:
+            is_in_job = holder.is_own or self._is_in_job[holder.node]
+            wait_seconds = self._identity.wait_seconds
+            return patience_seconds(holder.silence, is_in_job=is_in_job, wait_seconds=wait_seconds)
+
+        return {holder.node for holder in silent if waited < patience(holder)}
 
     def _find_in_job(self, nodes: set[str]) -> None:
         """Learn on which of these nodes a rank runs, in two small collectives for each node."""
@@ -193,15 +191,14 @@ class LateCopies:
             if asked in unknown:
                 self._is_in_job[unknown.pop(asked)] = bool(is_in_job)
 
-    def _pause(self, slot: int) -> None:
+    def _pause(self, to_name: set[str]) -> None:
         now = time.monotonic()
         if self._began is None:
             self._began = self._progress_t = now
-            if slot == self._identity.slot:
-                nodes = " and ".join(sorted({holder.node for holder in self._sources.silent()}))
+            if to_name:
                 info(
-                    f"the job waits for the agent of {nodes}, which may have newer copies of rank "
-                    f"{slot} and does not answer",
+                    f"the job waits for the agent of {' and '.join(sorted(to_name))}, which may "
+                    f"have newer copies of rank {self._identity.slot} and does not answer",
                     always=True,
                 )
         if now - self._progress_t >= _PROGRESS_SECONDS:
