@@ -58,8 +58,18 @@ AREAS = {
         ("sdk/test_publish.py", "sdk/test_snapshot_sets.py"),
     ),
     "restore": Area(
-        ("outrider.snapshots.restore", "outrider.sdk.restore.state_finder"),
-        ("sdk/test_restore.py", "sdk/test_state_finder.py", "sdk/test_agreement.py"),
+        (
+            "outrider.snapshots.restore",
+            "outrider.sdk.restore.state_finder",
+            "outrider.sdk.restore.memory_finder",
+            "outrider.sdk.restore.saved_state",
+        ),
+        (
+            "sdk/test_restore.py",
+            "sdk/test_state_finder.py",
+            "sdk/test_agreement.py",
+            "sdk/test_late_copies.py",
+        ),
     ),
     "states": Area(("detectors.core.job_states",), ("core/test_job_states.py",)),
     "recovery": Area(("detectors.core.recovery",), ("core/test_recovery.py",)),
