@@ -2,6 +2,7 @@
 
 import importlib.util
 import json
+import os
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
@@ -13,6 +14,7 @@ from rich.text import Text
 from outrider.cli.terminal import Terminal
 from outrider.errors import InputError
 from outrider.shell_commands import outrider_command
+from outrider.snapshots.archive import Archive, ArchiveError
 from outrider.snapshots.inventory import (
     SnapshotStatus,
     job_names,
@@ -160,6 +162,7 @@ def rollback(root: Path, job: str, step: int) -> int:
     All later steps are abandoned, also those of the script's later runs; their snapshots stay until
     you remove them. After a later fault, the job resumes from the steps that it has trained since
     the rollback. A running job keeps training until `outrider restart JOB` or any other restart.
+    If the job has an archive, set OUTRIDER_ARCHIVE, so that the rollback is recorded there too.
     """
     snapshot = _newest_valid(root, job, lambda found: found <= step)
     if snapshot is None:
@@ -169,8 +172,11 @@ def rollback(root: Path, job: str, step: int) -> int:
             file=str(root),
         )
     folder = job_folder(root, job)
+    url = os.environ.get("OUTRIDER_ARCHIVE")
     try:
-        order_rollback(folder, snapshot.step)
+        order_rollback(folder, snapshot.step, Archive(url, job) if url else None)
+    except ArchiveError as error:
+        raise InputError(f"the rollback is recorded, but not in the archive: {error}") from None
     except OSError as error:
         raise InputError(f"cannot be written: {error.strerror}", file=str(folder)) from None
     click.echo(f"{job} continues after step {snapshot.step} at its next start")

@@ -9,6 +9,7 @@ with torch; a protocol may need a package of its own, such as s3fs.
 
 import contextlib
 import re
+import secrets
 from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
@@ -84,7 +85,10 @@ class Archive:
         """Replace the archived rollbacks."""
         with self._open() as (storage, base):
             storage.makedirs(base, exist_ok=True)
-            storage.pipe_file(f"{base}/{NAME}", rollbacks.to_json())
+            # On a file system, a writer that dies would leave a record that fails each restore.
+            partial = f"{base}/.{NAME}.{secrets.token_hex(4)}"
+            storage.pipe_file(partial, rollbacks.to_json())
+            storage.mv(partial, f"{base}/{NAME}")
 
     def upload(self, path: Path) -> None:
         """Upload a file of a step's folder."""

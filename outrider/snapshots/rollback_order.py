@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Literal
 
 from outrider.snapshots import run_record
+from outrider.snapshots.archive import Archive
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import DAMAGE_ERRORS
 from outrider.snapshots.layout import MANIFEST, run_folders, step_folders
@@ -17,10 +18,14 @@ from outrider.snapshots.shard import mapped, read_facts
 _Follows = Literal["timelines", "format 1", "none"]
 
 
-def order_rollback(folder: Path, step: int) -> None:
+def order_rollback(folder: Path, step: int, archive: Archive | None = None) -> None:
     """Record that the run with this folder continues after a step.
 
+    Args:
+        archive: of the job, which gets a copy of the record. The job uploads one only when it runs.
+
     Raises:
+        ArchiveError: the rollback is recorded, but not in the archive.
         SnapshotError: the job would ignore it, or its rollbacks cannot be read.
         OSError: the job's folder cannot be written.
     """
@@ -28,6 +33,8 @@ def order_rollback(folder: Path, step: int) -> None:
     follows = _last_sdk(runs)
     if follows == "timelines":
         record_rollback(folder, step)
+        if archive is not None:
+            archive.upload_rollbacks(read_rollbacks(folder))
         return
     is_simple = len(runs) == 1 and not any(e.later_runs for e in read_rollbacks(folder).entries)
     if follows == "format 1" and is_simple:

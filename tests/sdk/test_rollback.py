@@ -10,6 +10,7 @@ from support.forked_attempts import attempt, kill_after_copy
 
 import outrider
 from outrider.cli.shell import main
+from outrider.snapshots.archive import Archive
 
 pytestmark = pytest.mark.real
 
@@ -118,6 +119,16 @@ def test_an_abandoned_checkpoint_of_the_script_is_refused_and_a_new_one_is_not(t
     assert with_own(4)[:2] == (0, [[4]])
     start(tmp_path, 1, 6)
     assert with_own(10)[:2] == (0, [[10]])
+
+
+def test_the_archive_has_the_rollback_of_a_job_that_never_runs_again(tmp_path, monkeypatch):
+    start(tmp_path, 1, 14)
+    shutil.copytree(tmp_path / "snapshots", tmp_path / "archive")
+    monkeypatch.setenv("OUTRIDER_ARCHIVE", f"{tmp_path}/archive")
+    assert roll_back(tmp_path, 9) == 0
+    assert Archive(f"{tmp_path}/archive", "job").rollbacks(tmp_path)[0].step == 7
+    monkeypatch.setenv("OUTRIDER_ARCHIVE", f"{tmp_path}/copies/not-a-folder")
+    assert roll_back(tmp_path, 3) == 2
 
 
 def test_the_archive_remembers_a_rollback_when_the_shared_folder_is_lost(tmp_path):
