@@ -5,12 +5,16 @@ import fcntl
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 #: In place of a user, for an area that the agent's process for partner copies may have mapped.
 _PARTNER: Final = -1
+#: That process unmaps it within a second. After this time something else holds it, such as the
+#: writer of a lost rank's copy on storage that hangs.
+UNMAP_SECONDS: Final = 3.0
 
 
 def open_rank_file(path: Path) -> int:
@@ -29,6 +33,7 @@ class RemovedAreas:
         #: Descriptor -> (uid, bytes).
         self._areas: dict[int, tuple[int, int]] = {}
         self._threads: list[threading.Thread] = []
+        self._unmapped_by = 0.0
 
     def add(self, path: Path, uid: int, size_bytes: int) -> None:
         """Unlink an area, if it exists; `free` releases its memory."""
@@ -41,12 +46,14 @@ class RemovedAreas:
         """Unlink an area with another node's copies, and begin to release its memory."""
         with contextlib.suppress(OSError):
             self.add(path, _PARTNER, path.stat().st_size)
+        self._unmapped_by = time.monotonic() + UNMAP_SECONDS
         self.free()
 
     def is_freeing(self) -> bool:
         """Return whether memory is about to be released, whatever the ranks' users do."""
         self.free()
-        return bool(self._threads or self.sizes(_PARTNER))
+        is_being_unmapped = self.sizes(_PARTNER) and time.monotonic() < self._unmapped_by
+        return bool(self._threads or is_being_unmapped)
 
     def sizes(self, uid: int) -> list[int]:
         """Return the bytes of each area of a user."""

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from collectors.agent import ranks as ranks_module
+from collectors.agent import removed_areas
 from collectors.agent.job_owners import JobOwners
 from collectors.agent.local_socket import ExitReport
 from collectors.agent.partner import PartnerCopies, PartnerSettings
@@ -271,6 +272,18 @@ def test_copies_that_are_being_written_are_not_evicted(node, monkeypatch):
     monkeypatch.setattr(ranks_module.LostRankWriter, "running", lambda _: writing)
     assert not node.hello(node.rank("b"))["ok"]
     assert node.held(2 * KEPT_SECONDS) == {"a"}
+
+
+def test_a_freed_area_that_stays_open_does_not_hold_up_the_next_eviction(node, monkeypatch):
+    monkeypatch.setattr(removed_areas, "UNMAP_SECONDS", 0.0)
+    node.start(areas=1).train("a")
+    with node.partner.kept()[0][1].open("rb"):
+        node.end("a", "end", 0)
+        node.held()
+        node.train("b")
+        node.end("b")
+        node.settle()
+        assert node.ranks.copies.make_room(node.rank("c")) and not list(node.table)
 
 
 def test_a_failed_jobs_name_is_free_long_before_its_copies_are(node):

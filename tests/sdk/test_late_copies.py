@@ -4,9 +4,11 @@ Threads stand in for the ranks, and time is virtual. Node `n0` has kept its slot
 from the lost node `n1` to a spare, and finds its copies on `n0`.
 """
 
+import gc
 import math
 import threading
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -165,6 +167,20 @@ def test_copies_that_an_agent_has_freed_are_explained(restart, gone, words):
     restart.gone = gone
     step, why = restart.outcome()
     assert (step, restart.waited) == (10, 0) and words in why
+
+
+def test_the_last_attempts_copies_are_unmapped_without_a_garbage_collection(restart):
+    def run_rank(identity):
+        previous = restart.root / f"agent-{identity.slot}"
+        with StateFinder(identity, restart.facts(identity.slot), None, previous) as finder:
+            return finder.find().step
+
+    gc.disable()
+    try:
+        assert restart.on_ranks(run_rank) == [15, 15]
+        assert str(restart.root) not in Path("/proc/self/maps").read_text()
+    finally:
+        gc.enable()
 
 
 def test_ranks_whose_launchers_count_attempts_differently_still_agree(restart):

@@ -119,15 +119,14 @@ def can_gain_steps(best: int, lowest: int | None, highest: int | None) -> bool:
 class LateCopies:
     """One rank's part in waiting for silent holders. All methods are collective."""
 
-    def __init__(self, identity: RankIdentity, node: OwnNode, sources: LateSources) -> None:
+    def __init__(self, identity: RankIdentity, node: OwnNode) -> None:
         self._identity = identity
         self._node = node
-        self._sources = sources
         self._began: float | None = None
         self._progress_t = 0.0
         self._is_in_job: dict[str, bool] = {}
 
-    def wait(self, best: int, limit: int) -> bool:
+    def wait(self, sources: LateSources, best: int, limit: int) -> bool:
         """Wait until a silent holder answers; return False if none is worth waiting for.
 
         Args:
@@ -139,18 +138,20 @@ class LateCopies:
         self._is_in_job = {"": False}  # the first format of `holders` has no names
         has_answered = False
         while True:
-            awaited = self._awaited()
+            awaited = self._awaited(sources.silent())
             own = [has_answered, self._identity.slot if awaited else -1]
             any_has_answered, slot = all_reduce_max(own, self._identity.world)
             if any_has_answered or slot < 0:
                 return bool(any_has_answered)
             self._pause(awaited if slot == self._identity.slot else set())
-            has_answered = self._sources.ask_again(range(best + 1, limit + 1))
+            has_answered = sources.ask_again(range(best + 1, limit + 1))
 
-    def why_missing(self, *, has_copies: bool) -> tuple[str, bool]:
+    def why_missing(
+        self, silent: Collection[SilentHolder], *, has_copies: bool
+    ) -> tuple[str, bool]:
         """Return why a rank lacks copies, and whether the site ordered that; empty: not known."""
         world = self._identity.world
-        own = {"agent" if holder.is_own else "partner" for holder in self._sources.silent()}
+        own = {"agent" if holder.is_own else "partner" for holder in silent}
         own.add(self._node.agent().gone)
         if has_copies:  # no partner has a later one than the rank's own node
             own &= {"agent", "discarded"}
@@ -168,9 +169,8 @@ class LateCopies:
         negated, highest = all_reduce_max(own, self._identity.world)
         return (None, None) if negated == -_NO_STEP else (-negated, highest)
 
-    def _awaited(self) -> set[str]:
+    def _awaited(self, silent: Collection[SilentHolder]) -> set[str]:
         """Return the nodes for which this rank still waits."""
-        silent = self._sources.silent()
         self._find_in_job({holder.node for holder in silent if not holder.is_own})
         waited = 0.0 if self._began is None else time.monotonic() - self._began
 

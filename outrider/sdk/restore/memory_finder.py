@@ -57,7 +57,7 @@ class MemoryFinder:
         self._previous = previous
         self._rollbacks = rollbacks
         self._node = node
-        self._late = LateCopies(identity, node, self)
+        self._late = LateCopies(identity, node)
         self._last = Holders()
         self.at_hand: list[SavedState] = []
         #: The rank's own agent, while it has not answered.
@@ -87,12 +87,12 @@ class MemoryFinder:
                 lambda step: all_reduce_min_max(step, self._identity.world),
             )
             found = found or self._from_replicas(steps)
-            if not self._late.wait(found.step if found else after, limit):
+            if not self._late.wait(self, found.step if found else after, limit):
                 return found
 
     def why_missing(self) -> tuple[str, bool]:
         """Return what `LateCopies.why_missing` does. Collective."""
-        return self._late.why_missing(has_copies=bool(self.at_hand))
+        return self._late.why_missing(self.silent(), has_copies=bool(self.at_hand))
 
     def copies_of(self, steps: range) -> Iterator[SavedState]:
         """Yield this slot's copies of these steps: those at hand, then those that nodes keep."""
