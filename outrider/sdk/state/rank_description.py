@@ -15,6 +15,7 @@ from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots import fixed_size
 from outrider.snapshots.replicas import shared_position
 from outrider.snapshots.shard import StateDict, lay_out
+from outrider.snapshots.tensor_names import plain_name
 
 #: What frameworks measure on each rank for their logs and their own checkpoints. They continue
 #: with the figures of one rank themselves, and no update depends on them.
@@ -48,11 +49,29 @@ def interchangeable(
         names, buffers: as in a shard.
     """
     broadcast = tuple(f"model/{name}/" for name in state.broadcasts_buffers())
+    ignored = {
+        f"model/{model}/{key}"
+        for model in state.models
+        for key in _ignored_by_ddp(state, model) or ()
+    }
     return {
         name
         for name in names
-        if name.endswith(_STATISTICS) or (name in buffers and name.startswith(broadcast))
+        if name.endswith(_STATISTICS)
+        or (name in buffers and name.startswith(broadcast) and name not in ignored)
     }
+
+
+def _ignored_by_ddp(state: TrainingState, model: str) -> set[str] | None:
+    """Return the tensors of a model that DDP does not keep equal; None: it is not in DDP."""
+    names = getattr(state.given_models[model], "parameters_to_ignore", None)
+    if names is None and state.is_wrapped_in_ddp:
+        names = getattr(state.models[model], "_ddp_params_and_buffers_to_ignore", ())
+    if names is None:
+        return None
+    plain = set(map(plain_name, names))
+    listed = state.listed_tensors.get(("model", model), ()) if plain else ()
+    return {key for key in listed if plain_name(key) in plain}
 
 
 def describe_small(small: SmallValues) -> dict[str, str]:
@@ -97,7 +116,9 @@ def order_sources(end: StepEndState) -> Iterator[tuple[RandomState, str]]:
 
 
 def describe_large(state: TrainingState, small: SmallValues) -> dict[str, str]:
-    """Describe buffers and large objects, of which a rank without a shard keeps no record.
+    """Describe, by all of its bytes, the large state that no all-reduce of gradients keeps equal.
+
+    A rank without a shard keeps no record of it, and it may differ in a single value.
 
     Raises:
         SnapshotError: the state has values that cannot be saved.
@@ -107,12 +128,21 @@ def describe_large(state: TrainingState, small: SmallValues) -> dict[str, str]:
         for (kind, name), value in state.large_objects(small).items()
         if not is_report(f"{kind}/{name}")
     }
-    names = set(state.buffer_names)
-    names -= interchangeable(state, names, names)
+    buffers = set(state.buffer_names)
+    names = buffers - interchangeable(state, buffers, buffers)
     for model, table in state.trained()["model"].items():
         if own := {key: value for key, value in table.items() if f"model/{model}/{key}" in names}:
             objects[f"model/{model}/its buffers"] = own
-    return {key: _sampled(value) for key, value in objects.items()}
+        ignored = _ignored_by_ddp(state, model)
+        if own := {
+            key: value
+            for key, value in table.items()
+            if f"model/{model}/{key}" not in buffers
+            and not sharding.is_sharded(value)
+            and (ignored is None or key in ignored or not getattr(value, "requires_grad", False))
+        }:
+            objects[f"model/{model}/its parameters"] = own
+    return {key: _fingerprint(value, is_whole=True) for key, value in objects.items()}
 
 
 def describe_trained(state: TrainingState, world: int) -> dict[str, str]:
@@ -121,10 +151,10 @@ def describe_trained(state: TrainingState, world: int) -> dict[str, str]:
         return {obstacle: ""}
     tree = state.trained()
     buffers = set(state.buffer_names)
-    found = {f"optimizer/{name}": _sampled(saved) for name, saved in tree["optimizer"].items()}
+    found = {f"optimizer/{name}": _fingerprint(saved) for name, saved in tree["optimizer"].items()}
     for model, table in tree["model"].items():
         own = {key: value for key, value in table.items() if f"model/{model}/{key}" not in buffers}
-        found[f"model/{model}"] = _sampled(own)
+        found[f"model/{model}"] = _fingerprint(own)
         if not sharding.is_cut_in_rank_order(table.values(), world):
             found[fixed_size.MESH] = ""
     return found
@@ -137,10 +167,10 @@ def find_own_obstacle(state: TrainingState) -> str | None:
     return fixed_size.MESH if state.needs_every_rank else None
 
 
-def _sampled(value: Any) -> str:
+def _fingerprint(value: Any, *, is_whole: bool = False) -> str:
     layout = lay_out({"value": _without_parts(value)})
     statistics = {placed.name for placed in layout.placements if placed.name.endswith(_STATISTICS)}
-    return state_check.fingerprint(layout, statistics)[:16]
+    return state_check.fingerprint(layout, statistics, ("value",) if is_whole else ())[:16]
 
 
 def _without_parts(value: Any) -> Any:

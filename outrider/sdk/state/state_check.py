@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from outrider.sdk.log import warn_once
 from outrider.sdk.settings import RankIdentity
+from outrider.sdk.state.checksums import checksums
 from outrider.sdk.state.optimizers import AttachedOptimizer
 from outrider.sdk.state.sharding import named_parameters
 from outrider.snapshots import replicas
@@ -60,7 +61,7 @@ def why_not_saved(models: Iterable[Any], optimizers: Iterable[AttachedOptimizer]
     return next(filter(None, (optimizer.why_not_saved(known) for optimizer in optimizers)), "")
 
 
-def fingerprint(layout: ShardLayout, buffers: Collection[str]) -> str:
+def fingerprint(layout: ShardLayout, buffers: Collection[str], whole: tuple[str, ...] = ()) -> str:
     """Return a digest that is equal on two ranks only if they hold the same state.
 
     It covers the names, types and shapes of all tensors, all plain values, and 32 values of each
@@ -69,17 +70,23 @@ def fingerprint(layout: ShardLayout, buffers: Collection[str]) -> str:
     Args:
         layout: of a shard with the state to compare, and nothing that belongs to this rank alone.
         buffers: names of tensors to leave out: batch statistics differ between replicas.
+        whole: how the names of the tensors begin of which all bytes count, not 32 values.
     """
     import torch
 
     found = hashlib.blake2b(layout.head, digest_size=16)
     sampled: dict[str, list[Any]] = {}
+    summed: dict[Any, list[Any]] = {}
     for placed in layout.tensors:
-        if placed.size and placed.name not in buffers:
-            on_device = sampled.setdefault(placed.tensor.device.type, [])
-            on_device.append(samples(placed.tensor))
-    for device in sorted(sampled):
-        together = torch.cat(sampled[device]).cpu()
+        if not placed.size or placed.name in buffers:
+            continue
+        if placed.name.startswith(whole):
+            summed.setdefault(placed.tensor.device, []).append(placed.tensor)
+        else:
+            sampled.setdefault(placed.tensor.device.type, []).append(samples(placed.tensor))
+    vectors = [torch.cat(sampled[device]) for device in sorted(sampled)]
+    for vector in [*vectors, *map(checksums, summed.values())]:
+        together = vector.cpu()
         size = together.numel() * together.element_size()
         found.update(ctypes.string_at(together.data_ptr(), size))
     return found.hexdigest()

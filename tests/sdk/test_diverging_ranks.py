@@ -1,0 +1,87 @@
+"""Ranks that differ in few values, or only from a late step on, are not taken for replicas."""
+
+import os
+
+import pytest
+import torch
+import torch.distributed as dist
+from support.forked_attempts import start
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import outrider
+
+pytestmark = pytest.mark.real
+
+LENGTH = 50_000
+
+
+def attach(folder, number, kind="extra", **options):
+    """Return a run, a function that trains a step, and a table of this kind."""
+    dist.init_process_group(
+        "gloo",
+        f"file://{folder}/store-{number}",
+        rank=int(os.environ["RANK"]),
+        world_size=int(os.environ["WORLD_SIZE"]),
+    )
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+    table = torch.zeros(LENGTH)
+    if kind == "extra":
+        options.setdefault("extra", {"table": table})
+    elif kind == "frozen":
+        table = model.table = nn.Parameter(table, requires_grad=False)
+    else:
+        model.register_buffer("table", table)
+    if kind == "ignored":
+        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["table"])
+    model = DistributedDataParallel(model, broadcast_buffers=kind != "buffer")
+    optimizer = torch.optim.AdamW(model.parameters())
+    run = outrider.attach(model=model, optimizer=optimizer, **options)
+    run.restore()
+
+    def step(after=lambda: None):
+        with run.step():
+            optimizer.zero_grad()
+            model(torch.randn(2, 4) + dist.get_rank()).sin().mean().backward()
+            optimizer.step()
+            after()
+
+    return run, step, table
+
+
+def job(folder, number, train, world=2):
+    """Run one attempt; return each rank's status, records and lines."""
+    size = str(world)
+    waits = [start(folder, train, number, RANK=str(x), WORLD_SIZE=size) for x in range(world)]
+    return [wait() for wait in waits]
+
+
+def records(results):
+    assert not any(status for status, _, _ in results), results
+    return [found for _, found, _ in results]
+
+
+def restored(folder, kind="extra", world=2):
+    """Return the next step and the filled places of each rank's table after a restore."""
+
+    def train(record):
+        run, _, table = attach(folder, 2, kind)
+        record([run.next_step, table.nonzero().flatten().tolist()])
+        dist.barrier()
+
+    return [found for (found,) in records(job(folder, 2, train, world))]
+
+
+@pytest.mark.parametrize("kind", ["extra", "buffer", "ignored", "frozen"])
+def test_a_table_that_differs_in_one_value_stays_with_its_rank(tmp_path, kind):
+    def train(_):
+        run, step, table = attach(tmp_path, 1, kind)
+        for _ in range(2):
+            step(lambda: table[7 + dist.get_rank()].fill_(1))
+        dist.barrier()
+        run.close()
+        dist.barrier()
+
+    records(job(tmp_path, 1, train))
+    assert restored(tmp_path, kind) == [[2, [7]], [2, [8]]]
