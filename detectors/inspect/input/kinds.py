@@ -197,13 +197,13 @@ def guess_kind(source: Source) -> str | None:
     if _TRAIN_LOG_PATTERN.search("\n".join(others)):
         return "train_log"
     if kernel or _has_kernel_report(source.head_text):
-        return "train_log" if not kernel and _shows_training(filled) else "kmsg"
+        return "train_log" if not kernel and shows_training(filled) else "kmsg"
     is_journal = len(_JOURNAL.findall(text)) * 2 >= lines
     if _TRAIN.search(text) and not (is_journal and lines > _EXCERPT_LINES_MAX):
         return "train_log"
     if is_journal:
         has_exit = lines <= _EXCERPT_LINES_MAX and any(map(reports_bad_exit, filled[-1:]))
-        return "train_log" if has_exit or _shows_training(filled) else "kmsg"
+        return "train_log" if has_exit or shows_training(filled) else "kmsg"
     is_scrape = metrics and ("# " in text or '="' in text)  # `sum: 0` has the form of a sample too
     # The trouble of a long text is at its end, which is not read yet.
     if not is_scrape and (
@@ -235,7 +235,7 @@ def _is_stamped_job(lines: list[str]) -> bool:
     return len(own) * 2 > len(lines)
 
 
-def _shows_training(lines: list[str]) -> bool:
+def shows_training(lines: list[str]) -> bool:
     """Return whether one of the last lines is a step or an epoch."""
     records = map(parse_line, lines[-_EXCERPT_LINES_MAX:])
     return any(record is not None and record.kind in ("step", "progress") for record in records)

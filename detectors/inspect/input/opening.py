@@ -8,19 +8,19 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from detectors.inspect.context import Context
+from detectors.inspect.input.documents import is_document, may_be_evidence
 from detectors.inspect.input.kinds import (
     KINDS,
     check_readable,
     is_binary,
     kind_by_messages,
     kind_of,
+    shows_training,
 )
 from detectors.inspect.input.sources import HEAD_BYTES, TAIL_BYTES, Source
 from detectors.inspect.input.spool import Extent, InputSpool
 from detectors.inspect.input.unknown_lines import has_failure
 from outrider.errors import InputError
-from outrider.parsers.training.scanner import parse_line
-from outrider.parsers.training.tracebacks import HEADER
 
 #: Of so many files, less of each beginning is kept, which decides about its kind: 320 MiB in all.
 MANY_FILES: Final = 1000
@@ -35,11 +35,10 @@ _EVIDENCE_NAME: Final = re.compile(
 )
 #: Names of checkpoints that are archives, or are named like one.
 _CHECKPOINT_NAME: Final = re.compile(r"(?i)\.(?:nemo|(?:pth?|ckpt)\.tar)$")
-#: Names of notes, settings and programs, whose words may be those of a log.
-_DOCUMENT_NAME: Final = re.compile(
-    r"(?i)^(?:readme|notes?|todo|vocab|merges)(?![a-z])|[._-]notes?\.txt$"
-    r"|\.(?:md|rst|tex|ya?ml|toml|ini|cfg|py|sh|sbatch)$"
-)
+#: Further names of links that may have led to logs, or to a folder of them.
+_LOG_LINK_NAME: Final = re.compile(r"(?i)(?<![a-z])(?:logs?|outputs?|rank|node|slurm)(?![a-z])")
+#: Weights & Biases links to the logs of its own service, which a copy of the folder lacks.
+_WANDB_LINK: Final = re.compile(r"(?:^|/)wandb/(?:.*/)?debug[\w-]*\.log$")
 #: An ELF file of the type ET_CORE.
 _CORE_DUMP: Final = re.compile(rb"\x7fELF.{12}\x04\x00", re.DOTALL)
 #: Keys of a flight record. Weights and other objects are stored as pickles, too.
@@ -106,6 +105,7 @@ def open_inputs(
     """
     inputs = Inputs(is_kind_guessed=kind is None)
     empty: list[InputError] = []
+    documents: list[tuple[Source, str]] = []
 
     def add_all(files: list[InputFile], file_count: int) -> list[Source]:
         """Add the files that are no archives, and return those that are."""
@@ -121,11 +121,17 @@ def open_inputs(
                     archives.append(source)
                 elif file.is_named or source.head or source.early_damage:
                     found = _kind(source, kind, context, is_named=file.is_named)
-                    inputs.by_kind.setdefault(found, []).append(source)
+                    is_meant = file.is_named or _is_named_as_evidence(source)
+                    if not is_meant and is_document(source, found):
+                        documents.append((source, found))
+                    else:
+                        inputs.by_kind.setdefault(found, []).append(source)
                 else:  # a rank that printed nothing
                     empty.append(InputError("is empty", file=source.name))
             except InputError as error:
-                is_missed = file.is_named or source is None or _may_show_a_failure(source)
+                is_missed = file.is_named or (
+                    _may_show_a_failure(source) if source else not _is_stale_link(file)
+                )
                 (inputs.missed if is_missed else inputs.unrelated).append(error)
         return archives
 
@@ -134,9 +140,52 @@ def open_inputs(
         members = _unpack(archives, spool, inputs.missed)
         add_all(members, len(files) + len(members))
         empty.append(InputError("has no files", file=archives[0].name))
+    if documents:
+        _add_or_skip(documents, inputs, paths, context)
     if files and not inputs.by_kind:
         raise (inputs.skipped + empty)[0]
     return inputs
+
+
+def _add_or_skip(
+    documents: list[tuple[Source, str]], inputs: Inputs, paths: Sequence[Path], context: Context
+) -> None:
+    """Skip documents beside a job's own log. Without one, what they quote may be all there is."""
+    named = set(paths)
+
+    def folder_of(source: Source) -> Path | None:
+        return next((folder for folder in Path(source.name).parents if folder in named), None)
+
+    logs = [*inputs.by_kind.get("loss_history", ())]
+    logs += filter(_is_log_of_a_run, inputs.by_kind.get("train_log", ()))
+    with_log = set(map(folder_of, logs))
+    for source, kind in documents:
+        if inputs.is_kind_guessed and not may_be_evidence(source, kind, context):
+            inputs.unrelated.append(InputError("is no log", file=source.name))
+        elif folder_of(source) in with_log:
+            why = "is no log, but may quote one: name the file to have it read"
+            inputs.unrelated.insert(0, InputError(why, file=source.name))  # only some are shown
+        else:
+            inputs.by_kind.setdefault(kind, []).append(source)
+
+
+def _is_log_of_a_run(source: Source) -> bool:
+    """Return whether a file is a training log by more than a few words."""
+    return _is_named_as_evidence(source) or shows_training(source.head_text.split("\n"))
+
+
+def _is_stale_link(file: InputFile) -> bool:
+    """Return whether a file is a link whose target is gone, and was no log by the link's name."""
+    if file.path is None or file.content is not None or not os.path.islink(file.path):
+        return False
+    try:
+        file.path.stat()
+    except OSError as error:
+        name = file.path.name
+        is_of_log = _EVIDENCE_NAME.search(name) or _LOG_LINK_NAME.search(name)
+        is_of_wandb = _WANDB_LINK.search(os.path.abspath(file.path))
+        return isinstance(error, FileNotFoundError) and bool(is_of_wandb or not is_of_log)
+    return False
 
 
 def _open(file: InputFile, file_count: int) -> Source:
@@ -184,19 +233,6 @@ def _has_failure_in_text(source: Source) -> bool:
     return has_failure(b"\n".join(lines).decode())
 
 
-def _is_document(source: Source, kind: str | None, context: Context) -> bool:
-    """Return whether a file is a note or a script, into which no known line was pasted."""
-    name = Path(source.name).name
-    if not _DOCUMENT_NAME.search(name) or _is_named_as_evidence(source):
-        return False
-    text = source.head_text
-    if kind == "metrics":
-        return "# TYPE " not in text and '="' not in text
-    if kind != "train_log" or source.is_longer_than_head or HEADER in text:
-        return False
-    return not any(parse_line(line, book=context.messages) for line in text.split("\n"))
-
-
 def _is_other_pickle(source: Source) -> bool:
     return source.head[:1] == b"\x80" and not (
         _FLIGHT_RECORD_KEY.search(source.head) or _is_named_as_evidence(source)
@@ -229,8 +265,6 @@ def _kind(source: Source, named_kind: str | None, context: Context, *, is_named:
         if not is_named and _is_other_pickle(source):
             raise InputError("is binary data, and no flight record", file=source.name)
         kind = kind_of(source, named_kind) or kind_by_messages(source, context)
-        if not (is_named or named_kind) and _is_document(source, kind, context):
-            raise InputError("is no log, by its name and its lines", file=source.name)
         if kind:
             return kind
         why = f"is not of a known kind ({', '.join(KINDS)}): name one with --kind"

@@ -117,7 +117,24 @@ TRACEBACK = b'Traceback (most recent call last):\n  File "a.py", line 1, in f\nK
         ("README.md", b"The first try failed because of a typo.\n", 0),
         ("hparams.yaml", b"lr: 0.1\nsteps: 100\n", 0),
         ("run.sh", b'srun python fit.py || echo "job failed"\n', 0),
-        ("notes.md", TRACEBACK, 1),
+        ("notes.md", TRACEBACK, 0),
+        ("README", b"Run 11 died with CUDA out of memory.\n", 0),
+        (
+            "NOTES.txt",
+            b"[1.000000] NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus\n",
+            0,
+        ),
+        ("fit.py", b"if retry:\n    raise RuntimeError('CUDA out of memory')\n", 0),
+        ("fit.yaml", b"batch: 8  # 16 gave CUDA out of memory\n", 0),
+        ("eval.jsonl", b'{"id":1,"text":"The launch failed because of an error."}\n', 0),
+        ("samples.json", b'[\n {"time": 1, "prompt": "RuntimeError: CUDA out of memory"}\n]', 0),
+        ("answers.csv", b"id,text\n1,RuntimeError: CUDA out of memory\n", 0),
+        ("bug-report.md", TRACEBACK, 1),
+        ("notes.log", TRACEBACK, 1),
+        ("rank1.jsonl", b'{"level":"error","msg":"RuntimeError: CUDA out of memory."}\n', 1),
+        ("eval.jsonl", b'{"prompt":"a","error":"RuntimeError: CUDA out of memory."}\n', 1),
+        ("eval.jsonl", b'{"prompt":"a"}\n' * 30_000 + TRACEBACK, 1),
+        ("export.csv", b"time,message\n1,RuntimeError: CUDA out of memory.\n", 1),
         ("slurm-7.out", BINARY, 2),
         ("rank1.log.1", BINARY, 2),
         ("rank1.log.gz", b"\x1f\x8bnot gzip at all", 2),
@@ -140,3 +157,29 @@ def test_weights_that_the_user_names_are_not_called_healthy(tmp_path):
     (tmp_path / "rank0.log").write_bytes(HEALTHY)
     (tmp_path / "model.bin").write_bytes(BINARY)
     assert run(tmp_path / "rank0.log", tmp_path / "model.bin").return_value == 2
+
+
+def test_a_bug_report_is_read_if_it_is_named_or_no_log_of_its_job_is_beside_it(tmp_path):
+    (tmp_path / "report").mkdir()
+    (tmp_path / "report/README.md").write_bytes(b"# It fails\n```\n" + TRACEBACK + b"```\n")
+    assert run(tmp_path / "report").return_value == 1
+    (tmp_path / "report/dmesg.txt").write_text("[    1.000000] usb 1-1: new device\n")
+    (tmp_path / "report/versions.txt").write_text("torch 2.6.0\n")
+    assert run(tmp_path / "report").return_value == 1
+    (tmp_path / "rank0.log").write_bytes(HEALTHY)
+    assert run(tmp_path / "rank0.log", tmp_path / "report").return_value == 1
+    assert run(tmp_path / "rank0.log", tmp_path / "report/README.md").return_value == 1
+    whole = run(tmp_path)
+    assert whole.return_value == 0 and "README.md: is no log, but may quote one" in whole.stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "status"),
+    [("wandb/latest-run", 0), ("wandb/debug.log", 0), ("last.ckpt", 0), ("a.log", 2), ("logs", 2)],
+)
+def test_a_dangling_link_counts_only_if_it_may_have_led_to_a_log(tmp_path, name, status):
+    (tmp_path / "rank0.log").write_bytes(HEALTHY)
+    (tmp_path / "wandb").mkdir()
+    (tmp_path / name).symlink_to("gone")
+    result = run(tmp_path)
+    assert result.return_value == status and name in result.stderr
