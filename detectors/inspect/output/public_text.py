@@ -29,7 +29,9 @@ _EXCEPTION: Final = re.compile(r"(?:[a-z_]\w*\.)+[A-Z]\w*(?:Error|Exception|Warn
 _SMALL_NUMBER: Final = re.compile(r"(?<![\w.:])-?\d\d?(?![\w%]|[.:]\w)")
 _XID_ADDRESS: Final = re.compile(r"(?<=Xid) \([^()]{1,40}\):")
 #: NCCL and its plug-ins name their own source file.
-_NCCL_SOURCE: Final = re.compile(r"(?<!\S)(?:[a-z_]+/){0,2}\w+\.(?:cc|h|c|cpp):\d+(?= NCCL WARN )")
+_NCCL_SOURCE: Final = re.compile(
+    r"(?<!\S)((?:[a-z_]+/){0,2}\w+)\.(?:cc|h|c|cpp):\d+(?= NCCL WARN )"
+)
 _SHAPE: Final = re.compile(r"(?:Size\(|(?:shape|size) )'?[\[(]-?\d{1,7}(?:, -?\d{1,7})*[\])]")
 
 #: Where a command line, a list of overrides or a table of settings begins.
@@ -72,6 +74,8 @@ _NAME: Final = re.compile(
     r"|\(([\w.-]{2,63}), \d{2,5}\)"
 )
 _FUNCTION: Final = re.compile(r"[\w<>.:~]{1,120}")
+#: A folder, file, class or function in a path or a qualified name.
+_CODE_NAME: Final = re.compile(r"[^/.:<>~]+")
 _STANDARD_MODULE: Final = re.compile(r"/[Ll]ib/python[\d.]+/((\w+)[\w/]*\.py)$")
 
 
@@ -100,7 +104,8 @@ class PublicText:
     def line(self, text: str) -> str:
         """Return a line with `HIDDEN` in place of all that is not known to be public."""
         text, outcome = self._without_values(visible_text(text).replace(_GAP, " "))
-        kept = [match.span() for form in (_NCCL_SOURCE, _SHAPE) for match in form.finditer(text)]
+        kept = [match.span() for match in _SHAPE.finditer(text)]
+        kept += [found.span() for found in _NCCL_SOURCE.finditer(text) if self._is_code(found[1])]
         text = self._known_terms(text, kept)
         text = re.sub(rf"{_GAP}(?:[\s:,.]*{_GAP})+", _GAP, text)
         return " ".join(f"{text} {outcome}".split()).replace(_GAP, HIDDEN)
@@ -166,29 +171,42 @@ class PublicText:
         lower = term.lower()
         if lower in self._known.words or _PUBLIC_FORM.fullmatch(lower):
             return True
-        package, _, rest = lower.partition(".")
-        has_known_parts = self._known.words.issuperset(rest.split("."))
-        if not _EXCEPTION.fullmatch(term):
-            return package == "torch" and has_known_parts
-        is_standard = package in sys.stdlib_module_names and has_known_parts
-        return is_standard or package in self._known.packages
+        package = lower.partition(".")[0]
+        is_library = package in self._known.packages or package in sys.stdlib_module_names
+        is_qualified = package == "torch" or (is_library and bool(_EXCEPTION.fullmatch(term)))
+        return is_qualified and self._is_code(term)
+
+    def _is_code(self, name: str) -> bool:
+        """Return whether all parts of a path or a qualified name are public."""
+        return self._code(name) == name
+
+    def _code(self, name: str) -> str:
+        """Hide the unknown parts of a path or a qualified name: a library may be patched."""
+
+        def shown(part: re.Match[str]) -> str:
+            word = part[0].lower().strip("_")
+            lists = (self._known.words, self._known.code_names, sys.stdlib_module_names)
+            is_known = part[0] not in self._names and any(word in names for names in lists)
+            return part[0] if is_known else HIDDEN
+
+        return _CODE_NAME.sub(shown, name)
 
     def frame(self, frame: TracebackFrame) -> str:
-        """Return file, line and function of a frame in a public library, or else only its line."""
+        """Return the public parts of a frame in a public library, or else only its line."""
         name = frame.path.rpartition("/")[2]
         standard = _STANDARD_MODULE.search(frame.path)
         if name.partition(".")[0].lower() in self._known.libraries and ".so" in name:
             file = f"{name.partition('.')[0]}.so"
         elif frame.package.lower() in self._known.packages:
-            file = frame.path.rpartition("-packages/")[2].rpartition(".egg/")[2]
+            file = self._code(frame.path.rpartition("-packages/")[2].rpartition(".egg/")[2])
         elif standard and standard[2] in sys.stdlib_module_names:
-            file = standard[1]
+            file = self._code(standard[1])
         else:
             file = "<own code>" if frame.is_own else "<other library>"
             return f"{file}:{frame.line}" if frame.line else file
         location = f"{file}:{frame.line}" if frame.line else file
         function = _FUNCTION.match(frame.function)
-        return f"{location} in {function[0]}" if function else location
+        return f"{location} in {self._code(function[0])}" if function else location
 
 
 def _joined(text: str, terms: list[re.Match[str]], shown: list[str]) -> str:

@@ -27,6 +27,7 @@ class Vocabulary(NamedTuple):
     words: frozenset[str]
     packages: frozenset[str]
     libraries: frozenset[str]
+    code_names: frozenset[str]
     fields: frozenset[str]
     number_labels: frozenset[str]
     units: frozenset[str]

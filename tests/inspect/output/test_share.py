@@ -76,14 +76,44 @@ def test_no_other_output_names_a_file_or_an_entry_of_the_site(tmp_path) -> None:
 
 def test_only_frames_of_public_libraries_are_named() -> None:
     frames = [
-        ("/env/lib/python3.12/site-packages/torch/nn/a.py", "torch/nn/a.py:9 in merge"),
+        ("/env/lib/python3.12/site-packages/torch/nn/module.py", "torch/nn/module.py:9 in forward"),
         ("/env/lib/python3.12/site-packages/merger/a.py", "<other library>:9"),
-        ("/env/lib/python3.12/json/decoder.py", "json/decoder.py:9 in merge"),
-        ("/opt/merger/libnccl.so.2", "libnccl.so:9 in merge"),
+        ("/env/lib/python3.12/json/decoder.py", "json/decoder.py:9 in forward"),
+        ("/opt/merger/libnccl.so.2", "libnccl.so:9 in forward"),
         ("/opt/libmerger.so", "<own code>:9"),
     ]
     for path, shown in frames:
-        assert PublicText().frame(TracebackFrame(path, "9", "merge")) == shown
+        assert PublicText().frame(TracebackFrame(path, "9", "forward")) == shown
+
+
+@pytest.mark.parametrize(
+    ("path", "function", "shown"),
+    [
+        ("site-packages/torch/zebra_patch.py", "zebra_hook", "torch/<..>.py:9 in <..>"),
+        (
+            "site-packages/trl/models/zebra/utils.py",
+            "<module>",
+            "trl/models/<..>/utils.py:9 in <module>",
+        ),
+        ("site-packages/torch/_tensor.py", "Zebra.__call__", "torch/_tensor.py:9 in <..>.__call__"),
+        ("json/zebra.py", "loads", "json/<..>.py:9 in loads"),
+        ("libtorch.so", "c10d::Zebra::run()", "libtorch.so:9 in c10d::<..>::run"),
+    ],
+)
+def test_private_code_inside_a_public_library_is_not_named(path, function, shown):
+    assert PublicText().frame(TracebackFrame(f"/env/lib/python3.12/{path}", "9", function)) == shown
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "transformers.models.zebra.RouterError: failed",
+        "torch.ZebraError: failed",
+        "transport/zebra.cc:165 NCCL WARN Cuda failure",
+    ],
+)
+def test_private_code_is_not_named_in_a_message(line):
+    assert "zebra" not in PublicText().line(line).lower()
 
 
 @pytest.mark.parametrize(
@@ -136,7 +166,7 @@ def test_no_made_up_name_is_shown_in_any_place_of_a_known_message() -> None:
             words = example.split(" ")
             place = chosen.randrange(len(words) + 1)
             words.insert(place, chosen.choice(forms).format(name))
-            if name not in example and words[place + 1 : place + 2] != ["NCCL"]:
+            if name not in example:
                 assert name not in public.line(" ".join(words))
 
 
