@@ -248,7 +248,7 @@ def journal(
     default=0,
     metavar="SECONDS",
     help="After starting the services: wait up to this many seconds for a leader, all witnesses "
-    "and the deliverer. Exit 1 if one of them is still missing then.",
+    "and the deliverer. Exit 1 if one of them is still missing then, and 2 if no witness answers.",
 )
 def status(config: Path | None, as_json: bool, wait: float) -> int:
     """Show witnesses, jobs, open incidents and coverage. Exit 1 if something needs attention.
@@ -259,7 +259,10 @@ def status(config: Path | None, as_json: bool, wait: float) -> int:
     """
     from detectors.ledger.views import StatusView, read_view
 
-    found = _wait_for_services(config, wait) or _client(config).get("/v1/status")
+    if wait:
+        found = _wait_for_services(config, wait) or _present_status(config)
+    else:
+        found = _client(config).get("/v1/status")
     shown = read_view(StatusView, found)
     if as_json:
         click.echo(json.dumps(found))
@@ -281,11 +284,26 @@ def _wait_for_services(config: Path | None, seconds: float) -> Any:
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         with contextlib.suppress(OutriderError):
-            found = _client(config).get("/v1/status")
+            found = _present_status(config)
             if not _missing_services(read_view(StatusView, found)):
                 return found
         time.sleep(0.5)
     return None
+
+
+def _present_status(config: Path | None) -> Any:
+    """Return the status, in which a witness is up only if it answers now.
+
+    Its peers take some seconds to notice that it has ended.
+    """
+    from detectors.ledger.views import StatusView, read_view
+
+    client = _client(config)
+    found = client.get("/v1/status")
+    read_view(StatusView, found)  # refuses an answer of another form
+    for name in client.silent_witnesses():
+        found.setdefault("witnesses", {}).setdefault(name, {})["up"] = False
+    return found
 
 
 def _missing_services(site: "StatusView") -> list[str]:

@@ -1,5 +1,6 @@
 """Coverage: from an agent's collectors and its heartbeats to what operators see."""
 
+import io
 import json
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ from collectors.agent.collector_reports import REPEAT_SECONDS, CollectorReports
 from collectors.agent.supervisor import CollectorState
 from detectors.ledger.views import CouncilView, SiteStatus, read_leader_state
 from detectors.operators import commands
+from detectors.witness.api import client as api_client
 from detectors.witness.fleet_coverage import FleetCoverage
 from detectors.witness.metrics import coverage_readings
 from detectors.witness.recent_state import RecentState
@@ -167,6 +169,9 @@ def test_the_exit_status_of_status_needs_coverage(
         def get(self, _path: str) -> object:
             return json.loads(msgspec.json.encode(site))
 
+        def silent_witnesses(self) -> list[str]:
+            return []
+
     monkeypatch.setattr(commands, "_client", lambda _config: Client())
     done = CliRunner().invoke(commands.status, options, standalone_mode=False)
     assert done.return_value == status
@@ -187,6 +192,7 @@ def test_status_fails_when_its_wait_runs_out(monkeypatch, lacking, text, options
     slept = []
     clock = SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append)
     client = SimpleNamespace(get=lambda _path: ready if sum(slept) >= 8 else ready | lacking)
+    client.silent_witnesses = list
     monkeypatch.setattr(commands, "time", clock)
     monkeypatch.setattr(commands, "_client", lambda _config: client)
     arguments = ["--wait", "5", *options]
@@ -194,3 +200,38 @@ def test_status_fails_when_its_wait_runs_out(monkeypatch, lacking, text, options
     assert (done.return_value, done.stderr) == (1, f"outrider: not ready after 5 s: {text}\n")
     done = CliRunner().invoke(commands.status, arguments, standalone_mode=False)
     assert (done.return_value, done.stderr, sum(slept)) == (0, "", 8)
+
+
+def test_status_waits_for_a_witness_that_its_peers_still_take_for_up(monkeypatch, tmp_path):
+    site = {
+        "leader": "w1",
+        "deliverer": True,
+        "witnesses": {"w1": {"up": True}, "w2": {"up": True}},
+    }
+    (tmp_path / "token").write_text("a" * 40)
+    (tmp_path / "token").chmod(0o600)
+    (tmp_path / "site.toml").write_text(
+        '[security]\nviewer_token_file = "token"\n'
+        + "".join(
+            f'[[witness.members]]\nname = "w{n}"\naddress = "host{n}"\n'
+            "http_port = 9481\nheartbeat_port = 9491\n"
+            for n in (1, 2, 3)
+        )
+    )
+    slept = []
+
+    def open_directly(request, *_):
+        if "host2" in request.full_url and sum(slept) < 8:
+            raise ConnectionRefusedError
+        return io.BytesIO(json.dumps(site).encode())
+
+    clock = SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append)
+    monkeypatch.setattr(commands, "time", clock)
+    monkeypatch.setattr(api_client, "open_directly", open_directly)
+    arguments = ["--wait", "5", "--json", f"--config={tmp_path}/site.toml"]
+    done = CliRunner().invoke(
+        commands.status, arguments, standalone_mode=False, catch_exceptions=False
+    )
+    assert (done.return_value, json.loads(done.stdout)["witnesses"]["w2"]) == (1, {"up": False})
+    done = CliRunner().invoke(commands.status, arguments, standalone_mode=False)
+    assert (done.return_value, sum(slept)) == (0, 8)

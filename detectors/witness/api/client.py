@@ -69,6 +69,17 @@ class Client:
         where = f"{path}?{urllib.parse.urlencode(given)}" if given else path
         return self._request(where, None, self._viewer_token())
 
+    def silent_witnesses(self) -> list[str]:
+        """Ask each witness for the status now, and return the names of those that give none."""
+        token = self._viewer_token()
+        silent = []
+        for member in self._members:
+            try:
+                self._request("/v1/status", None, token, only=member.name)
+            except OutriderError:
+                silent.append(member.name)
+        return silent
+
     def post(self, path: str, body: Mapping[str, object]) -> Any:
         """Return the answer to a POST request, made as an operator. Raise as `get` does."""
         return self._request(path, msgspec.json.encode(body), self._security.operator_tokens()[0])
@@ -80,10 +91,12 @@ class Client:
         except InputError:
             return self._security.operator_tokens()[0]
 
-    def _request(self, path: str, body: bytes | None, token: str) -> Any:
+    def _request(self, path: str, body: bytes | None, token: str, only: str | None = None) -> Any:
         failures = []
         refused = None  # the status with which another program, such as a proxy, has refused
         for member in self._members:
+            if only not in (None, member.name):
+                continue
             request = urllib.request.Request(  # noqa: S310 - the scheme is ours
                 member.url + path,
                 data=body,
