@@ -7,9 +7,9 @@ from typing import Final
 
 #: Format 2 has what identifies the run, and the state of the loop, in each shard. Format 3 has
 #: checksums of groups of tensors instead of each, and entries of ranks that write no shard.
-#: Format 4 has deltas (`outrider.snapshots.delta_shards`).
+#: Format 4 has deltas (`outrider.snapshots.delta_shards`), or typed values (`value_types`).
 FORMAT_VERSION: Final = 4
-#: Of entries, and of snapshots without deltas, which earlier releases can read too.
+#: Of entries, and of snapshots without these, which earlier releases can read too.
 FORMAT_WITHOUT_DELTAS: Final = 3
 FORMATS_READ: Final = (1, 2, 3, 4)
 MANIFEST: Final = "MANIFEST.json"

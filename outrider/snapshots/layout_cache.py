@@ -10,6 +10,7 @@ No tensor of the job is kept between two calls: one that the job replaces must b
 import json
 import mmap
 import sys
+from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
@@ -63,10 +64,10 @@ class LayoutCache:
 
     def _encode(self, value: Any, name: str, encoding: _Encoding) -> str:
         """Return a value as JSON, and add its tensors to `encoding`."""
-        if isinstance(value, dict) and len(value) >= _TABLE_ITEMS_MIN:
+        if type(value) in (dict, OrderedDict) and len(value) >= _TABLE_ITEMS_MIN:
             if (text := self._encode_table(value, name, encoding)) is not None:
                 return text
-        elif isinstance(value, dict) and shard.has_plain_keys(value):
+        elif type(value) is dict and shard.has_plain_keys(value):
             items = (
                 f"{json.dumps(key)}: {self._encode(inner, shard.join_name(name, key), encoding)}"
                 for key, inner in value.items()
@@ -106,7 +107,7 @@ def _describe(table: dict[Any, Any]) -> tuple[list[Any], list[Any]] | None:
 
     plain = (torch.Tensor, torch.nn.Parameter)
     sharded = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", None)
-    description: list[Any] = []
+    description: list[Any] = [type(table)]
     leaves: list[Any] = []
     return (description, leaves) if _add_items(table, description, leaves, plain, sharded) else None
 
@@ -120,6 +121,7 @@ def _add_items(
 ) -> bool:
     description.append(len(table))
     description.extend(table)
+    description.extend(map(type, table))  # a key may be equal to one of another type
     for value in table.values():
         local = value
         if type(value) is sharded:

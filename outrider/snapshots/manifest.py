@@ -120,6 +120,7 @@ class ShardFacts(RankFacts):
         fragments: the same for optimizers whose masters are saved in place of the parameters;
             empty where that is not known. Lists, when they are read.
         aliases: for the same programs, `TrainingState.aliases`.
+        has_types: the tree has values of `outrider.snapshots.value_types`; since format 4.
         is_replicated: other ranks may hold the same parameters, so a delta may do for this shard.
     """
 
@@ -138,6 +139,7 @@ class ShardFacts(RankFacts):
     parameters: NotRequired[dict[str, list[str]]]
     fragments: NotRequired[dict[str, list[Fragment]]]
     aliases: NotRequired[dict[str, dict[str, str]]]
+    has_types: NotRequired[bool]
     is_replicated: NotRequired[bool]
 
 
@@ -327,8 +329,9 @@ def build_manifest(
     }
     bases = find_bases(found)
     for slot, entry in found.items():
-        if "delta_of" in entry:
+        if "delta_of" in entry or "has_types" in entry:
             manifest["format"] = FORMAT_VERSION
+        if "delta_of" in entry:
             manifest["shards"][slot]["base"] = bases[entry["base_digest"]]
             manifest["shards"][slot]["compared"] = entry["delta_of"]
     if any(entry.get("seeds") for entry in found.values()):

@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 from outrider.snapshots.digest import SLOW_KIND, digest, digest_kind
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.manifest import ShardFacts
+from outrider.snapshots.value_types import rebuild, take_apart
 
 _LENGTH: Final = struct.Struct("<Q")
 _ALIGN: Final = 64
@@ -50,6 +51,7 @@ _DTYPES: Final = {
     "F8_E5M2": "float8_e5m2",
 }
 _CODES: Final = {name: code for code, name in _DTYPES.items()}
+_SCALARS: Final = frozenset({type(None), bool, int, float, str})
 #: Scanned at a time: it fits the processor's cache, and the interpreter's lock is released between.
 _PIECE_BYTES: Final = 1 << 20
 
@@ -173,7 +175,8 @@ def lay_out(tree: StateDict, facts: ShardFacts | None = None) -> ShardLayout:
     """Lay out a tree of tensors and plain values.
 
     Args:
-        tree: nested dicts, lists and tuples of tensors, numbers, text, bytes and None.
+        tree: nested dicts, lists and tuples of tensors, numbers, text, bytes, None and the
+            types of `outrider.snapshots.value_types`.
         facts: for `read_facts`.
 
     Raises:
@@ -191,6 +194,8 @@ def lay_out_plain(tensors: StateDict, metadata: dict[str, str]) -> ShardLayout:
 
 def metadata_of(tree_json: str, facts: ShardFacts | None) -> dict[str, str]:
     """Return the metadata of a shard whose encoded tree is given."""
+    if facts and '{"$type": ' in tree_json:
+        facts = {**facts, "has_types": True}
     about = json.dumps({"facts": facts, "digest": digest_kind()} if facts else {"facts": {}})
     return {"outrider": f'{{"tree": {tree_json}, {about[1:]}'}
 
@@ -414,16 +419,26 @@ def encode(value: Any, name: str, tensors: StateDict) -> Any:
 
     What JSON cannot express becomes a dict whose key starts with '$'.
     """
-    if value is None or isinstance(value, bool | int | float | str):
-        plain = getattr(value, "item", None)  # numpy's numbers are Python's too
-        return plain() if plain else value
-    if isinstance(value, dict):
+    kind = type(value)
+    if kind in _SCALARS:
+        return value
+    if kind is dict:
         return _encode_dict(value, name, tensors)
-    if isinstance(value, list | tuple):
+    if kind is list or kind is tuple:
         items = [encode(inner, f"{name}/{index}", tensors) for index, inner in enumerate(value)]
-        return items if isinstance(value, list) else {"$tuple": items}
-    if isinstance(value, bytes | bytearray):
+        return items if kind is list else {"$tuple": items}
+    if kind is bytes:
         return {"$bytes": value.hex()}
+    if not hasattr(kind, "data_ptr") and (typed := take_apart(value)):
+        content = encode(typed.content, name, tensors)
+        if typed.kind == "plain":
+            return content
+        # Releases that do not know `$type` refuse the `$subclass`.
+        return {
+            "$type": typed.kind,
+            "$subclass": [typed.module, typed.name],
+            "of": [content, typed.detail],
+        }
     if hasattr(value, "to_local"):
         return _encode_part(value, name, tensors)
     if hasattr(value, "__tensor_flatten__"):
@@ -433,7 +448,7 @@ def encode(value: Any, name: str, tensors: StateDict) -> Any:
     if hasattr(value, "element_size") and hasattr(value, "detach"):
         tensors[name] = value.detach()
         return {"$tensor": name}
-    if type(value).__module__ == "numpy" and hasattr(value, "tolist"):
+    if kind.__module__ == "numpy" and hasattr(value, "ndim") and value.ndim:
         return _encode_numpy(value, name, tensors)
     raise SnapshotError(f"{name}: a value of type {type(value).__qualname__} cannot be saved")
 
@@ -489,7 +504,7 @@ def part_offset(shape: Any, mesh: Any, placements: Any) -> tuple[int, ...]:
 
 def has_plain_keys(value: dict[Any, Any]) -> bool:
     """Return whether a dict is encoded as a JSON object with the same keys."""
-    return all(isinstance(key, str) and not key.startswith("$") for key in value)
+    return all(type(key) is str and not key.startswith("$") for key in value)
 
 
 def join_name(name: str, key: str) -> str:
@@ -508,8 +523,6 @@ def _encode_dict(value: dict[Any, Any], name: str, tensors: StateDict) -> Any:
 
 
 def _encode_numpy(value: Any, name: str, tensors: StateDict) -> Any:
-    if not getattr(value, "shape", ()):
-        return value.item()
     import torch
 
     # torch has few operations on wide unsigned numbers.
@@ -531,6 +544,8 @@ def decode(value: Any, tensors: StateDict) -> Any:
         case {"$part": part, "shape": list(shape), "offset": list(offset)}:
             local = tensors[part] if isinstance(part, str) else decode(part, tensors)
             return TensorPart(local, tuple(shape), tuple(offset))
+        case {"$type": str(kind), "$subclass": [str(module), str(name)], "of": [content, detail]}:
+            return rebuild(kind, module, name, decode(content, tensors), detail)
         case {"$subclass": [str(module), str(name)], "of": list(arguments)}:
             return _decode_subclass(module, name, decode(arguments, tensors))
         case {"$dtype": str(code)}:

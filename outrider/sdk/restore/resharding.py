@@ -8,7 +8,9 @@ Only those pieces are read, so a rank opens a few shards however many the snapsh
 from typing import Any
 
 from outrider.sdk.restore.old_shards import OldShards
+from outrider.sdk.state import live_types
 from outrider.sdk.state.sharding import is_sharded
+from outrider.sdk.state.stamp import tensors_in
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.shard import StateDict, TensorPart, part_offset
@@ -33,6 +35,27 @@ def reshard(shards: OldShards, tree: StateDict, state: TrainingState) -> None:
                 if isinstance(value, TensorPart) or (is_moment and parameter.dim()):
                     path = f"optimizer/{name}/state/{index}/{key}"
                     saved[index][key] = _load(shards, path, value, parameter)
+    _reshard_objects(shards, tree, state)
+
+
+def _reshard_objects(shards: OldShards, tree: StateDict, state: TrainingState) -> None:
+    """Do so for the objects that are no modules, such as a list of averages in `extra`."""
+    parameters = state.model_tensors()
+    is_divided = any(map(is_sharded, parameters))
+
+    def divide(name: str, saved: Any, live: Any) -> Any:
+        if isinstance(saved, TensorPart) and not hasattr(live, "data_ptr"):
+            live = live_types.sharded_like(name, saved, parameters)
+        return _load(shards, name, saved, live)
+
+    for kind, objects in state.others.items():
+        for name, stateful in objects.items():
+            saved = tree[kind].get(name)
+            is_module = (kind, name) in state.listed_tensors
+            may_be_divided = is_divided and tensors_in([saved])
+            if not is_module and (may_be_divided or live_types.is_incomplete(saved)):
+                live = live_types.state_before_load(stateful)
+                tree[kind][name] = live_types.convert_tensors(f"{kind}/{name}", saved, live, divide)
 
 
 def _load(shards: OldShards, name: str, saved: Any, live: Any) -> Any:

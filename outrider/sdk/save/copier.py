@@ -700,7 +700,8 @@ def _with_margin(size: int) -> int:
 def _scheduler_step(tree: StateDict) -> int | None:
     """Return the step count of the first scheduler in a shard's tree, if it has one."""
     state = next(iter(tree["scheduler"].values()), None)
-    return state.get("last_epoch") if isinstance(state, dict) else None
+    count = state.get("last_epoch") if isinstance(state, dict) else None
+    return count if count is None or not hasattr(count, "item") else int(count)  # numpy's
 
 
 def _short(data: Any) -> Any:

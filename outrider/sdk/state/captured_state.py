@@ -9,6 +9,7 @@ from typing import Any, Final
 from outrider.sdk.state.frozen import NotSmallError, freeze, thaw
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.shard import StateDict, lay_out
+from outrider.snapshots.value_types import take_apart, with_content
 
 #: A larger state refers to its live tensors, which are copied with the parameters.
 _SMALL_BYTES_MAX: Final = 1 << 14
@@ -63,14 +64,16 @@ class CapturedState:
 
 def _with_live_tensors(value: Any) -> Any:
     """Return a copy of nested lists and dicts that shares only their large tensors."""
-    if isinstance(value, _PLAIN):
+    if type(value) in _PLAIN:
         return value
-    if isinstance(value, dict):
+    if type(value) is dict:
         return {key: _with_live_tensors(inner) for key, inner in value.items()}
-    if isinstance(value, list | tuple):
-        return (list if isinstance(value, list) else tuple)(map(_with_live_tensors, value))
+    if type(value) in (list, tuple):
+        return type(value)(map(_with_live_tensors, value))
     if hasattr(value, "data_ptr"):
         return value.detach().clone() if value.numel() == 1 else value.detach()
+    if typed := take_apart(value):
+        return with_content(typed, _with_live_tensors)
     if type(value).__module__ == "numpy":
         return value.copy()
     raise SnapshotError(f"a value of type {type(value).__qualname__} cannot be saved")

@@ -1,7 +1,8 @@
 """Serialize small values to bytes, fast enough for every step: 2 KB take a few microseconds.
 
-The format is pickle's, restricted to plain values, and to tensors and arrays in the CPU's memory.
-Reading it imports nothing and calls only what `_KNOWN` lists.
+The format is pickle's, restricted to plain values, those of `outrider.snapshots.value_types`, and
+tensors and arrays in the CPU's memory. Reading it imports nothing, and calls only what `_KNOWN`
+lists.
 """
 
 import ctypes
@@ -9,6 +10,8 @@ import functools
 import io
 import pickle
 from typing import Any, Final
+
+from outrider.snapshots.value_types import rebuild, take_apart
 
 #: A tensor or array of more bytes is not a small value.
 _ARRAY_BYTES_MAX: Final = 1 << 16
@@ -74,19 +77,16 @@ def _rebuild(library: str, dtype: str, shape: tuple[int, ...], data: bytes) -> A
 class _Writer(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         """Reduce what is not exactly a plain value."""
-        if _KNOWN.get(getattr(value, "__name__", "")) is value:
+        if callable(value) and _KNOWN.get(getattr(value, "__name__", "")) is value:
             return NotImplemented
-        for plain in (dict, list, tuple):
-            if isinstance(value, plain):
-                return plain, (plain(value),)
+        if not hasattr(type(value), "data_ptr") and (typed := take_apart(value)):
+            return rebuild, tuple(typed)
         if getattr(value, "nbytes", _ARRAY_BYTES_MAX + 1) <= _ARRAY_BYTES_MAX:
             if getattr(value, "is_cpu", False) and not hasattr(value, "__tensor_flatten__"):
                 dtype = str(value.dtype).removeprefix("torch.")
                 data = tensor_bytes(value.contiguous())
                 return _rebuild, ("torch", dtype, tuple(value.shape), data)
             if type(value).__module__ == "numpy" and not value.dtype.hasobject:
-                if not value.shape:
-                    return _item, (value.item(),)
                 return _rebuild, ("numpy", value.dtype.str, value.shape, value.tobytes())
         raise NotSmallError(type(value).__qualname__)
 
@@ -100,4 +100,7 @@ class _Reader(pickle.Unpickler):
         return _KNOWN[name]
 
 
-_KNOWN: Final = {function.__name__: function for function in (_rebuild, _item, dict, list, tuple)}
+#: Only earlier releases have written the last four.
+_KNOWN: Final = {
+    function.__name__: function for function in (_rebuild, rebuild, _item, dict, list, tuple)
+}

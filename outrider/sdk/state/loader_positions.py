@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.shard import StateDict
+from outrider.snapshots.value_types import take_apart, with_content
 
 #: What the positions with and without workers have in common.
 _SAMPLER_KEYS: Final = (
@@ -50,6 +51,8 @@ def replace_positions(value: Any, replace: Callable[[StateDict], Any]) -> Any:
     """Return nested lists and dicts with `replace(position)` in place of each position."""
     if is_position(value):
         return replace(value)
+    if isinstance(value, dict) and type(value) is not dict and (typed := take_apart(value)):
+        return with_content(typed, lambda items: replace_positions(items, replace))
     if isinstance(value, dict):
         return {key: replace_positions(inner, replace) for key, inner in value.items()}
     if type(value) in (list, tuple):

@@ -5,13 +5,16 @@ optimizer's, and if the optimizer trains the model's own parameters. Those of De
 train master copies: see `outrider.sdk.state.master_weights`.
 """
 
+import textwrap
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
-from outrider.sdk.state import sharding
+from outrider.sdk.state import live_types, sharding
 from outrider.sdk.state.stamp import tensors_in
 from outrider.snapshots.manifest import Fragment
 from outrider.snapshots.shard import StateDict
+from outrider.snapshots.value_types import take_apart, with_content
 
 _WRAPPERS_MAX: Final = 8
 ADD_GROUPS: Final = (
@@ -136,15 +139,19 @@ class AttachedOptimizer:
             raise ValueError(
                 f"it had {count} parameter groups, and has {len(self.groups())}: {ADD_GROUPS}"
             )
-        load_with_saved_types(self.inner, sharding.join_optimizer_state(self.trained(), saved))
+        saved = sharding.join_optimizer_state(self.trained(), saved)
+        if live_types.is_incomplete(saved):
+            saved = live_types.completed("optimizer", saved, None, self.trained())
+        load_with_saved_types(self.inner, saved)
 
 
 def load_with_saved_types(optimizer: Any, saved: StateDict) -> None:
     """Load an optimizer's state, and undo the conversions of torch's `load_state_dict`.
 
-    That casts every tensor but `step` to the type of its parameter, and garbles text.
+    That casts every tensor but `step` to the type of its parameter, and garbles other values.
     """
-    optimizer.load_state_dict(saved)
+    is_typed = _has_named_tuple(saved.get("state"))
+    optimizer.load_state_dict({**saved, "state": _plain(saved["state"])} if is_typed else saved)
     for group, saved_group in zip(
         optimizer.param_groups, saved.get("param_groups", ()), strict=False
     ):
@@ -155,12 +162,31 @@ def load_with_saved_types(optimizer: Any, saved: StateDict) -> None:
                     state[key] = _as_saved(state[key], value)
 
 
+def _has_named_tuple(value: Any) -> bool:
+    if isinstance(value, dict | list) or type(value) is tuple:
+        return any(map(_has_named_tuple, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, tuple)
+
+
+def _plain(value: Any) -> Any:
+    """Return nested containers without named tuples, which torch fails to make anew."""
+    if isinstance(value, dict):
+        return {key: _plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return (list if isinstance(value, list) else tuple)(map(_plain, value))
+    return value
+
+
 def _as_saved(loaded: Any, saved: Any) -> Any:
     """Return a loaded value with the saved tensors in place of those that have another type."""
     import torch
 
     if torch.is_tensor(loaded) and torch.is_tensor(saved):
         return loaded if loaded.dtype == saved.dtype else saved.to(loaded.device)
+    if type(saved) not in (dict, list, tuple) and isinstance(saved, dict | list | tuple | deque):
+        typed = take_apart(saved)
+        if typed and (held := take_apart(loaded)):
+            return with_content(typed, lambda items: _as_saved(held.content, items))
     if isinstance(loaded, dict) and isinstance(saved, dict):
         loaded.update({key: _as_saved(loaded[key], saved[key]) for key in loaded if key in saved})
     elif type(loaded) is type(saved) in (list, tuple) and len(loaded) == len(saved):
@@ -187,8 +213,8 @@ def _computes_its_state(optimizer: Any) -> str:
         first = optimizer.state_dict()
         second = optimizer.state_dict()
     except RuntimeError as error:  # ZeroRedundancyOptimizer: "has not been consolidated"
-        reason = " ".join(str(error).split())
-        return f"{kind}.state_dict() cannot be called at any time: {reason[:100]}"
+        reason = textwrap.shorten(str(error).partition(". ")[0], 100, placeholder=" ..")
+        return f"{kind}.state_dict() cannot be called at any time: {reason}"
     if [x.data_ptr() for x in tensors_in([first])] == [x.data_ptr() for x in tensors_in([second])]:
         return ""
     return f"{kind}.state_dict() computes new tensors"

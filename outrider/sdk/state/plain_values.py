@@ -3,6 +3,7 @@
 They are read from the script's own dict or list, and a restore writes them back into it.
 """
 
+from collections import deque
 from collections.abc import Collection, Mapping, MutableMapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -10,6 +11,7 @@ from outrider.sdk.log import warn_once
 from outrider.sdk.state.generator_state import GeneratorState, is_generator
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.shard import StateDict, lay_out
+from outrider.snapshots.value_types import take_apart, with_content
 
 #: Their name among the objects in `extra`.
 PLAIN: Final = "(plain values)"
@@ -118,17 +120,31 @@ def _refuse(name: str, why: str) -> None:
 
 def _restored(live: Any, saved: Any) -> Any:
     """Return the saved value, in the live object if that is mutable: the script may hold it."""
-    if isinstance(live, dict) and isinstance(saved, dict):
+    # Earlier releases have saved each kind of dict, list and tuple as the plain one.
+    is_alike = type(live) is type(saved) or (
+        type(saved) in (dict, list, tuple) and isinstance(live, type(saved))
+    )
+    if is_alike and isinstance(live, dict):
         items = {key: _restored(live.get(key), item) for key, item in saved.items()}
         live.clear()
         for key, saved_value in items.items():
             live[key] = saved_value
         return live
-    if isinstance(live, list | tuple) and isinstance(saved, list | tuple):
+    if is_alike and isinstance(live, list | tuple):
         merged = [*map(_restored, live, saved), *saved[len(live) :]]
-        if isinstance(live, tuple):
-            return live._make(merged) if hasattr(live, "_make") else tuple(merged)
-        live[:] = merged
+        if isinstance(live, list):
+            live[:] = merged
+            return live
+        is_named = len(getattr(live, "_fields", ())) == len(saved)
+        typed = take_apart(live if is_named else saved)
+        return typed and with_content(typed, lambda _: merged)
+    if is_alike and isinstance(live, set):
+        live.clear()
+        live.update(saved)
+        return live
+    if is_alike and isinstance(live, deque | bytearray):
+        live.clear()
+        live.extend(saved)
         return live
     if hasattr(live, "data_ptr") and hasattr(saved, "data_ptr"):
         if (live.shape, live.dtype) != (saved.shape, saved.dtype):

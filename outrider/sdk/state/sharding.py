@@ -203,7 +203,7 @@ def join_optimizer_state(parameters: list[Any], saved: StateDict) -> StateDict:
     """
     state = {
         index: {
-            key: _join(f"{key} of parameter {index}", parameters[index], value)
+            key: join_part(f"{key} of parameter {index}", parameters[index], value)
             if isinstance(value, TensorPart)
             else value
             for key, value in values.items()
@@ -215,11 +215,15 @@ def join_optimizer_state(parameters: list[Any], saved: StateDict) -> StateDict:
     return {**saved, "state": state}
 
 
-def _join(name: str, parameter: Any, part: TensorPart) -> Any:
+def join_part(name: str, parameter: Any, part: TensorPart) -> Any:
+    """Return a part as a DTensor that is sharded like `parameter`. Raises RestoreError."""
     from torch.distributed.tensor import DTensor
 
+    local = _local_value(name, parameter, part)
+    if local.shape != parameter._local_tensor.shape:
+        raise RestoreError(f"{name} is divided in another way: start the job with the same mesh")
     return DTensor.from_local(
-        _local_value(name, parameter, part),
+        local,
         parameter.device_mesh,
         parameter.placements,
         run_check=False,  # it would communicate

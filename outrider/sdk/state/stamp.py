@@ -11,6 +11,7 @@ optimizer runs. Any other change is found by comparing with a stamp from the ste
 """
 
 import ctypes
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, Literal, NamedTuple
@@ -138,7 +139,7 @@ def tensors_in(values: Iterable[Any]) -> list[Any]:
             found.append(value)
         elif isinstance(value, dict):
             found += tensors_in(value.values())
-        elif isinstance(value, list | tuple):
+        elif isinstance(value, list | tuple | deque):
             found += tensors_in(value)
     return found
 

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.state import module_names, sharding, state_check
+from outrider.sdk.state import live_types, module_names, sharding, state_check
 from outrider.sdk.state.fabric_loaders import unwrapped_loader
 from outrider.sdk.state.master_weights import PlainAttributes, adapt_optimizer
 from outrider.sdk.state.optimizers import AttachedOptimizer, has_hooks, load_with_saved_types
@@ -22,6 +22,7 @@ from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.manifest import Fragment
 from outrider.snapshots.shard import StateDict, lay_out
 from outrider.snapshots.tensor_names import plain_name
+from outrider.snapshots.value_types import take_apart, with_content
 
 #: Smaller buffers are copied at every step; that is cheaper than to find out whether they changed.
 _LARGE_BYTES: Final = 1 << 20
@@ -670,6 +671,8 @@ class TrainingState:
             self._sampler.set_epoch(epoch)
         if self._data is not None and data is not None:
             try:
+                if live_types.is_incomplete(data):  # asking a loader for its state begins a pass
+                    data = live_types.completed("data", data, None, ())
                 self._data.load_state_dict(data)
             except (AssertionError, RuntimeError, ValueError, KeyError, TypeError) as error:
                 reason = " ".join(str(error).split())[:300]
@@ -681,6 +684,10 @@ class TrainingState:
             self.list_tensors()
         self._buffer_copies.update()  # the next forward pass changes them
 
+    def model_tensors(self) -> list[Any]:
+        """Return the listed tensors of all models."""
+        return [tensor for name in self.models for tensor in self._tensors["model", name].values()]
+
     def load_small(self, values: SmallValues, keys: Collection[tuple[str, str]]) -> None:
         """Set some of the schedulers, learning rates and counters to recorded values."""
         self.small.apply(values, keys, self._load_one)
@@ -688,6 +695,9 @@ class TrainingState:
     def _load_one(self, kind: str, name: str, stateful: Any, saved: Any) -> None:
         if (kind, name) in self._tensors:
             _retype_buffers(self._tensors[kind, name], saved)
+        elif kind != "optimizer" and live_types.is_incomplete(saved):
+            live = live_types.state_before_load(stateful)
+            saved = live_types.completed(f"{kind}/{name}", saved, live, self.model_tensors())
         if has_hooks(stateful):  # an optimizer in `extra`
             load_with_saved_types(stateful, saved)
             return
@@ -731,6 +741,12 @@ def _returns_live_tensors(stateful: Any) -> bool:
 
 def detached(position: Any) -> Any:
     """Return a data position that stays as it is: a loader may hand out its live counters."""
+    if type(position) in _IMMUTABLE:
+        return position
+    if type(position) in (set, frozenset):
+        return position.copy()
+    if type(position) not in (dict, list, tuple, bytes) and (typed := take_apart(position)):
+        return with_content(typed, detached)
     if isinstance(position, dict):
         if len(position) > _POSITION_ITEMS_MAX:
             return dict(position)
@@ -738,8 +754,6 @@ def detached(position: Any) -> Any:
             key: value if type(value) in _IMMUTABLE else detached(value)
             for key, value in position.items()
         }
-    if isinstance(position, bytearray):
-        return bytes(position)
     if isinstance(position, list | tuple):
         if len(position) <= _POSITION_ITEMS_MAX:
             return (list if isinstance(position, list) else tuple)(map(detached, position))
