@@ -185,8 +185,8 @@ def shared_position(data: Any) -> Any:
         return {
             key: shared_position(item) for key, item in data.items() if key not in _RANK_SPECIFIC
         }
-    if type(data) in (list, tuple):
-        return type(data)(shared_position(item) for item in data)
+    if isinstance(data, list | tuple):
+        return (list if isinstance(data, list) else tuple)(map(shared_position, data))
     return data
 
 

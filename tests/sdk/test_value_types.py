@@ -17,7 +17,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.optim import lr_scheduler
 
 import outrider
-from outrider.sdk.state import live_types
+from outrider.sdk.state import live_types, loader_positions
 from outrider.sdk.state.captured_state import _with_live_tensors
 from outrider.sdk.state.frozen import freeze, thaw
 from outrider.sdk.state.optimizers import load_with_saved_types
@@ -113,6 +113,13 @@ def test_plain_values_keep_their_types_and_their_containers():
         assert described(live) == described({"same": value, "other": value})
         if isinstance(value, dict | list | set | collections.deque):
             assert live["same"] is held
+
+
+def test_positions_of_loaders_are_found_in_any_container():
+    position = {"_iterator_finished": False}
+    saved = Pair(collections.OrderedDict(a=position), [position])
+    moved = loader_positions.replace_positions(saved, lambda _: 1)
+    assert described(moved) == described(Pair(collections.OrderedDict(a=1), [1]))
 
 
 def test_an_optimizers_state_keeps_its_containers():
@@ -265,3 +272,4 @@ def test_sharded_averages_come_back_as_dtensors_on_any_number_of_ranks(tmp_path)
             assert status == 0, lines
             assert last in (None, records[0][0])
         last = records[0][1]
+    assert not list(tmp_path.glob("snapshots/job/SIZE.json"))

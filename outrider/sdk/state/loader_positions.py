@@ -51,7 +51,8 @@ def replace_positions(value: Any, replace: Callable[[StateDict], Any]) -> Any:
     """Return nested lists and dicts with `replace(position)` in place of each position."""
     if is_position(value):
         return replace(value)
-    if isinstance(value, dict) and type(value) is not dict and (typed := take_apart(value)):
+    is_subclass = isinstance(value, dict | list | tuple) and type(value) not in (dict, list, tuple)
+    if is_subclass and (typed := take_apart(value)):
         return with_content(typed, lambda items: replace_positions(items, replace))
     if isinstance(value, dict):
         return {key: replace_positions(inner, replace) for key, inner in value.items()}

@@ -1,6 +1,7 @@
 """Describe what ranks must have in common to change their number (`snapshots.fixed_size`)."""
 
 import hashlib
+from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
@@ -174,10 +175,12 @@ def _fingerprint(value: Any, *, is_whole: bool = False) -> str:
 
 
 def _without_parts(value: Any) -> Any:
-    """Return nested dicts with the whole shape in place of each sharded tensor."""
+    """Return nested containers with the whole shape in place of each sharded tensor."""
     if isinstance(value, Mapping):
         inner: StateDict = {key: _without_parts(item) for key, item in value.items()}
         return inner
+    if isinstance(value, list | tuple | deque):
+        return list(map(_without_parts, value))
     return list(value.shape) if sharding.is_sharded(value) else value
 
 
