@@ -268,6 +268,8 @@ class Run:
         if self._closed or os.getpid() != self._pid:
             return
         self._interrupt.uninstall()
+        if finished and self._progress.failure is None:
+            self.loop.run_finishes()
         self.save_last_step()
         self._closed = self._parts.redundancy.is_closed = True
         limits = self.plan.limits

@@ -118,6 +118,7 @@ class StepLoop:
                 self._resumer.begin_training()
             if self.steps_begun.bit_count() == 1:  # after 1, 2, 4, 8, .. steps
                 self._check_for_changes()
+            if self.steps_begun.bit_count() <= 1:
                 self._check_for_unsaved_state()
             self._loop.step_begins()
             if self._publishes:

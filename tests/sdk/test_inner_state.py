@@ -1,6 +1,7 @@
 """State inside attached objects is named, and an exact resume logs no warning."""
 
 import collections
+import types
 
 import numpy as np
 import pytest
@@ -25,8 +26,14 @@ class Stateful(torch.nn.Linear):
         self.counts = np.zeros(3)
         self.late = 0.0
         self.scale = 1.0
+        self.first_mean = torch.zeros(2)
+        self.schedule = types.SimpleNamespace(t=0)
 
     def forward(self, x):
+        if not self.calls:
+            self.first_mean = x + 1
+        x = x - self.first_mean
+        self.schedule.t += 1
         self.balance.data += torch.tensor([1.0, -1.0, 0.0, 0.0])
         self.queue[self.calls + 1] = 1
         self.average = 0.9 * self.average + x
@@ -53,7 +60,9 @@ class Cached(torch.nn.Linear):
         self.temperature = 1.0
         self.norm = torch.nn.BatchNorm1d(2)
         self.aliases = [self.weight, self.weight.detach(), self.norm.running_mean]
-        self.last_output = self.penalty = None
+        self.last_output = torch.zeros(2)
+        self.penalty = None
+        self.settings = types.SimpleNamespace(width=2)
 
     def forward(self, x):
         length = int(x[0]) + 1
@@ -108,7 +117,8 @@ def lines_of(folder, make_model, make_optimizer):
 
 def test_each_buffer_and_attribute_that_carries_state_is_named(tmp_path):
     names = [line.split("`")[1] for line in lines_of(tmp_path, Stateful, Skipping)]
-    of_model = "average balance bank calls counts late norms previous queue scale seen"
+    of_model = "average balance bank calls counts first_mean late norms previous queue scale"
+    of_model += " schedule seen"
     assert sorted(names) == [
         *(f"model.{name}" for name in of_model.split()),
         *("optimizer._losses", "optimizer.window"),
@@ -243,7 +253,41 @@ def rows():
     return list(torch.arange(18.0).view(9, 2) / 18)
 
 
-@pytest.mark.parametrize("loop", [rate_from_step, scheduler_at_its_step])
+def large_average(attach, _, learn, pause):
+    average = torch.nn.Linear(512, 512).requires_grad_(False)
+    run = attach(extra={"average": average})
+    for _ in range(run.next_step, 9):
+        pause(run)
+        with run.step():
+            learn(run, torch.rand(2))
+            average.weight.mul_(0.9)
+
+
+@pytest.mark.parametrize("draws", [False, True])
+def test_more_steps_after_a_finished_run_warn_only_if_its_last_code_drew_numbers(tmp_path, draws):
+    def training(steps):
+        def train(record):
+            torch.manual_seed(0)
+            model = torch.nn.Linear(2, 1)
+            optimizer = torch.optim.SGD(model.parameters(), 0.1)
+            with outrider.attach(model=model, optimizer=optimizer) as run:
+                run.restore()
+                for _ in range(run.next_step, steps):
+                    with run.step():
+                        optimizer.zero_grad()
+                        model(torch.rand(2)).square().sum().backward()
+                        optimizer.step()
+                    record(model.bias.item() + (0 * torch.rand(1).item() if draws else 0))
+
+        return train
+
+    whole = attempt(tmp_path / "whole", training(6))[1]
+    first = attempt(tmp_path, training(3))[1]
+    _, rest, lines = attempt(tmp_path, training(6))
+    assert (first + rest != whole) == any("exact only if" in line for line in lines) == draws
+
+
+@pytest.mark.parametrize("loop", [rate_from_step, scheduler_at_its_step, large_average])
 def test_an_exact_resume_logs_no_warning(tmp_path, loop):
     assert resumed(tmp_path, loop) == (True, [])
 

@@ -1,7 +1,5 @@
 """Assemble a rank's resume state: a shard, possibly a replica's, and its RNG and loader state."""
 
-from typing import Final
-
 from outrider.sdk.log import warn_once
 from outrider.sdk.restore.collectives import (
     all_reduce_max,
@@ -12,13 +10,11 @@ from outrider.sdk.restore.collectives import (
 from outrider.sdk.restore.saved_state import SavedState
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.frozen import tensor_bytes, thaw
-from outrider.sdk.state.loop_state import Moment, RestoredLoop, StepEndState, read_moments
+from outrider.sdk.state.loop_state import MOMENTS, Moment, RestoredLoop, StepEndState, read_moments
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.rank_states import Parts, RankStates
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.shard import ShardContents
-
-_NEXT_AT: Final = ("fetch", "step", "pass")
 
 
 def find_own_state(
@@ -86,6 +82,6 @@ def _unchanged_gap(identity: RankIdentity, own: Moment | None) -> Moment | None:
     is rank 0, on which scripts run their extra work. Collective.
     """
     has_changed = own is not None and bool(own.random or own.small)
-    at = _NEXT_AT.index(own.at) if own is not None and identity.slot == 0 else -1
+    at = MOMENTS.index(own.at) if own is not None and identity.slot == 0 else -1
     any_has_changed, at = all_reduce_max([has_changed, at], identity.world)
-    return None if any_has_changed or at < 0 else Moment(_NEXT_AT[at], {}, {})
+    return None if any_has_changed or at < 0 else Moment(MOMENTS[at], {}, {})

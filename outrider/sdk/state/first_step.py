@@ -1,4 +1,4 @@
-"""Watch the first step after a restore for a schedule or a data position that has started over.
+"""Watch the first step after a restore for state that starts over or changes between steps.
 
 A script that attaches no scheduler and no loader may need neither: it derives the rate and the
 batch from the step's number, or draws the batch from the restored generators.
@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from outrider.sdk.state.inner_state import leaves
+from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX
 from outrider.sdk.state.script_loops import running_loops
 from outrider.sdk.state.script_objects import (
     attributes_of,
@@ -22,6 +23,7 @@ from outrider.sdk.state.script_objects import (
     own_frames,
     reachable_values,
 )
+from outrider.sdk.state.stamp import tensors_in
 from outrider.sdk.state.training_state import TrainingState
 
 _SCHEDULER_CLASS: Final = re.compile(r"(?i)sched|warmup|decay|(?-i:LR|Lr)")
@@ -54,6 +56,11 @@ class FirstStep:
         self._counters = self._read_counters(values) if lacks_data else None
         self._lengths = _lengths(values)
         self._may_lose_data = lacks_data and _has_stream(values)
+        self._extra_at_begin = self._extra_at_end = _large_extra(state)
+
+    def step_ended(self) -> None:
+        """Note that the step ends."""
+        self._extra_at_end = _large_extra(self._state)
 
     def conditions(self) -> Iterator[str]:
         """Yield what completes "the resume is exact only if", as the second step begins."""
@@ -64,6 +71,17 @@ class FirstStep:
             yield (
                 "the learning rate follows from the step's number: the optimizer has a scheduler "
                 "that was not attached, and starts again; pass it as `scheduler=`"
+            )
+        begin, end = self._extra_at_begin, self._extra_at_end
+        # A write through `.data` is not counted, so only a change within the step is evidence.
+        if unsure := [
+            name
+            for name, now in _large_extra(self._state).items()
+            if not begin.get(name) != end.get(name) == now
+        ]:
+            yield (
+                f"`extra` ({', '.join(unsure)}) changes only inside `run.step()`: an update "
+                "between two steps may be missing"
             )
         if self._counters is None:
             return
@@ -115,6 +133,19 @@ class FirstStep:
     def _follows_step(self, before: int, after: int) -> bool:
         """Return whether a number is constant, or where it would be without a restart."""
         return after == before or 0 < (after - before) * max(1, self._steps_done) <= before
+
+
+def _large_extra(state: TrainingState) -> dict[str, list[int]]:
+    """Return the version counters of what is in `extra` and is not recorded at each step."""
+    small = state.small.capture()
+    return {
+        name: [
+            0 if tensor.is_inference() else tensor._version
+            for tensor in tensors_in([stateful.state_dict()])
+        ]
+        for name, stateful in state.others["extra"].items()
+        if ("extra", name) not in small and not str(name).startswith(FRAMEWORK_PREFIX)
+    }
 
 
 def _kept_by_functions() -> dict[str, int]:

@@ -3,7 +3,9 @@
 Most of them are settings, caches or the outputs of the last pass, which a restart does not lose.
 """
 
+import argparse
 import collections
+import dataclasses
 import dis
 import itertools
 import re
@@ -90,7 +92,15 @@ def _owners(state: TrainingState) -> Iterator[tuple[str, Any]]:
 
 
 def _is_plain(value: object) -> bool:
-    return value is None or _is_leaf(value) or issubclass(type(value), (*_SEQUENCES, dict))
+    is_container = issubclass(type(value), (*_SEQUENCES, dict)) or _is_record(value)
+    return value is None or _is_leaf(value) or is_container
+
+
+def _is_record(value: object) -> bool:
+    """Return whether a value is a namespace, or a dataclass that the Trainer does not set."""
+    kind = type(value)
+    is_dataclass = dataclasses.is_dataclass(kind) and not hasattr(kind, "from_pretrained")
+    return is_dataclass or issubclass(kind, types.SimpleNamespace | argparse.Namespace)
 
 
 def _is_leaf(value: object) -> bool:
@@ -112,8 +122,9 @@ def leaves(value: Any, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[ob
         yield (*path, "length"), len(value)
         for index, item in enumerate(itertools.islice(reversed(value), _ITEMS_MAX)):
             yield from leaves(item, (*path, index))
-    elif issubclass(kind, dict):
-        for key, item in list(itertools.islice(dict.items(value), _ITEMS_MAX)):
+    elif issubclass(kind, dict) or _is_record(value):
+        members = value if issubclass(kind, dict) else attributes_of(value)
+        for key, item in list(itertools.islice(dict.items(members), _ITEMS_MAX)):
             yield from leaves(item, (*path, key if type(key) in (str, int) else id(key)))
 
 

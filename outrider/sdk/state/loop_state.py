@@ -34,7 +34,9 @@ from outrider.snapshots.manifest import ShardFacts
 
 #: A longer data position is in the shard only.
 _POSITION_BYTES_MAX: Final = 1 << 17
-_UNCHANGED: Final = {at: freeze((at, {}, {})) for at in ("fetch", "step", "pass")}
+#: Where a script is when it has run its code after a step. `close`: its run has ended there.
+MOMENTS: Final = ("fetch", "step", "pass", "close")
+_UNCHANGED: Final = {at: freeze((at, {}, {})) for at in MOMENTS}
 
 
 class StepEndState(TypedDict, total=False):
@@ -65,7 +67,7 @@ class StepEndState(TypedDict, total=False):
 
 
 class Moment(NamedTuple):
-    """The part `next` or `pass`: what has changed since the end. `at`: `fetch`, `step`, `pass`."""
+    """The part `next` or `pass`: what has changed since the end. `at`: one of `MOMENTS`."""
 
     at: str
     random: RandomState
@@ -202,6 +204,8 @@ class LoopState:
     def step_ended(self, step: int, *, can_be_saved: bool) -> StepEnd | None:
         """Record the end of a step, if it can be saved; `keep` has to follow."""
         self._parts = self._resume = None
+        if self._first_step is not None:
+            self._guarded(self._first_step.step_ended)
         ahead = self.passes.step_ended() if self.passes is not None else []
         if not can_be_saved:
             return None
@@ -265,6 +269,17 @@ class LoopState:
             self._restored = None
         self._is_back = True
         self._parts = None
+
+    def run_finishes(self) -> None:
+        """Note that the run ends, if the script's code after the last step changed nothing."""
+        parts = self._parts
+        if self._resume is None and parts is not None and "next" not in parts:
+            self._guarded(self._record_close)
+
+    def _record_close(self) -> None:
+        end = self._end
+        if self._random() == end["random"] and self._state.small.capture() == end["small"]:
+            self._record("next", "close")
 
     def pass_repeats(self) -> None:
         """Note that the script had only peeked at the saved pass, and begins it again."""
@@ -428,15 +443,19 @@ class LoopState:
             return
         if at == "fetch" and moment is not None and moment.at == "step":
             return
+        is_harmless = moment is not None and moment.at == "close"
+        moment = None if is_harmless else moment
         random = resume.end["random"]
         restores_position = at == "step" and not self.framework
         if moment is None and restores_position and _nothing_follows_step():
             return
         if moment is None or not resume.has_random_state:
-            self.report_inexact(
-                f"what the script does after step {resume.step} (an evaluation) draws no random "
-                "numbers and steps no scheduler: it was not seen to its end, and may not run again"
-            )
+            if not (is_harmless and resume.has_random_state):
+                self.report_inexact(
+                    f"what the script does after step {resume.step} (an evaluation) draws no "
+                    "random numbers and steps no scheduler: it was not seen to its end, and may "
+                    "not run again"
+                )
             if moment is None and restores_position:
                 return
         elif restores_position:

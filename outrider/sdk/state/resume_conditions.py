@@ -8,7 +8,6 @@ import traceback
 from collections.abc import Iterator
 from typing import Any, Final
 
-from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.manifest import ShardFacts
 
@@ -44,13 +43,6 @@ def open_conditions(state: TrainingState, saved: ShardFacts) -> Iterator[str]:
         )
     if names := state.not_in_snapshot:
         yield f"`extra` ({', '.join(map(str, names))}) may start over: it was not saved"
-    small = state.small.capture()
-    own = [name for name in state.others["extra"] if not str(name).startswith(FRAMEWORK_PREFIX)]
-    if large := [name for name in own if ("extra", name) not in small]:
-        yield (
-            f"`extra` ({', '.join(large)}) changes only inside `run.step()`: an update between two "
-            "steps may be missing"
-        )
 
 
 def shuffle_buffer(loader: Any) -> str:

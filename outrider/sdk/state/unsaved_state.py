@@ -66,6 +66,8 @@ class UnsavedState:
         self._generators = generators
         self.covered: list[object] = []
         self._watched: list[_Watched] = []
+        #: By name, the tensors in attributes before the first step, which may set them for good.
+        self._initial: dict[str, _Reading] = {}
         #: Attributes that have changed, by class: one decision and one line do for all layers.
         self._judged: set[tuple[type, str, bool]] = set()
 
@@ -77,9 +79,16 @@ class UnsavedState:
         return unattached_objects(self._state, [*self.covered, *of_loaders])
 
     def check(self, steps_done: int) -> None:
-        """Search or compare. Call it between two steps, after 1, 2, 4, .. of them."""
+        """Search or compare. Call it between two steps, after 0, 1, 2, 4, .. of them."""
         try:
-            if steps_done == 1:
+            if not steps_done:
+                is_saved = saved_tensors(self._state)
+                self._initial = {
+                    found.name: _attribute_reader(found, is_saved)() or {}
+                    for found in inner_state.inner_attributes(self._state, self.covered)
+                    if hasattr(found.value(), "shape") and not found.is_named_as_cache
+                }
+            elif steps_done == 1:
                 attributes = inner_state.inner_attributes(self._state, self.covered)
                 is_saved = saved_tensors(self._state)
                 self._watched = [self._watch(found) for found in self.find()]
@@ -117,10 +126,12 @@ class UnsavedState:
         def report(steps: int) -> None:
             self._report_inner(attribute, is_replaced=steps == 2 and is_replaced)
 
+        values = read_values() or {}
+        initial = self._initial.pop(attribute.name, {})
         return _Watched(
             read,
             report,
-            read_values() or {},
+            {place: initial.get(place, now) for place, now in values.items()},
             may_grow=(is_table and len(value) > 0) or attribute.is_named_as_cache,
         )
 
