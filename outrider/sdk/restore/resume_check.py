@@ -42,7 +42,7 @@ def why_not_loaded(live: StateDict, saved: StateDict) -> str:
         is_count = name.startswith("optimizer/") and name.endswith("/step")
         if tensor.dtype != before.dtype and not is_count:  # optimizers convert their counts
             return f"{name} was {before.dtype}, and is {tensor.dtype} after loading"
-        if not samples(tensor).cpu().nan_to_num().equal(samples(before).cpu().nan_to_num()):
+        if not samples(tensor, "cpu").nan_to_num().equal(samples(before, "cpu").nan_to_num()):
             return f"{name} has other values after loading"
     return ""
 

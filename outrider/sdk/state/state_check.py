@@ -101,12 +101,12 @@ def position_digest(data: Any) -> str:
     return fingerprint(lay_out({"data": shared_position(data)}), ())
 
 
-def samples(tensor: Any) -> Any:
-    """Return evenly spaced values of a tensor, as float64 on its device."""
+def samples(tensor: Any, device: str | None = None) -> Any:
+    """Return evenly spaced values of a tensor as float64, converted on `device` or on its own."""
     import torch
 
     flat = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)
-    return flat[:: max(1, flat.numel() // _SAMPLES)].to(torch.float64)
+    return flat[:: max(1, flat.numel() // _SAMPLES)].to(device=device).to(torch.float64)
 
 
 def next_record_step(step: int, first: int) -> int:
