@@ -1,5 +1,6 @@
 """Keep a rank's state recoverable if the rank dies: from a replica, or from per-step copies."""
 
+import contextlib
 import sys
 import time
 
@@ -85,6 +86,12 @@ class Redundancy:
         """Record what this rank holds, if all ranks do so at this step."""
         if step >= self._check_step or (is_saved_by_all and self._replica_check is not None):
             self._check_state(step)
+
+    def record_last_step(self, step: int) -> None:
+        """Record what this rank holds as the run ends: it may have diverged only now."""
+        if self._replica_check is not None and str(step) not in self.held:
+            with contextlib.suppress(SnapshotError, RuntimeError):  # a copy reports it
+                self._add_record(step, self._fingerprint(step))
 
     def wait_for_comparison(self) -> None:
         """Wait briefly until the ranks' newest records have been compared.
@@ -222,15 +229,22 @@ class Redundancy:
             if first and (why := self._state.why_not_saved()):
                 self._copier.stop(why)
                 return
-            large = self._describe(step) if self._replica_check is not None else {}
-            fingerprint = self._state.fingerprint(self._progress.boundary.data, large)
+            fingerprint = self._fingerprint(step)
             if first:
                 self._drawn = self._random.digests()
-            if self._random.mode["mode"] == "saved":  # no other rank has its random state
-                fingerprint += f".{self._identity.slot}"
         except SnapshotError as error:
             self._copier.stop(str(error))
             return
+        self._add_record(step, fingerprint)
+
+    def _fingerprint(self, step: int) -> str:
+        large = self._describe(step) if self._replica_check is not None else {}
+        fingerprint = self._state.fingerprint(self._progress.boundary.data, large)
+        if self._random.mode["mode"] == "saved":  # no other rank has its random state
+            fingerprint += f".{self._identity.slot}"
+        return fingerprint
+
+    def _add_record(self, step: int, fingerprint: str) -> None:
         kept = list(self.held.items())[1 - RECORDS_KEPT :]
         self.held = dict([*kept, (str(step), fingerprint)])
         self.proof = proof_of(self.held)

@@ -26,6 +26,7 @@ from outrider.sdk.state.loop_state import StepCount
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.step_loop import StepLoop
 from outrider.sdk.watch.failures import describe_failure
+from outrider.snapshots.divergence import add_late_shard
 from outrider.snapshots.publish import has_written
 
 
@@ -313,14 +314,24 @@ class Run:
             return
         self._parts.redundancy.wait_for_comparison()
         self.writer.join_all(self.plan.limits.patience_seconds)
-        if not self.writer.has_committed(step) and (
-            request := self._parts.periodic.final_request()
+        if self.writer.has_committed(step):
+            return
+        # Before the record, whose comparison would reach some ranks in time and others not.
+        holders = self._parts.holders
+        replica = holders.replica() if holders.found.step < step else None
+        writers = holders.writers()
+        if self.place.world > 1 and self._device.record_events().wait(
+            self.copier.patience_seconds()
         ):
+            self._parts.redundancy.record_last_step(step)
+        own = self._steps.own_record(step)
+        if request := self._parts.periodic.final_request(writers, replica, own):
             self._parts.recorder.add(lambda: self._write_last_step(request))
 
     def _write_last_step(self, request: WriteRequest) -> None:
         """Write this rank's shard, and offer it to the archive: another rank may commit it."""
         self.writer.write_here(request)
+        add_late_shard(request.spec, request.slot)
         step = request.label.step
         if self._parts.archiver is not None and has_written(request.spec, request.slot, step):
             self._parts.archiver.add(step)

@@ -16,6 +16,7 @@ from outrider.sdk.devices.device import StreamEvents
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.rank_parts import RankParts
 from outrider.sdk.restore.resume_check import probe_output
+from outrider.sdk.save.periodic import OwnRecord
 from outrider.sdk.state.optimizers import AttachedOptimizer, has_hooks
 from outrider.sdk.state.rate_scale import scale_rate
 from outrider.sdk.watch.compute_timer import ComputeTimer
@@ -218,6 +219,12 @@ class StepLoop:
             arguments = (boundary.step, self._redundancy.proof, dict(boundary.parts))
             self._parts.recorder.add(lambda: states.publish(*arguments, self._progress.timeline))
 
+    def own_record(self, step: int) -> OwnRecord | None:
+        """Return what this rank has recorded of a step; None: nothing."""
+        fingerprint = self._redundancy.held.get(str(step))
+        recorder = self._parts.recorder
+        return OwnRecord(fingerprint, recorder.add) if fingerprint and recorder else None
+
     def _check_for_changes(self) -> None:
         """Find out whether the script has changed the state since the last step's end."""
         progress = self._progress
@@ -275,7 +282,9 @@ class StepLoop:
             except Exception as error:  # the script's own code
                 warn_once("probe", f"probe failed, snapshots are saved without it: {error!r}")
         if due and not self._copier.not_saved and not self._progress.ending:
-            self._publishes = self._parts.periodic.save(step, common=common)
+            self._publishes = self._parts.periodic.save(
+                step, common=common, own=self.own_record(step)
+            )
         if self._copier.changes_between_steps:
             self._copy_early()
         self._parts.budget.settle(time.monotonic())

@@ -64,6 +64,8 @@ class SnapshotSpec:
             own (an emergency). A periodic snapshot, whose fence is the attempt's, gives the step.
         recorded_at: a step at which all ranks record their states; replicas are proved by that
             record or a newer one.
+        is_final: the ranks write it as they end, each at its own time. When the wait for them is
+            over, an older record counts for one that has not come (`divergence.add_late_shard`).
         copied: the ranks copy their states while they train, so the copies of lost ones may be
             older than the survivors' states.
         timeline: on which the attempt trains (`outrider.snapshots.rollback`).
@@ -76,6 +78,7 @@ class SnapshotSpec:
     expected: frozenset[int]
     step: int | None = None
     recorded_at: int | None = None
+    is_final: bool = False
     copied: bool = False
     timeline: int = 0
 
@@ -200,7 +203,8 @@ class SnapshotCommit:
         present = {slot for slots in entries.values() for slot in _owners(slots)}
         if not present or not (spec.expected <= present or timed_out):
             return None
-        return _complete_newest(spec, entries)
+        takes_older = spec.is_final and timed_out and spec.expected <= present
+        return _complete_newest(spec, entries, None if takes_older else spec.recorded_at)
 
     def _read(self, step: int, names: dict[int, str]) -> dict[int, ShardEntry]:
         folder = self._spec.step_folder(step)
@@ -243,7 +247,9 @@ def _owners(entries: dict[int, ShardEntry]) -> dict[int, int]:
     } | written
 
 
-def _complete_newest(spec: SnapshotSpec, found: dict[int, dict[int, ShardEntry]]) -> Path:
+def _complete_newest(
+    spec: SnapshotSpec, found: dict[int, dict[int, ShardEntry]], recorded_at: int | None
+) -> Path:
     """Link the MANIFEST of the newest step at which every slot has a shard or a replica."""
     errors: list[SnapshotError] = []
     for step, entries in sorted(found.items(), reverse=True):
@@ -255,7 +261,7 @@ def _complete_newest(spec: SnapshotSpec, found: dict[int, dict[int, ShardEntry]]
             continue
         known = {slot: _records_of(spec, entry) for slot, entry in entries.items()}
         try:
-            lost = replicas.find_substitutes(spec.folder, known, spec.world, spec.recorded_at)
+            lost = replicas.find_substitutes(spec.folder, known, spec.world, recorded_at)
         except SnapshotError as error:  # another step may still be completed
             errors.append(error)
             continue
@@ -274,9 +280,11 @@ def _complete_newest(spec: SnapshotSpec, found: dict[int, dict[int, ShardEntry]]
 
 
 def _records_of(spec: SnapshotSpec, entry: ShardEntry) -> replicas.Records:
-    if held := entry.get("held"):
-        return {int(step): fingerprint for step, fingerprint in held.items()}
-    return replicas.records(spec.folder, entry["slot"])
+    held = {int(step): fingerprint for step, fingerprint in entry.get("held", {}).items()}
+    if held and (not spec.is_final or spec.recorded_at in held):
+        return held
+    # The last step may have been copied before it was recorded.
+    return {**replicas.records(spec.folder, entry["slot"]), **held}
 
 
 def _folders(spec: SnapshotSpec) -> list[tuple[int, Path]]:

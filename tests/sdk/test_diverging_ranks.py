@@ -1,6 +1,7 @@
 """Ranks that differ in few values, or only from a late step on, are not taken for replicas."""
 
 import os
+import time
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import outrider
+from outrider.snapshots.restore import newest_step
 
 pytestmark = pytest.mark.real
 
@@ -85,3 +87,43 @@ def test_a_table_that_differs_in_one_value_stays_with_its_rank(tmp_path, kind):
 
     records(job(tmp_path, 1, train))
     assert restored(tmp_path, kind) == [[2, [7]], [2, [8]]]
+
+
+def until(condition):
+    while not condition():
+        time.sleep(0.01)
+
+
+def diverge_after_last_comparison(folder, **options):
+    """Train six steps; in the last, all ranks but 0 change their tables in the same way."""
+    run, step, table = attach(folder, 1, **options)
+    for _ in range(5):
+        step()
+    until(lambda: run._parts.holders.found.step == 3)
+    step(lambda: table[7].fill_(dist.get_rank() > 0))
+    dist.barrier()
+    return run
+
+
+@pytest.mark.parametrize("late", [(), (0,), (1, 2)])
+def test_the_last_snapshot_has_the_state_of_ranks_that_have_just_diverged(tmp_path, late):
+    def train(_):
+        run = diverge_after_last_comparison(tmp_path, always_copy=not late)
+        if dist.get_rank() not in late:
+            run.close()
+        dist.barrier()
+        run.close()
+        dist.barrier()
+
+    records(job(tmp_path, 1, train, world=3))
+    assert restored(tmp_path, world=3) == [[6, []], [6, [7]], [6, [7]]]
+
+
+def test_a_periodic_snapshot_has_the_state_of_ranks_that_have_just_diverged(tmp_path):
+    def train(_):
+        diverge_after_last_comparison(tmp_path, save_every_steps=6)
+        until(lambda: newest_step(tmp_path / "snapshots", "job") == 5)
+        dist.barrier()
+
+    records(job(tmp_path, 1, train, world=3))
+    assert restored(tmp_path, world=3) == [[6, []], [6, [7]], [6, [7]]]

@@ -7,13 +7,15 @@ the result of its next comparison of the ranks.
 
 import contextlib
 import math
+import queue
 import statistics
 import sys
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from outrider import reliability
 from outrider.protocol.area import EACH_STEP, Label
@@ -22,6 +24,7 @@ from outrider.sdk.save.copier import UnverifiedStepError
 from outrider.sdk.save.snapshotter import FINAL, RankContext
 from outrider.sdk.save.writer import WriteRequest
 from outrider.snapshots import files
+from outrider.snapshots.divergence import needs_shard
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import next_loss_name
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, write_skipped
@@ -33,6 +36,12 @@ _DEADLINE_SECONDS: Final = 120.0
 #: For a copy of the side thread, or that of the step before, which a device may not have finished.
 _QUEUE_SECONDS: Final = 10.0
 _EMERGENCY: Final = "an emergency snapshot is being written"
+_DIVERGED: Final = (
+    "its state has begun to differ from its replica's, and has changed again; it writes its own "
+    "from the next snapshot on"
+)
+#: How long a rank tries to copy a step beside the training.
+_COPY_SECONDS: Final = 1.0
 #: Bounds of the automatic interval; it begins with the lower one, to measure a snapshot.
 AUTO_SECONDS_MIN: Final = 60.0
 AUTO_SECONDS_MAX: Final = 3600.0
@@ -56,6 +65,13 @@ def automatic_interval(save_seconds: float, world: int, failures: int, seconds: 
     usual = reliability.mttf_seconds(reliability.rate_from_node_days(world / _RANKS_PER_NODE, rate))
     best = reliability.daly_interval(save_seconds, (usual + seconds) / (1 + failures))
     return max(AUTO_SECONDS_MIN, 2 * save_seconds, min(best, AUTO_SECONDS_MAX))
+
+
+class OwnRecord(NamedTuple):
+    """A rank's fingerprint at a saved step, and a queue for tasks that use the shared folder."""
+
+    fingerprint: str
+    in_background: Callable[[Callable[[], None]], None]
 
 
 class PeriodicSnapshots:
@@ -137,10 +153,13 @@ class PeriodicSnapshots:
         self._seen = step
         return step >= min(self._due_step, announced)
 
-    def save(self, step: int, *, common: bool) -> bool:
+    def save(self, step: int, *, common: bool, own: OwnRecord | None = None) -> bool:
         """Save the state at the end of `step` if it is due; return whether a snapshot is made.
 
         For the training thread.
+
+        Args:
+            own: this rank's record of the step, if it has one.
         """
         context = self._context
         now = time.monotonic()
@@ -153,6 +172,9 @@ class PeriodicSnapshots:
         self._saved_at = now
         writers = context.holders.writers()
         if context.identity.slot not in writers:
+            if own is not None:
+                replica = context.holders.replica()
+                own.in_background(lambda: self._save_if_diverged(step, own, replica, writers))
             return True
         if context.writer.busy():
             if context.writer.has_emergency():
@@ -164,11 +186,56 @@ class PeriodicSnapshots:
             self._begin(step, writers, common=common)
         return True
 
-    def final_request(self) -> WriteRequest | None:
-        """Copy the last step of a run that ends; None: this rank need not write it, or cannot."""
+    def _save_if_diverged(
+        self, step: int, own: OwnRecord, replica: int, writers: frozenset[int]
+    ) -> None:
+        """Copy and write a step beside the training, unless the replica still has the same."""
         context = self._context
-        writers = context.holders.writers()
-        if context.identity.slot not in writers:
+        spec = self._request(Label(half=0, step=step), writers, step).spec
+        if not needs_shard(spec, own.fingerprint, replica, context.options.limits.patience_seconds):
+            return
+        with context.copier.same_area:
+            label = context.copier.newest(step)
+            if label is None and context.copier.last_step <= step:
+                with contextlib.suppress(SnapshotError):  # the next step has changed the state
+                    label = context.copier.copy("periodic", seconds=_COPY_SECONDS)
+            if label is not None and label.step == step:
+                context.notify("begin", step, cause="periodic", fence=spec.fence)
+                if context.writer.start(
+                    self._request(label, writers | {context.identity.slot}, step)
+                ):
+                    return
+        info(f"the periodic snapshot of step {step} is left out: {_DIVERGED}", always=True)
+        write_skipped(spec, f"{LEFT_OUT}rank {context.identity.rank}: {_DIVERGED}")
+
+    def _has_diverged(self, spec: SnapshotSpec, own: OwnRecord, replica: int) -> bool:
+        """Return whether this rank has to write the last step, without waiting for hung storage."""
+        seconds = self._context.options.limits.patience_seconds
+        answer: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        own.in_background(lambda: answer.put(needs_shard(spec, own.fingerprint, replica, seconds)))
+        try:
+            return answer.get(timeout=3 * seconds)
+        except queue.Empty:
+            return True
+
+    def final_request(
+        self, writers: frozenset[int], replica: int | None, own: OwnRecord | None
+    ) -> WriteRequest | None:
+        """Copy the last step of a run that ends; None: this rank need not write it, or cannot.
+
+        Args:
+            writers: by the last comparison.
+            replica: the one of them that had this rank's state; None: the last step was compared.
+            own: this rank's record of the last step, if it has one.
+        """
+        context = self._context
+        step = context.progress.boundary.step
+        slot = context.identity.slot
+        spec = self._request(Label(half=0, step=step), writers, step if own else None).spec
+        spec = replace(spec, is_final=True, expected=writers | {slot})
+        if slot not in writers and (
+            own is None or replica is None or not self._has_diverged(spec, own, replica)
+        ):
             return None
         try:
             label = context.copier.copy(
@@ -177,7 +244,7 @@ class PeriodicSnapshots:
         except (SnapshotError, RuntimeError) as error:  # RuntimeError: of an attached object
             info(f"the last step is not saved: {error}", always=True)
             return None
-        request = self._request(label, writers, recorded_at=None)
+        request = replace(self._request(label, writers, None), spec=spec)
         seconds = context.options.limits.patience_seconds
         return replace(request, cause=FINAL, deadline=time.monotonic() + seconds)
 

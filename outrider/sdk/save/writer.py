@@ -10,7 +10,7 @@ from typing import Final, cast
 from outrider.protocol.area import CopyArea, Label
 from outrider.sdk.settings import Limits
 from outrider.sdk.state.rank_states import RankStates
-from outrider.snapshots.commit_watch import GROWTH_SECONDS, CommitWatch
+from outrider.snapshots.commit_watch import GROWTH_SECONDS, CommitState, CommitWatch
 from outrider.snapshots.delta_shards import base_digest, delta_of
 from outrider.snapshots.digest import digest
 from outrider.snapshots.errors import (
@@ -132,7 +132,8 @@ def write(
     shards = _Shards(area, check, progress)
     shards.write(request.label)
     # The other ranks may need as long for their shards.
-    deadline = time.monotonic() + request.deadline - began
+    written_at = time.monotonic()
+    deadline = written_at + request.deadline - began
     half_time = max(0.0, request.deadline - began) / 2
     wait_until = began + min(request.patience_seconds, half_time)
     watch = CommitWatch(spec, request.label.step, request.cause)
@@ -143,7 +144,7 @@ def write(
             if state.manifest is not None:
                 _prune(request)
                 return state.manifest
-            if state.error is not None and not _may_be_transient(state.error, request):
+            if state.error is not None and not _may_be_transient(state, progress, now - written_at):
                 raise state.error
             if request.cause == "periodic" and (why := why_skipped(spec)):
                 kind = LeftOutError if why.startswith(LEFT_OUT) else SnapshotError
@@ -168,11 +169,15 @@ def write_copy(area: CopyArea, progress: WriteProgress) -> None:
     _Shards(area, None, progress).write(progress.request.label)
 
 
-def _may_be_transient(error: SnapshotError, request: WriteRequest) -> bool:
-    """Return whether a snapshot may still be completed: a lost rank's node may be writing."""
-    is_emergency = request.cause != "periodic"
-    return isinstance(error, UnknownReplicaError) or (
-        is_emergency and isinstance(error, DifferentStateError)
+def _may_be_transient(state: CommitState, progress: WriteProgress, waited_seconds: float) -> bool:
+    """Return whether a missing state may still come, of a lost or a diverged rank."""
+    if not isinstance(state.error, DifferentStateError):
+        return isinstance(state.error, UnknownReplicaError)
+    request = progress.request
+    return (
+        request.cause != "periodic"
+        or waited_seconds < request.stuck_seconds
+        or progress.others_write(time.monotonic(), state.unfinished)
     )
 
 

@@ -152,10 +152,13 @@ class StateHolders:
             self._writers = first, frozenset(first)
         return self._writers[1]
 
+    def replica(self) -> int:
+        """Return the slot that writes this rank's state; it may be its own."""
+        return self._first[self._slot]
+
     def own_and_others(self) -> frozenset[int]:
         """Return this rank's slot, and one for each state that it does not hold."""
-        own = self._first[self._slot]
-        return frozenset({self._slot} | (self.writers() - {own}))
+        return frozenset({self._slot} | (self.writers() - {self.replica()}))
 
 
 class ReplicaCheck(threading.Thread):
