@@ -52,9 +52,14 @@ def explain(obstacle: str) -> str:
     """Return what `find_obstacle` has found as a clause for the user."""
     if obstacle in _UNDIVIDABLE:
         return _UNDIVIDABLE[obstacle]
-    kind, *names = obstacle.split("/", 2)
+    return f"{name_of(obstacle)} differs between the ranks"
+
+
+def name_of(key: str) -> str:
+    """Return an object of a description as the user knows it."""
+    kind, *names = key.split("/", 2)
     named = ": ".join(name for name in names if name != "main")
-    return f"`{kind}`{f' ({named})' if named else ''} differs between the ranks"
+    return f"`{kind}`{f' ({named})' if named else ''}"
 
 
 def write_fixed_size(job_folder: Path, size: FixedSize | None) -> None:

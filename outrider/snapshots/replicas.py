@@ -157,6 +157,23 @@ def read_last_attempt(job_folder: Path, slot: int) -> RankRecords:
     return found if found.held else _read(_last_path(job_folder, slot))
 
 
+def find_lost_objects(
+    job_folder: Path, slot: int, replica: int, held: Mapping[str, str]
+) -> list[str]:
+    """Return the objects in which a slot differed from its replica when both last recorded them.
+
+    Args:
+        held: the fingerprints in the replica's shard; records of other steps or runs do not count.
+    """
+    own, other = (read_last_attempt(job_folder, each) for each in (slot, replica))
+    common = own.info.described.keys() & other.info.described.keys()
+    steps = [step for step in common if held.get(str(step), "") == other.held.get(step)]
+    if not steps:
+        return []
+    first, second = (each.info.described[max(steps)] for each in (own, other))
+    return sorted(key for key in first.keys() | second.keys() if first.get(key) != second.get(key))
+
+
 def _read(path: Path) -> RankRecords:
     try:
         table = json.loads(path.read_text(encoding="utf-8"))

@@ -127,3 +127,21 @@ def test_a_periodic_snapshot_has_the_state_of_ranks_that_have_just_diverged(tmp_
 
     records(job(tmp_path, 1, train, world=3))
     assert restored(tmp_path, world=3) == [[6, []], [6, [7]], [6, [7]]]
+
+
+@pytest.mark.parametrize(("world", "said"), [(2, "the resume is not exact"), (1, "RestoreError")])
+def test_a_small_value_that_was_lost_with_its_node_is_named(tmp_path, world, said):
+    def train(_):
+        extra = {"skipped": 0, "best": 1.0}
+        run, step, _ = attach(tmp_path, 1, extra=extra)
+        step(lambda: extra.update(skipped=dist.get_rank()))
+        dist.barrier()
+        run.close()
+        dist.barrier()
+
+    records(job(tmp_path, 1, train))
+    (published,) = tmp_path.glob("snapshots/job/ranks/*/slot-00001.*")
+    published.unlink()
+    results = job(tmp_path, 2, lambda _: attach(tmp_path, 2, extra={"skipped": 0}), world)
+    (line,) = [line for line in results[-1][2] if "skipped" in line]
+    assert said in line and "best" not in line

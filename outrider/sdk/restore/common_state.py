@@ -6,7 +6,7 @@ objects are in the job's folder `ranks`, unless they were lost with its node.
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from outrider.sdk.restore.old_shards import OldShard, OldShards, named_tensors
@@ -16,6 +16,7 @@ from outrider.sdk.state.loop_state import StepEndState
 from outrider.sdk.state.rank_states import RankStates
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots import fixed_size
+from outrider.snapshots.replicas import find_lost_objects
 
 #: Keys of a shard's tree that have no attached objects.
 _NO_OBJECTS: Final = ("loop", "data", "rng", "masters")
@@ -55,12 +56,23 @@ class CommonState:
             if id(shard) not in compared and (obstacle := self._compare_shard(shard, small)):
                 return obstacle
             compared.add(id(shard))
-            if slot == reference.facts.get("slot", 0) or (own := self._end_of(slot)) is None:
+            if slot == reference.facts.get("slot", 0):
+                continue
+            if (own := self._end_of(slot)) is None:
+                if obstacle := self._find_lost_object(slot, first):
+                    return obstacle
                 continue
             self.has_compared = True
             if obstacle := fixed_size.find_obstacle(first, self._describe(shard, own)):
                 return obstacle
         return None
+
+    def _find_lost_object(self, slot: int, loaded: Collection[str]) -> str | None:
+        """Return an object that is known to have differed on a slot whose record is gone."""
+        facts = self._shards.of(slot).facts
+        folder = self._shards.snapshot.folder.parent
+        lost = find_lost_objects(folder, slot, facts.get("slot", slot), facts.get("held", {}))
+        return next((key for key in lost if key in loaded), None)
 
     def _end_of(self, slot: int) -> StepEndState | None:
         """Return what an old slot had recorded at the step's end; None: it is gone."""

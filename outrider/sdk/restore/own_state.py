@@ -14,6 +14,10 @@ from outrider.sdk.state.loop_state import MOMENTS, Moment, RestoredLoop, StepEnd
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.rank_states import Parts, RankStates
 from outrider.snapshots.errors import RestoreError
+from outrider.snapshots.fixed_size import name_of
+from outrider.snapshots.layout import job_folder
+from outrider.snapshots.manifest import ShardFacts
+from outrider.snapshots.replicas import find_lost_objects
 from outrider.snapshots.shard import ShardContents
 
 
@@ -50,6 +54,7 @@ def find_own_state(
         raise RestoreError(f"step {saved.step}: the state of its loop: {error}") from None
     is_gone = bool(in_shard and not own and end["random"])
     if in_shard and not own:
+        _report_lost_objects(identity, facts)
         alike = saved.same_random(identity.slot)
         if is_gone:
             end["random"] = generators.substitute(end["random"], alike, saved.step + 1)
@@ -73,6 +78,20 @@ def find_own_state(
     has_rng_state = on_all_ranks(has_seen_gap or generators.reseeds or is_gone, world)
     moments = {name: moments[name] for name in common}
     return RestoredLoop(saved.step, position, end, moments, has_rng_state), own
+
+
+def _report_lost_objects(identity: RankIdentity, facts: ShardFacts) -> None:
+    """Name the small objects that this rank takes from a replica, although its own differed."""
+    assert identity.root is not None
+    folder = job_folder(identity.root, identity.job)
+    replica = facts.get("slot", identity.slot)
+    lost = find_lost_objects(folder, identity.slot, replica, facts.get("held", {}))
+    if names := [name_of(key) for key in lost if not key.startswith("data")]:
+        warn_once(
+            "objects gone",
+            f"the resume is not exact: rank {identity.slot} had its own {', '.join(names)}, which "
+            f"is gone. It continues with that of rank {replica}. always_copy=True keeps it",
+        )
 
 
 def _unchanged_gap(identity: RankIdentity, own: Moment | None) -> Moment | None:
