@@ -205,7 +205,7 @@ class Redundancy:
         described = {
             **large,
             **rank_description.describe_trained(self._state, self._identity.world),
-            **rank_description.describe_small(boundary.small),
+            **rank_description.describe_small(self._state, boundary.small),
             **rank_description.describe_data(boundary.data, end),
         }
         self._described = dict(

@@ -145,3 +145,20 @@ def test_a_small_value_that_was_lost_with_its_node_is_named(tmp_path, world, sai
     results = job(tmp_path, 2, lambda _: attach(tmp_path, 2, extra={"skipped": 0}), world)
     (line,) = [line for line in results[-1][2] if "skipped" in line]
     assert said in line and "best" not in line
+
+
+@pytest.mark.parametrize(
+    ("name", "is_accepted"), [("module.1.running_mean", True), ("rewards.running_mean", False)]
+)
+def test_only_the_models_own_batch_statistics_may_differ_in_an_average(tmp_path, name, is_accepted):
+    def train(number):
+        average = {"0.bias": torch.zeros(4), name: torch.zeros(4)}
+        run, step, _ = attach(tmp_path, number, extra={"average": average})
+        step(lambda: average[name].add_(dist.get_rank()))
+        dist.barrier()
+        run.close()
+        dist.barrier()
+
+    records(job(tmp_path, 1, lambda _: train(1)))
+    ((status, _, lines),) = job(tmp_path, 2, lambda _: train(2), world=1)
+    assert status == 0 if is_accepted else "average) differs" in lines[-1]

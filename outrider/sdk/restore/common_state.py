@@ -87,7 +87,7 @@ class CommonState:
 
     def _describe(self, shard: OldShard, end: StepEndState) -> dict[str, str]:
         small = {key: value for key, value in end.get("small", {}).items() if self._has(*key)}
-        found = rank_description.describe_small(small)
+        found = rank_description.describe_small(self._state, small)
         if self._state.data is not None:
             found |= rank_description.describe_data(_position(shard, end), end)
         return found

@@ -129,7 +129,7 @@ class WorldSizeChange:
         The snapshot of one rank cannot show that the script gives each rank a state of its own.
         """
         state = self._state
-        own = rank_description.describe_small(state.small.capture())
+        own = rank_description.describe_small(state, state.small.capture())
         if self._old_world == 1:
             own |= rank_description.describe_trained(state, self._identity.world)
         if position is not None:

@@ -75,10 +75,20 @@ def _ignored_by_ddp(state: TrainingState, model: str) -> set[str] | None:
     return {key for key in listed if plain_name(key) in plain}
 
 
-def describe_small(small: SmallValues) -> dict[str, str]:
-    """Describe schedulers, learning rates and the small objects in `extra`."""
+def describe_small(state: TrainingState, small: SmallValues) -> dict[str, str]:
+    """Describe schedulers, learning rates and the small objects in `extra`.
+
+    An average of a model's `state_dict` is described without that model's batch statistics.
+    """
+    statistics = {
+        plain_name(name.split("/", 2)[2])
+        for name in state.buffer_names
+        if name.endswith(_STATISTICS)
+    }
     found: dict[str, str] = {}
-    for (kind, name), frozen in small.items():
+    for (kind, name), saved in small.items():
+        is_filtered = kind == "extra" and statistics
+        frozen = freeze(_without(thaw(saved), statistics)) if is_filtered else saved
         if name == PLAIN:
             items = thaw(frozen)["items"].items()
             found |= {f"{kind}/{name}/{key}": _digest(freeze(value)) for key, value in items}
@@ -87,6 +97,20 @@ def describe_small(small: SmallValues) -> dict[str, str]:
         elif not is_report(f"{kind}/{name}"):
             found[f"{kind}/{name}"] = _digest(frozen)
     return found
+
+
+def _without(value: Any, names: Collection[str]) -> Any:
+    """Return nested values without the entries of these names, also below a prefix (`module.`)."""
+    if isinstance(value, dict):
+        return {
+            key: _without(item, names) for key, item in value.items() if not _is_among(key, names)
+        }
+    return [_without(item, names) for item in value] if isinstance(value, list | tuple) else value
+
+
+def _is_among(key: object, names: Collection[str]) -> bool:
+    parts = plain_name(key).split(".") if isinstance(key, str) else []
+    return any(".".join(parts[at:]) in names for at in range(len(parts)))
 
 
 def describe_data(position: Any, end: StepEndState) -> dict[str, str]:
