@@ -9,6 +9,8 @@ import torch.distributed as dist
 from support.forked_attempts import start
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DistributedSampler
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 import outrider
 from outrider.snapshots.restore import newest_step
@@ -162,3 +164,25 @@ def test_only_the_models_own_batch_statistics_may_differ_in_an_average(tmp_path,
     records(job(tmp_path, 1, lambda _: train(1)))
     ((status, _, lines),) = job(tmp_path, 2, lambda _: train(2), world=1)
     assert status == 0 if is_accepted else "average) differs" in lines[-1]
+
+
+@pytest.mark.parametrize(
+    ("has_sampler", "said"), [(True, "at the same place"), (False, "repeats some samples")]
+)
+def test_the_log_promises_the_order_of_a_distributed_sampler_only(tmp_path, has_sampler, said):
+    def train(number):
+        rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        samples = torch.arange(24)
+        sampler = DistributedSampler(samples, world, rank) if has_sampler else None
+        own = samples if has_sampler else samples.chunk(world)[rank]
+        loader = StatefulDataLoader(own, 2, sampler=sampler)
+        run, step, _ = attach(tmp_path, number, data=loader)
+        next(iter(loader))
+        step()
+        dist.barrier()
+        run.close()
+        dist.barrier()
+
+    records(job(tmp_path, 1, lambda _: train(1)))
+    ((_, _, lines),) = job(tmp_path, 2, lambda _: train(2), world=1)
+    assert any(said in line for line in lines), lines

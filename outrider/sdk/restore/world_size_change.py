@@ -77,7 +77,8 @@ class WorldSizeChange:
         for name in left_out:
             del tree["extra"][name]
         factor = Fraction(self._old_world, self._identity.world)
-        position, what = _position(position, factor)
+        takes_turns = self._is_framework or hasattr(self._state.sampler, "num_replicas")
+        position, what = _position(position, factor, takes_turns=takes_turns)
         resume = RestoredLoop(step, position, end, {}, has_random_state=False, is_exact=False)
         try:
             load(tree, resume)
@@ -197,8 +198,12 @@ class WorldSizeChange:
             end["random"] = generators.substitute(kept, alike, self._snapshot.step + 1)
 
 
-def _position(position: Any, factor: Fraction) -> tuple[Any, str]:
-    """Return the data position for the new ranks, and a sentence that describes it."""
+def _position(position: Any, factor: Fraction, *, takes_turns: bool) -> tuple[Any, str]:
+    """Return the data position for the new ranks, and a sentence that describes it.
+
+    Args:
+        takes_turns: the ranks are known to take turns in one order of the samples.
+    """
     if position is None:
         return None, "No data position is loaded"
     found = loader_positions.positions_in(position)
@@ -207,6 +212,12 @@ def _position(position: Any, factor: Fraction) -> tuple[Any, str]:
     moved = loader_positions.replace_positions(
         position, lambda each: loader_positions.scaled(each, factor)
     )
+    if not takes_turns:
+        return moved, (
+            "No distributed sampler is attached, so only the share of the epoch that is done is "
+            "kept: unless the ranks take turns in one order, the rest of this epoch repeats some "
+            "samples and leaves others out"
+        )
     return moved, (
         "The epoch continues at the same place in the order of a distributed sampler; less than "
         "one global batch is repeated"
