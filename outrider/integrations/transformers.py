@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import transformers.trainer
+import transformers.trainer_utils
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import (
     DefaultFlowCallback,
@@ -83,6 +84,7 @@ def attach(trainer: Trainer, **options: Any) -> str | None:
     rollbacks = Rollbacks()
     if identity.root is not None:
         rollbacks = agreed_history(identity, asks_archive=True).rollbacks
+    _rotate_abandoned_first(trainer, identity, rollbacks, callback.undo_at_end)
     own, state = _own_checkpoint(trainer, identity, rollbacks) or (None, TrainerState())
     agent = callback.kept.enter_context(EarlyAgentQuery(identity))
     saved = newest_valid_step(identity, agent.status, rollbacks)
@@ -138,12 +140,43 @@ def _own_checkpoint(
     The state names the best checkpoint, which the Trainer would otherwise remove in its turn.
     """
     for steps, folder in _checkpoints(trainer.args):
-        owner = _read_owner(folder)
-        timeline = owner.timeline if owner and owner.job == identity.job else 0
-        if not rollbacks.abandoning(steps - 1, timeline):
+        if not _is_abandoned(steps, folder, identity, rollbacks):
             with contextlib.suppress(OSError, ValueError):
                 return str(folder), TrainerState.load_from_json(folder / _STATE_FILE)
     return None
+
+
+def _is_abandoned(steps: int, folder: Path, identity: RankIdentity, rollbacks: Rollbacks) -> bool:
+    """Return whether a rollback has abandoned the Trainer's checkpoint of so many steps."""
+    owner = _read_owner(folder)
+    timeline = owner.timeline if owner and owner.job == identity.job else 0
+    return bool(rollbacks.abandoning(steps - 1, timeline))
+
+
+def _rotate_abandoned_first(
+    trainer: Trainer, identity: RankIdentity, rollbacks: Rollbacks, undo: contextlib.ExitStack
+) -> None:
+    """Let `save_total_limit` remove abandoned checkpoints before any other.
+
+    Where files have no usable times, the Trainer orders its checkpoints by step. It would keep the
+    abandoned ones then, and remove each new one as soon as it is written.
+    """
+    plain = getattr(transformers.trainer_utils, "sort_checkpoints", None)
+    if plain is None or not rollbacks.entries:
+        return
+
+    def abandoned_first(*args: Any, **kwargs: Any) -> list[str]:
+        abandoned = {
+            folder
+            for steps, folder in _checkpoints(trainer.args)
+            # The one that was just written has no owner yet.
+            if steps != trainer.state.global_step
+            and _is_abandoned(steps, folder, identity, rollbacks)
+        }
+        return sorted(plain(*args, **kwargs), key=lambda path: Path(path) not in abandoned)
+
+    transformers.trainer_utils.sort_checkpoints = abandoned_first
+    undo.callback(setattr, transformers.trainer_utils, "sort_checkpoints", plain)
 
 
 class _Owner(NamedTuple):

@@ -109,9 +109,15 @@ def test_transformers(start, tmp_path):
         assert (rest, found) == (steps[done:], expected), done
 
 
-def test_a_rollback_abandons_the_trainers_own_checkpoints(start, tmp_path):
+def test_a_rollback_abandons_the_trainers_own_checkpoints(start, tmp_path, monkeypatch):
+    from transformers import trainer_utils
+
     from outrider.cli.shell import main
 
+    # Storage without times of files: the Trainer takes the highest step for its newest checkpoint.
+    monkeypatch.setattr("os.path.getmtime", lambda _: 0.0)
+    # An attempt that crashes does not put the function back.
+    monkeypatch.setattr(trainer_utils, "sort_checkpoints", trainer_utils.sort_checkpoints)
     _, steps = start(with_transformers, "job", keep=9)
     root = str(tmp_path / "job/snapshots")
     with pytest.raises(SystemExit, match=r"^0$"):
