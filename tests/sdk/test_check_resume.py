@@ -6,6 +6,7 @@ Most tests fork the script from this process, which has torch loaded. One runs a
 import copy
 import json
 import os
+import random
 import subprocess
 import sys
 import traceback
@@ -44,7 +45,8 @@ def train(*faults):
         for index, batch in (enumerate if "index" in faults else run.enumerate)(loader):
             with run.step():
                 optimizer.param_groups[0]["lr"] = 0.05 / (1 + 4 * epoch + index)
-                noise = int.from_bytes(os.urandom(2)) / 2**16 * 1e-4 if "noise" in faults else 0
+                seed = f"{Forked.starts} {epoch} {index}"
+                noise = random.Random(seed).random() * 1e-4 if "noise" in faults else 0
                 losses.append(model(batch).square().mean() * (1 + noise))
                 optimizer.zero_grad()
                 losses[-1].backward()
@@ -61,7 +63,11 @@ def train(*faults):
 class Forked:
     """Stands in for `subprocess.Popen`; the command's arguments are those of `train`."""
 
+    #: Gives each start its own noise, and the same one whenever a test runs.
+    starts = 0
+
     def __init__(self, command, cwd, env, stdout, **_):
+        Forked.starts += 1
         self.returncode = None
         self.pid = os.fork()
         if self.pid:
@@ -112,6 +118,7 @@ def check(command, monkeypatch):
         return report, {kill["place"]: kill for kill in report["kills"]}
 
     monkeypatch.setattr(starts.subprocess, "Popen", Forked)
+    monkeypatch.setattr(Forked, "starts", 0)
     return run
 
 
