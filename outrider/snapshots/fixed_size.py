@@ -20,13 +20,13 @@ _FORMAT: Final = 1
 #: An object, such as `data` or `extra/offsets` -> digest of its state.
 Description = Mapping[str, str]
 
-#: Keys of a description for what cannot be divided anew, even if all ranks have the same.
+#: Keys of a description for what cannot be resharded, even if all ranks have the same.
 STREAM: Final = "data/stream"
 OWN_ORDER: Final = "data/own order"
 MASTERS: Final = "masters"
 MESH: Final = "mesh"
 _UNDIVIDABLE: Final = {
-    STREAM: "`data` has its position in a stream or data set, which cannot be divided anew",
+    STREAM: "`data` has its position in a stream or data set, which cannot be resharded",
     OWN_ORDER: "`data` has its position in an order that one process has shuffled for itself",
     MASTERS: "the optimizer has master copies of the parameters (DeepSpeed, Megatron)",
     MESH: "the model is not sharded as FSDP2 and HSDP do it (tensor or pipeline parallelism)",

@@ -17,7 +17,7 @@ import outrider.catalogue
 _TERM: Final = re.compile(r"[\w./+-]*\w")
 _ESCAPE: Final = re.compile(r"\\[A-Za-z]")
 #: The catalogue's examples have made-up hosts, users and paths, which real ones may equal.
-_TERM_OF_EXAMPLE: Final = re.compile(r"[A-Za-z_]{4,}|[A-Za-z]+(?:-[A-Za-z]+)+")
+_EXAMPLE_TERM_PATTERN: Final = re.compile(r"[A-Za-z_]{4,}|[A-Za-z]+(?:-[A-Za-z]+)+")
 SOURCE_FILE: Final = re.compile(r"\w{2,}\.(?:cc|cpp|cu|cuh|c|h|hpp)")
 
 
@@ -45,7 +45,7 @@ def vocabulary() -> Vocabulary:
         for term in _TERM.findall(_ESCAPE.sub(" ", text) if key == "pattern" else text):
             if SOURCE_FILE.fullmatch(name := term.rpartition("/")[2]):
                 terms.add(name)
-            if key not in ("examples", "not_examples") or _TERM_OF_EXAMPLE.fullmatch(term):
+            if key not in ("examples", "not_examples") or _EXAMPLE_TERM_PATTERN.fullmatch(term):
                 terms.add(term)
     words = {term.lower() for term in terms if re.search("[A-Za-z]", term)}
     lists["number_labels"] |= lists["fields"]

@@ -36,7 +36,7 @@ class CommonState:
         self.has_compared = False
 
     def find_obstacle(self, slots: Iterable[int]) -> str | None:
-        """Return an object of these slots that cannot be divided anew; None: there is none.
+        """Return an object of these slots that cannot be resharded; None: there is none.
 
         Raises:
             RestoreError, ValueError: a file cannot be read.

@@ -23,10 +23,10 @@ _ATTRIBUTES_MAX: Final = 50_000
 _DEPTH_MAX: Final = 3
 _ITEMS_MAX: Final = 64
 #: What torch keeps in an optimizer, also on behalf of schedulers and scalers.
-_OF_TORCH: Final = frozenset(
+_TORCH_OPTIMIZER_ATTRIBUTES: Final = frozenset(
     {"state", "param_groups", "defaults", "found_inf", "grad_scale", "_step_count", "_opt_called"}
 )
-#: Tables that are computed anew for a longer sequence, and the length that they were made for.
+#: Tables that are recomputed for a longer sequence, and the length that they were made for.
 _CACHE_NAME: Final = re.compile(
     r"(?i)cache|mask|rotary|rope|freq|(?<![a-z])(?:cos|sin|pos|pe)(?![a-z])"
 )
@@ -61,13 +61,15 @@ def inner_attributes(state: TrainingState, covered: Iterable[object]) -> list[In
     import torch
 
     skipped = set(map(id, covered))
-    of_modules = vars(torch.nn.Module()).keys()
+    module_attributes = vars(torch.nn.Module()).keys()
     found = []
     for name, owner in _owners(state):
         if id(owner) in skipped or type(owner).__module__.startswith("torchmetrics."):
             continue
         members = attributes_of(owner)
-        builtin = of_modules if isinstance(owner, torch.nn.Module) else _OF_TORCH
+        builtin = (
+            module_attributes if isinstance(owner, torch.nn.Module) else _TORCH_OPTIMIZER_ATTRIBUTES
+        )
         buffers = sorted(members.get("_non_persistent_buffers_set", ()))
         keys = [key for key, value in members.items() if key not in builtin and _is_plain(value)]
         found += [

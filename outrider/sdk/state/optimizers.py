@@ -169,7 +169,7 @@ def _has_named_tuple(value: Any) -> bool:
 
 
 def _plain(value: Any) -> Any:
-    """Return nested containers without named tuples, which torch fails to make anew."""
+    """Return nested containers without named tuples, which torch fails to rebuild."""
     if isinstance(value, dict):
         return {key: _plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
