@@ -427,7 +427,9 @@ class LoopState:
         resume = self._resume
         if resume is None or not resume.end.get("random"):
             return
-        if "next" in resume.moments and resume.has_random_state:
+        reached = resume.moments.get("next")
+        # A run may have been closed before its evaluation, after an exception that was caught.
+        if reached is not None and reached.at != "close" and resume.has_random_state:
             return
         evaluate()
         small = _changed(self._state.small.capture(), resume.end.get("small", {}))
