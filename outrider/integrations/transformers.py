@@ -53,6 +53,8 @@ _STATE_FILE = "trainer_state.json"
 _OWNER_FILE = "outrider_job.json"
 #: Format 1 has no timeline.
 _OWNER_FORMAT = 2
+#: The Trainer's own function: a training that has raised leaves the replacement in its place.
+_SORT_CHECKPOINTS = getattr(transformers.trainer_utils, "sort_checkpoints", None)
 _SUBMISSION_NUMBERS = ("SLURM_JOB_ID", "SLURM_ARRAY_JOB_ID", "SLURM_ARRAY_TASK_ID")
 
 
@@ -161,9 +163,9 @@ def _rotate_abandoned_first(
     Where files have no usable times, the Trainer orders its checkpoints by step. It would keep the
     abandoned ones then, and remove each new one as soon as it is written.
     """
-    plain = getattr(transformers.trainer_utils, "sort_checkpoints", None)
-    if plain is None or not rollbacks.entries:
+    if _SORT_CHECKPOINTS is None or not rollbacks.entries:
         return
+    plain = _SORT_CHECKPOINTS
 
     def abandoned_first(*args: Any, **kwargs: Any) -> list[str]:
         abandoned = {
