@@ -34,7 +34,14 @@ def test_the_snapshot_before_a_spike_outlasts_a_restart_and_goes_when_it_has_hea
     assert train(tmp_path, 1, 96, loss) == (None, [31, 79, 95])
     assert train(tmp_path, 2, 128, loss) == (95, [31, 111, 127])
     assert train(tmp_path, 3, 128, loss, up_to=45)[0] == 31
-    assert train(tmp_path, 4, 160, loss)[1] == [143, 159]
+    train(tmp_path, 4, 160, loss)
+    # The rollback has abandoned the first two, and leaves them where they are.
+    assert sorted(folder.name for _, folder in step_folders(tmp_path / "j")) == [
+        "step-00000111",
+        "step-00000127",
+        "step-00000143.t1",
+        "step-00000159.t1",
+    ]
 
 
 def test_noise_keeps_no_snapshot(tmp_path):
