@@ -1,6 +1,7 @@
 """The agent as a real process, with fake witnesses and ranks."""
 
 import asyncio
+import contextlib
 import json
 import os
 import signal
@@ -383,16 +384,21 @@ run = outrider.attach(model=model, optimizer=torch.optim.SGD(model.parameters())
 for _ in sys.stdin:
     with run.step():
         pass
+if sys.argv[1] == "exception":
+    raise RuntimeError("the script fails")
 run.close()
 """
 
 
-def test_copies_and_farewell_outlive_both_rank_and_agent(make_site: Callable[..., Site]) -> None:
+@pytest.mark.parametrize(("farewell", "is_needed"), [("exception", True), ("end", False)])
+def test_farewell_and_needed_copies_outlive_both_rank_and_agent(
+    make_site: Callable[..., Site], farewell: str, is_needed: bool
+) -> None:
     site = make_site()
     witness = site.witnesses[0]
     first = site.start()
     environment = os.environ | {"OUTRIDER_AGENT": str(site.socket), "OUTRIDER_JOB": "j"}
-    command = [sys.executable, "-c", SDK_RANK]
+    command = [sys.executable, "-c", SDK_RANK, farewell]
     with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0, env=environment) as rank:
         rank.stdin.write(b"\n")
         witness.first("step", 120.0)
@@ -402,11 +408,13 @@ def test_copies_and_farewell_outlive_both_rank_and_agent(make_site: Callable[...
     area.CopyArea.open(path).set_label(area.Label(half=1, state="whole", step=7))
     site.start()
     ended = witness.first("process_exit")
-    assert (ended.value, ended.data["farewell"]) == (0, "end")
-    again = AgentClient(site.socket)
-    again.request(HELLO | {"job": "j", "slot": 0, "attempt": 2})
-    assert 7 in area.CopyArea.open(again.files[2]).steps()
-    again.close()
+    assert (ended.value, ended.data["farewell"]) == (0, farewell)
+    if not is_needed:
+        witness.wait(lambda _: not path.exists())
+        return
+    with contextlib.closing(AgentClient(site.socket)) as again:
+        again.request(HELLO | {"job": "j", "slot": 0, "attempt": 2})
+        assert 7 in area.CopyArea.open(again.files[2]).steps()
 
 
 DISK_HANGS_AT_WRITES = """
