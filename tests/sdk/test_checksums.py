@@ -25,3 +25,10 @@ def test_the_layout_in_memory_does_not_count():
     views = [table.T, table[:, 2], table[1:2, 3], table[2, 2], table[0, 0].expand(4)]
     copies = [torch.tensor(view.tolist()) for view in views]
     assert checksums(views).equal(checksums(copies))
+
+
+@pytest.mark.parametrize("distance", [1, 1021, 1024, 1021 * 512])
+def test_a_value_that_has_moved_changes_the_checksum(distance):
+    first, second = torch.zeros(2, 1 << 20)
+    first[7] = second[7 + distance] = 1
+    assert not checksums([first]).equal(checksums([second]))

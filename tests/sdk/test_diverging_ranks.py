@@ -33,16 +33,22 @@ def attach(folder, number, kind="extra", **options):
     table = torch.zeros(LENGTH)
     if kind == "extra":
         options.setdefault("extra", {"table": table})
-    elif kind == "frozen":
-        table = model.table = nn.Parameter(table, requires_grad=False)
-    else:
+    elif kind in ("frozen", "trained", "ignored parameter"):
+        model.table = nn.Parameter(table, requires_grad=kind != "frozen")
+        model.register_forward_hook(lambda own, _, output: output + 0 * own.table.sum())
+    elif kind != "moment":
         model.register_buffer("table", table)
-    if kind == "ignored":
+    if kind.startswith("ignored"):
         DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["table"])
     model = DistributedDataParallel(model, broadcast_buffers=kind != "buffer")
     optimizer = torch.optim.AdamW(model.parameters())
     run = outrider.attach(model=model, optimizer=optimizer, **options)
     run.restore()
+    if kind == "moment":
+        table = optimizer.state[model.module[0].weight].get("table", table)
+        optimizer.register_step_post_hook(
+            lambda *_: optimizer.state[model.module[0].weight].update(table=table)
+        )
 
     def step(after=lambda: None):
         with run.step():
@@ -77,7 +83,9 @@ def restored(folder, kind="extra", world=2):
     return [found for (found,) in records(job(folder, 2, train, world))]
 
 
-@pytest.mark.parametrize("kind", ["extra", "buffer", "ignored", "frozen"])
+@pytest.mark.parametrize(
+    "kind", ["extra", "buffer", "ignored", "frozen", "trained", "ignored parameter", "moment"]
+)
 def test_a_table_that_differs_in_one_value_stays_with_its_rank(tmp_path, kind):
     def train(_):
         run, step, table = attach(tmp_path, 1, kind)
@@ -89,6 +97,8 @@ def test_a_table_that_differs_in_one_value_stays_with_its_rank(tmp_path, kind):
 
     records(job(tmp_path, 1, train))
     assert restored(tmp_path, kind) == [[2, [7]], [2, [8]]]
+    ((status, _, lines),) = job(tmp_path, 3, lambda _: attach(tmp_path, 3, kind), world=1)
+    assert status == 1 and "differs between the ranks" in lines[-1]
 
 
 def until(condition):

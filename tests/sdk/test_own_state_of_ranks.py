@@ -136,6 +136,8 @@ def records(results):
         ("generator", 1, 2, "`extra` (offsets) differs"),
         ("counter", 2, 1, "tokens) differs"),
         ("queue", 2, 1, "`extra` (queue"),
+        ("queue", 1, 2, "`extra` (queue"),
+        ("buffer", 1, 2, "but `model` ("),
         ("buffer", 2, 1, "but `model` ("),
         ("owner", 2, 3, "but `optimizer` ("),
         ("experts", 2, 1, "but `model` ("),

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from outrider.sdk.state.randomness import RandomGenerators
-from outrider.sdk.state.state_check import samples
 from outrider.snapshots.shard import StateDict, TensorPart, encode
 
 #: Relative difference that other kernels or another GPU may cause in 16-bit arithmetic.
@@ -24,6 +23,16 @@ _LOSSES: Final = 16
 #: How far the first loss may be above the highest of them: share of it, and times their range.
 _LOSS_SHARE: Final = 0.2
 _LOSS_RANGES: Final = 2.0
+#: Values of a tensor that are compared.
+_SAMPLES: Final = 32
+
+
+def _samples(tensor: Any, device: str | None = None) -> Any:
+    """Return evenly spaced values of a tensor as float64, converted on `device` or on its own."""
+    import torch
+
+    flat = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)
+    return flat[:: max(1, flat.numel() // _SAMPLES)].to(device=device).to(torch.float64)
 
 
 def why_not_loaded(live: StateDict, saved: StateDict) -> str:
@@ -42,7 +51,7 @@ def why_not_loaded(live: StateDict, saved: StateDict) -> str:
         is_count = name.startswith("optimizer/") and name.endswith("/step")
         if tensor.dtype != before.dtype and not is_count:  # optimizers convert their counts
             return f"{name} was {before.dtype}, and is {tensor.dtype} after loading"
-        if not samples(tensor, "cpu").nan_to_num().equal(samples(before, "cpu").nan_to_num()):
+        if not _samples(tensor, "cpu").nan_to_num().equal(_samples(before, "cpu").nan_to_num()):
             return f"{name} has other values after loading"
     return ""
 
@@ -80,7 +89,7 @@ def probe_output(
     if output is None:  # a pipeline stage that is not the last
         return []
     local = output.to_local() if hasattr(output, "to_local") else torch.as_tensor(output)
-    return list(samples(local).nan_to_num(0.0, 0.0, 0.0).tolist())
+    return list(_samples(local).nan_to_num(0.0, 0.0, 0.0).tolist())
 
 
 def why_other_output(found: Sequence[float], recorded: Sequence[float]) -> str:

@@ -24,7 +24,7 @@ from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, PLAIN
 from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots import fixed_size
-from outrider.snapshots.errors import RestoreError
+from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.layout import first_run_of
 from outrider.snapshots.restore import EXPORT_ADVICE, SnapshotSet
 from outrider.snapshots.shard import ShardContents, StateDict
@@ -130,8 +130,11 @@ class WorldSizeChange:
         The snapshot of one rank cannot show that the script gives each rank a state of its own.
         """
         state = self._state
-        own = rank_description.describe_small(state, state.small.capture())
+        small = state.small.capture()
+        own = rank_description.describe_small(state, small)
         if self._old_world == 1:
+            with contextlib.suppress(SnapshotError, RuntimeError):  # it has no state before a step
+                own |= rank_description.describe_large(state, small)
             own |= rank_description.describe_trained(state, self._identity.world)
         if position is not None:
             now = self._generators.digests()

@@ -3,8 +3,10 @@
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-#: Values that are summed at once. It bounds the temporary memory, to 24 bytes for each word.
-_PIECE_VALUES: Final = 1 << 20
+#: Words in a row of `_folded`. A prime, so that the tensors' own rows do not line up with them.
+_ROW_WORDS: Final = 1021
+#: Words that are weighted at once. It bounds the temporary memory, to 24 bytes for each.
+_PIECE_WORDS: Final = 1 << 20
 #: Of SplitMix64, as signed numbers.
 _MULTIPLIERS: Final = (-0x61C8864680B583EB, -0x40A7B892E31B1A47, -0x6B2FB644ECCEEE15)
 
@@ -12,27 +14,33 @@ _MULTIPLIERS: Final = (-0x61C8864680B583EB, -0x40A7B892E31B1A47, -0x6B2FB644ECCE
 def checksums(tensors: Sequence[Any]) -> Any:
     """Return a vector of 64-bit sums for tensors of one device, on that device.
 
-    Each word is multiplied by an odd weight that depends on its place. So a change of one word
-    always changes a sum, and other changes, or moved values, do unless by rare chance.
+    Each folded word is multiplied by an odd weight that depends on its place. So a change of one
+    word always changes a sum, and other changes, or moved values, do unless by rare chance.
     """
     import torch
 
-    longest = min(_PIECE_VALUES, max(tensor.numel() for tensor in tensors))
-    words_per_value = max(1, *(tensor.element_size() // 4 for tensor in tensors))
-    weights = torch.arange(1, longest * words_per_value + 1, device=tensors[0].device)
+    words = torch.cat([part.int() for tensor in tensors for part in _folded(tensor)])
+    weights = torch.arange(1, min(_PIECE_WORDS, len(words)) + 1, device=words.device)
     for multiplier in _MULTIPLIERS:
         weights *= multiplier
         weights ^= weights >> 31
     weights |= 1
-    pieces = (words for tensor in tensors for words in _words(tensor))
-    return torch.stack([(words * weights[: len(words)]).sum() for words in pieces])
+    pieces = words.split(_PIECE_WORDS)
+    return torch.stack([(piece * weights[: len(piece)]).sum() for piece in pieces])
 
 
-def _words(tensor: Any) -> Iterator[Any]:
-    """Yield the bits of a tensor in pieces, as integers of at most four bytes."""
+def _folded(tensor: Any) -> Iterator[Any]:
+    """Yield a tensor's bits as the sums of a matrix's rows and columns, and the words left over.
+
+    Sums that wrap around need no wider copy, and do not depend on the order of their terms.
+    """
     import torch
 
     word = {1: torch.uint8, 2: torch.int16}.get(tensor.element_size(), torch.int32)
-    for piece in tensor.detach().resolve_conj().reshape(-1).split(_PIECE_VALUES):
-        dense = piece if piece.stride(0) == 1 else piece.new_empty(len(piece)).copy_(piece)
-        yield dense.view(word)
+    flat = tensor.detach().resolve_conj().reshape(-1)
+    words = (flat if flat.stride(0) == 1 else flat.new_empty(len(flat)).copy_(flat)).view(word)
+    count = len(words) - len(words) % _ROW_WORDS
+    if count:
+        matrix = words[:count].view(-1, _ROW_WORDS)
+        yield from (matrix.sum(axis, dtype=word) for axis in (0, 1))
+    yield words[count:]

@@ -51,9 +51,7 @@ def interchangeable(
     """
     broadcast = tuple(f"model/{name}/" for name in state.broadcasts_buffers())
     ignored = {
-        f"model/{model}/{key}"
-        for model in state.models
-        for key in _ignored_by_ddp(state, model) or ()
+        f"model/{model}/{key}" for model in state.models for key in _ignored_by_ddp(state, model)
     }
     return {
         name
@@ -63,14 +61,12 @@ def interchangeable(
     }
 
 
-def _ignored_by_ddp(state: TrainingState, model: str) -> set[str] | None:
-    """Return the tensors of a model that DDP does not keep equal; None: it is not in DDP."""
+def _ignored_by_ddp(state: TrainingState, model: str) -> set[str]:
+    """Return the tensors of a model that DDP is told to ignore."""
     names = getattr(state.given_models[model], "parameters_to_ignore", None)
     if names is None and state.is_wrapped_in_ddp:
         names = getattr(state.models[model], "_ddp_params_and_buffers_to_ignore", ())
-    if names is None:
-        return None
-    plain = set(map(plain_name, names))
+    plain = set(map(plain_name, names or ()))
     listed = state.listed_tensors.get(("model", model), ()) if plain else ()
     return {key for key in listed if plain_name(key) in plain}
 
@@ -141,9 +137,9 @@ def order_sources(end: StepEndState) -> Iterator[tuple[RandomState, str]]:
 
 
 def describe_large(state: TrainingState, small: SmallValues) -> dict[str, str]:
-    """Describe, by all of its bytes, the large state that no all-reduce of gradients keeps equal.
+    """Describe large objects, and the buffers that are a rank's own.
 
-    A rank without a shard keeps no record of it, and it may differ in a single value.
+    A rank without a shard keeps no record of them.
 
     Raises:
         SnapshotError: the state has values that cannot be saved.
@@ -158,16 +154,7 @@ def describe_large(state: TrainingState, small: SmallValues) -> dict[str, str]:
     for model, table in state.trained()["model"].items():
         if own := {key: value for key, value in table.items() if f"model/{model}/{key}" in names}:
             objects[f"model/{model}/its buffers"] = own
-        ignored = _ignored_by_ddp(state, model)
-        if own := {
-            key: value
-            for key, value in table.items()
-            if f"model/{model}/{key}" not in buffers
-            and not sharding.is_sharded(value)
-            and (ignored is None or key in ignored or not getattr(value, "requires_grad", False))
-        }:
-            objects[f"model/{model}/its parameters"] = own
-    return {key: _fingerprint(value, is_whole=True) for key, value in objects.items()}
+    return {key: _fingerprint(value) for key, value in objects.items()}
 
 
 def describe_trained(state: TrainingState, world: int) -> dict[str, str]:
@@ -192,10 +179,10 @@ def find_own_obstacle(state: TrainingState) -> str | None:
     return fixed_size.MESH if state.needs_every_rank else None
 
 
-def _fingerprint(value: Any, *, is_whole: bool = False) -> str:
+def _fingerprint(value: Any) -> str:
     layout = lay_out({"value": _without_parts(value)})
     statistics = {placed.name for placed in layout.placements if placed.name.endswith(_STATISTICS)}
-    return state_check.fingerprint(layout, statistics, ("value",) if is_whole else ())[:16]
+    return state_check.fingerprint(layout, statistics)[:16]
 
 
 def _without_parts(value: Any) -> Any:

@@ -31,8 +31,6 @@ from outrider.snapshots.layout import first_run_of, job_folder
 from outrider.snapshots.replicas import shared_position
 from outrider.snapshots.shard import ShardLayout, lay_out
 
-#: Values of each tensor in a fingerprint, evenly spaced: slices and pipeline stages differ in all.
-_SAMPLES: Final = 32
 #: Wrappers that shard a module's parameters. Reading them gathers or moves parameters.
 _SHARDING_MODULES: Final = {
     "FullyShardedDataParallel": "FullyShardedDataParallel (FSDP)",
@@ -61,31 +59,22 @@ def why_not_saved(models: Iterable[Any], optimizers: Iterable[AttachedOptimizer]
     return next(filter(None, (optimizer.why_not_saved(known) for optimizer in optimizers)), "")
 
 
-def fingerprint(layout: ShardLayout, buffers: Collection[str], whole: tuple[str, ...] = ()) -> str:
+def fingerprint(layout: ShardLayout, buffers: Collection[str]) -> str:
     """Return a digest that is equal on two ranks only if they hold the same state.
 
-    It covers the names, types and shapes of all tensors, all plain values, and 32 values of each
-    tensor. It takes about 10 ms for a thousand tensors; `next_record_step` limits how often.
+    It covers the names, types, shapes and bytes of all tensors, and all plain values. Each tensor
+    is read twice on its device; `next_record_step` limits how often.
 
     Args:
         layout: of a shard with the state to compare, and nothing that belongs to this rank alone.
         buffers: names of tensors to leave out: batch statistics differ between replicas.
-        whole: how the names of the tensors begin of which all bytes count, not 32 values.
     """
-    import torch
-
     found = hashlib.blake2b(layout.head, digest_size=16)
-    sampled: dict[str, list[Any]] = {}
-    summed: dict[Any, list[Any]] = {}
+    by_device: dict[Any, list[Any]] = {}
     for placed in layout.tensors:
-        if not placed.size or placed.name in buffers:
-            continue
-        if placed.name.startswith(whole):
-            summed.setdefault(placed.tensor.device, []).append(placed.tensor)
-        else:
-            sampled.setdefault(placed.tensor.device.type, []).append(samples(placed.tensor))
-    vectors = [torch.cat(sampled[device]) for device in sorted(sampled)]
-    for vector in [*vectors, *map(checksums, summed.values())]:
+        if placed.size and placed.name not in buffers:
+            by_device.setdefault(placed.tensor.device, []).append(placed.tensor)
+    for vector in [checksums(tensors) for tensors in by_device.values()]:
         together = vector.cpu()
         size = together.numel() * together.element_size()
         found.update(ctypes.string_at(together.data_ptr(), size))
@@ -99,14 +88,6 @@ def position_digest(data: Any) -> str:
         SnapshotError: the position has values that cannot be saved.
     """
     return fingerprint(lay_out({"data": shared_position(data)}), ())
-
-
-def samples(tensor: Any, device: str | None = None) -> Any:
-    """Return evenly spaced values of a tensor as float64, converted on `device` or on its own."""
-    import torch
-
-    flat = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)
-    return flat[:: max(1, flat.numel() // _SAMPLES)].to(device=device).to(torch.float64)
 
 
 def next_record_step(step: int, first: int) -> int:

@@ -627,7 +627,7 @@ class TrainingState:
             SnapshotError: the state has values that cannot be saved.
         """
         tree = {**self.trained(), "data": replicas.shared_position(data), **(others or {})}
-        return state_check.fingerprint(lay_out(tree), self.buffer_names, whole=("data",))
+        return state_check.fingerprint(lay_out(tree), self.buffer_names)
 
     def load(self, tree: Mapping[str, Any], data: Any, epoch: int | None) -> None:
         """Load a saved state into the job's objects. The tree gets the names that they have now.
