@@ -42,7 +42,7 @@ class AttemptFacts(NamedTuple):
         is_active: one of its ranks runs here, or a lost rank's copy is being written.
         is_superseded: a later attempt or submission has finished a step here.
         is_present: a launcher or another rank of its submission runs here.
-        has_finished: all its ranks here ended their run without an error.
+        has_finished: all its ranks here ended their run without an error or an unsaved step.
         idle_seconds: since it was last active.
     """
 
@@ -169,6 +169,13 @@ class CopyOwner:
         if self.why_gone(slot.rank):
             del self._gone[slot.rank.job]
 
+    def note_snapshot(self, rank: ConnectedRank, state: object, cause: object) -> None:
+        """Keep the copies of a rank that ends while its last step is in memory only."""
+        if state == "committed" or cause == "final":
+            for slot in self._table:
+                if (slot.rank.job, slot.rank.pid) == (rank.job, rank.pid):
+                    slot.has_unsaved_step = state != "committed"
+
     def _held(self) -> dict[_Attempt, _Copies]:
         held: dict[_Attempt, _Copies] = defaultdict(_Copies)
         for slot in self._table:
@@ -199,7 +206,8 @@ class CopyOwner:
                 is_superseded=any(_supersedes(later, attempt) for later in training),
                 # Other processes are known by their job's name only.
                 is_present=(job, launch) in submissions if job in names else self._has_process(job),
-                has_finished=bool(copies.slots) and all(slot.finished for slot in copies.slots),
+                has_finished=bool(copies.slots)
+                and all(slot.finished and not slot.has_unsaved_step for slot in copies.slots),
                 idle_seconds=now - self._active_t[attempt],
             )
             states[attempt] = copy_state(facts, self._kept_seconds)

@@ -602,6 +602,7 @@ class RankManager:
         )
         if event.kind == "snapshot":
             self._lost_ranks.on_snapshot(rank.job, data.get("fence"), data.get("state"))
+            self.copies.note_snapshot(rank, data.get("state"), data.get("cause"))
         if is_writing(signal):
             self._snapshot_progress.add(signal)
         else:

@@ -177,6 +177,8 @@ class Slot:
         self.ended = False
         self.ended_t = 0.0
         self.finished = False
+        #: The rank has closed a run, and has not seen the snapshot of its last step committed.
+        self.has_unsaved_step = False
         self.has_trained = False
         self.reserved = False
         self.has_no_room = False

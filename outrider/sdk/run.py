@@ -76,6 +76,8 @@ class Run:
         self._closed = False
         self._pid = os.getpid()  # a forked child inherits the run, and must not act for its parent
         self._last_saved = -1
+        #: The last step, if this rank is one of those that have to write it.
+        self._step_to_write: int | None = None
         self._ran_to_end = False
         self._interrupt = DeferredInterrupt(
             lambda: self._steps.in_step and bool(self._progress.progress_page.motion & 1)
@@ -289,7 +291,9 @@ class Run:
         if self._parts.archiver is not None:
             self._parts.archiver.close(0 if failed else limits.archive_seconds)
         if self._parts.states is not None:
-            self._parts.states.close(remove=finished)
+            # They show the next start how many steps are lost, also if the storage is full.
+            is_saved = self._step_to_write is None or self.writer.has_committed(self._step_to_write)
+            self._parts.states.close(remove=finished and is_saved)
         self._parts.sigterm.uninstall(still_read=self._side.is_alive())
 
     def save_last_step(self) -> None:
@@ -304,6 +308,7 @@ class Run:
         ):
             return
         self._last_saved = step
+        self._step_to_write = None
         self._steps.publish_state()
         is_saved = step <= max(self._parts.snapshotter.written, progress.restored_on_disk)
         if not self.plan.saves_at_end:
@@ -320,6 +325,8 @@ class Run:
         holders = self._parts.holders
         replica = holders.replica() if holders.found.step < step else None
         writers = holders.writers()
+        if self.place.slot in writers:
+            self._step_to_write = step
         if self.place.world > 1 and self._device.record_events().wait(
             self.copier.patience_seconds()
         ):

@@ -10,7 +10,7 @@ import pytest
 from collectors.agent import ranks as ranks_module
 from collectors.agent import removed_areas
 from collectors.agent.job_owners import JobOwners
-from collectors.agent.local_socket import ExitReport
+from collectors.agent.local_socket import ExitReport, RankEvent
 from collectors.agent.partner import PartnerCopies, PartnerSettings
 from collectors.agent.partner_store import CopyStore
 from collectors.agent.ranks import RankManager
@@ -150,6 +150,19 @@ def test_the_copies_of_a_finished_job_are_freed_when_its_launcher_has_left(node)
     node.launchers.clear()
     assert node.held() == set()
     assert not node.table.removed.files(), "their memory is released"
+
+
+@pytest.mark.parametrize(
+    ("states", "held"), [(["failed"], {"a"}), (["staged"], {"a"}), (["failed", "committed"], set())]
+)
+def test_the_copies_of_a_closed_run_stay_if_its_last_step_is_not_on_disk(node, states, held):
+    node.start().train("a")
+    for state in states:
+        event = RankEvent(kind="snapshot", value=0, data={"state": state, "cause": "final"})
+        node.ranks.on_rank_event(node.slot("a").rank, event)
+    node.end("a", "end", 0)
+    assert node.held(KEPT_SECONDS - 1) == held
+    assert bool(node.hello(node.rank("a", attempt=2))["previous"]) == bool(held)
 
 
 @pytest.mark.parametrize(("farewell", "code"), [("none", -9), ("sigterm", 143), ("end", 1)])

@@ -1,5 +1,6 @@
 """A snapshot belongs to its run, a rank's random state outlives it, and lost steps are said."""
 
+import errno
 import json
 import os
 import shutil
@@ -14,8 +15,10 @@ import torch.distributed as dist
 from support.forked_attempts import attempt, kill_after_copy, start
 
 import outrider
+from outrider.sdk.save import recorder, writer
 from outrider.sdk.state import frozen
 from outrider.snapshots.restore import newest_step
+from outrider.snapshots.run_record import RunRecord
 
 pytestmark = pytest.mark.real
 
@@ -327,3 +330,45 @@ def test_periodic_snapshots_go_on_where_the_launcher_has_no_memory(tmp_path, mon
     copies.touch()
     attempt(tmp_path, training(4, close=False, save_every_steps=4), 1, copies)
     assert newest_step(tmp_path / "snapshots", "job") == 3
+
+
+def on_full_disk(full_from, *, has_room_for_records=False):
+    """Return a training that leaves its loop after 10 steps, and cannot write from a step on."""
+
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def train(record):
+        model = torch.nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        run = outrider.attach(model=model, optimizer=optimizer, save_every_steps=4)
+        run.restore()
+        for _ in run.epochs(100):
+            if run.next_step == full_from:
+                run.writer.wait()
+                writer.write_shard = refuse
+                if not has_room_for_records:
+                    recorder.write_record(run.place.root / "job", RunRecord(3))
+                    recorder.write_record = refuse
+            with run.step():
+                model(torch.randn(8, 4)).square().mean().backward()
+                optimizer.step()
+            run.writer.wait()
+            record(run.finished)
+            if run.next_step == 10:
+                break
+        run.close()
+
+    return train
+
+
+@pytest.mark.parametrize("has_room_for_records", [False, True])
+def test_steps_that_a_closed_run_could_not_write_are_counted_and_trained_again(
+    tmp_path, has_room_for_records
+):
+    status, _, lines = attempt(tmp_path, on_full_disk(5, has_room_for_records=has_room_for_records))
+    assert status == 0 and said(lines, "step 9 failed", "No space left")
+    status, steps, lines = attempt(tmp_path, on_full_disk(None))
+    assert (status, steps) == (0, [*range(4, 10)])
+    assert said(lines, "had finished step 9", ": 6 steps are lost")
+    assert not list(tmp_path.glob("outrider-ranks-*/*"))

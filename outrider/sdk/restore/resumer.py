@@ -51,7 +51,7 @@ class Resumer:
     """Restores one rank of a job that has a folder for snapshots.
 
     Attributes:
-        was_finished: the run had been marked as finished.
+        was_finished: the run had been marked as finished, and none of its steps is lost.
         needs_snapshot: the next step is to be saved at once, as the first of a new line of steps.
         rerun_steps: the steps that this attempt runs again by the site's order; None: none.
         skipped: first and last step of each run of steps that the job skips.
@@ -333,7 +333,10 @@ class Resumer:
             earlier = report_start(self._identity, self._states, next_step, why, together=together)
             self._reported = earlier, why
             self.was_finished = (
-                earlier.was_finished and self._up_to is None and not self._is_record_abandoned()
+                earlier.was_finished
+                and earlier.step < next_step
+                and self._up_to is None
+                and not self._is_record_abandoned()
             )
 
     def _notify_loss(self) -> None:

@@ -339,9 +339,11 @@ class Snapshotter:
 
     def _handle(self, result: WriteResult) -> None:
         request = result.request
-        if request.cause == FINAL:
+        if request.cause == FINAL and not result.is_storage_error:
             # The last rank to end completes it; a next start says so if steps are lost.
             info(f"snapshot of the last step: {result.manifest or result.error}")
+            if result.manifest is None:  # the agent then keeps the copies
+                self._notify("staged", request.label.step, cause=FINAL)
             return
         if result.reason == "left_out":
             info(f"periodic snapshot of {result.error}")

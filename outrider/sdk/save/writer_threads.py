@@ -53,6 +53,7 @@ class WriteResult:
             not hold the same state, so none can replace another), `unknown_replica` (it is not
             known whether they do), `not_finite` (a loss or a parameter is NaN or infinite),
             `left_out` (another rank has not verified the step), or empty: storage or time.
+        is_storage_error: this rank could not write, as opposed to having waited for others.
     """
 
     request: WriteRequest
@@ -60,6 +61,7 @@ class WriteResult:
     manifest: Path | None = None
     error: str = ""
     reason: Reason = ""
+    is_storage_error: bool = False
 
 
 class SnapshotWriter:
@@ -175,6 +177,7 @@ class SnapshotWriter:
         manifest = None
         error = ""
         reason = _NO_REASON
+        is_storage_error = False
         pinned = True
         half = request.label.half
         progress = self._progress[threading.current_thread()] = WriteProgress(request)
@@ -196,6 +199,7 @@ class SnapshotWriter:
             )
         except OSError as trouble:
             error = f"{trouble.filename or request.spec.folder}: {trouble.strerror}"
+            is_storage_error = True
         except Exception as bug:  # monitoring must not stop the training
             error = repr(bug)
         finally:
@@ -210,7 +214,12 @@ class SnapshotWriter:
             self.last_seconds = seconds
         self._results.append(
             WriteResult(
-                request=request, seconds=seconds, manifest=manifest, error=error, reason=reason
+                request=request,
+                seconds=seconds,
+                manifest=manifest,
+                error=error,
+                reason=reason,
+                is_storage_error=is_storage_error,
             )
         )
 
