@@ -133,7 +133,7 @@ def export(
         raise click.UsageError("give either --dcp FOLDER or --safetensors FILE")
     if not _has_torch():
         raise InputError("export needs torch: install it in this environment")
-    from outrider.snapshots.export import export_dcp, export_safetensors
+    from outrider.snapshots.export import export_dcp, export_safetensors, why_other_names
 
     snapshot = _newest_valid(root, job, lambda found: step in (None, found))
     if snapshot is None:
@@ -144,6 +144,13 @@ def export(
     else:
         count = export_dcp(snapshot, folder, model_only=model_only)
     click.echo(f"exported step {snapshot.step} of {job} to {target}: {count} tensors")
+    if why := why_other_names(snapshot):
+        click.echo(
+            "outrider: the export has the names of named_parameters() and named_buffers(), because "
+            f"those of the sharded model's state_dict() are not known ({why}): if they differ, "
+            "rename the keys before you load it",
+            err=True,
+        )
     return 0
 
 

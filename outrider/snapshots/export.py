@@ -262,14 +262,31 @@ def _weights_by_shard(
         )
 
 
+def why_other_names(snapshot: SnapshotSet) -> str:
+    """Return why an export may lack the names of a model's `state_dict`; empty: it has them."""
+    for slot in _first_slots(snapshot):
+        with mapped(
+            snapshot.base_path(slot) or snapshot.folder / snapshot.shard(slot)["file"]
+        ) as data:
+            renamed = read_facts(data).get("renamed", {})
+        if why := next((why for why in renamed.values() if isinstance(why, str)), ""):
+            return why
+    return ""
+
+
+def _first_slots(snapshot: SnapshotSet) -> Collection[int]:
+    """Return the first slot that each whole shard serves."""
+    first: dict[int, int] = {}
+    for slot in range(snapshot.manifest["world_size"]):
+        first.setdefault(snapshot.sources(slot)[-1], slot)
+    return first.values()
+
+
 def _values_by_shard(
     snapshot: SnapshotSet, without: tuple[str, ...]
 ) -> Iterator[tuple[Mapping[str, Any], Mapping[str, str]]]:
     """Yield `_named_values` of each whole shard, with the buffers of the first rank it serves."""
-    first: dict[int, int] = {}
-    for slot in range(snapshot.manifest["world_size"]):
-        first.setdefault(snapshot.sources(slot)[-1], slot)
-    for slot in first.values():
+    for slot in _first_slots(snapshot):
         path = snapshot.folder / snapshot.shard(slot)["file"]
         base = snapshot.base_path(slot)
         with mapped(base or path) as data:
@@ -311,8 +328,12 @@ def _named_values(
     }
     exported: dict[str, str] = {}
     for name, prefix in prefixes.items():
-        values[prefix] = {new: values[prefix][old] for new, old in names_of[name].items()}
-        exported |= {f"{prefix}.{new}": f"{prefix}.{old}" for new, old in names_of[name].items()}
+        hooked = facts.get("renamed", {}).get(name)
+        keys = (
+            _exported_names(values[prefix], hooked) if isinstance(hooked, dict) else names_of[name]
+        )
+        values[prefix] = {new: values[prefix][old] for new, old in keys.items()}
+        exported |= {f"{prefix}.{new}": f"{prefix}.{old}" for new, old in keys.items()}
     named = {new: named[old] for new, old in exported.items() if old in named}
     # Of a tied parameter's names the first counts, as in torch's `get_optimizer_state_dict`.
     first = {

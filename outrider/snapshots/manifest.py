@@ -120,6 +120,7 @@ class ShardFacts(RankFacts):
         fragments: the same for optimizers whose masters are saved in place of the parameters;
             empty where that is not known. Lists, when they are read.
         aliases: for the same programs, `TrainingState.aliases`.
+        renamed: for the same programs, `TrainingState.renamed`.
         has_types: the tree has values of `outrider.snapshots.value_types`; since format 4.
         is_replicated: other ranks may hold the same parameters, so a delta may do for this shard.
     """
@@ -139,6 +140,7 @@ class ShardFacts(RankFacts):
     parameters: NotRequired[dict[str, list[str]]]
     fragments: NotRequired[dict[str, list[Fragment]]]
     aliases: NotRequired[dict[str, dict[str, str]]]
+    renamed: NotRequired[dict[str, dict[str, str] | str]]
     has_types: NotRequired[bool]
     is_replicated: NotRequired[bool]
 
@@ -229,7 +231,7 @@ class Manifest(TypedDict):
 #: Keys of a MANIFEST whose values have an item for each slot.
 BY_SLOT: Final = ("shards", "ranks", "classes", "seeds")
 #: Facts that are in a whole shard only.
-FOR_EXPORT: Final = ("parameters", "fragments", "aliases")
+FOR_EXPORT: Final = ("parameters", "fragments", "aliases", "renamed")
 #: Among checksums, that of the tensors that are not trained.
 BUFFERS: Final = "buffers"
 #: What all shards of one snapshot must have in common.

@@ -5,6 +5,7 @@ import os
 import pytest
 import torch
 import torch.distributed as dist
+from click.testing import CliRunner
 from support.forked_attempts import attempt, start
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
@@ -13,25 +14,65 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import outrider
-from outrider.snapshots.export import _exported_names, export_dcp, export_safetensors
+from outrider.cli.snapshots import export
+from outrider.sdk.state.training_state import TrainingState
+from outrider.snapshots.export import (
+    _exported_names,
+    export_dcp,
+    export_safetensors,
+    why_other_names,
+)
 from outrider.snapshots.restore import usable_sets
 
 pytestmark = pytest.mark.real
 
 
-def network():
+def rename(state, old, new):
+    for name in [name for name in state if name.startswith(old)]:
+        state[new + name.removeprefix(old)] = state.pop(name)
+
+
+class Overriding(nn.Sequential):
+    def state_dict(self, *arguments, **options):
+        state = super().state_dict(*arguments, **options)
+        rename(state, "1.", "second.")
+        return state
+
+    def load_state_dict(self, state):
+        rename(state, "second.", "1.")
+        return super().load_state_dict(state)
+
+
+def network(naming=""):
     shared = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
-    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), shared, shared, nn.Linear(4, 4))
+    kind = Overriding if "override" in naming else nn.Sequential
+    model = kind(nn.Linear(4, 4), nn.Linear(4, 4), shared, shared, nn.Linear(4, 4))
+    if "hooks" in naming:
+        shared.register_state_dict_post_hook(
+            lambda _, state, at, __: rename(state, f"{at}1.", f"{at}norm.")
+        )
+        shared.register_load_state_dict_pre_hook(
+            lambda _, state, at, *__: rename(state, f"{at}norm.", f"{at}1.")
+        )
+    if "computing" in naming:
+        model.register_state_dict_post_hook(
+            lambda _, state, *__: state.update(half=state.pop("1.bias").half())
+        )
+    if "collective" in naming:
+        model.register_state_dict_post_hook(lambda *_: dist.barrier() or os._exit(3))
     model[4].weight = model[0].weight
     return model
+
+
+NAMES = list(network().state_dict())
 
 
 def wrapped_training(folder, wrappers, number, steps):
     def train(record):
         dist.init_process_group("gloo", f"file://{folder}/store-{number}", rank=0, world_size=1)
         torch.manual_seed(number)
-        model = network()
-        leaves = [(name, *name.rpartition(".")[::2]) for name in model.state_dict()]
+        model = network(wrappers)
+        leaves = [(name, *name.rpartition(".")[::2]) for name in NAMES]
         owners = {name: (model.get_submodule(path), key) for name, path, key in leaves}
         if "checkpoint" in wrappers:
             model[1] = checkpoint_wrapper(model[1])
@@ -75,6 +116,45 @@ def test_an_export_loads_strictly_into_the_unwrapped_model(tmp_path, wrappers):
     assert {name for name in names if name.endswith(".exp_avg")} == {
         f"optimizer.state.{name}.exp_avg" for name, _ in model.named_parameters()
     }
+
+
+@pytest.mark.parametrize("wrappers", ["hooks", "fsdp2 hooks checkpoint", "fsdp2 override compile"])
+def test_an_export_has_the_names_that_the_models_state_dict_gives(tmp_path, wrappers):
+    safetensors = pytest.importorskip("safetensors.torch")
+    trained = wrapped_training(tmp_path, wrappers, 1, 2)
+    (snapshot,) = usable_sets(tmp_path / "snapshots", "job").sets
+    export_safetensors(snapshot, tmp_path / "model.safetensors")
+    exported = safetensors.load_file(tmp_path / "model.safetensors")
+    model = network(wrappers)
+    assert exported.keys() == model.state_dict().keys() and not why_other_names(snapshot)
+    model.load_state_dict(exported)
+    plain = nn.Sequential(*model)
+    plain[2]._state_dict_hooks.clear()
+    assert {name: value.tolist() for name, value in plain.state_dict().items()} == trained
+    assert wrapped_training(tmp_path, wrappers, 2, 2) == trained
+
+
+@pytest.mark.parametrize("hook", ["computing", "collective"])
+def test_an_export_warns_if_the_names_cannot_be_known(tmp_path, hook):
+    wrapped_training(tmp_path, f"fsdp2 {hook}", 1, 2)
+    arguments = ["--root", tmp_path / "snapshots", "--job", "job", "--dcp", tmp_path / "dcp"]
+    result = CliRunner().invoke(export, list(map(str, arguments)))
+    (line,) = result.stderr.splitlines()
+    assert result.exit_code == 0 and "names of named_parameters()" in line
+
+
+@pytest.mark.parametrize("wrappers", ["", "checkpoint", "hooks"])
+def test_each_name_of_a_buffer_has_its_value_at_the_end_of_the_step(wrappers):
+    model = network(wrappers)
+    if wrappers == "checkpoint":
+        model[2] = model[3] = checkpoint_wrapper(model[2])
+    objects = dict.fromkeys(("optimizer", "scheduler", "scaler", "data", "sampler", "extra"))
+    state = TrainingState(model=model, **objects)
+    state.list_tensors()
+    state.record_step_end()
+    expected = {name: value.tolist() for name, value in model.state_dict().items()}
+    model(torch.randn(3, 4))
+    assert {name: x.tolist() for name, x in state.tree()["model"]["main"].items()} == expected
 
 
 def test_an_export_of_an_earlier_release_has_no_prefixes_of_wrappers():

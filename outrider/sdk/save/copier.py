@@ -687,6 +687,8 @@ class Copier:
             facts["is_replicated"] = True
         if aliases := self._state.aliases:
             facts["aliases"] = aliases
+        if renamed := self._state.renamed:
+            facts["renamed"] = renamed
         if fragments := self._state.fragments:
             facts["fragments"] = fragments
         return self._layouts.lay_out(tree, facts)

@@ -138,6 +138,7 @@ class TrainingState:
             them at the end of the next step.
         fragments: of each optimizer whose masters are saved in place of the parameters.
         aliases: `module_names.aliases` of each model that has any.
+        renamed: `module_names.renamed` of each sharded model that has any.
         most_parts: into which a tensor is divided among the ranks; infinite: one for each.
         is_wrapped_in_ddp: a framework has attached the models without their DDP wrappers.
         not_in_snapshot: names in the script's `extra` for which the loaded state had nothing.
@@ -180,12 +181,13 @@ class TrainingState:
         if data is not None and not hasattr(data, "state_dict"):
             self._data = None
             warn_once("data", f"data: {type(data).__name__} has no state_dict, so {_POSITION_LOST}")
+        self._tensors: dict[tuple[str, str], StateDict] = {}
         self._buffers = self._list_buffers()
         self._buffer_copies = BufferCopies((module, key) for module, key, _, _ in self._buffers)
-        self._tensors: dict[tuple[str, str], StateDict] = {}
         self._names: dict[int, str] = {}
         self._saved_names: dict[tuple[str, str], dict[str, str]] = {}
         self.aliases: dict[str, dict[str, str]] = {}
+        self.renamed: dict[str, dict[str, str] | str] = {}
         #: Tensors that an optimizer trains and no attached module has: master copies.
         self._masters: dict[str, Mapping[str, Any]] = {}
         #: Modules whose tensors are listed and loaded without their `state_dict`.
@@ -307,6 +309,12 @@ class TrainingState:
             if kind == "model"
         }
         self.aliases = {model: names for model, names in aliases.items() if names}
+        self.renamed = {
+            name: names
+            for name, model in self.models.items()
+            if ("model", name) in self._in_place
+            and (names := module_names.renamed(model, self._saved_names["model", name]))
+        }
 
     def tensor_saved_as(self, module: tuple[str, str], name: str) -> Any:
         """Return the live tensor for a name in a snapshot; None: the module has no such one."""
@@ -316,11 +324,9 @@ class TrainingState:
     def _list_buffers(self) -> list[tuple[Any, str, str, str]]:
         """Return module, key, full name and the model's name of each buffer that is saved."""
         return [
-            (module, key, f"{prefix}.{key}" if prefix else key, name)
+            (*buffer, name)
             for name, model in self.models.items()
-            for prefix, module in model.named_modules()
-            for key, buffer in module._buffers.items()
-            if key not in module._non_persistent_buffers_set and buffer is not None
+            for buffer in module_names.named_buffers(model, self._tensors.get(("model", name), {}))
         ]
 
     def _list_roles(self) -> None:
