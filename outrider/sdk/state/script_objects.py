@@ -296,12 +296,35 @@ def own_frames() -> list[types.FrameType]:
     return [frame for frame in script_frames() if not _INSTALLED.search(frame.f_code.co_filename)]
 
 
-def running_code() -> Iterator[types.CodeType]:
-    """Yield the code of the script's running functions, and of the functions that they name."""
-    for frame in script_frames():
-        yield frame.f_code
-        values = (value for _, value in frame_variables(frame))
-        yield from (value.__code__ for value in values if type(value) is types.FunctionType)
+def running_code() -> set[types.CodeType]:
+    """Return the code of the running functions, and of the script's own that they may call."""
+    frames = script_frames()
+    found = {frame.f_code for frame in frames}
+    queue = collections.deque(
+        (value, frame.f_code) for frame in frames for _, value in frame_variables(frame)
+    )
+    for _ in range(_OBJECTS_MAX):
+        if not queue:
+            break
+        for function, owner in _functions_in(*queue.popleft()):
+            code = function.__code__
+            if code not in found and not _INSTALLED.search(code.co_filename):
+                found.add(code)
+                used = (owner, *map(function.__globals__.get, code.co_names))
+                queue += ((value, code) for value in used if type(value) not in _SCALARS)
+    return found
+
+
+def _functions_in(value: Any, caller: types.CodeType) -> list[tuple[types.FunctionType, object]]:
+    """Return a function, or those of an object or module that the caller names, with the owner."""
+    if type(value) is types.MethodType:
+        members, value = [value.__func__], value.__self__
+    elif type(value) is types.FunctionType:
+        members = [value]
+    else:
+        tables = [attributes_of(value), *map(vars, type(value).__mro__)]
+        members = [table[name] for table in tables for name in table.keys() & caller.co_names]
+    return [(member, value) for member in members if type(member) is types.FunctionType]
 
 
 def frame_variables(frame: types.FrameType) -> list[tuple[str, Any]]:
