@@ -285,10 +285,13 @@ class CheckpointStates:
                 yield f"{owner.title} starts over: {owner.why_left_out}", True
             elif not owner.captured.is_restored:
                 yield f"{owner.title} may start over: its checkpoint state is not saved", False
-            elif isinstance(callback, ModelCheckpoint) and (
-                callback._every_n_train_steps or callback._train_time_interval
-            ):
+            elif isinstance(callback, ModelCheckpoint) and self._is_due(callback):
                 yield f"{owner.title} had no checkpoint to write after the saved batch", False
+
+    def _is_due(self, callback: ModelCheckpoint) -> bool:
+        """Return whether a callback saves at this step. One with a timer saves at a later one."""
+        every = callback._every_n_train_steps
+        return bool(every) and self._trainer.global_step % every == 0
 
     def _new_checkpoint(self) -> StateDict:
         """Return a checkpoint with Lightning's keys. What is saved elsewhere is left empty."""

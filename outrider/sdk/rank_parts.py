@@ -80,7 +80,7 @@ class RankParts:
             self.states = RankStates(folder, identity.slot, runs_ahead=self.runs_behind)
         kept = None if not_saved else self.states
         self.loop = LoopState(state, self.random, kept, speaks=identity.slot == 0)
-        self.unsaved = UnsavedState(state, self.random)
+        self.unsaved = UnsavedState(state, self.random, self.loop.first_values)
         self.losses = LossCheck()
 
         self.device_steps = DeviceSteps(self.device, state)

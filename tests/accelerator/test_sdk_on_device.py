@@ -198,7 +198,7 @@ def test_a_buffer_that_is_not_saved_is_named_without_a_wait() -> None:
         model.register_buffer(name, torch.zeros(1000, device=THIRD), persistent=False)
     objects = dict.fromkeys(("optimizer", "scheduler", "scaler", "data", "sampler", "extra"))
     generators = RandomGenerators(0, 0, "recorded", torch.device(THIRD))
-    unsaved = UnsavedState(TrainingState(model=model, **objects), generators)
+    unsaved = UnsavedState(TrainingState(model=model, **objects), generators, {})
     lines = log_lines()
     with control.Hold(torch.accelerator.current_stream(3)), control.counting_waits() as waits:
         for steps_done in (1, 2, 4):

@@ -38,6 +38,7 @@ def start(tmp_path, monkeypatch):
         return result, trained
 
     monkeypatch.setenv("OUTRIDER_JOB", "j")
+    monkeypatch.setattr("outrider.sdk.log._logged", set())
     return attempt
 
 
@@ -49,7 +50,7 @@ def network():
     return layers, torch.rand(10, 2)
 
 
-def with_transformers(folder, between_steps, batch=2, callbacks=(), **options):
+def with_transformers(folder, between_steps, batch=2, callbacks=(), collator=None, **options):
     import torch
     import transformers
 
@@ -84,6 +85,7 @@ def with_transformers(folder, between_steps, batch=2, callbacks=(), **options):
     trainer = transformers.Trainer(
         Model(layers),
         arguments,
+        data_collator=collator,
         train_dataset=rows,
         eval_dataset=rows,
         callbacks=[stopping, *callbacks],
@@ -99,7 +101,7 @@ def with_transformers(folder, between_steps, batch=2, callbacks=(), **options):
     }
 
 
-def test_transformers(start, tmp_path):
+def test_transformers(start, tmp_path, caplog):
     expected, steps = start(with_transformers, "whole")
     for done in steps[:-1]:
         start(with_transformers, done, done)
@@ -107,6 +109,19 @@ def test_transformers(start, tmp_path):
             (tmp_path / "6/checkpoint-6").mkdir()
         found, rest = start(with_transformers, done)
         assert (rest, found) == (steps[done:], expected), done
+    assert "the resume is" not in caplog.text
+
+
+def test_transformers_names_a_collator_that_draws_random_numbers(start, caplog):
+    import torch
+
+    def noisy(rows):
+        return {"labels": torch.stack([row["labels"] for row in rows]) + torch.rand(2)}
+
+    expected, _ = start(with_transformers, "whole", collator=noisy)
+    start(with_transformers, "job", 1, collator=noisy)
+    assert start(with_transformers, "job", collator=noisy)[0] != expected
+    assert "exact only if the data set and its collator" in caplog.text
 
 
 def test_a_rollback_abandons_the_trainers_own_checkpoints(start, tmp_path, monkeypatch):
@@ -169,7 +184,7 @@ def test_transformers_refuses_another_global_batch(start):
         start(with_transformers, "job", batch=1)
 
 
-def with_lightning(folder, between_steps, accumulate, interval, loader):
+def with_lightning(folder, between_steps, accumulate, interval, loader, callbacks=()):
     import lightning
     import torch
     from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
@@ -224,7 +239,7 @@ def with_lightning(folder, between_steps, accumulate, interval, loader):
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-        callbacks=[OutriderCallback(save_every_steps=1), Between(), stopping],
+        callbacks=[OutriderCallback(save_every_steps=1), Between(), stopping, *callbacks],
     )
     trainer.fit(model, StatefulDataLoader(batch_size=2, **loaders[loader]), data[:1])
     return [parameter.tolist() for parameter in layers.parameters()], trainer.global_step
@@ -250,6 +265,17 @@ def test_lightning(start, accumulate, interval, loader):
         if found != expected or rest != steps[done - done % 5 % accumulate :]:
             wrong[done] = rest
     assert not wrong, str(wrong)
+
+
+@pytest.mark.parametrize("done", [2, 3])
+def test_lightning_names_a_checkpoint_only_if_it_was_due_after_the_saved_step(start, caplog, done):
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    for crash_after in (done, done + 1):
+        saving = ModelCheckpoint(monitor="step", every_n_train_steps=3)
+        options = {"accumulate": 1, "interval": "step", "loader": "shuffled", "callbacks": [saving]}
+        start(with_lightning, "job", crash_after, **options)
+    assert ("no checkpoint to write" in caplog.text) == (done == 3)
 
 
 @pytest.mark.parametrize("ranks", [1, 2])

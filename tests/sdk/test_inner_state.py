@@ -129,12 +129,83 @@ def test_caches_outputs_settings_and_what_a_state_dict_has_are_not_named(tmp_pat
     assert lines_of(tmp_path, Cached, SavingSkipping) == []
 
 
-def resumed(folder, loop):
+def set_dropout(model, rate):
+    for module in model.modules():
+        if isinstance(module, torch.nn.Dropout):
+            module.p = rate
+
+
+def apply_schedule(model, step):
+    set_dropout(model, 0.5 / (1 + step))
+
+
+class Annealing:
+    def update(self, model, step):
+        model[1].p = 0.5 / (1 + step)
+
+
+def decay_dropout(model, _):
+    model[1].p *= 0.9
+
+
+@pytest.mark.parametrize(
+    ("update", "names"),
+    [
+        (lambda model, step: set_dropout(model, 0.5 / (1 + step)), []),
+        (apply_schedule, []),
+        (Annealing().update, []),
+        (decay_dropout, ["model.1.p"]),
+        (lambda model, step: step == 3 and set_dropout(model, 0.2), ["model.1.p"]),
+    ],
+    ids=["helper", "nested", "method", "from itself", "once"],
+)
+def test_a_setting_that_a_helper_derives_from_the_step_is_not_named(tmp_path, update, names):
+    def train(_):
+        model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Dropout())
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with outrider.attach(model=model, optimizer=optimizer) as run:
+            run.restore()
+            for step in range(10):
+                update(model, step)
+                with run.step():
+                    model(torch.ones(2)).sum().backward()
+                    optimizer.step()
+
+    assert [line.split("`")[1] for line in attempt(tmp_path, train)[2]] == names
+
+
+class Lazy(torch.nn.Linear):
+    def __init__(self, make):
+        super().__init__(2, 1)
+        self.make = make
+        self.offset = None
+
+    def forward(self, x):
+        if self.offset is None:
+            self.offset = self.make(x)
+        return super().forward(x - self.offset)
+
+
+@pytest.mark.parametrize("make", [torch.ones_like, torch.clone])
+def test_a_tensor_from_the_first_step_is_named_if_a_restart_makes_another(tmp_path, make):
+    def loop(attach, _, learn, pause):
+        run = attach()
+        for _ in range(run.next_step, 9):
+            pause(run)
+            with run.step():
+                learn(run, torch.rand(2))
+
+    is_exact, lines = resumed(tmp_path, loop, lambda: Lazy(make))
+    assert is_exact == (make is torch.ones_like)
+    assert [line.split("`")[1] for line in lines] == ([] if is_exact else ["model.offset"])
+
+
+def resumed(folder, loop, make_model=lambda: torch.nn.Linear(2, 1)):
     """Return whether a killed run equals an undisturbed one, and what its restart has logged."""
 
     def train(record, kill_at=None):
         torch.manual_seed(0)
-        model = torch.nn.Linear(2, 1)
+        model = make_model()
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
 
         def learn(run, x):

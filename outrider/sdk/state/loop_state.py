@@ -16,12 +16,14 @@ from typing import Any, Final, NamedTuple, TypedDict
 
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import loader_hooks, loader_positions
+from outrider.sdk.state.change_history import ChangeHistory, ChangeWatch, Evidence
 from outrider.sdk.state.counted_passes import CountedPasses
 from outrider.sdk.state.fabric_loaders import unwrapped_loader
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.first_step import FirstStep
 from outrider.sdk.state.frozen import NotSmallError, freeze, freeze_plain, thaw
 from outrider.sdk.state.passes import OrderOnly, Passes
+from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
 from outrider.sdk.state.rank_states import Parts, RankStates
 from outrider.sdk.state.resume_conditions import open_conditions, shuffle_buffer
@@ -49,6 +51,8 @@ class StepEndState(TypedDict, total=False):
         ahead: the generators before each batch that was fetched ahead.
         fetches: the arguments of `FetchedAhead`.
         batches: of the current pass of a loader that is not torchdata's.
+        changes: the fields of `ChangeHistory`.
+        first_values: see `UnsavedState`.
     """
 
     random: RandomState
@@ -64,6 +68,8 @@ class StepEndState(TypedDict, total=False):
     ahead: list[RandomState]
     fetches: tuple[int | None, int, bool]
     batches: int
+    changes: tuple[int, int, int, bool, bool]
+    first_values: dict[str, bytes]
 
 
 class Moment(NamedTuple):
@@ -90,6 +96,7 @@ class RestoredLoop(NamedTuple):
         moments: by part, those that all ranks have.
         has_random_state: every rank has its own generators in `next`.
         is_exact: False if it was logged already that the job does not continue as it was.
+        expects_change: a rank has seen a change after the step, or its history suggests one.
     """
 
     step: int
@@ -98,6 +105,7 @@ class RestoredLoop(NamedTuple):
     moments: dict[str, Moment]
     has_random_state: bool
     is_exact: bool = True
+    expects_change: bool = True
 
 
 def read_moments(parts: Parts) -> dict[str, Moment]:
@@ -117,6 +125,7 @@ class LoopState:
         repeats_gap: the framework runs again what followed the saved step.
         counted_epoch: what `Run.epochs` has yielded last.
         orders: of the passes of a framework whose loader is not observed.
+        first_values: saved with each step for `UnsavedState`.
     """
 
     def __init__(
@@ -135,6 +144,7 @@ class LoopState:
         self.repeats_gap = False
         self.counted_epoch: int | None = None
         self.orders: list[Order] = []
+        self.first_values: dict[str, bytes] = {}
         self.passes: Passes | None = None
         self._observers: list[OrderOnly] = []
         if states is not None and loader_hooks.can_observe(state.data):
@@ -144,6 +154,9 @@ class LoopState:
         if states is not None and not self.passes and CountedPasses.can_observe(state.data):
             self._counted = CountedPasses(state.data)
         self._end: StepEndState = {}
+        self._changes = ChangeWatch(self.report_inexact)
+        #: The generators and small objects at the last recorded moment.
+        self._seen: tuple[RandomState, SmallValues] = ({}, {})
         #: The parts of the last step, while later ones may be added.
         self._parts: Parts | None = None
         self._step = -1
@@ -220,7 +233,10 @@ class LoopState:
             "orders": [observer.order for observer in self._observers]
             if self._observers
             else self.orders,
+            "changes": self._changes.history[:],
         }
+        if self.first_values:
+            end["first_values"] = self.first_values
         if (passes := self.passes) is not None:
             end["passes"] = passes.passes
             end["peeks"] = passes.peeks
@@ -242,6 +258,7 @@ class LoopState:
                     end["position"] = frozen
                     self._keeps_position = True
         self._end = end
+        self._seen = end["random"], end["small"]
         self._step = step
         self._parts = {"end": freeze_plain(end)}
         return StepEnd(position, epoch, end["small"], self._parts)
@@ -272,14 +289,17 @@ class LoopState:
 
     def run_finishes(self) -> None:
         """Note that the run ends, if the script's code after the last step changed nothing."""
-        parts = self._parts
-        if self._resume is None and parts is not None and "next" not in parts:
-            self._guarded(self._record_close)
+        if self._resume is None and self._parts is not None:
+            self._guarded(self._record_close, self._parts)
 
-    def _record_close(self) -> None:
-        end = self._end
-        if self._random() == end["random"] and self._state.small.capture() == end["small"]:
+    def _record_close(self, parts: Parts) -> None:
+        now = self._random(), self._state.small.capture()
+        if "next" not in parts and now == (self._end["random"], self._end["small"]):
             self._record("next", "close")
+        elif self._has_changed(*now):  # which may be the only evaluation after the restart
+            self._changes.note_change_at_epoch_end(self._step)
+            if "next" not in parts:
+                self._changes.note_change(self._step, has_drawn=False)
 
     def pass_repeats(self) -> None:
         """Note that the script had only peeked at the saved pass, and begins it again."""
@@ -322,8 +342,23 @@ class LoopState:
         else:
             changes = (at, _changed(random, end["random"]), _changed(small, end["small"]))
             frozen = freeze_plain(changes)
+        is_in_new_pass = "pass" in self._parts
         self._parts[part] = frozen
         self._states.write(self._step, self._proof, part, frozen)
+        if is_in_new_pass:
+            self._changes.note_new_order(self._step)
+        elif self._has_changed(random, small):
+            if part == "pass":
+                self._changes.note_change_at_epoch_end(self._step)
+            else:
+                self._changes.note_change(self._step, has_drawn=random != self._seen[0])
+        self._seen = random, small
+
+    def _has_changed(self, random: RandomState, small: SmallValues) -> bool:
+        """Compare with the last moment. An integration keeps its own objects up to date."""
+        seen_random, seen_small = self._seen
+        names = (str(name) for _, name in _changed(small, seen_small))
+        return random != seen_random or not all(name.startswith(FRAMEWORK_PREFIX) for name in names)
 
     # Resuming.
 
@@ -336,6 +371,8 @@ class LoopState:
         self._may_be_exact = resume.is_exact
         self._scheduler_step = self._state.scheduler_step()
         self.counted_epoch = end.get("counted_epoch")
+        self._changes.history = ChangeHistory(*end.get("changes", ()))
+        self.first_values.update(end.get("first_values", {}))
         self.orders = end.get("orders", [])
         for observer, order in zip(self._observers, self.orders, strict=False):
             observer.order = order
@@ -438,6 +475,11 @@ class LoopState:
             moments={"next": moment, "pass": moment}, has_random_state=True
         )
 
+    def evaluation_ended(self) -> None:
+        """Note the end of an evaluation that `repeat_gap` would run again."""
+        if self._parts is not None:
+            self._seen = self._random(), self._state.small.capture()
+
     def _go_to_next(self, resume: RestoredLoop, at: str) -> None:
         """Set what the script had when it came to this point before the restart."""
         moment = resume.moments.get("next")
@@ -453,10 +495,12 @@ class LoopState:
             return
         if moment is None or not resume.has_random_state:
             if not (is_harmless and resume.has_random_state):
-                self.report_inexact(
+                self._report_on_evidence(
+                    resume,
                     f"what the script does after step {resume.step} (an evaluation) draws no "
                     "random numbers and steps no scheduler: it was not seen to its end, and may "
-                    "not run again"
+                    "not run again",
+                    lambda history, step: resume.expects_change or history.fits(resume.step, step),
                 )
             if moment is None and restores_position:
                 return
@@ -466,23 +510,34 @@ class LoopState:
                 self.report_inexact(
                     "the random numbers drawn before the first step did not choose its batch"
                 )
-        elif at == "step" and moment.random:
-            self.report_inexact("the data set and its collator draw no random numbers")
+        if at == "step" and self.framework:  # its first batch was fetched before this point
+            self._report_on_evidence(
+                resume,
+                "the data set and its collator draw no random numbers",
+                lambda history, _: history.draws_each_step,
+            )
         self._set(resume, moment or Moment(at, {}, {}))
         self._is_back = True
 
     def _go_to_next_pass(self, resume: RestoredLoop) -> None:
         moment = resume.moments.get("pass")
         if moment is None and "small" in resume.end:
-            self.report_inexact(
+            self._report_on_evidence(
+                resume,
                 "the script's code at the end of an epoch (a validation, a scheduler) changes "
                 "nothing: the loop goes on with the next epoch, and that code does not run again"
-                + ("" if self.framework else "; `for epoch in run.epochs(N)` repeats it")
+                + ("" if self.framework else "; `for epoch in run.epochs(N)` repeats it"),
+                lambda history, _: history.at_epoch_end,
             )
             moment = resume.moments.get("next", Moment("pass", {}, {}))
         if moment is not None:
             self._set(resume, moment)
         self._resume = None
+
+    def _report_on_evidence(self, resume: RestoredLoop, condition: str, evidence: Evidence) -> None:
+        if self._should_log and self._may_be_exact:
+            info(f"this resume assumes that {condition}")
+            self._changes.report_on_evidence(condition, evidence, resume.step)
 
     def _set(self, resume: RestoredLoop, moment: Moment) -> None:
         """Set the generators, and those objects that the script has not set as it did before.

@@ -4,9 +4,13 @@ That is objects that are not attached, and attributes inside those that are. The
 after the first step. A few of their values are compared with those of that time after 2, 4, 8, ..
 steps, up to `_LAST_STEP`. What never changes, such as a frozen teacher model or a mask, need not be
 saved and is not named. Values on a device are compared at a later check, once they have arrived.
+
+A tensor that the first step makes for an attribute may be a constant, or come from the first batch.
+Only a restart tells them apart, so its digest is saved, and compared with the one made then.
 """
 
 import collections
+import hashlib
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -31,6 +35,8 @@ from outrider.sdk.state.training_state import TrainingState
 _LAST_STEP: Final = 1024
 #: Tensors of an object that are compared, evenly spaced.
 _TENSORS_MAX: Final = 16
+#: Tensors from the first step whose digests are saved with each step; one does for all layers.
+_FIRST_VALUES_MAX: Final = 16
 
 #: Plain values and samples of tensors, by their place in an object.
 _Reading = dict[object, object]
@@ -57,17 +63,25 @@ class _Watched:
 class UnsavedState:
     """Watches the unattached objects of one rank.
 
+    Args:
+        first_values: the digests of tensors from the first step; a restore fills it.
+
     Attributes:
         covered: objects whose state an integration saves in its own way.
     """
 
-    def __init__(self, state: TrainingState, generators: RandomGenerators) -> None:
+    def __init__(
+        self, state: TrainingState, generators: RandomGenerators, first_values: dict[str, bytes]
+    ) -> None:
+        self._first_values = first_values
         self._state = state
         self._generators = generators
         self.covered: list[object] = []
         self._watched: list[_Watched] = []
         #: By name, the tensors in attributes before the first step, which may set them for good.
         self._initial: dict[str, _Reading] = {}
+        self._set_at_start: set[str] = set()
+        self._made_by_first_step: dict[tuple[type, str], tuple[str, _Watched]] = {}
         #: Attributes that have changed, by class: one decision and one line do for all layers.
         self._judged: set[tuple[type, str, bool]] = set()
 
@@ -82,10 +96,12 @@ class UnsavedState:
         """Search or compare. Call it between two steps, after 0, 1, 2, 4, .. of them."""
         try:
             if not steps_done:
+                attributes = inner_state.inner_attributes(self._state, self.covered)
                 is_saved = saved_tensors(self._state)
+                self._set_at_start = {found.name for found in attributes if _has_values(found)}
                 self._initial = {
                     found.name: _attribute_reader(found, is_saved)() or {}
-                    for found in inner_state.inner_attributes(self._state, self.covered)
+                    for found in attributes
                     if hasattr(found.value(), "shape") and not found.is_named_as_cache
                 }
             elif steps_done == 1:
@@ -95,6 +111,7 @@ class UnsavedState:
                 self._watched += [self._watch_inner(found, is_saved) for found in attributes]
             else:
                 self._watched = [item for item in self._watched if _is_unchanged(item, steps_done)]
+                self._compare_first_values()
         except Exception as error:  # the script's objects may be anything
             info(f"the search for state that is not saved has failed: {error!r}")
             self._watched = []
@@ -128,12 +145,38 @@ class UnsavedState:
 
         values = read_values() or {}
         initial = self._initial.pop(attribute.name, {})
-        return _Watched(
+        watched = _Watched(
             read,
             report,
             {place: initial.get(place, now) for place, now in values.items()},
             may_grow=(is_table and len(value) > 0) or attribute.is_named_as_cache,
         )
+        is_new = attribute.name not in self._set_at_start and _has_values(attribute)
+        if is_new and values and not attribute.is_named_as_cache:
+            kind = (type(attribute.owner()), attribute.key)
+            self._made_by_first_step.setdefault(kind, (attribute.name, watched))
+        return watched
+
+    def _compare_first_values(self) -> None:
+        """Name the tensors that have stayed since the first step, and were others last time."""
+        unchanged = set(map(id, self._watched))
+        for kind, (name, watched) in list(self._made_by_first_step.items()):
+            if id(watched) in unchanged and watched.later:
+                continue  # its values have not arrived
+            del self._made_by_first_step[kind]
+            if id(watched) not in unchanged:
+                continue
+            values = repr(_values(watched.first)).encode()
+            digest = hashlib.blake2b(values, digest_size=8).digest()
+            key = f"{name} {list(watched.first)}"  # a table for another shape is another one
+            if self._first_values.get(key, digest) != digest:
+                warn_once(
+                    f"unsaved {name}",
+                    f"the resume is not exact: the first step has set `{name}` to other values "
+                    "than before the restart. To save it, make it a persistent buffer",
+                )
+            elif len(self._first_values) < _FIRST_VALUES_MAX:
+                self._first_values[key] = digest
 
     def _report_inner(self, attribute: InnerAttribute, *, is_replaced: bool) -> None:
         """Name an attribute that has changed. `is_replaced`: the very next step assigned it."""
@@ -181,6 +224,11 @@ class UnsavedState:
             f"{what[found.kind]} `{name}` changes during training but is not attached, so it "
             f"starts over after a restart. To save it, attach it with {line}"
         )
+
+
+def _has_values(attribute: InnerAttribute) -> bool:
+    """Return whether an attribute is a tensor or array that is not empty."""
+    return 0 not in getattr(attribute.value(), "shape", (0,))
 
 
 def _is_unchanged(watched: _Watched, steps_done: int) -> bool:
