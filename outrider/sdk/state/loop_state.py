@@ -297,9 +297,9 @@ class LoopState:
         if "next" not in parts and now == (self._end["random"], self._end["small"]):
             self._record("next", "close")
         elif self._has_changed(*now):  # which may be the only evaluation after the restart
-            self._changes.note_change_at_epoch_end(self._step)
-            if "next" not in parts:
+            if "next" not in parts and not self._changes.history.at_epoch_end:
                 self._changes.note_change(self._step, has_drawn=False)
+            self._changes.note_change_at_epoch_end(self._step)
 
     def pass_repeats(self) -> None:
         """Note that the script had only peeked at the saved pass, and begins it again."""
