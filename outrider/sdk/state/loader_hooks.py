@@ -4,10 +4,11 @@ The two methods are replaced in their classes, once, so that the script's own ob
 are. Loaders without an observer behave as before.
 """
 
+import contextlib
 import functools
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from outrider.sdk import torch_patches
@@ -28,6 +29,8 @@ class Observer(Protocol):
 
 #: By loader, and by iterator.
 observers: weakref.WeakKeyDictionary[Any, Observer] = weakref.WeakKeyDictionary()
+#: By the `id` of a data set, what fetches for an iterator that is still being made.
+_skipping: dict[int, Function] = {}
 
 
 def can_observe(loader: Any) -> bool:
@@ -47,6 +50,16 @@ def forget(observer: Observer) -> None:
         del observers[key]
 
 
+@contextlib.contextmanager
+def skipping(loader: Any, fetch: Function) -> Iterator[None]:
+    """Call `fetch`, as an observer's, for the batches that a new iterator of the loader skips."""
+    _skipping[id(loader.dataset)] = fetch
+    try:
+        yield
+    finally:
+        del _skipping[id(loader.dataset)]
+
+
 def _observed_iter(plain: Function) -> Function:
     def iterate(loader: Any) -> Any:
         observer = observers.get(loader)
@@ -60,6 +73,8 @@ def _observed_iter(plain: Function) -> Function:
 def _observed_next(plain: Function) -> Function:
     def fetch(iterator: Any) -> Any:
         observer = observers.get(iterator)
+        if observer is None and _skipping and (skip := _skipping.get(id(iterator._dataset))):
+            return skip(iterator, plain)
         return plain(iterator) if observer is None else observer.fetch(iterator, plain)
 
     return fetch

@@ -180,6 +180,11 @@ class LoopState:
         """All random generators of this rank."""
         return self._generators
 
+    @property
+    def logs_conditions(self) -> bool:
+        """Whether this rank logs the conditions of an exact resume."""
+        return self._should_log and self._may_be_exact
+
     def epoch_begins(self, *, continues: bool) -> None:
         """Keep or repeat what a framework draws as the order of an epoch; it does so next.
 

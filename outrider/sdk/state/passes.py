@@ -8,6 +8,7 @@ first one again. The sampler's epoch shows which.
 reports when a resume is not exact. `OrderOnly` keeps only the sample order, for a framework's loop.
 """
 
+import contextlib
 import threading
 import weakref
 from collections.abc import Callable
@@ -16,19 +17,30 @@ from typing import Any, Final, Protocol
 from outrider.sdk.log import warn_once
 from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
+from outrider.sdk.state.loop_counters import counts_epochs, uses_batch_index
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
-from outrider.sdk.state.resume_conditions import enumerates_batches
 from outrider.sdk.state.rng_state import TorchState
 from outrider.sdk.state.sample_order import Order, drawing, own_generators
 from outrider.sdk.state.script_loops import running_loops
+from outrider.sdk.state.stream_replay import StreamReplay, is_replayed
 from outrider.sdk.state.training_state import detached
+from outrider.sdk.state.worker_draws import WorkerDraws
 
 #: More steps than a loop makes of the batches that it has fetched ahead.
 _STEPS_WITHOUT_FETCH: Final = 16
+_WORKERS_DRAW: Final = (
+    "the batches do not depend on the random numbers that the loader's workers draw: their "
+    "generators are not restored. Seed one for each sample, from its index and the epoch"
+)
 
 
 class Loop(Protocol):
     """What the passes report to (`outrider.sdk.state.loop_state`)."""
+
+    @property
+    def logs_conditions(self) -> bool:
+        """Whether this rank logs the conditions of an exact resume."""
+        ...
 
     def fetching(self) -> None:
         """Note that the script asks for a batch."""
@@ -64,12 +76,14 @@ class OrderOnly:
         loader_hooks.observers[loader] = self
         #: An iterator that was made before, and has drawn nothing yet if its sampler is lazy.
         self._unstarted = loader._initial_iter_for_state_dict
+        #: The workers that a resume has started, while they have not been reported.
+        self._workers: WorkerDraws | None = None
 
     def iterate(self, plain: Callable[[], Any]) -> Any:
         """Make the iterator of a new pass, or of the one whose position was loaded."""
         if (position := self.loader.next_iter_state) is not None:
             self.loader.next_iter_state = loader_positions.fitted(position, self.loader)
-            return self._repeat(plain)
+            return self._repeat(plain, self.loader.next_iter_state)
         if self.loop is not None:
             self.loop.pass_begins()
         return self._record(plain)
@@ -79,32 +93,69 @@ class OrderOnly:
         if self._unstarted:
             self._unstarted = False
             self.order["first"] = self.generators.capture()
-        return plain(iterator)
+        if self._workers is not None:
+            return self._fetch_from(self._workers, iterator, plain)
+        if "loader" not in self.order or iterator._num_yielded or self.loader.num_workers:
+            return plain(iterator)
+        before = self.generators.capture()
+        batch = plain(iterator)
+        after = self.generators.capture()
+        self.order["batch"] = {kind: was for kind, was in before.items() if after[kind] != was}
+        return batch
+
+    def _fetch_from(self, workers: WorkerDraws, iterator: Any, plain: Callable[[Any], Any]) -> Any:
+        try:
+            return plain(iterator)
+        finally:
+            if self.loop is not None and workers.differ(has_ended=iterator._finished):
+                self._workers = None
+                self.loop.report_inexact(_WORKERS_DRAW)
 
     def _record(self, plain: Callable[[], Any]) -> Any:
         self.order = {}
+        if not self.loader.persistent_workers:
+            self._workers = None
         self._unstarted = self.loader._initial_iter_for_state_dict
         with drawing(self.loader, self.order, self.generators, repeats=False):
             iterator = plain()
         loader_hooks.observers[iterator] = self
         return iterator
 
-    def _repeat(self, make: Callable[[], Any], *, had_begun: bool = True) -> Any:
+    def _repeat(
+        self,
+        make: Callable[[], Any],
+        position: Any,
+        *,
+        had_begun: bool = True,
+        is_first: bool = False,
+    ) -> Any:
+        """Make the iterator of a saved position; `is_first`: the loader had no pass before."""
+        loader = self.loader
+        loop = self.loop if self.loop is not None and self.loop.logs_conditions else None
         self._unstarted = False
-        with drawing(self.loader, self.order, self.generators, repeats=True) as sampler:
+        replay = (
+            StreamReplay(loader, self.order, self.generators) if is_replayed(position) else None
+        )
+        is_reused = loader.persistent_workers and not is_first
+        self._workers = None
+        if loop is not None and loader.num_workers and (is_reused or replay is None):
+            self._workers = WorkerDraws(loader, position, is_reused=is_reused)
+        with (
+            drawing(loader, self.order, self.generators, repeats=True) as sampler,
+            loader_hooks.skipping(loader, replay.fetch) if replay else contextlib.nullcontext(),
+            self._workers.installed(loader) if self._workers else contextlib.nullcontext(),
+        ):
             sampler.draws_at_once = had_begun
             iterator = make()
-        if self.loop is not None:
-            if sampler.unrecorded:
-                self.loop.report_inexact(
-                    "the sampler draws another order for this epoch", certain=True
-                )
-            elif self.loader.num_workers:
-                self.loop.report_inexact("the loader's workers draw no random numbers")
-            elif "loader" in self.order and not hasattr(self.loader.dataset, "state_dict"):
-                self.loop.report_inexact(
-                    "the data set draws random numbers only when a pass begins"
-                )
+            may_differ = replay is None or replay.may_differ(is_first_pass=is_first)
+        is_stateless = "loader" in self.order and not hasattr(loader.dataset, "state_dict")
+        if self.loop is not None and sampler.unrecorded:
+            self.loop.report_inexact("the sampler draws another order for this epoch", certain=True)
+        elif loop is not None and loader.num_workers:
+            if not getattr(loader, "in_order", True):
+                loop.report_inexact("the workers finish their batches in order (`in_order=False`)")
+        elif loop is not None and is_stateless and may_differ:
+            loop.report_inexact("the data set draws random numbers only when a pass begins")
         loader_hooks.observers[iterator] = self
         return iterator
 
@@ -154,6 +205,10 @@ class Passes(OrderOnly):
         #: The generators before each batch that is fetched again, and after the last of them.
         self._refetches: list[RandomState] = []
         self._outdated: Callable[[], Any] = lambda: None
+        self._was_iterated_early = False
+        #: The saved epoch until the first step, if nothing shows that the script is in it.
+        self._unseen_epoch: int | None = None
+        self._counts_epochs = True
         if (iterator := loader._iterator) is not None:
             loader_hooks.observers[iterator] = self
             self._outdated = weakref.ref(iterator)
@@ -173,7 +228,12 @@ class Passes(OrderOnly):
             )
         if self._resumed is not None and self.passes > self._resumed.passes:
             self._check_epoch_advances(self._resumed)
-        self._saved = None
+        if self._unseen_epoch is not None and self._counts_epochs and not self.has_epoch:
+            self.loop.report_inexact(
+                f"the loop over epochs begins again with epoch {self._unseen_epoch} (counted from "
+                "0), as `for epoch in run.epochs(N)` does"
+            )
+        self._saved = self._unseen_epoch = None
         self._trained_in_pass = self._has_trained = True
         self._is_peeking = self.gave_nothing = False
         self._steps_since_fetch += 1
@@ -196,6 +256,7 @@ class Passes(OrderOnly):
         self._has_iterated = False
         if (iterator := self.loader._iterator) is not None:
             self._outdated = weakref.ref(iterator)
+            self._was_iterated_early |= not self.loader._initial_iter_for_state_dict
 
     def resume(self, saved: LoaderPosition, refetches: list[RandomState]) -> None:
         """Return to a position when the script comes to the loader."""
@@ -244,6 +305,8 @@ class Passes(OrderOnly):
         if threading.get_ident() != self._thread:
             self.ahead.give_up()
             return plain(iterator)
+        if self._unseen_epoch is not None:
+            self._counts_epochs = counts_epochs(self._unseen_epoch)
         if len(self._refetches) > 1:
             self.generators.apply(self._refetches.pop(0))
         else:
@@ -317,7 +380,8 @@ class Passes(OrderOnly):
         if self.is_over and not self._is_at_end():
             self.is_over = False
             return iter(())
-        if iterator._num_yielded and not self.gave_nothing and enumerates_batches():
+        is_within = iterator._num_yielded and not self.gave_nothing
+        if is_within and self.loop.logs_conditions and uses_batch_index():
             self.loop.report_inexact(
                 "the training does not use the index from `enumerate(loader)`, which begins at 0 "
                 "again within this epoch; `run.enumerate(loader)` continues it"
@@ -333,10 +397,7 @@ class Passes(OrderOnly):
         elif not (self.has_epoch or saved.epoch or self.divided) and (
             saved.passes or self._is_at_end()
         ):
-            self.loop.report_inexact(
-                f"the loop over epochs begins again with epoch {saved.passes} (counted from 0), "
-                "as `for epoch in run.epochs(N)` does"
-            )
+            self._unseen_epoch = saved.passes if self.loop.logs_conditions else None
         return iterator
 
     def _rebuild(self, saved: LoaderPosition) -> Any:
@@ -349,7 +410,12 @@ class Passes(OrderOnly):
         loader = self.loader
         self._returned = True
         self.ahead.dropped()
-        iterator = self._repeat(make, had_begun=saved.position.get("_num_yielded") != 0)
+        iterator = self._repeat(
+            make,
+            saved.position,
+            had_begun=saved.position.get("_num_yielded") != 0,
+            is_first=not (saved.passes or self.peeks or self._was_iterated_early),
+        )
         self.generators.apply(
             {kind: state for kind, state in saved.random.items() if "loader" in kind}
         )

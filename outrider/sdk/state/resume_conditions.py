@@ -1,10 +1,5 @@
 """Detect conditions that an exact resume depends on, beyond the state that is restored."""
 
-import itertools
-import linecache
-import re
-import sys
-import traceback
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -13,8 +8,6 @@ from outrider.snapshots.manifest import ShardFacts
 
 #: Parts of a stream that are searched.
 _STAGES_MAX: Final = 64
-#: A call without a start value.
-_ENUMERATE: Final = re.compile(r"(?<![\w.])enumerate\((?:[^,()]|\([^()]*\))*\)")
 
 
 def open_conditions(state: TrainingState, saved: ShardFacts) -> Iterator[str]:
@@ -65,19 +58,6 @@ def shuffle_buffer(loader: Any) -> str:
         ]
         stages += inner[: _STAGES_MAX - len(stages)]
     return ""
-
-
-def enumerates_batches() -> bool:
-    """Return whether the line of the script that is running calls the built-in `enumerate`."""
-    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-    own = (
-        frame
-        for frame in frames
-        if not str(frame.f_globals.get("__name__")).startswith("outrider.")
-    )
-    lines = (linecache.getline(frame.f_code.co_filename, frame.f_lineno) for frame in own)
-    # A progress bar or a prefetcher may be between the loop and the loader.
-    return any(map(_ENUMERATE.search, itertools.islice(lines, 2)))
 
 
 def _items(value: Any) -> list[Any]:

@@ -15,7 +15,8 @@ from outrider.sdk.state.randomness import RandomGenerators, RandomState
 
 #: Moment -> the generators before it, if random numbers were drawn then. The moments are `loader`
 #: (it makes its iterator), `iter` (the sampler does) and `first` (the sampler's first index).
-#: `used` has those of them that the sampler has drawn from.
+#: `used` has those of them that the sampler has drawn from, and `batch` those that a stream has
+#: drawn from for its first batch.
 Order = dict[str, RandomState]
 
 

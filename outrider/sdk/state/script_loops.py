@@ -20,9 +20,9 @@ class ScriptLoop(NamedTuple):
     def range_call(self) -> ast.Call | None:
         """The call of `range` or its like that it counts with, also inside a progress bar."""
         call = self.node.iter if isinstance(self.node, ast.For) else None
-        while isinstance(call, ast.Call) and _called(call) == "tqdm" and call.args:
+        while isinstance(call, ast.Call) and called(call) == "tqdm" and call.args:
             call = call.args[0]
-        is_range = isinstance(call, ast.Call) and _called(call) in ("range", "trange", "count")
+        is_range = isinstance(call, ast.Call) and called(call) in ("range", "trange", "count")
         return call if is_range and isinstance(call, ast.Call) else None
 
     @property
@@ -36,7 +36,7 @@ class ScriptLoop(NamedTuple):
         call = self.range_call
         if call is None:
             return False
-        has_start = len(call.args) > (_called(call) != "count")
+        has_start = len(call.args) > (called(call) != "count")
         return not has_start or ast.unparse(call.args[0]) in ("0", "1")
 
     @property
@@ -44,7 +44,7 @@ class ScriptLoop(NamedTuple):
         """Whether `with run.step():` is its last statement."""
         last = self.node.body[-1]
         return isinstance(last, ast.With) and any(
-            isinstance(item.context_expr, ast.Call) and _called(item.context_expr) == "step"
+            isinstance(item.context_expr, ast.Call) and called(item.context_expr) == "step"
             for item in last.items
         )
 
@@ -73,16 +73,22 @@ def running_loops() -> list[ScriptLoop]:
 
 
 @functools.lru_cache(maxsize=32)
+def source_tree(file: str) -> ast.Module:
+    """Return the statements of a file; none if it has no source."""
+    try:
+        return ast.parse("".join(linecache.getlines(file)))
+    except (SyntaxError, ValueError):  # the file has been edited since
+        return ast.Module([], [])
+
+
+@functools.lru_cache(maxsize=32)
 def _loops_in(file: str) -> list[ast.For | ast.While]:
     """Return the loops of a file, each before those inside it."""
-    try:
-        tree = ast.parse("".join(linecache.getlines(file)))
-    except (SyntaxError, ValueError):  # the file has been edited since
-        return []
-    return [node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While)]
+    return [node for node in ast.walk(source_tree(file)) if isinstance(node, ast.For | ast.While)]
 
 
-def _called(call: ast.Call) -> str:
+def called(call: ast.Call) -> str:
+    """Return the name of the function, without its module or object."""
     return ast.unparse(call.func).rpartition(".")[2]
 
 
