@@ -22,7 +22,7 @@ from outrider.sdk.state.randomness import RandomGenerators, RandomState
 from outrider.sdk.state.rng_state import TorchState
 from outrider.sdk.state.sample_order import Order, drawing, own_generators
 from outrider.sdk.state.script_loops import running_loops
-from outrider.sdk.state.stream_replay import StreamReplay, is_replayed
+from outrider.sdk.state.stream_replay import StreamReplay, is_replayed, skips_rows
 from outrider.sdk.state.training_state import detached
 from outrider.sdk.state.worker_draws import WorkerDraws
 
@@ -148,6 +148,11 @@ class OrderOnly:
             sampler.draws_at_once = had_begun
             iterator = make()
             may_differ = replay is None or replay.may_differ(is_first_pass=is_first)
+        if loop is not None and skips_rows(position):
+            loop.report_inexact(
+                "the stream was at the end of a table of rows: after a `map` of single rows, "
+                "`datasets` skips the rest of that table. `map(.., batched=True)` does not"
+            )
         is_stateless = "loader" in self.order and not hasattr(loader.dataset, "state_dict")
         if self.loop is not None and sampler.unrecorded:
             self.loop.report_inexact("the sampler draws another order for this epoch", certain=True)
