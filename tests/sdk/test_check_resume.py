@@ -13,8 +13,8 @@ import traceback
 from pathlib import Path
 
 import pytest
-import support.forked_attempts  # noqa: F401 - loads what a first step imports
 import torch
+from support.forked_attempts import fork
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import outrider
@@ -69,9 +69,9 @@ class Forked:
     def __init__(self, command, cwd, env, stdout, **_):
         Forked.starts += 1
         self.returncode = None
-        self.pid = os.fork()
-        if self.pid:
-            return
+        self.pid = fork(lambda: self._run(command, cwd, env, stdout))
+
+    def _run(self, command, cwd, env, stdout):
         try:
             os.chdir(cwd)
             os.environ.clear()

@@ -6,6 +6,7 @@ import logging
 import os
 import signal
 import sys
+import threading
 import time
 import traceback
 import warnings
@@ -19,6 +20,27 @@ from outrider.sdk import attaching, log
 
 with torch.autograd.profiler.record_function("imports at its first use"):
     pass
+
+
+def fork(child):
+    """Call `child`, which must end its process, in a fork; return the process id.
+
+    A new thread forks, so the child has none of pytest's frames. The SDK would search their
+    variables for unsaved state, and torch would format them for each seed.
+    """
+    pids = []
+
+    def fork_here():
+        pids.append(os.fork())
+        if not pids[0]:
+            gc.freeze()  # a collection would copy the memory of the whole test run
+            child()
+
+    with warnings.catch_warnings(action="ignore"):
+        thread = threading.Thread(target=fork_here)
+        thread.start()
+        thread.join()
+    return pids[0]
 
 
 def start(folder: Path, train, number=1, copies="", arguments=(), **variables):
@@ -38,34 +60,33 @@ def start(folder: Path, train, number=1, copies="", arguments=(), **variables):
         def emit(self, line):
             record(line.getMessage())
 
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        if not (pid := os.fork()):
-            try:
-                gc.freeze()  # a collection would copy the memory of the whole test run
-                signal.alarm(120)
-                signal.set_wakeup_fd(-1)
-                torch.set_num_threads(1)
-                attaching.runs.clear()
-                log._logged.clear()
-                logging.getLogger("outrider").handlers = [Lines(logging.WARNING)]
-                logging.getLogger("outrider").setLevel(logging.WARNING)
-                sys.argv = ["train.py", *arguments]
-                os.environ.update(
-                    {
-                        COPIES_VARIABLE: str(copies),
-                        "OUTRIDER_SNAPSHOTS": str(folder / "snapshots"),
-                        "OUTRIDER_LOCAL_DIR": str(folder),
-                        "OUTRIDER_ATTEMPT": str(number),
-                    }
-                    | variables
-                )
-                train(record)
-                os._exit(0)
-            except BaseException:
-                record(traceback.format_exc())
-            finally:
-                os._exit(1)
+    def child():
+        try:
+            signal.alarm(120)
+            signal.set_wakeup_fd(-1)
+            torch.set_num_threads(1)
+            attaching.runs.clear()
+            log._logged.clear()
+            logging.getLogger("outrider").handlers = [Lines(logging.WARNING)]
+            logging.getLogger("outrider").setLevel(logging.WARNING)
+            sys.argv = ["train.py", *arguments]
+            os.environ.update(
+                {
+                    COPIES_VARIABLE: str(copies),
+                    "OUTRIDER_SNAPSHOTS": str(folder / "snapshots"),
+                    "OUTRIDER_LOCAL_DIR": str(folder),
+                    "OUTRIDER_ATTEMPT": str(number),
+                }
+                | variables
+            )
+            train(record)
+            os._exit(0)
+        except BaseException:
+            record(traceback.format_exc())
+        finally:
+            os._exit(1)
+
+    pid = fork(child)
 
     def wait():
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
