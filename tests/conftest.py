@@ -4,12 +4,14 @@ import contextlib
 import gc
 import os
 import shutil
+import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import structlog
 from hypothesis import HealthCheck, settings
 
 from drills.harness.etcd import EtcdCluster
@@ -21,6 +23,12 @@ ANY_SPEED = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 settings.register_profile("outrider", derandomize=True, **ANY_SPEED)
 settings.register_profile("explore", **ANY_SPEED)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "outrider"))
+
+# Idle threads of torch would spin for milliseconds after each operation, on cores that others need.
+os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+
+# Services log plain tracebacks. structlog's default draws each with its variables, for seconds.
+structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
 
 #: What a container may be denied, and no package can give. Any other skip is a missing program.
 EXPECTED_SKIPS = {
@@ -71,7 +79,18 @@ def is_patient(file: Path) -> bool:
     return in_folder or file.name in PATIENT_FILES
 
 
+def read_certificates_on_demand() -> None:
+    """Let the tests' processes find the system's certificates in their folder, not in its bundle.
+
+    Each import of aiohttp would parse the whole bundle twice.
+    """
+    bundle, folder, variable, *_ = ssl.get_default_verify_paths()
+    if bundle and folder and Path(bundle).resolve().parent == Path(folder).resolve():
+        os.environ[variable] = os.devnull
+
+
 def pytest_configure(config):
+    read_certificates_on_demand()
     if hasattr(config, "workerinput") and config.workerinput["workerid"] == SPARE:
         os.nice(5)
 
