@@ -255,7 +255,7 @@ def with_lightning(folder, between_steps, accumulate, interval, loader, callback
         (1, "step", "global generator"),
     ],
 )
-def test_lightning(start, accumulate, interval, loader):
+def test_lightning(start, caplog, accumulate, interval, loader):
     options = {"accumulate": accumulate, "interval": interval, "loader": loader}
     expected, steps = start(with_lightning, "whole", **options)
     wrong = {}
@@ -265,6 +265,7 @@ def test_lightning(start, accumulate, interval, loader):
         if found != expected or rest != steps[done - done % 5 % accumulate :]:
             wrong[done] = rest
     assert not wrong, str(wrong)
+    assert "the resume is" not in caplog.text
 
 
 @pytest.mark.parametrize("done", [2, 3])

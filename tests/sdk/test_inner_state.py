@@ -244,6 +244,16 @@ def rate_from_step(attach, optimizer, learn, pause):
             learn(run, torch.rand(2))
 
 
+def logs_after_its_step(attach, _, learn, pause):
+    run = attach()
+    logger = types.SimpleNamespace(info=pause)  # the kill comes while it logs
+    for _ in range(run.next_step, 9):
+        x = torch.rand(2)
+        with run.step():
+            learn(run, x)
+        logger.info(run)
+
+
 def scheduler_at_its_step(attach, optimizer, learn, pause):
     run = attach()
     optimizer.param_groups[0].setdefault("initial_lr", 0.1)
@@ -358,7 +368,9 @@ def test_more_steps_after_a_finished_run_warn_only_if_its_last_code_drew_numbers
     assert (first + rest != whole) == any("exact only if" in line for line in lines) == draws
 
 
-@pytest.mark.parametrize("loop", [rate_from_step, scheduler_at_its_step, large_average])
+@pytest.mark.parametrize(
+    "loop", [rate_from_step, logs_after_its_step, scheduler_at_its_step, large_average]
+)
 def test_an_exact_resume_logs_no_warning(tmp_path, loop):
     assert resumed(tmp_path, loop) == (True, [])
 

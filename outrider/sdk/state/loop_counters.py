@@ -1,6 +1,7 @@
-"""Read from the source of a script whether its training depends on a counter that starts over.
+"""Read from the source of a script whether what a restart loses is more than logged.
 
-These are the index of `enumerate(loader)` and the number of the epoch. What cannot be read counts.
+That is the index of `enumerate(loader)`, the number of the epoch, and the code after a step. What
+cannot be read counts.
 """
 
 import ast
@@ -44,6 +45,13 @@ def counts_epochs(saved_epoch: int) -> bool:
         return not loops or not all(map(_counts_steps, loops)) or any(map(_has_counter, loops))
     except RecursionError:
         return True
+
+
+def only_logs_after_step() -> bool:
+    """Return whether the script's only loop does nothing but log after `with run.step()`."""
+    loops = running_loops()
+    statements = loops[0].after_step if len(loops) == 1 else None
+    return statements is not None and all(_assigned_by(each) is not None for each in statements)
 
 
 def _only_fetches(loop: ScriptLoop, depth: int) -> bool:

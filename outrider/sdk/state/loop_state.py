@@ -22,6 +22,7 @@ from outrider.sdk.state.fabric_loaders import unwrapped_loader
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.first_step import FirstStep
 from outrider.sdk.state.frozen import NotSmallError, freeze, freeze_plain, thaw
+from outrider.sdk.state.loop_counters import only_logs_after_step
 from outrider.sdk.state.passes import OrderOnly, Passes
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
@@ -29,7 +30,6 @@ from outrider.sdk.state.rank_states import Parts, RankStates
 from outrider.sdk.state.resume_conditions import open_conditions, shuffle_buffer
 from outrider.sdk.state.run_identity import CONTINUE_VARIABLE
 from outrider.sdk.state.sample_order import Order
-from outrider.sdk.state.script_loops import running_loops
 from outrider.sdk.state.small_objects import SmallValues
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.manifest import ShardFacts
@@ -496,7 +496,7 @@ class LoopState:
         moment = None if is_harmless else moment
         random = resume.end["random"]
         restores_position = at == "step" and not self.framework
-        if moment is None and restores_position and _nothing_follows_step():
+        if moment is None and restores_position and only_logs_after_step():
             return
         if moment is None or not resume.has_random_state:
             if not (is_harmless and resume.has_random_state):
@@ -624,12 +624,6 @@ class LoopState:
             if self._state.sampler is not None:
                 self._state.sampler.set_epoch(epoch)
             yield epoch
-
-
-def _nothing_follows_step() -> bool:
-    """Return whether the script's only loop has no code after `with run.step()`."""
-    loops = running_loops()
-    return len(loops) == 1 and loops[0].ends_with_step
 
 
 def _changed(now: Any, before: Any) -> Any:

@@ -40,13 +40,11 @@ class ScriptLoop(NamedTuple):
         return not has_start or ast.unparse(call.args[0]) in ("0", "1")
 
     @property
-    def ends_with_step(self) -> bool:
-        """Whether `with run.step():` is its last statement."""
-        last = self.node.body[-1]
-        return isinstance(last, ast.With) and any(
-            isinstance(item.context_expr, ast.Call) and called(item.context_expr) == "step"
-            for item in last.items
-        )
+    def after_step(self) -> list[ast.stmt] | None:
+        """The statements that follow `with run.step():`; None: its body has no such statement."""
+        body = self.node.body
+        steps = [index for index, statement in enumerate(body) if _is_step(statement)]
+        return body[steps[0] + 1 :] if steps else None
 
     def carried_values(self) -> dict[str, Any]:
         """Return the variables that one turn assigns and the next one reads."""
@@ -90,6 +88,13 @@ def _loops_in(file: str) -> list[ast.For | ast.While]:
 def called(call: ast.Call) -> str:
     """Return the name of the function, without its module or object."""
     return ast.unparse(call.func).rpartition(".")[2]
+
+
+def _is_step(statement: ast.stmt) -> bool:
+    return isinstance(statement, ast.With) and any(
+        isinstance(item.context_expr, ast.Call) and called(item.context_expr) == "step"
+        for item in statement.items
+    )
 
 
 def _names_in_order(node: ast.AST) -> Iterator[ast.Name]:
