@@ -3,7 +3,7 @@
 import importlib.util
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from pathlib import Path
 
@@ -15,6 +15,7 @@ from outrider.cli.terminal import Terminal
 from outrider.errors import InputError
 from outrider.shell_commands import outrider_command
 from outrider.snapshots.archive import Archive, ArchiveError
+from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.inventory import (
     SnapshotStatus,
     job_names,
@@ -23,8 +24,9 @@ from outrider.snapshots.inventory import (
 from outrider.snapshots.layout import job_folder, why_not_a_folder
 from outrider.snapshots.restore import SnapshotSet, usable_sets
 from outrider.snapshots.retention import KEEP, KEEP_MIN, check_and_prune
-from outrider.snapshots.rollback import read_rollbacks
-from outrider.snapshots.rollback_order import order_rollback
+from outrider.snapshots.rollback import Rollbacks, read_rollbacks
+from outrider.snapshots.rollback_order import find_choice, roll_back_to
+from outrider.snapshots.run_record import read_record
 from outrider.snapshots.validation import why_invalid
 
 
@@ -135,7 +137,10 @@ def export(
         raise InputError("export needs torch: install it in this environment")
     from outrider.snapshots.export import export_dcp, export_safetensors, why_other_names
 
-    snapshot = _newest_valid(root, job, lambda found: step in (None, found))
+    source = job_folder(root, _jobs(root, job)[0])
+    rollbacks = read_rollbacks(source)
+    sets = usable_sets(root, job, rollbacks=rollbacks).sets
+    snapshot = _first_accepted((at for at in sets if step in (None, at.step)), _why_invalid)
     if snapshot is None:
         which = "" if step is None else f" of step {step}"
         raise InputError(f"job {job!r} has no valid snapshot{which}", file=str(root))
@@ -144,6 +149,8 @@ def export(
     else:
         count = export_dcp(snapshot, folder, model_only=model_only)
     click.echo(f"exported step {snapshot.step} of {job} to {target}: {count} tensors")
+    if step is None:
+        _note_later_steps(source, rollbacks, snapshot.step)
     if why := why_other_names(snapshot):
         click.echo(
             "outrider: the export has the names of named_parameters() and named_buffers(), because "
@@ -166,26 +173,35 @@ def export(
 def rollback(root: Path, job: str, step: int) -> int:
     """Make a job continue from an earlier snapshot at its next start.
 
-    All later steps are abandoned, also those of the script's later runs; their snapshots stay until
-    you remove them. After a later fault, the job resumes from the steps that it has trained since
-    the rollback. A running job keeps training until `outrider restart JOB` or any other restart.
+    All later steps are abandoned, also those of the script's later runs. After a later fault, the
+    job resumes from the steps that it has trained since the rollback. A running job keeps training,
+    and replacing its later snapshots, until `outrider restart JOB` or any other restart. Those that
+    are left then stay until you remove them. If the snapshot of a rollback is lost before the job
+    has continued from it, run the command again: it can then choose a later one.
     If the job has an archive, set OUTRIDER_ARCHIVE, so that the rollback is recorded there too.
     """
-    snapshot = _newest_valid(root, job, lambda found: found <= step)
-    if snapshot is None:
-        steps = ", ".join(str(found.step) for found in reversed(usable_sets(root, job).sets))
-        raise InputError(
-            f"job {job!r} has no valid snapshot up to step {step}; it has: {steps or 'none'}",
-            file=str(root),
-        )
-    folder = job_folder(root, job)
+    folder = job_folder(root, _jobs(root, job)[0])
     url = os.environ.get("OUTRIDER_ARCHIVE")
+    archive = Archive(url, job) if url else None
+    choice = find_choice(root, job, lambda found: _why_invalid(found) is None)
     try:
-        order_rollback(folder, snapshot.step, Archive(url, job) if url else None)
+        snapshot = _first_accepted(
+            (found for found in choice.snapshots if found.step <= step),
+            lambda found: roll_back_to(found, _why_invalid, archive, choice.lost),
+        )
     except ArchiveError as error:
         raise InputError(f"the rollback is recorded, but not in the archive: {error}") from None
     except OSError as error:
         raise InputError(f"cannot be written: {error.strerror}", file=str(folder)) from None
+    if snapshot is None:
+        left = [found.step for found in choice.snapshots if found.manifest_path.exists()]
+        steps = ", ".join(map(str, reversed(left)))
+        raise InputError(
+            f"job {job!r} has no valid snapshot up to step {step}; it has: {steps or 'none'}",
+            file=str(root),
+        )
+    for lost in choice.lost:
+        click.echo(f"this replaces the rollback to {lost}, whose snapshot is gone or damaged")
     click.echo(f"{job} continues after step {snapshot.step} at its next start")
     click.echo(
         f"if its script loads checkpoints of its own, remove those with more than "
@@ -195,15 +211,35 @@ def rollback(root: Path, job: str, step: int) -> int:
     return 0
 
 
-def _newest_valid(root: Path, job: str, is_wanted: Callable[[int], bool]) -> SnapshotSet | None:
-    """Return the newest valid snapshot of a wanted step, and name those that are skipped."""
-    rollbacks = read_rollbacks(job_folder(root, _jobs(root, job)[0]))
-    for snapshot in usable_sets(root, job, rollbacks=rollbacks).sets:
-        if is_wanted(snapshot.step):
-            if (why := why_invalid(snapshot, values=_has_torch())) is None:
-                return snapshot
-            click.echo(f"outrider: step {snapshot.step} skipped: {why}", err=True)
+def _first_accepted(
+    candidates: Iterable[SnapshotSet], why_not: Callable[[SnapshotSet], str | None]
+) -> SnapshotSet | None:
+    """Return the first snapshot against which there is no reason; name those that are skipped."""
+    for snapshot in candidates:
+        if (why := why_not(snapshot)) is None:
+            return snapshot
+        click.echo(f"outrider: step {snapshot.step} skipped: {why}", err=True)
     return None
+
+
+def _why_invalid(snapshot: SnapshotSet) -> str | None:
+    return why_invalid(snapshot, values=_has_torch())
+
+
+def _note_later_steps(folder: Path, rollbacks: Rollbacks, exported: int) -> None:
+    """Say so if the run has finished steps that its newest valid snapshot lacks."""
+    try:
+        record = read_record(folder)
+    except SnapshotError as error:
+        click.echo(f"outrider: the run may have finished later steps: {error}", err=True)
+        return
+    if record and record.step > exported and not rollbacks.abandoning(record.step, record.timeline):
+        click.echo(
+            f"outrider: the run {'ended with' if record.finished else 'has reached'} step "
+            f"{record.step}, but its newest valid snapshot is of step {exported}: the export lacks "
+            "the later steps",
+            err=True,
+        )
 
 
 def _show(root: Path, job: str | None, *, as_json: bool, verify: bool) -> int:

@@ -21,6 +21,7 @@ from outrider.snapshots.layout import (
     timeline_of,
 )
 from outrider.snapshots.loss_spikes import before_spikes
+from outrider.snapshots.removal import remove_unless_held
 from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.rollback import Rollbacks, read_rollbacks
 from outrider.snapshots.validation import mark_invalid
@@ -37,7 +38,8 @@ def competes(rollbacks: Rollbacks, written: tuple[int, int] | None, step: int, n
     """Return whether a new snapshot counts towards the removal of the one in a step's folder.
 
     Abandoned snapshots and valid ones never displace each other. An attempt that trains on after
-    its steps were abandoned thus keeps the snapshot that the job will return to.
+    its steps were abandoned thus keeps the snapshot that the job will return to. Its new snapshots
+    displace the abandoned ones of its own timeline, or it would fill the storage.
 
     Args:
         written: step and timeline of the new snapshot; None: of any valid one.
@@ -88,9 +90,9 @@ def prune(
     uploading = next((at for at, folder in folders if (folder / ARCHIVING).exists()), None)
     held = {*before_spikes([entry for entry in folders if entry[0] in valid])}
     for at, folder in folders:
-        if at < valid[keep - 1] and at != uploading and at not in held:
-            (folder / MANIFEST).unlink(missing_ok=True)
-            shutil.rmtree(folder, ignore_errors=True)
+        is_old = at < valid[keep - 1] and at != uploading and at not in held
+        if is_old and not remove_unless_held(folder, rollbacks.timeline):
+            held.add(at)
     for at, folder in competing(job_folder(root, job) / RANK_STATES):
         if at < valid[keep - 1] and at not in held:
             shutil.rmtree(folder, ignore_errors=True)

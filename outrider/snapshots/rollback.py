@@ -13,7 +13,7 @@ import fcntl
 import json
 import os
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -69,9 +69,18 @@ class Rollbacks:
             for entry in self.entries
             if timeline < entry.timeline
             and (entry.run, entry.step) < (self.run, step)
-            and (entry.later_runs or entry.run == self.run)
+            and self._reaches(entry)
         ]
         return min(found, key=lambda entry: (entry.run, entry.step), default=None)
+
+    @property
+    def latest(self) -> Rollback | None:
+        """The last rollback that abandons states of this run; None: there is none."""
+        found = (entry for entry in self.entries if self._reaches(entry))
+        return max(found, key=lambda entry: entry.timeline, default=None)
+
+    def _reaches(self, entry: Rollback) -> bool:
+        return entry.run == self.run or (entry.later_runs and entry.run < self.run)
 
     def to_json(self) -> bytes:
         """Return the contents of the file."""
@@ -113,11 +122,14 @@ def next_timeline(folder: Path) -> int:
     return max(used) + 1
 
 
-def record_rollback(folder: Path, step: int, timeline: int | None = None) -> Rollback:
+def record_rollback(
+    folder: Path, step: int, timeline: int | None = None, *, replaces: Collection[Rollback] = ()
+) -> Rollback:
     """Abandon what the run with this folder has trained after a step, and all later runs.
 
     Args:
         timeline: from `next_timeline`, if the ranks have agreed on it before.
+        replaces: rollbacks that no longer hold. Nothing may have been trained since them.
 
     Raises:
         OSError: the job's folder cannot be written.
@@ -126,12 +138,8 @@ def record_rollback(folder: Path, step: int, timeline: int | None = None) -> Rol
     first, run = first_run_of(folder)
     with _locked(first):
         new = Rollback(timeline or next_timeline(folder), run, step)
-        # An earlier one that went back less far abandons nothing that the new one does not.
-        kept = [
-            entry
-            for entry in read_rollbacks(first).entries
-            if (entry.run, entry.step) < (run, step) or entry.timeline > new.timeline
-        ]
+        # Also those that went back less far: they hold again if the new one is replaced.
+        kept = [entry for entry in read_rollbacks(first).entries if entry not in replaces]
         write_rollbacks(folder, [*kept, new])
     return new
 

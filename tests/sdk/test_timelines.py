@@ -13,7 +13,7 @@ from outrider.protocol import area
 from outrider.sdk.save.lost_rank import LostRank, write_lost_rank
 from outrider.sdk.save.stopped_node import StoppedNode, write_copies
 from outrider.sdk.state.rank_states import RankStates, proof_of
-from outrider.snapshots import SnapshotError, raise_fence
+from outrider.snapshots import SnapshotError, raise_fence, removal, retention, rollback_order
 from outrider.snapshots.archive import Archive
 from outrider.snapshots.digest import digest
 from outrider.snapshots.layout import shard_name, step_folders
@@ -175,6 +175,99 @@ def test_a_timeline_is_not_used_again_after_the_record_was_removed(tmp_path):
     save(tmp_path, 20, timeline=4)
     order_rollback(tmp_path / "j", 10)
     assert usable(tmp_path) == ["10"]
+
+
+def command(root, *arguments):
+    with pytest.raises(SystemExit) as exit_:
+        main(["snapshots", *arguments, f"--root={root}", "--job=j"])
+    return exit_.value.code
+
+
+@pytest.fixture
+def without_torch(monkeypatch):
+    monkeypatch.setattr("outrider.cli.snapshots._has_torch", lambda: False)
+
+
+def before_first_call(monkeypatch, owner, name, action):
+    """Let another process act just before this one calls a function."""
+    original = getattr(owner, name)
+
+    def call(*arguments, **options):
+        monkeypatch.setattr(owner, name, original)
+        action()
+        return original(*arguments, **options)
+
+    monkeypatch.setattr(owner, name, call)
+
+
+@pytest.mark.parametrize(
+    ("outer", "owner", "name", "is_ordered"),
+    [
+        ("command", rollback_order, "hold", False),
+        ("command", rollback_order, "order_rollback", True),
+        ("job", retention, "remove_unless_held", True),
+        ("job", removal, "_is_held", False),
+        ("job", removal.shutil, "rmtree", False),
+    ],
+)
+def test_a_rollback_is_refused_or_keeps_its_snapshot_whenever_the_job_prunes(
+    tmp_path, monkeypatch, without_torch, outer, owner, name, is_ordered
+):
+    save(tmp_path, 10, 20, 30)
+    RankStates(tmp_path / "j", 0).publish(10, proof_of({}), {"end": b"random state"})
+    statuses = []
+    actions = {
+        "command": lambda: statuses.append(command(tmp_path, "rollback", "--step=15")),
+        "job": lambda: prune(tmp_path, "j", 0, keep=2, step=30),
+    }
+    first = actions.pop(outer)
+    before_first_call(monkeypatch, owner, name, *actions.values())
+    first()
+    assert statuses == [0 if is_ordered else 2]
+    assert usable(tmp_path) == (["10"] if is_ordered else ["30", "20"])
+    assert steps_in(tmp_path / "j/ranks") == [10] * is_ordered
+    assert (tmp_path / "j" / NAME).exists() == is_ordered
+
+
+def test_the_snapshot_of_a_rollback_is_pruned_like_any_other_afterwards(tmp_path, without_torch):
+    save(tmp_path, 10, 20)
+    assert command(tmp_path, "rollback", "--step=10") == 0
+    save(tmp_path, 15, 25, timeline=1)
+    prune(tmp_path, "j", 0, keep=2, step=25, timeline=1)
+    assert usable(tmp_path) == ["25.t1", "15.t1"]
+
+
+@pytest.mark.parametrize(("facts", "damaged"), [(None, True), (RELEASE_2, False)])
+def test_a_refused_rollback_leaves_no_file(tmp_path, without_torch, facts, damaged):
+    save(tmp_path, 10, facts=facts)
+    if damaged:
+        (tmp_path / "j/step-00000010" / shard_name(0, 0)).write_bytes(b"")
+    before = set(tmp_path.rglob("*"))
+    assert command(tmp_path, "rollback", "--step=10") != 0
+    assert set(tmp_path.rglob("*")) == before
+
+
+def test_a_rollback_whose_snapshot_is_gone_is_replaced_and_earlier_ones_hold(
+    tmp_path, without_torch, capsys
+):
+    save(tmp_path, 5, 10, 20, 30)
+    assert command(tmp_path, "rollback", "--step=20") == 0
+    save(tmp_path, 25, 35, timeline=1)
+    assert command(tmp_path, "rollback", "--step=10") == 0
+    assert command(tmp_path, "rollback", "--step=33") == 0
+    assert usable(tmp_path) == ["10", "05"]
+    shutil.rmtree(tmp_path / "j/step-00000010")
+    assert command(tmp_path, "rollback", "--step=33") == 0
+    assert usable(tmp_path) == ["25.t1", "20", "05"]
+    assert "replaces the rollback to step 10" in capsys.readouterr().out
+
+
+def test_a_rollback_that_has_happened_is_never_replaced(tmp_path, without_torch):
+    save(tmp_path, 10, 20)
+    assert command(tmp_path, "rollback", "--step=10") == 0
+    write_record(tmp_path / "j", RunRecord(12, timeline=1))
+    shutil.rmtree(tmp_path / "j/step-00000010")
+    assert command(tmp_path, "rollback", "--step=20") == 2
 
 
 # --- earlier releases ---
