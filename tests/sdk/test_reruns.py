@@ -15,6 +15,7 @@ from outrider.sdk.watch.anomalous_steps import AnomalousSteps
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import raise_fence
 from outrider.snapshots.layout import step_folders
+from outrider.snapshots.rollback import record_rollback
 from outrider.snapshots.rollback_history import RERUNS_FILE, SET_ASIDE, read_reruns
 
 ORDER = {"fence": 2, "first": 20, "last": 23, "earliest": 0}
@@ -83,6 +84,18 @@ def test_a_replay_goes_back_once_and_sets_the_spoiled_snapshots_aside(
     assert steps_in(tmp_path / "j" / SET_ASIDE) == [23, 31]
     assert train(tmp_path, site, 3, 25, lambda _: 2.0) == (23, [])  # the agent still has the order
     assert not site.events_of("snapshot", state="mismatch")
+
+
+def test_the_site_learns_which_snapshots_a_rollback_abandons(
+    tmp_path: Path, site: FakeAgent
+) -> None:
+    train(tmp_path, site, 1, 16)
+    record_rollback(tmp_path / "j", 7)
+    train(tmp_path, site, 2, 16)
+    until(
+        lambda: site.events_of("snapshot", state="restored", rollback_timeline=1, rollback_step=7)
+    )
+    until(lambda: site.events_of("snapshot", state="committed", timeline=1))
 
 
 def test_an_order_is_followed_once_though_no_later_snapshot_was_made(

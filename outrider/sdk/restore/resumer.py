@@ -179,6 +179,7 @@ class Resumer:
             manifest=on_disk and str(on_disk.manifest_path),
             verify_s=round(verified - began, 4),
             load_s=round(time.monotonic() - verified, 4),
+            **self._given_up(saved.step),
         )
         if not saved.is_resharded:  # the recorded losses and outputs are other ranks'
             self._check_restored(saved, contents)
@@ -203,6 +204,17 @@ class Resumer:
                 "which changes the model's output in evaluation"
             )
         return saved
+
+    def _given_up(self, restored: int) -> dict[str, int]:
+        """Return which steps the job has given up on purpose, for the event `restored`."""
+        assert self._history is not None
+        rollbacks = self._history.rollbacks
+        if self._next_timeline:
+            return {"rollback_timeline": self._next_timeline, "rollback_step": restored}
+        if (last := rollbacks.latest) is None:
+            return {}
+        step = last.step if last.run == rollbacks.run else -1
+        return {"rollback_timeline": last.timeline, "rollback_step": step}
 
     def _find(self, finder: StateFinder, reruns: Reruns, steps: range) -> SavedState | None:
         """Return the newest valid state, or the one that a rerun rolls back to. Collective."""
@@ -254,7 +266,7 @@ class Resumer:
         if is_lost and rollback and rollback.run == run and rollback.step >= 0:
             raise RestoreError(
                 f"rollback to {rollback}: no snapshot in {self._folder()} is that old. Put it "
-                "back, or set OUTRIDER_JOB to another name to start from scratch"
+                "back, or choose a later one with `outrider snapshots rollback`"
             )
 
     def _check_up_to(self, finder: StateFinder, up_to: int, *, is_lost: bool) -> None:

@@ -363,7 +363,8 @@ class Snapshotter:
             self.written = max(self.written, step)
             if ordered:
                 self.ordered_step = request.label.step
-            self._notify("committed", step, manifest=str(result.manifest), **details)
+            timeline = {"timeline": request.spec.timeline} if request.spec.timeline else {}
+            self._notify("committed", step, manifest=str(result.manifest), **details, **timeline)
             size = f"{request.label.length / 1e6:.1f} MB of this rank in {result.seconds:.2f} s"
             info(f"snapshot of step {step} committed ({request.cause}): {size}")
             # After a fault, or on an order, a lost rank would not upload its shard.

@@ -56,6 +56,9 @@ BOOKKEEPING = frozenset(
         "load_s",
         "source",
         "rebuild_s",
+        "timeline",
+        "rollback_timeline",
+        "rollback_step",
     }
 )
 #: Relative difference that two ways of writing one number may have.
@@ -94,6 +97,23 @@ _Start = tuple[str, int] | None
 class _Commit(NamedTuple):
     start: _Start
     contents: SignalData
+    timeline: int
+
+
+class _Rollback(NamedTuple):
+    """The steps after `step` are given up on all timelines before `timeline`."""
+
+    timeline: int = 0
+    step: int = 0
+
+    def abandons(self, step: int, commit: _Commit) -> bool:
+        return commit.timeline < self.timeline and step > self.step
+
+
+def _whole_number(payload: SnapshotPayload, key: str) -> int:
+    """Return a number that is sent only after a rollback; 0: there is none."""
+    value = payload.contents.get(key)
+    return value if isinstance(value, int) else 0
 
 
 def _start_of(payload: SnapshotPayload) -> _Start:
@@ -109,6 +129,8 @@ class _History:
     reports: deque[_Report] = field(default_factory=lambda: deque(maxlen=REPORTS_MAX))
     restored: int | None = None
     restored_by: _Start = None
+    #: The one that the last restore has named.
+    rollback: _Rollback = field(default_factory=_Rollback)
     last: int = -1
     #: Reports from before the stop, while the first steps after it are compared with them.
     before: list[_Report] | None = None
@@ -139,7 +161,10 @@ class ResumeRule:
             state.moved_t = now
         match payload.state:
             case "committed":
-                history.committed[step] = _Commit(_start_of(payload), payload.contents)
+                timeline = _whole_number(payload, "timeline")
+                commit = _Commit(_start_of(payload), payload.contents, timeline)
+                if step not in history.committed or not history.rollback.abandons(step, commit):
+                    history.committed[step] = commit
                 while len(history.committed) > SNAPSHOTS_MAX:
                     del history.committed[next(iter(history.committed))]
                 self.suspicions.retract_subject(
@@ -243,6 +268,13 @@ class ResumeRule:
     ) -> None:
         """Judge one rank's restore. Its report may come after others' new steps and snapshots."""
         start = _start_of(payload)
+        rollback = _Rollback(
+            _whole_number(payload, "rollback_timeline"), _whole_number(payload, "rollback_step")
+        )
+        if rollback.timeline and rollback != history.rollback:
+            kept = [report for report in history.reports if report.step <= rollback.step]
+            history.reports = deque(kept, maxlen=REPORTS_MAX)
+        history.rollback = rollback
         if start is None or (start, step) != (history.restored_by, history.restored):
             history.restored, history.restored_by = step, start
             history.last = step
@@ -251,12 +283,12 @@ class ResumeRule:
             earlier = (
                 at
                 for at, commit in history.committed.items()
-                if start is None or commit.start != start
+                if (start is None or commit.start != start) and not rollback.abandons(at, commit)
             )
             if 0 <= step < (newer := max(earlier, default=-1)):
                 text = f"step {step} was restored, and step {newer} had been committed"
                 self._suspect(state, "job.resume_mismatch", now, text, "older")
-        if step not in history.committed:
+        if step not in history.committed or rollback.abandons(step, history.committed[step]):
             return
         saved, restored = history.committed[step].contents, payload.contents
         wrong = [
