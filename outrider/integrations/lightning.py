@@ -199,8 +199,12 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Have the last step saved before the process ends."""
-        if self._run is not None:
+        if self._run is None:
+            return
+        if isinstance(exception, Exception):
             self._run.handle_exception(exception)
+        elif self._step is None:  # SIGTERM or Ctrl-C, after which Lightning moves the model
+            self._run.save_last_step()
 
     def _before_train_end(self) -> None:
         """Save the last step before a callback swaps in an average, or the model is moved."""

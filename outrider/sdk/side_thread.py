@@ -123,6 +123,8 @@ class SideThread(threading.Thread):
         self._hold_until: float | None = None
         #: When SIGTERM arrived; None: it has not, or the script has trained on for long.
         self._sigterm_t: float | None = None
+        #: The script's own handler of SIGTERM was in place at the last check since the signal.
+        self._script_handled = False
         self._last_snapshot = LastSnapshot(context, snapshotter)
         #: The step at which a stall was copied.
         self._stall_copied_step = -1
@@ -459,8 +461,13 @@ class SideThread(threading.Thread):
         No order comes when a scheduler stops a job, and SIGKILL follows within seconds.
         """
         progress = self._progress
+        ends_process = self._sigterm.ends_process
+        if ends_process and self._script_handled:
+            # It has trained on and then put our handler back, as Lightning does.
+            self._last_snapshot = LastSnapshot(self._context, self._snapshotter)
+        self._script_handled = not ends_process
         is_over = self._last_snapshot.advance(now)
-        if not self._sigterm.ends_process:
+        if not ends_process:
             if is_over and progress.failure is not None:
                 progress.released.set()
             elif is_over and progress.last_progress_ns / 1e9 > sigterm_t + _SIGTERM_IGNORED_SECONDS:

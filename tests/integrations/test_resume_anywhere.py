@@ -483,6 +483,33 @@ def test_lightning_saves_its_last_step_before_it_moves_the_model(start, tmp_path
     assert newest_step(tmp_path / "job/snapshots", "j") == 11
 
 
+def test_lightning_saves_the_step_before_a_stop_moves_the_model(start, tmp_path, monkeypatch):
+    from lightning.pytorch.strategies import Strategy
+    from lightning.pytorch.utilities.exceptions import SIGTERMException
+
+    from outrider import attach
+    from outrider.snapshots.restore import newest_step
+
+    def move_to_cpu(strategy):
+        for parameter in strategy.lightning_module.parameters():
+            parameter.data = parameter.data.clone()
+
+    def stop(step):
+        if step == 5:
+            raise SIGTERMException
+
+    def train(folder, _):
+        with pytest.raises(SIGTERMException):
+            with_lightning(folder, stop, 1, "step", "shuffled")
+
+    monkeypatch.setattr(Strategy, "teardown", move_to_cpu)
+    monkeypatch.setattr(
+        "outrider.attach", lambda **given: attach(**given | {"save_every_steps": 99})
+    )
+    start(train, "job")
+    assert newest_step(tmp_path / "job/snapshots", "j") == 4
+
+
 def test_transformers_continues_from_the_agents_copy(start, tmp_path, monkeypatch):
     from outrider.sdk import attaching
     from tests.sdk.sdk_fakes import FakeAgent, until

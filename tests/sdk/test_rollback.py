@@ -11,6 +11,7 @@ from support.forked_attempts import attempt, kill_after_copy
 import outrider
 from outrider.cli.shell import main
 from outrider.snapshots.archive import Archive
+from outrider.snapshots.restore import newest_step
 
 pytestmark = pytest.mark.real
 
@@ -162,3 +163,67 @@ def test_a_request_that_cannot_be_read_is_not_ignored(tmp_path, text, why):
         tmp_path, lambda _: outrider.attach(model=torch.nn.Linear(1, 1)).restore(), 2
     )
     assert status == 1 and f"ROLLBACK.json: {why}" in lines[-1]
+
+
+def test_a_job_whose_rollback_has_lost_its_snapshot_continues_from_a_later_one(tmp_path):
+    start(tmp_path, 1, 12)
+    assert roll_back(tmp_path, 3) == 0
+    shutil.rmtree(tmp_path / "snapshots/job/step-00000003")
+    status, _, lines = attempt(
+        tmp_path, lambda _: outrider.attach(model=torch.nn.Linear(1, 1)).restore(), 2
+    )
+    assert status == 1 and "`outrider snapshots rollback`" in lines[-1]
+    assert roll_back(tmp_path, 9) == 0
+    assert start(tmp_path, 3, 0)[:2] == (7, 8.0)
+
+
+def test_an_export_names_finished_steps_that_it_lacks_and_a_start_repeats_them(tmp_path, capsys):
+    def export(name, *options):
+        where = [f"--root={tmp_path}/snapshots", "--job=job", f"--safetensors={tmp_path}/{name}"]
+        with pytest.raises(SystemExit, match=r"^0$"):
+            main(["snapshots", "export", *where, *options])
+        return capsys.readouterr().err
+
+    def train(record, last_snapshot_fails):
+        model = torch.nn.Linear(1, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        with outrider.attach(model=model, optimizer=optimizer, save_every_steps=4) as run:
+            run.restore()
+            for _ in run.epochs(1):
+                while run.next_step < 7:
+                    with run.step():
+                        record([run.next_step])
+                        optimizer.step()
+                    run.writer.wait()
+            if last_snapshot_fails:
+                (tmp_path / "snapshots/job/step-00000006").touch()
+
+    attempt(tmp_path, lambda record: train(record, True))
+    (tmp_path / "snapshots/job/step-00000006").unlink()
+    assert "ended with step 6, but its newest valid snapshot is of step 3" in export("newest")
+    assert export("chosen", "--step=3") == ""
+    assert attempt(tmp_path, lambda record: train(record, False), 2)[1] == [[4], [5], [6]]
+    assert export("whole") == ""
+    assert roll_back(tmp_path, 3) == 0
+    assert export("rolled-back") == ""
+
+
+def test_the_step_is_saved_that_ends_before_a_script_gives_sigterm_back(tmp_path):
+    def train(_):
+        model = torch.nn.Linear(1, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        run = outrider.attach(model=model, optimizer=optimizer)
+        run.restore()
+        ours = signal.signal(signal.SIGTERM, lambda *_: None)
+        with run.step():
+            optimizer.step()
+        with run.step():
+            signal.raise_signal(signal.SIGTERM)
+            while not run._side._last_snapshot._is_over:
+                os.sched_yield()
+            optimizer.step()
+        signal.signal(signal.SIGTERM, ours)
+        signal.pause()
+
+    assert attempt(tmp_path, train)[0] == 143
+    assert newest_step(tmp_path / "snapshots", "job") == 1
