@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from outrider.protocol.area import SharedFile
 from outrider.sdk.log import info, warn_once
@@ -205,7 +206,7 @@ class Resumer:
             )
         return saved
 
-    def _given_up(self, restored: int) -> dict[str, int]:
+    def _given_up(self, restored: int) -> dict[str, Any]:
         """Return which steps the job has given up on purpose, for the event `restored`."""
         assert self._history is not None
         rollbacks = self._history.rollbacks
