@@ -19,6 +19,7 @@ class ChangeHistory(NamedTuple):
         spacing: the greatest common divisor of their distances; 0: there is none yet.
         at_epoch_end: so has the code between two passes over the data.
         draws_each_step: random numbers were drawn after two steps in a row, as a collator does.
+        has_evaluated: the script has reported the phase `eval`.
     """
 
     changes: int = 0
@@ -26,6 +27,7 @@ class ChangeHistory(NamedTuple):
     spacing: int = 0
     at_epoch_end: bool = False
     draws_each_step: bool = False
+    has_evaluated: bool = False
 
     def with_change(self, step: int) -> "ChangeHistory":
         """Return the history with a change after this step."""
@@ -89,6 +91,17 @@ class ChangeWatch:
         """Warn of a condition now, or after the first later step that gives the evidence."""
         self._pending[condition] = evidence
         self._check(step)
+
+    def note_evaluation(self) -> None:
+        """Note that an evaluation begins."""
+        self.history = self.history._replace(has_evaluated=True)
+
+    def report_unless_evaluated(self) -> None:
+        """Warn at the end of a script whose only evaluation may be the one that was cut short."""
+        if not self.history.has_evaluated:
+            for condition in self._pending:
+                self._report(condition)
+            self._pending.clear()
 
     def _check(self, step: int) -> None:
         for condition, evidence in list(self._pending.items()):

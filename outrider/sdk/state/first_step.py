@@ -15,6 +15,8 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from outrider.sdk.state.inner_state import leaves
+from outrider.sdk.state.loop_counters import deciding_counters, loops_of_steps
+from outrider.sdk.state.other_loaders import OtherLoaders
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX
 from outrider.sdk.state.script_loops import running_loops
 from outrider.sdk.state.script_objects import (
@@ -54,6 +56,8 @@ class FirstStep:
         )
         #: None: the data needs no watching.
         self._counters = self._read_counters(values) if lacks_data else None
+        self._deciding = {} if lacks_data else deciding_counters()
+        self._other_loaders = None if state.data is None else OtherLoaders(state, values)
         self._lengths = _lengths(values)
         self._may_lose_data = lacks_data and _has_stream(values)
         self._extra_at_begin = self._extra_at_end = _large_extra(state)
@@ -83,6 +87,18 @@ class FirstStep:
                 f"`extra` ({', '.join(unsure)}) changes only inside `run.step()`: an update "
                 "between two steps may be missing"
             )
+        for name in self._other_loaders.unsaved() if self._other_loaders else ():
+            yield (
+                f"the batches of `{name}` do not matter: its position is not saved, and it starts "
+                "over. Attach it in `extra` as a `StatefulDataLoader`"
+            )
+        for name, count in deciding_counters().items() if self._deciding else ():
+            before = self._deciding.get(name, count)
+            if count > before and not self._follows_step(before, count):
+                yield (
+                    f"`{name}` may start over: the loop counts with it, and it is not saved. "
+                    "Compute it from `run.next_step`"
+                )
         if self._counters is None:
             return
         values = list(reachable_values())
@@ -187,7 +203,7 @@ def _has_stream(values: list[tuple[str, Any]]) -> bool:
     """Return whether batches may come from an iterator, or from the turn before; True: unknown."""
     import torch
 
-    loops = running_loops()
+    loops = loops_of_steps()
     if not loops or any(loop.takes_items for loop in loops):
         return True
     carried = (value for loop in loops for value in loop.carried_values().values())

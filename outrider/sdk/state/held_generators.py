@@ -36,13 +36,19 @@ def held_generators(*holders: object) -> list[Any]:
     classes: tuple[type, ...] = (sys.modules["torch"].Generator, random.Random)
     if (module := sys.modules.get("numpy.random")) is not None:
         classes += (module.Generator, module.RandomState)
+    found = held_instances(classes, *holders)
+    return [value for value in found if not isinstance(value, random.SystemRandom)]
+
+
+def held_instances(classes: tuple[type, ...], *holders: object) -> list[Any]:
+    """Return the objects of these classes among the holders and in them; they are not entered."""
     queue = collections.deque(holders)
     seen = {id(holder): holder for holder in holders}
     found = []
     while queue:
         value = queue.popleft()
         if issubclass(type(value), classes):
-            found += [] if isinstance(value, random.SystemRandom) else [value]
+            found.append(value)
         elif len(seen) < _OBJECTS_MAX:
             for member in _members(value):
                 if type(member) not in _SCALARS and id(member) not in seen:

@@ -54,6 +54,20 @@ def only_logs_after_step() -> bool:
     return statements is not None and all(_assigned_by(each) is not None for each in statements)
 
 
+def loops_of_steps() -> list[ScriptLoop]:
+    """Return the running loops, without those around one that runs from the restored step."""
+    loops = running_loops()
+    for depth, loop in enumerate(loops):
+        if loop.range_call is not None and _counts_steps(loop):
+            return loops[: depth + 1]
+    return loops
+
+
+def deciding_counters() -> dict[str, int]:
+    """Return the whole numbers that the running loops carry along for more than their log."""
+    return {name: count for loop in running_loops() for name, count in _deciding(loop).items()}
+
+
 def _only_fetches(loop: ScriptLoop, depth: int) -> bool:
     """Return whether this loop is asking for the batch, and counts none beyond the pass."""
     if not isinstance(loop.node, ast.For) or loop.frame.f_lineno >= loop.node.body[0].lineno:
@@ -78,11 +92,16 @@ def _counts_steps(loop: ScriptLoop) -> bool:
 def _has_counter(loop: ScriptLoop) -> bool:
     """Return whether a loop counts anything but steps, other than for its log."""
     updated = (node.target for node in ast.walk(loop.node) if isinstance(node, ast.AugAssign))
+    return not all(isinstance(target, ast.Name) for target in updated) or bool(_deciding(loop))
+
+
+def _deciding(loop: ScriptLoop) -> dict[str, int]:
     scope = _scope(_statements_around(loop.frame), loop.frame)
-    return not all(isinstance(target, ast.Name) for target in updated) or any(
-        type(value) is int and not _is_only_logged(name, scope, loop.node)
+    return {
+        name: value
         for name, value in loop.carried_values().items()
-    )
+        if type(value) is int and not _is_only_logged(name, scope, loop.node)
+    }
 
 
 def _is_restored_step(value: object) -> bool:

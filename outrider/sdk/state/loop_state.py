@@ -30,6 +30,7 @@ from outrider.sdk.state.rank_states import Parts, RankStates
 from outrider.sdk.state.resume_conditions import open_conditions, shuffle_buffer
 from outrider.sdk.state.run_identity import CONTINUE_VARIABLE
 from outrider.sdk.state.sample_order import Order
+from outrider.sdk.state.script_loops import running_loops
 from outrider.sdk.state.small_objects import SmallValues
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.manifest import ShardFacts
@@ -68,7 +69,7 @@ class StepEndState(TypedDict, total=False):
     ahead: list[RandomState]
     fetches: tuple[int | None, int, bool]
     batches: int
-    changes: tuple[int, int, int, bool, bool]
+    changes: tuple[int, int, int, bool, bool, bool]
     first_values: dict[str, bytes]
 
 
@@ -155,6 +156,8 @@ class LoopState:
             self._counted = CountedPasses(state.data)
         self._end: StepEndState = {}
         self._changes = ChangeWatch(self.report_inexact)
+        #: A condition waits for evidence, and the script's source has an evaluation.
+        self._expects_evaluation = False
         #: The generators and small objects at the last recorded moment.
         self._seen: tuple[RandomState, SmallValues] = ({}, {})
         #: The parts of the last step, while later ones may be added.
@@ -296,6 +299,12 @@ class LoopState:
         """Note that the run ends, if the script's code after the last step changed nothing."""
         if self._resume is None and self._parts is not None:
             self._guarded(self._record_close, self._parts)
+        if self._expects_evaluation:
+            self._changes.report_unless_evaluated()
+
+    def evaluation_begins(self) -> None:
+        """Note that the script reports the phase `eval`."""
+        self._changes.note_evaluation()
 
     def _record_close(self, parts: Parts) -> None:
         now = self._random(), self._state.small.capture()
@@ -513,7 +522,8 @@ class LoopState:
             now = self._random()
             if now not in (random, {**random, **moment.random}):
                 self.report_inexact(
-                    "the random numbers drawn before the first step did not choose its batch"
+                    "the random numbers drawn before the first step did not choose its batch. "
+                    "Draw the batch inside `run.step()`"
                 )
         if at == "step" and self.framework:  # its first batch was fetched before this point
             self._report_on_evidence(
@@ -542,6 +552,7 @@ class LoopState:
     def _report_on_evidence(self, resume: RestoredLoop, condition: str, evidence: Evidence) -> None:
         if self._should_log and self._may_be_exact:
             info(f"this resume assumes that {condition}")
+            self._expects_evaluation |= any(loop.evaluates for loop in running_loops())
             self._changes.report_on_evidence(condition, evidence, resume.step)
 
     def _set(self, resume: RestoredLoop, moment: Moment) -> None:

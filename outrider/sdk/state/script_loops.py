@@ -46,6 +46,22 @@ class ScriptLoop(NamedTuple):
         steps = [index for index, statement in enumerate(body) if _is_step(statement)]
         return body[steps[0] + 1 :] if steps else None
 
+    @property
+    def evaluates(self) -> bool:
+        """Whether its file has a call of `phase("eval")`."""
+        nodes = ast.walk(source_tree(self.frame.f_code.co_filename))
+        calls = (node for node in nodes if isinstance(node, ast.Call) and called(node) == "phase")
+        return any(ast.unparse(call).endswith("'eval')") for call in calls)
+
+    def sets_in_each_turn(self, attribute: str) -> bool:
+        """Return whether each turn assigns an attribute of this name before the running line."""
+        return any(
+            isinstance(target, ast.Attribute) and target.attr == attribute
+            for statement in self.node.body
+            if isinstance(statement, ast.Assign) and statement.lineno < self.frame.f_lineno
+            for target in statement.targets
+        )
+
     def carried_values(self) -> dict[str, Any]:
         """Return the variables that one turn assigns and the next one reads."""
         assigned: set[str] = set()

@@ -22,6 +22,7 @@ from outrider.sdk.state.frozen import freeze
 from outrider.sdk.state.generator_state import GeneratorState, is_generator
 from outrider.sdk.state.inner_state import InnerAttribute
 from outrider.sdk.state.randomness import RandomGenerators
+from outrider.sdk.state.script_loops import running_loops
 from outrider.sdk.state.script_objects import (
     Kind,
     ScriptObject,
@@ -185,7 +186,10 @@ class UnsavedState:
         if kind in self._judged:
             return
         self._judged.add(kind)
-        if is_replaced and inner_state.is_overwritten(attribute, state):
+        is_set = is_replaced or any(
+            loop.sets_in_each_turn(attribute.key) for loop in running_loops()
+        )
+        if is_set and inner_state.is_overwritten(attribute, state):
             return
         if inner_state.is_saved_elsewhere(attribute, state):
             return

@@ -8,7 +8,6 @@ generator was seeded for this batch, or set to a state that is part of the saved
 import collections
 import contextlib
 import functools
-import multiprocessing
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -40,6 +39,8 @@ class WorkerDraws:
     """
 
     def __init__(self, loader: Any, position: dict[str, Any], *, is_reused: bool) -> None:
+        import multiprocessing  # the import adds `__mp_main__` to a script's modules
+
         self._init = loader.worker_init_fn
         #: Empty if the position was saved with another number of workers.
         self._saved = position.get("_snapshot", {}).get("_worker_snapshots", {})
