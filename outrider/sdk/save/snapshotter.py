@@ -363,8 +363,10 @@ class Snapshotter:
             self.written = max(self.written, step)
             if ordered:
                 self.ordered_step = request.label.step
-            timeline = {"timeline": request.spec.timeline} if request.spec.timeline else {}
-            self._notify("committed", step, manifest=str(result.manifest), **details, **timeline)
+            commit: dict[str, Any] = {"manifest": str(result.manifest), **details}
+            if request.spec.timeline:
+                commit["timeline"] = request.spec.timeline
+            self._notify("committed", step, **commit)
             size = f"{request.label.length / 1e6:.1f} MB of this rank in {result.seconds:.2f} s"
             info(f"snapshot of step {step} committed ({request.cause}): {size}")
             # After a fault, or on an order, a lost rank would not upload its shard.
