@@ -24,7 +24,9 @@ def records_of(stage, folder, **given):
     folder.mkdir(exist_ok=True)
     stages = 2 if given.get("DRILL_PARALLEL") == "pp" else 1
     statuses = stage.wait(stage.start(folder, **SMALL | {"DRILL_LAYERS": stages} | given))
-    assert statuses == [0] * WORLD, (folder / "log").read_text()
+    log = (folder / "log").read_text()
+    assert statuses == [0] * WORLD, log
+    assert "error in monitoring" not in log, log
     return stage.records(folder)
 
 

@@ -24,7 +24,7 @@ def checksums(tensors: Sequence[Any]) -> Any:
     for multiplier in _MULTIPLIERS:
         weights *= multiplier
         weights ^= weights >> 31
-    weights |= 1
+    weights |= weights.new_ones(())  # the simulated device takes no number here
     pieces = words.split(_PIECE_WORDS)
     return torch.stack([(piece * weights[: len(piece)]).sum() for piece in pieces])
 
