@@ -42,7 +42,8 @@ class Site:
         self.ledger, self.folder = ledger, folder
         self.now = time.time()
         self.records = {}
-        self.history = HistoryRecorder(RecentState(FLEET, ledger.clock), ledger.clock, folder / "h")
+        recent = RecentState(FLEET, ledger.clock)
+        self.history = HistoryRecorder(recent, ledger.clock, folder / "h", days=30)
         for name in ("viewer", "operator", "team", "agent"):
             write_secret(folder / name)
 
