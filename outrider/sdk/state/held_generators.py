@@ -12,13 +12,12 @@ import types
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from outrider.sdk.state.script_objects import attributes_of
+from outrider.sdk.state.script_objects import SCALARS, attributes_of
 
 #: Bounds of the search: objects in all, and members of one. A tensor with more is no RNG state.
 _OBJECTS_MAX: Final = 100_000
 _MEMBERS_MAX: Final = 128
 _STATE_NUMBERS_MAX: Final = 8192
-_SCALARS: Final = frozenset({int, float, bool, str, bytes, type(None)})
 #: Packages whose functions use no generator but the global ones, and those they are given.
 _NOT_ENTERED: Final = sys.stdlib_module_names | {"torch", "numpy", "outrider"}
 
@@ -51,7 +50,7 @@ def held_instances(classes: tuple[type, ...], *holders: object) -> list[Any]:
             found.append(value)
         elif len(seen) < _OBJECTS_MAX:
             for member in _members(value):
-                if type(member) not in _SCALARS and id(member) not in seen:
+                if type(member) not in SCALARS and id(member) not in seen:
                     seen[id(member)] = member
                     queue.append(member)
     return found

@@ -10,7 +10,13 @@ import types
 from collections.abc import Iterator
 from typing import Final
 
-from outrider.sdk.state.script_loops import ScriptLoop, called, running_loops, source_tree
+from outrider.sdk.state.script_loops import (
+    ScriptLoop,
+    called,
+    running_loops,
+    source_tree,
+    without_progress_bar,
+)
 from outrider.sdk.state.script_objects import frame_variables, own_frames, script_frames
 
 #: Names of functions that print or log their arguments.
@@ -133,8 +139,7 @@ def _uses_index(frame: types.FrameType) -> bool:
         return False
     match statement:
         case ast.For(target=ast.Tuple(elts=[ast.Name(id=index), _]), iter=items):
-            while isinstance(items, ast.Call) and called(items) == "tqdm" and items.args:
-                items = items.args[0]
+            items = without_progress_bar(items)
             return calls != [items] or not _is_only_logged(index, _scope(around, frame), statement)
     return True
 

@@ -425,7 +425,7 @@ class LoopState:
             self.report_inexact(condition)
 
     def _watch_first_step(self) -> None:
-        if self._should_log and self._may_be_exact:
+        if self.logs_conditions:
             self._first_step = FirstStep(
                 self._state, self._steps_restored, lacks_data=self._lacks_data
             )
@@ -550,7 +550,7 @@ class LoopState:
         self._resume = None
 
     def _report_on_evidence(self, resume: RestoredLoop, condition: str, evidence: Evidence) -> None:
-        if self._should_log and self._may_be_exact:
+        if self.logs_conditions:
             info(f"this resume assumes that {condition}")
             self._expects_evaluation |= any(loop.evaluates for loop in running_loops())
             self._changes.report_on_evidence(condition, evidence, resume.step)

@@ -19,9 +19,7 @@ class ScriptLoop(NamedTuple):
     @property
     def range_call(self) -> ast.Call | None:
         """The call of `range` or its like that it counts with, also inside a progress bar."""
-        call = self.node.iter if isinstance(self.node, ast.For) else None
-        while isinstance(call, ast.Call) and called(call) == "tqdm" and call.args:
-            call = call.args[0]
+        call = without_progress_bar(self.node.iter) if isinstance(self.node, ast.For) else None
         is_range = isinstance(call, ast.Call) and called(call) in ("range", "trange", "count")
         return call if is_range and isinstance(call, ast.Call) else None
 
@@ -104,6 +102,13 @@ def _loops_in(file: str) -> list[ast.For | ast.While]:
 def called(call: ast.Call) -> str:
     """Return the name of the function, without its module or object."""
     return ast.unparse(call.func).rpartition(".")[2]
+
+
+def without_progress_bar(items: ast.expr) -> ast.expr:
+    """Return what a loop iterates over, without the calls of `tqdm` around it."""
+    while isinstance(items, ast.Call) and called(items) == "tqdm" and items.args:
+        items = items.args[0]
+    return items
 
 
 def _is_step(statement: ast.stmt) -> bool:

@@ -28,7 +28,7 @@ _DEPTH_MAX: Final = 4
 _OBJECTS_MAX: Final = 20_000
 _ITEMS_MAX: Final = 64
 _NOT_FOLLOWED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
-_SCALARS: Final = frozenset({int, float, bool, str, bytes, type(None)})
+SCALARS: Final = frozenset({int, float, bool, str, bytes, type(None)})
 _INSTALLED: Final = re.compile(r"-packages/|/lib/python\d|^<frozen")
 #: The flag of a function's code; `inspect.CO_OPTIMIZED`.
 _HAS_FAST_LOCALS: Final = 1
@@ -54,7 +54,7 @@ def unattached_objects(state: TrainingState, covered: Iterable[object]) -> list[
     found = []
     while queue and len(seen) < _OBJECTS_MAX:
         name, value, depth = queue.popleft()
-        if type(value) in _SCALARS or id(value) in seen or search.is_covered(value):
+        if type(value) in SCALARS or id(value) in seen or search.is_covered(value):
             continue
         seen.add(id(value))
         if kind := search.kind_of(value):
@@ -90,7 +90,7 @@ def reachable_values() -> Iterator[tuple[str, Any]]:
     while queue and len(seen) < _OBJECTS_MAX:
         name, value, depth = queue.popleft()
         kind = type(value)
-        if kind in _SCALARS or id(value) in seen or issubclass(kind, _NOT_FOLLOWED):
+        if kind in SCALARS or id(value) in seen or issubclass(kind, _NOT_FOLLOWED):
             continue
         seen.add(id(value))
         if str(kind.__module__).startswith("outrider."):
@@ -276,7 +276,7 @@ def _leaves(value: Any, depth: int) -> Iterator[Any]:
     elif depth and issubclass(kind, dict | list | tuple):
         items = dict.values(value) if issubclass(kind, dict) else value
         for inner in list(itertools.islice(items, _OBJECTS_MAX)):
-            if type(inner) not in _SCALARS:
+            if type(inner) not in SCALARS:
                 yield from _leaves(inner, depth - 1)
 
 
@@ -311,7 +311,7 @@ def running_code() -> set[types.CodeType]:
             if code not in found and not _INSTALLED.search(code.co_filename):
                 found.add(code)
                 used = (owner, *map(function.__globals__.get, code.co_names))
-                queue += ((value, code) for value in used if type(value) not in _SCALARS)
+                queue += ((value, code) for value in used if type(value) not in SCALARS)
     return found
 
 
