@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from operator import is_
 from typing import Any, TypedDict, TypeVar
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -325,7 +326,8 @@ class RankManager:
         #: Job -> the newest order with a rerun, for the ranks of its later attempts.
         self._rerun_orders: dict[str, Order] = {}
         self._snapshot_progress = SnapshotProgress(emit)
-        self._reporters: dict[int, ProgressReporter] = {}
+        #: Of the slots that are watched; an entry goes with its slot.
+        self._reporters: WeakKeyDictionary[Slot, ProgressReporter] = WeakKeyDictionary()
         self._reported_exits: dict[tuple[str, int, int, int], int | None] = {}
         self._stops: list[Order] = []
         self._owners = owners or JobOwners(boot, time.monotonic)
@@ -396,7 +398,7 @@ class RankManager:
     def poll(self) -> None:
         """Read the changed progress pages of running ranks, and emit their signals."""
         for slot in self.table:
-            reporter = self._reporters.get(id(slot))  # None: its memory is being reserved
+            reporter = self._reporters.get(slot)  # None: its memory is being reserved
             if reporter and not slot.ended and (slot.has_changed() or reporter.pending):
                 self._report_progress(slot)
         now = self._loop.clock.monotonic()
@@ -561,7 +563,7 @@ class RankManager:
         if slot is None or slot not in self.table:
             connection.reply({"ok": False, "error": reason or "another process has the slot now"})
             return
-        if id(slot) not in self._reporters:
+        if slot not in self._reporters:
             self._track(slot)
         slot.is_unseen = False
         answer: dict[str, object] = {
@@ -661,11 +663,7 @@ class RankManager:
 
     def _track(self, slot: Slot) -> None:
         rank = slot.rank
-        known = {id(rank) for rank in self.table}
-        self._reporters = {
-            key: reporter for key, reporter in self._reporters.items() if key in known
-        }
-        self._reporters[id(slot)] = ProgressReporter(
+        self._reporters[slot] = ProgressReporter(
             self._subject(rank.job, rank.rank), _start_and_slot(rank), self._step_seconds
         )
         self._on_change()
@@ -696,7 +694,7 @@ class RankManager:
 
     def _report_progress(self, slot: Slot) -> None:
         now = self._loop.clock.monotonic()
-        reporter = self._reporters[id(slot)]
+        reporter = self._reporters[slot]
         trainer, side = slot.read_cells()
         if trainer is not None and trainer.step >= 0 and not slot.has_trained:
             self.copies.note_first_step(slot)

@@ -654,3 +654,29 @@ def test_does_not_answer_for_a_rank_that_saves_without_copies(
     assert witness.first("snapshot").job == "idle"
     rank.close()
     idle.close()
+
+
+SHORT_RANK = """
+import socket, sys
+with socket.socket(socket.AF_UNIX) as agent:
+    agent.connect(sys.argv[1])
+    agent.sendall(sys.argv[2].encode() + b"\\n")
+    agent.recv(4096)
+"""
+
+
+def test_every_start_of_a_rank_is_watched(make_site: Callable[..., Site]) -> None:
+    """A new slot often gets the address in memory of the one that was freed for it."""
+    site = make_site()
+    site.start()
+    AgentClient(site.socket).close()
+    for attempt in range(1, 31):
+        hello = HELLO | {"attempt": attempt, "launch": str(attempt // 3), "copy_bytes": 0}
+        command = [sys.executable, "-S", "-c", SHORT_RANK, site.socket, json.dumps(hello)]
+        subprocess.run(command, check=True)
+        site.witnesses[0].wait(
+            lambda witness, attempt=attempt: any(
+                (sent.kind, sent.data.get("attempt")) == ("process_exit", attempt)
+                for sent in witness.signals
+            )
+        )
