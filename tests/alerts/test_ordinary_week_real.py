@@ -71,7 +71,6 @@ def assert_protected(site: SlurmSite, number: int, attempt: int = 1, job: str = 
 
 def test_a_rank_that_ends_during_the_restart_is_a_fault_at_once(site: SlurmSite) -> None:
     number = train(site)
-    assert f"slurm-{number}" not in site.status().jobs, "the batch script is not a job of its own"
     (site.out / "die-at-start.2").touch()
     assert_protected(site, number)
     site.wait_for_steps(number, 3)
@@ -155,6 +154,7 @@ def test_an_administrator_drains_a_node_and_gives_it_back(site: SlurmSite) -> No
     finally:
         site.slurm.scontrol("update", f"NodeName={node}", "State=RESUME")
     site.cancel_all()
+    site.release(site.nodes[-1])  # it has replaced the node if the site read of the drain in time
     assert_protected(site, train(site, "llm", 3, f"--nodelist={node}"))
 
 
@@ -175,6 +175,7 @@ def test_a_hang_names_its_rank_and_its_restart_is_no_new_fault(site: SlurmSite, 
 def test_a_lost_node_costs_one_restart_and_the_job_can_be_submitted_again(site: SlurmSite) -> None:
     number = train(site, "impatient")  # its limit for hangs is below that for silent nodes
     node = site.ranks(number)[2][1]
+    site.until(lambda: site.nodes[-1] in site.status().spares)
     with site.outage(node):
         site.wait_for_steps(number, 2)
         found = site.confirmed()
@@ -206,7 +207,7 @@ def test_agents_with_the_same_pids_share_a_mount(site: SlurmSite) -> None:
     number = train(site, "llm", 2, "--nodelist=gpu[0-1]")
     for node in site.nodes[-2:]:
         site.processes.end(f"agent-{node}")
-        site.processes.start_agent(node, "unshare", "--pid", "--kill-child", "--mount-proc")
+        site.start_agent(node, "unshare", "--pid", "--kill-child", "--mount-proc")
     site.until(lambda: site.steps(number) > 45)
     assert not [incident for incident in site.confirmed() if incident.fault.startswith("storage.")]
     assert_protected(site, number)

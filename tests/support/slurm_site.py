@@ -79,6 +79,7 @@ class SlurmSite:
         self._settings = settings
         self._policy = policy
         self._members = free_members(3)
+        self._udp_port = free_port()
         #: Incidents that were confirmed earlier are not listed; monotonic seconds.
         self.since_t = 0.0
 
@@ -92,11 +93,16 @@ class SlurmSite:
         (self.folder / "site.toml").write_text(self._toml())
         self.start_witnesses()
         for node in self.nodes:
-            self.processes.start_agent(node)
+            self.start_agent(node)
         self.processes.wait_for_agents(*self.nodes, seconds=60)
 
-    def _toml(self) -> str:
-        port = free_port()
+    def start_agent(self, node: str, *wrapper: str) -> None:
+        """Start an agent that sees only its node's ranks; other tests run jobs on this machine."""
+        config = self.folder / f"site-{node}.toml"
+        config.write_text(self._toml(self.processes.agent_socket(node)))
+        self.processes.start_agent(node, *wrapper, config=config)
+
+    def _toml(self, ranks_of_socket: Path | str = "") -> str:
         fleet = "".join(
             node_settings(node, rack=f"r{min(index, 3)}", address=self.address(index))
             for index, node in enumerate(self.nodes)
@@ -111,11 +117,12 @@ spares = ["{self.nodes[-1]}"]
 {watch_settings(self.folder, self._members, own_credentials=True)}
 [agent]
 run_dir = "{self.folder}/run"
-udp_port = {port}
+udp_port = {self._udp_port}
 metrics_port = 0
 collect = false
 collectors = {{ processes = true, storage = true }}
 [collectors]
+ranks_of_socket = "{ranks_of_socket}"
 storage_interval_seconds = 1.0
 mounts = [{{ path = "{self.folder}/snapshots", server = "nfs1" }}]
 [snapshots]
@@ -144,9 +151,13 @@ rank_map_dir = "{self.folder}/ranks"
                 node for node in self.nodes if f"agent-{node}" not in self.processes.names
             ]:
                 self.slurm.begin_node(node)
-                self.processes.start_agent(node)
+                self.start_agent(node)
                 if "DRAIN" in self.slurm.state(node):
-                    self._ask("release", {"node": node, "who": "ada", "reason": "repaired"})
+                    self.release(node)
+
+    def release(self, node: str) -> None:
+        """Return a node to service, or the spare to the pool, as an operator does."""
+        self._ask("release", {"node": node, "who": "ada", "reason": "repaired"})
 
     def lose(self, node: str) -> None:
         """Cut a node's power during an `outage`: its processes end, and nothing answers."""
@@ -260,11 +271,7 @@ rank_map_dir = "{self.folder}/ranks"
         return [
             incident
             for incident in views
-            if incident.needs_attention
-            and incident.times.get("confirmed", 0.0) >= self.since_t
-            and not str(incident.subject.job).startswith(
-                "slurm-"
-            )  # of another test on this machine
+            if incident.needs_attention and incident.times.get("confirmed", 0.0) >= self.since_t
         ]
 
     def story(self) -> str:
