@@ -88,6 +88,7 @@ class CampaignSite(Site):
         """Write a node's configuration: its devices, and relays for its heartbeats."""
         collectors = (
             f'\n[collectors]\nkmsg_path = "{self.kernel_log(node)}"\njournalctl = ""\n'
+            f'ranks_of_socket = "{self.agent_socket(node)}"\n'  # not other jobs on this machine
             "storage_interval_seconds = 1.0\n[[collectors.mounts]]\n"
             f'path = "{self.snapshots()}"\nserver = "nfs1"\ndeadline_seconds = 2.0\n'
         )
