@@ -251,7 +251,7 @@ class SideThread(threading.Thread):
             self._check_copies(now)
         self._peer_timeout.check(now)
         self._execute_command(now)
-        self._check_failure(now)
+        self._check_failure()
         self._check_stall()
         if self._sigterm_t is not None:
             self._follow_sigterm(self._sigterm_t, now)
@@ -392,10 +392,11 @@ class SideThread(threading.Thread):
             self._progress.ending = self._sigterm.ends_process
             self._snapshotter.copy("sigterm")
 
-    def _check_failure(self, now: float) -> None:
+    def _check_failure(self) -> None:
         failure = self._progress.failure
         if failure is None or self._hold_until is not None:
             return
+        now = time.monotonic()  # this turn may have begun before the failure
         if self._sigterm_t is not None:  # its peers and its loader's workers were stopped as well
             self._hold_until = now
             return
