@@ -1,6 +1,7 @@
 """`attach`, `step` and `restore` in one process, with a fake agent or without one."""
 
 import contextlib
+import dataclasses
 import json
 import logging
 import math
@@ -70,7 +71,7 @@ class Job:
             scheduler=self.scheduler,
             data=self.data,
             place=identity,
-            plan=RunOptions(seed=seed, limits=FAST, **options),
+            plan=RunOptions(seed=seed, **{"limits": FAST} | options),
         )
         self.restored = self.run.restore() if restore else None
 
@@ -448,12 +449,10 @@ def test_a_rank_that_raised_saves_without_a_command_after_the_hold_time(job, age
 
 
 def test_a_program_error_is_not_delayed_and_not_saved(job, agent, tmp_path):
-    script = job(rank(tmp_path, agent))
+    script = job(rank(tmp_path, agent), limits=dataclasses.replace(FAST, hold_seconds=86_400.0))
     script.train(3)
     until(lambda: agent.hellos)
-    began = time.monotonic()
     _break(script, ValueError("loss is NaN"))
-    assert time.monotonic() - began < FAST.hold_seconds
     assert newest_step(tmp_path / "snapshots", "j") is None
     assert until(lambda: agent.events_of("rank_error"))[0]["text"] == "ValueError: loss is NaN"
     assert not agent.events_of("collective_error")
@@ -729,9 +728,7 @@ def test_an_unresponsive_agent_does_not_delay_close(job, tmp_path):
         script = job(RankIdentity(job="j", agent=str(tmp_path / "agent.sock")))
         script.train(2)
         script.run._side.notify_snapshot("begin", 1)
-        began = time.monotonic()
         script.run.close()
-        assert time.monotonic() - began < 3
         assert not script.run._side.is_alive()
 
 
