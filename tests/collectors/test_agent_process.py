@@ -509,8 +509,10 @@ def test_exits_cleanly_on_sigterm(make_site: Callable[..., Site]) -> None:
     site = make_site()
     process = site.start()
     site.witnesses[0].wait(lambda w: w.heartbeats)
+    began = time.monotonic()
     process.terminate()
     assert process.wait(10) == 0
+    assert time.monotonic() - began < 3.0
     assert not site.socket.exists()
 
 

@@ -215,7 +215,7 @@ def test_reports_hung_mount_in_time_with_a_single_probe(
     probe = Storage(make_context(tmp_path, mounts=mounts(bad, good, deadline=0.2)), CallTracker())
     began = time.monotonic()
     outcomes = [probe.read(1.0), probe.read(2.0), probe.read(3.0)]
-    assert time.monotonic() - began < 60, "no read has waited for the probe"
+    assert time.monotonic() - began < 2.0
     for outcome in outcomes:
         assert isinstance(outcome, Readings)
         hangs = [signal for signal in outcome.signals if signal.data["error"] == "hang"]

@@ -258,7 +258,10 @@ def test_reports_real_link_down_at_once(pair: str) -> None:
     # The kernel passes the loss of the carrier on in a worker of its own (net/core/link_watch.c).
     while "state UP" in subprocess.check_output(["ip", "link", "show", pair], text=True):
         time.sleep(0.01)
-    assert (pair, "down", None, None) in links(ports.read(time.monotonic()))
+    began = time.monotonic()
+    found = links(ports.read(began))
+    assert (pair, "down", None, None) in found
+    assert time.monotonic() - began < 0.5
     ports.close()
 
 

@@ -728,7 +728,9 @@ def test_an_unresponsive_agent_does_not_delay_close(job, tmp_path):
         script = job(RankIdentity(job="j", agent=str(tmp_path / "agent.sock")))
         script.train(2)
         script.run._side.notify_snapshot("begin", 1)
+        began = time.monotonic()
         script.run.close()
+        assert time.monotonic() - began < 3
         assert not script.run._side.is_alive()
 
 
