@@ -1,26 +1,13 @@
 """The result of `inspect`, from which all its outputs and its exit status are made."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import Finding, strongest_first
 from detectors.inspect.input.kinds import program_report, reason_for_uncertainty
-from detectors.inspect.input.sources import Source
 from detectors.inspect.kernel.program_xids import is_open_gpu_error
 from outrider.errors import InputError
-
-
-@dataclass(slots=True)
-class FileBatch:
-    """Files of one kind that were analyzed together.
-
-    `failures` has a message for each file that could not be analyzed.
-    """
-
-    kind: str
-    sources: list[Source]
-    findings: list[Finding] = field(default_factory=list)
-    failures: list[str] = field(default_factory=list)
 
 
 class FilesVerdict(NamedTuple):

@@ -5,6 +5,7 @@ Everything in it is optional. A look-up that finds nothing returns None.
 
 import json
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
@@ -231,6 +232,16 @@ class Context:
         """
         node, gpu = self.ranks.get(rank, (None, None)) if rank is not None else (None, None)
         return Subject(job=self.job_name, rank=rank, node=node, gpu=gpu)
+
+    def nodes_of(self, ranks: Sequence[int]) -> set[str]:
+        """Return the known nodes of some ranks."""
+        return {self.ranks[rank][0] for rank in ranks if rank in self.ranks}
+
+    def ranks_subject(self, ranks: Sequence[int]) -> Subject:
+        """Return the first of some ranks, with the node and the GPU that they share."""
+        subject = self.rank_subject(ranks[0])
+        subject = subject.without("gpu") if len(ranks) > 1 else subject
+        return subject.without("node") if len(self.nodes_of(ranks)) > 1 else subject
 
     def rank_at(self, node: str | None, gpu: int | None) -> int | None:
         """Return the rank that runs on a GPU of a node."""

@@ -1,7 +1,7 @@
 """A finding: one incident that a file shows, and its public JSON form."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, Literal
 
@@ -24,6 +24,7 @@ MACHINE_PARTS: Final = frozenset({"gpu", "node", "link", "nic", "switch"})
 EVIDENCE_MAX: Final = 20
 #: Characters kept of one evidence line.
 TEXT_MAX: Final = 400
+_RANKS_NAMED: Final = 8
 _QUOTATION: Final = re.compile(r'".*"')
 
 
@@ -93,11 +94,13 @@ class FirstFailure:
         node: where it ran, by the launcher's first report of an exit.
         frames: its stack or traceback, the innermost first.
         ranks: all ranks that reported an error with it.
+        lines: its last exception and the errors just above, which are always printed.
     """
 
     node: str | None = None
     frames: "tuple[TracebackFrame, ...]" = ()
     ranks: tuple[int, ...] = ()
+    lines: tuple[EvidenceLine, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -216,6 +219,20 @@ def finding(
         observed=observed,
         is_vague=is_vague,
     )
+
+
+def undecided(
+    fault: str, subject: Subject, explanation: str, evidence: Iterable[EvidenceLine], *steps: str
+) -> Finding:
+    """Return a finding that blames no part, and pages somebody who can find out more."""
+    found = finding(fault, subject, explanation, evidence=evidence, next_steps=steps)
+    return replace(found, culprit="none", response="page", repair="investigate", decisive=False)
+
+
+def list_ranks(ranks: Sequence[int]) -> str:
+    """Return the first of some ranks as part of a sentence."""
+    more = f" and {len(ranks) - _RANKS_NAMED} more" if len(ranks) > _RANKS_NAMED else ""
+    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks[:_RANKS_NAMED]))}{more}"
 
 
 def with_message(found: Finding, entry: KnownMessage, more: str = "") -> Finding:

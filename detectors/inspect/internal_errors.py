@@ -1,49 +1,45 @@
 """Keep a bug in Outrider that one file triggers from stopping the analysis of the other files."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from traceback import extract_tb
-from typing import NamedTuple
 
 from detectors.inspect.context import Context
-from detectors.inspect.findings import Finding
-from detectors.inspect.input.kinds import Analyzer
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.input.sources import Source
-from detectors.inspect.input.unread import Unread
 from outrider.errors import OutriderError
 
 
-class Analyzed(NamedTuple):
-    """The findings of some files, and a message for each file that could not be analyzed."""
-
-    findings: list[Finding]
-    failures: list[str]
-
-
 def analyze_despite_bugs(
-    analyze: Analyzer, kind: str, sources: Sequence[Source], context: Context
-) -> Analyzed:
+    analyze: Callable[[Sequence[Source], Context], FileBatch],
+    kind: str,
+    sources: Sequence[Source],
+    context: Context,
+) -> FileBatch:
     """Analyze files together, leaving out those that trigger a bug."""
     try:
-        return Analyzed(analyze(sources, context), [])
+        return analyze(sources, context)
     except OutriderError:
         raise
     except Exception as error:
         if len(sources) == 1 or not all(source.can_read_again for source in sources):
-            return Analyzed([], [describe_bug(source.name, kind, error) for source in sources])
-
-    def analyze_again(files: list[Source]) -> Analyzed:
-        for source in files:
-            source.unread = Unread()
-        return analyze_despite_bugs(analyze, kind, files, context)
-
-    alone = {source: analyze_again([source]) for source in sources}
-    failures = [failure for result in alone.values() for failure in result.failures]
-    usable = [source for source, result in alone.items() if not result.failures]
-    if not failures or not usable:
-        return Analyzed([found for result in alone.values() for found in result.findings], failures)
-    together = analyze_again(usable)
-    return Analyzed(together.findings, failures + together.failures)
+            failures = [describe_bug(source.name, kind, error) for source in sources]
+            return FileBatch(kind, sources, failures=failures)
+    parts = [analyze_despite_bugs(analyze, kind, [source], context) for source in sources]
+    failed = [part for part in parts if part.failures]
+    usable = [source for source, part in zip(sources, parts, strict=True) if not part.failures]
+    if failed and usable:
+        parts = [*failed, analyze_despite_bugs(analyze, kind, usable, context)]
+    return FileBatch(
+        kind,
+        sources=[source for part in parts for source in part.sources],
+        findings=[found for part in parts for found in part.findings],
+        failures=[failure for part in parts for failure in part.failures],
+        unread=[lines for part in parts for lines in part.unread],
+        understood={name for part in parts for name in part.understood},
+        forms={source: lines for part in parts for source, lines in part.forms.items()},
+        has_finished=any(part.has_finished for part in parts),
+    )
 
 
 def describe_bug(name: str, kind: str, error: Exception) -> str:

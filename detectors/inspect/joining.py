@@ -16,7 +16,7 @@ import msgspec
 
 from detectors.core.rules.gpus.gpu_xid_cases import PRECEDENCE
 from detectors.inspect.context import Context
-from detectors.inspect.findings import EVIDENCE_MAX, Finding, finding
+from detectors.inspect.findings import EVIDENCE_MAX, Finding
 from detectors.inspect.ranking import lower, report
 from outrider.catalogue import RESPONSES
 from outrider.host_names import HostNames
@@ -278,19 +278,13 @@ def _may_be_of_gpu(part: Finding, job: Finding, context: Context) -> bool:
 def _merge(cause: Finding, effect: Finding, text: str) -> Finding:
     """Return the cause with the evidence of its effect; `text` is added to the explanation."""
     half = EVIDENCE_MAX // 2
-    merged = finding(
-        cause.fault,
-        effect.subject | cause.subject,
-        f"{cause.explanation.rstrip('.')}. {text}",
+    return replace(
+        cause,
+        subject=effect.subject | cause.subject,
+        explanation=f"{cause.explanation.rstrip('.')}. {text}",
         evidence=(*cause.evidence[:half], *effect.evidence[: EVIDENCE_MAX - half]),
         xids=tuple(dict.fromkeys((*cause.xids, *effect.xids))),
-        culprit=cause.culprit,
         response=max(cause.response, effect.response, key=RESPONSES.index),
-        repair=cause.repair,
         layers=tuple(dict.fromkeys((*cause.layers, *effect.layers))),
-        decisive=cause.decisive,
-        state=cause.state,
-        next_steps=cause.next_steps,
-        data=cause.data,
+        failure=cause.failure if cause.failure.lines else effect.failure,
     )
-    return replace(merged, headline=cause.headline)

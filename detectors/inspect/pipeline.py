@@ -1,15 +1,18 @@
 """Run opened files through the stages of `inspect`, which `docs/architecture.md` describes."""
 
-from detectors.inspect.answer import Answer, FileBatch, FilesVerdict, JobOutcome
+from collections.abc import Sequence
+from functools import partial
+
+from detectors.inspect.answer import Answer, FilesVerdict, JobOutcome
 from detectors.inspect.context import Context
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.input.kinds import KINDS, analyzer_of
 from detectors.inspect.input.mixed_kinds import OtherLines
 from detectors.inspect.input.opening import Inputs
-from detectors.inspect.input.sources import Progress
+from detectors.inspect.input.sources import Progress, Source
 from detectors.inspect.input.spool import InputSpool
-from detectors.inspect.input.unread import LineSample
 from detectors.inspect.internal_errors import analyze_despite_bugs
-from detectors.inspect.verdict import judge
+from detectors.inspect.verdict import judge, unjudged_scrapes
 from outrider.errors import InputError
 
 
@@ -20,15 +23,13 @@ def answer_for(inputs: Inputs, context: Context, spool: InputSpool, progress: Pr
     several jobs, each is judged by its own logs alone.
     """
     guessed = inputs.is_kind_guessed
-    batches = {kind: FileBatch(kind, list(sources)) for kind, sources in inputs.by_kind.items()}
-    _analyze_machines(batches, context, progress, is_kind_guessed=guessed)
-    of_machines = [batch for batch in batches.values() if batch.kind != "train_log"]
+    by_kind, of_machines = _analyze_machines(inputs, context, progress)
     jobs: list[JobOutcome] = []
-    if "train_log" in batches:
+    if "train_log" in by_kind:
         from detectors.inspect.train_log.jobs import split_jobs  # a kernel log needs none of it
         from detectors.inspect.train_log.outcomes import judge_job
 
-        job_logs = split_jobs(batches["train_log"].sources, spool)
+        job_logs = split_jobs(by_kind["train_log"], spool, context.messages)
         beside = of_machines if len(job_logs) == 1 else []
         jobs = [
             judge_job(job, beside, context, progress, is_kind_guessed=guessed) for job in job_logs
@@ -38,44 +39,59 @@ def answer_for(inputs: Inputs, context: Context, spool: InputSpool, progress: Pr
         verdicts.append(judge(of_machines, context, is_kind_guessed=guessed))
     analyzed = of_machines + [batch for job in jobs for batch in job.batches]
     failure_count = sum(len(batch.failures) for batch in analyzed)
+    unjudged = unjudged_scrapes(analyzed, is_kind_guessed=guessed)
+    for source in unjudged:
+        source.note(f"{source.name}: has no series that Outrider knows, and was not judged")
     is_cut_off = any(source.is_cut_off for source in inputs.sources)
     return Answer(
         findings=[found for verdict in verdicts for found in verdict.findings],
         jobs=jobs,
-        kinds=list(batches),
+        kinds=list(by_kind),
         batches=analyzed,
         abstentions=[verdict.abstention for verdict in verdicts if verdict.abstention],
         file_count=max(len(inputs.sources) - failure_count, 0),
-        is_complete=not (inputs.missed or failure_count or is_cut_off),
+        is_complete=not (inputs.missed or failure_count or is_cut_off or unjudged),
         is_kind_guessed=guessed,
     )
 
 
 def _analyze_machines(
-    batches: dict[str, FileBatch], context: Context, progress: Progress, *, is_kind_guessed: bool
-) -> None:
-    """Analyze all kinds but training logs. Lines of another kind in a file join that kind."""
+    inputs: Inputs, context: Context, progress: Progress
+) -> tuple[dict[str, list[Source]], list[FileBatch]]:
+    """Return the files by kind, and the results for all kinds but training logs.
+
+    Lines of another kind in a file join that kind.
+    """
+    by_kind = {kind: list(sources) for kind, sources in inputs.by_kind.items()}
+    batches: dict[str, FileBatch] = {}
     for kind in dict.fromkeys(("metrics", "dump", "kmsg", *KINDS)):  # each may add to later ones
-        if kind == "train_log" or (batch := batches.get(kind)) is None:
+        if kind == "train_log" or (sources := by_kind.get(kind)) is None:
             continue
-        for source in batch.sources:
+        for source in sources:
             source.on_progress(progress)
-        other_lines = {
-            source: OtherLines(source, kind) for source in batch.sources if is_kind_guessed
-        }
+        other_lines = [OtherLines(source, kind) for source in sources if inputs.is_kind_guessed]
         try:
-            batch.findings, batch.failures = analyze_despite_bugs(
-                analyzer_of(kind), kind, batch.sources, context
-            )
+            batches[kind] = analyze_despite_bugs(partial(_analyze, kind), kind, sources, context)
         except InputError as error:
-            if len(batches) == 1 and not any(lines.excerpt() for lines in other_lines.values()):
+            if len(by_kind) == 1 and not any(lines.excerpt() for lines in other_lines):
                 raise
-            batch.failures = [str(error)]
-        for source, lines in other_lines.items():
-            if (found := lines.excerpt()) is not None:
-                other_kind, excerpt = found
-                batches.setdefault(other_kind, FileBatch(other_kind, [])).sources.append(excerpt)
-                source.unread.job = LineSample()  # they are read now
+            batches[kind] = FileBatch(kind, sources, failures=[str(error)])
+        for other_kind, excerpt in filter(None, (lines.excerpt() for lines in other_lines)):
+            by_kind.setdefault(other_kind, []).append(excerpt)
+    return by_kind, [batches[kind] for kind in by_kind if kind in batches]
+
+
+def _analyze(kind: str, sources: Sequence[Source], context: Context) -> FileBatch:
+    """Analyze files of a kind. Only kernel logs and scrapes can be valid and not understood."""
+    if kind == "kmsg":
+        from detectors.inspect.kernel.analysis import analyze_kernel_logs
+
+        return analyze_kernel_logs(sources, context)
+    if kind == "metrics":
+        from detectors.inspect.scrapes.analysis import analyze_scrapes
+
+        return analyze_scrapes(sources, context)
+    return FileBatch(kind, sources, analyzer_of(kind)(sources, context))
 
 
 def _with_job_name(job: JobOutcome) -> FilesVerdict:

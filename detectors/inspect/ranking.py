@@ -34,18 +34,3 @@ def lower(found: Finding, response: Response, reason: str, context: Context) -> 
     if found.response != response:
         report(found, f"is ranked `{response}` instead of `{found.response}`", reason, context)
     return replace(found, response=response)
-
-
-def is_program_error(found: Finding) -> bool:
-    """Return whether a finding pages for an error that a change of the program removes."""
-    return found.fault in ("job.app_error", "job.oom") and found.response == "page"
-
-
-def as_already_fixed(found: Finding, context: Context) -> Finding:
-    """Return a program's error that a later run has not met: it pages nobody."""
-    return replace(
-        lower(found, "watch", "a later run trains without it", context),
-        explanation=f"{found.explanation} Later in this log, a run trains without that error.",
-        state="resolved",
-        prevents_healthy_verdict=True,
-    )

@@ -12,7 +12,7 @@ from typing import Final, cast
 
 import msgspec
 
-from detectors.core.causality import PORT_FAULTS
+from detectors.core.leader.incidents.causality import PORT_FAULTS
 from detectors.inspect.context import Context
 from detectors.inspect.findings import (
     EVIDENCE_MAX,

@@ -18,6 +18,7 @@ from outrider.config.policy import Policy
 from outrider.errors import InputError
 from outrider.fleet import Fleet
 from outrider.incidents import Action, Evidence, IncidentChange
+from outrider.refusals import RefusalKind
 
 #: A stop that begins this close to the end of the trace may only be the end of the recording: a
 #: header's `until` is later than the last line.
@@ -51,7 +52,7 @@ def _analyze_one(source: Source, context: Context) -> list[Finding]:
         if isinstance(decision, IncidentChange):
             newest[decision.incident] = decision
         elif isinstance(decision, Action):
-            refused = (decision.refused or "").startswith("maintenance")
+            refused = decision.refusal and decision.refusal.kind is RefusalKind.MAINTENANCE
             (maintained if refused else acted).add(decision.incident)
     found = [
         _finding(change, lines)

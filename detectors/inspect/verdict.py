@@ -3,18 +3,27 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from detectors.inspect.answer import FileBatch, FilesVerdict, is_unhealthy
+from detectors.inspect.answer import FilesVerdict, is_unhealthy
 from detectors.inspect.context import Context
-from detectors.inspect.findings import EvidenceLine, Finding, finding
+from detectors.inspect.file_batch import FileBatch
+from detectors.inspect.findings import EvidenceLine, Finding, undecided
 from detectors.inspect.input.result_lines import continues_after, is_only_a_result
 from detectors.inspect.input.sources import Source
-from detectors.inspect.input.unknown_lines import failures_before, is_fatal, unknown_of_job
-from detectors.inspect.input.unread import last_cut_traceback, unread_finding
+from detectors.inspect.input.unknown_lines import (
+    errors_of_commands,
+    failures_before,
+    is_fatal,
+    unknown_of_job,
+)
+from detectors.inspect.input.unread import Unread, last_cut_traceback, unread_finding
 from detectors.inspect.joining import join_findings
-from detectors.inspect.kernel.unknown_lines import fatal_lines_of_tools, unknown_of_kernel
+from detectors.inspect.kernel.unknown_lines import errors_of_tools, unknown_of_kernel
 from outrider.errors import InputError
-from outrider.parsers.text.shell_reports import reports_bad_exit
-from outrider.parsers.training.trailing_errors import is_only_a_notice
+from outrider.parsers.training.trailing_errors import (
+    is_diagnostic,
+    is_only_a_notice,
+    reports_failure,
+)
 from outrider.signals import Subject
 
 
@@ -23,21 +32,37 @@ def judge(batches: Sequence[FileBatch], context: Context, *, is_kind_guessed: bo
     sources = [source for batch in batches for source in batch.sources]
     has_failures = any(batch.failures for batch in batches)
     is_understood = _is_understood(batches, is_kind_guessed=is_kind_guessed)
-    if is_understood and not has_failures:
-        for source in _sources_of("metrics", batches):
-            if not source.is_understood:
-                source.note_gap("has no series that Outrider knows, and was not judged")
     findings = join_findings({batch.kind: batch.findings for batch in batches}, context)
     is_explained = any(found.severity or found.fault == "job.planned_stop" for found in findings)
-    unknown = [] if is_explained or has_failures else _unknown_failures_of_job(batches, context)
-    if unread := unread_finding([source.unread for source in sources], findings):
-        findings.append(unread)
+    unknown: list[tuple[Source, EvidenceLine]] = []
+    unread = [lines for batch in batches for lines in batch.unread]
+    kernel_logs = [sampled for batch in batches for sampled in batch.forms.items()]
+    for batch in () if is_explained or has_failures else batches:
+        for source in _sources_of("train_log", [batch]):
+            lines = _unknown_failures(source, batch, context)
+            unknown += [(source, line) for line in lines]
+            unread.append(_fatal_among(lines, source, batch, context))
+    if blind := unread_finding(unread, findings):
+        findings.append(blind)
     if not any(map(is_unhealthy, findings)):
-        findings += _failed_commands(_sources_of("kmsg", batches), context)
+        of_tools = [
+            (log, line)
+            for log, forms in kernel_logs
+            for line in errors_of_tools(log, forms, context.messages)
+        ]
+        findings += _failed_commands([line for _, line in of_tools], context)
+        unknown += of_tools
     if has_failures or any(map(is_unhealthy, findings)):
         return FilesVerdict(findings, None)
-    for source in _sources_of("kmsg", batches):
-        unknown += [(source, line) for line in unknown_of_kernel(source, context.messages)]
+    for source, forms in kernel_logs:
+        unknown += [(source, line) for line in unknown_of_kernel(source, forms, context.messages)]
+    for source in _sources_of("train_log", batches):
+        for line in errors_of_commands(source, context.messages):
+            is_notice = is_only_a_notice(line.text, has_finished=False)
+            if not (is_notice or is_only_a_result(line.text) or continues_after(source, line.line)):
+                unknown.append((source, line))
+                # That note says that nothing has failed.
+                findings = [found for found in findings if found.fault != "job.planned_stop"]
     if unknown:
         source, line = unknown[0]
         why = f"line {line.line} reports a failure that Outrider does not know: {line.text[:200]!r}"
@@ -50,21 +75,25 @@ def judge(batches: Sequence[FileBatch], context: Context, *, is_kind_guessed: bo
     return FilesVerdict(findings, InputError(why, file=sources[0].name))
 
 
-def _failed_commands(kernel_logs: Sequence[Source], context: Context) -> list[Finding]:
+def unjudged_scrapes(batches: Sequence[FileBatch], *, is_kind_guessed: bool) -> list[Source]:
+    """Return the scrapes without a known series, beside files that were understood."""
+    if not _is_understood(batches, is_kind_guessed=is_kind_guessed):
+        return []
+    scrapes = (batch for batch in batches if batch.kind == "metrics" and not batch.failures)
+    return [
+        page for batch in scrapes for page in batch.sources if page.name not in batch.understood
+    ]
+
+
+def _failed_commands(errors: list[EvidenceLine], context: Context) -> list[Finding]:
     """Return a finding about the commands that have given up beside the kernel's lines."""
-    lines = [line for source in kernel_logs for line in fatal_lines_of_tools(source)]
+    lines = [line for line in errors if reports_failure(line.text)]
     if not lines:
         return []
     headline = "A command has failed with an error that Outrider does not know"
-    unknown = finding(
-        "monitor.blind",
-        Subject(node=context.node),
-        f"{headline}. The kernel's lines beside it show no fault.",
-        evidence=lines,
-        culprit="none",
-        decisive=False,
-        next_steps=("Look that message up, and check the driver of the device that it names.",),
-    )
+    why = f"{headline}. The kernel's lines beside it show no fault."
+    step = "Look that message up, and check the driver of the device that it names."
+    unknown = undecided("monitor.blind", Subject(node=context.node), why, lines, step)
     return [replace(unknown, headline=headline)]
 
 
@@ -77,37 +106,34 @@ def _is_understood(batches: Sequence[FileBatch], *, is_kind_guessed: bool) -> bo
     uncertain_kinds = (
         {"train_log", "metrics"} if is_kind_guessed else {"train_log", "metrics", "kmsg"}
     )
-    return any(
-        batch.kind not in uncertain_kinds or any(source.is_understood for source in batch.sources)
-        for batch in batches
+    return any(batch.kind not in uncertain_kinds or batch.understood for batch in batches)
+
+
+def _unknown_failures(source: Source, batch: FileBatch, context: Context) -> list[EvidenceLine]:
+    """Return the failures at the end of a job's log that nothing explains."""
+    lines = [
+        line
+        for line in unknown_of_job(source, context.messages)
+        if not is_only_a_result(line.text)
+        and not is_only_a_notice(line.text, has_finished=batch.has_finished)
+    ]
+    is_survived = (
+        lines and not any(map(is_fatal, lines)) and continues_after(source, lines[-1].line)
     )
+    return [] if is_survived else lines
 
 
-def _unknown_failures_of_job(
-    batches: Sequence[FileBatch], context: Context
-) -> list[tuple[Source, EvidenceLine]]:
-    """Return failures that nothing explains. Those that end a job are added to its unread lines."""
-    failures = []
-    sources = _sources_of("train_log", batches)
-    for source in sources:
-        lines = unknown_of_job(source, context.messages)
-        lines = [line for line in lines if not is_only_a_result(line.text)]
-        lines = [line for line in lines if not _is_notice_after_the_end(line, source)]
-        if lines and not any(map(is_fatal, lines)) and continues_after(source, lines[-1].line):
-            lines = []
-        failures += [(source, line) for line in lines]
-        is_quoted = source.unread.job.count or source.unread.machine.count
-        unread = [line for line in sources[0].unread.job.first if line.file == source.file]
-        if (cut := last_cut_traceback(unread)) is not None:
-            above = failures_before(source, cut.line, context.messages, or_complaint=True)
-            source.unread.before_traceback = next(above, None)
-        for line in () if is_quoted else filter(is_fatal, lines):
-            source.unread.job.add(line)
-    return failures
-
-
-def _is_notice_after_the_end(line: EvidenceLine, source: Source) -> bool:
-    """Return whether a finished run has printed a mild complaint, and then continued."""
-    if not source.has_finished or reports_bad_exit(line.text) or not is_only_a_notice(line.text):
-        return False
-    return any(number > line.line and text.strip() for number, text in source.last_lines())
+def _fatal_among(
+    lines: list[EvidenceLine], source: Source, batch: FileBatch, context: Context
+) -> Unread:
+    """Return the error above a traceback that is cut off, or else the lines that end a job."""
+    unread = Unread()
+    quoted = [line for left in batch.unread for line in left.job.first if line.file == source.file]
+    if (cut := last_cut_traceback(quoted)) is not None:
+        above = failures_before(source, cut.line, context.messages, or_complaint=True)
+        unread.before_traceback = next(above, None)
+    if not (quoted or any(left.machine.count for left in batch.unread)):
+        for line in lines:
+            if is_fatal(line) and not is_diagnostic(line.text):  # a tool's `fatal:` ends the tool
+                unread.job.add(line)
+    return unread

@@ -48,7 +48,6 @@ class HiddenNan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Libraries(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of `libraries.toml`, whose comments describe the fields."""
 
-    model_libraries: tuple[str, ...]
     handled_tracebacks: HandledTracebacks
     distributions: dict[str, str]
     successors: dict[str, dict[str, str]]

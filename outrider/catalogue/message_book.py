@@ -109,7 +109,6 @@ class KnownMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         is_catch_all: it knows only the kind of an exception, so any other entry of its chain wins.
             With the form `last_words`, it is for a first exception that reports a lost worker.
         is_wrapper: it passes on the exception of a worker or a rank, which is printed below it.
-        is_crash: it says only that a process has died, so its stack and last errors are shown.
         is_state: a tool describes its machine. Job scripts print that too, so it ends no job.
         is_of_device: a GPU or a disk gives it, so no exception of the same rank explains it.
     """
@@ -128,7 +127,6 @@ class KnownMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     is_general: bool = False
     is_catch_all: bool = False
     is_wrapper: bool = False
-    is_crash: bool = False
     is_state: bool = False
     is_of_device: bool = False
     fault: str = ""

@@ -105,6 +105,12 @@ def driver_reports_uncontained(recorded: Sequence[Signal]) -> list[Signal]:
     return [Signal(t=recorded[-1].t + 0.2, kind="xid", node="n1", gpu=3, value=95)]
 
 
+def host_lacks_memory(recorded: Sequence[Signal]) -> list[Signal]:
+    """Return another kill, which is not at a container's own limit."""
+    last = recorded[-1]
+    return [msgspec.structs.replace(last, t=last.t + 1, data={**last.data, "where": "host"})]
+
+
 def slow_ranks(*ranks: int) -> Sequel:
     """Return steps that these ranks hold up in turn, from before the first reading on."""
 
@@ -131,6 +137,7 @@ AWAITED: Final[dict[str, tuple[str, Sequel | str]]] = {
     "four programs on one GPU and unit": ("page", each_error_ends_a_job),
     "one interpreter, one unit of the die": ("page", each_error_ends_a_job),
     "a memory error that killed a process": ("drain", rank_exits),
+    "out of memory": ("ignore", host_lacks_memory),
     "an uncorrectable error now": ("drain", driver_reports_uncontained),
     "a flood of corrected errors": ("page", slow_ranks(2)),
     "heat holds one GPU": ("page", slow_ranks(2)),

@@ -8,9 +8,9 @@ from click.testing import CliRunner, Result
 
 from detectors.inspect.command import inspect
 from detectors.inspect.context import Context
-from detectors.inspect.findings import Finding
-from detectors.inspect.input import kinds
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.input.sources import Source
+from detectors.inspect.kernel.analysis import analyze_kernel_logs
 
 XID79 = "NVRM: Xid (PCI:0000:3b:00): 79, pid=7, name=train, GPU has fallen off the bus."
 WARN = "n1:12:34 [0] NCCL WARN"
@@ -147,23 +147,18 @@ def test_crash_with_python_stacks_is_a_training_log() -> None:
     assert done.return_value == 1 and "job.app_error" in done.stdout
 
 
-class Fragile:
-    """An analyzer with a bug: it fails at one word."""
-
-    def __init__(self, kind: str) -> None:
-        self._analyze = kinds.analyzer_of(kind)
-
-    def __call__(self, sources: list[Source], context: Context) -> list[Finding]:
-        if any("break here" in line for source in sources for line in source.lines()):
-            raise IndexError("list index out of range")
-        return self._analyze(sources, context)
+def fragile(sources: list[Source], context: Context) -> FileBatch:
+    """Analyze kernel logs with a bug: fail at one word."""
+    if any("break here" in line for source in sources for line in source.lines()):
+        raise IndexError("list index out of range")
+    return analyze_kernel_logs(sources, context)
 
 
 @pytest.mark.parametrize("as_json", [True, False])
 def test_internal_error_in_one_file_does_not_stop_the_others(
     as_json: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("detectors.inspect.pipeline.analyzer_of", Fragile)
+    monkeypatch.setattr("detectors.inspect.kernel.analysis.analyze_kernel_logs", fragile)
     for name, text in (
         ("a.log", f"[100.1] {XID79}\n"),
         ("b.log", "[1.0] break here\n"),
@@ -182,7 +177,7 @@ def test_internal_error_in_one_file_does_not_stop_the_others(
 def test_internal_error_in_the_only_file_gives_exit_status_2(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("detectors.inspect.pipeline.analyzer_of", Fragile)
+    monkeypatch.setattr("detectors.inspect.kernel.analysis.analyze_kernel_logs", fragile)
     done = ask("[1.0] break here\n")
     assert (done.return_value, done.stdout) == (2, "") and "standard input" in done.stderr
 

@@ -64,12 +64,13 @@ def test_large_slowdown_in_the_stamps_of_a_running_job_is_not_healthy(
     [
         (60, "Cannot count the operations of Gate\nTotal: 7\n", 0),
         (30, "Cannot count the operations of Gate\nTotal: 7\n", 2),
-        (60, "Cannot count the operations of Gate\n", 2),
+        (60, "Cannot count the operations of Gate\n", 0),
+        (60, "cp: cannot stat 'a': No such file or directory\n", 2),
         (60, "Unable to upload the weights\nTotal: 7\n", 2),
         (60, "The export failed\nTotal: 7\n", 2),
     ],
 )
-def test_only_a_mild_notice_inside_a_finished_runs_summary_is_healthy(
+def test_only_a_mild_notice_after_a_finished_run_is_healthy(
     last_step: int, lines: str, expected: int
 ) -> None:
     assert status(steps(1, last_step) + lines) == expected

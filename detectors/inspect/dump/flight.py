@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from itertools import product
 from typing import Final
 
-from detectors.core.collective_waits import (
+from detectors.core.rules.analysis.collective_waits import (
     TRANSFER,
     CollectiveCall,
     CollectiveWait,

@@ -609,16 +609,8 @@ def _late(context: Context) -> str:
 
 
 def _missing(missing: list[int], lines: list[EvidenceLine], context: Context) -> Finding:
-    nodes = {context.ranks[rank][0] for rank in missing}
-    subject = (
-        context.rank_subject(missing[0])
-        if len(missing) == 1
-        else Subject(
-            job=context.job_name,
-            node=next(iter(nodes)) if len(nodes) == 1 else None,
-            rank=missing[0],
-        )
-    )
+    nodes = context.nodes_of(missing)
+    subject = context.ranks_subject(missing)
     whole = len(nodes) == 1 and set(missing) == set(context.ranks_on(next(iter(nodes))))
     return finding(
         "node.lost" if whole and len(missing) > 1 else "job.rank_exit",

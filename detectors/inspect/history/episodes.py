@@ -11,8 +11,8 @@ from typing import Final, cast
 
 import msgspec
 
-from detectors.core.causality import PORT_FAULTS, SAME_GPU_SECONDS
-from detectors.core.thresholds import HISTORY
+from detectors.core.cluster.thresholds import HISTORY
+from detectors.core.leader.incidents.causality import PORT_FAULTS, SAME_GPU_SECONDS
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EVIDENCE_MAX
 from detectors.inspect.history.records import PastIncident

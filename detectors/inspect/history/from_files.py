@@ -127,7 +127,6 @@ def _series(source: Source, history: History) -> Iterator[ResultSeries]:
         raise InputError(why, file=source.name) from None
     if answer.status != "success" or answer.data is None:
         raise InputError(f"holds a failed query: {one_line(answer.error)}", file=source.name)
-    source.is_understood = True
     for warning in answer.omissions():
         history.unread.append(f"what {source.name} lacks; it warns: {one_line(warning)}")
     for series in answer.data.result or ():

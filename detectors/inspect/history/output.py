@@ -16,7 +16,7 @@ from detectors.prometheus.exporter_gaps import KINDS_OF, NO_SERIES, unseen_fault
 from outrider.catalogue.codes import CodeBook, read_code
 from outrider.cli.plurals import counted
 from outrider.coverage import host_list
-from outrider.explain.entries import REPAIRS
+from outrider.node_conditions import REPAIRS
 from outrider.protocol.wire import JsonObject
 from outrider.signals import Signal
 

@@ -139,6 +139,10 @@ class History:
             for start, end, reason in signals.gpu_blind_spans()
         )
         self.gaps += _without_overlaps([*gaps, *blind])
+        self.gaps += (
+            HistoryGap(signals.node, span.start, span.end or self.end, (span.kind,), span.reason)
+            for span in signals.parts.spans()
+        )
         self.kinds[signals.node] = signals.kinds
         self.unknown_interfaces |= signals.unknown_interfaces
         self.incidents += incidents

@@ -18,7 +18,7 @@ from typing import Final
 from detectors.inspect.history.query_chunks import QueryChunks, side_by_side, unread_text
 from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.client import Store, StoreError
-from detectors.prometheus.labels import ScrapeTarget
+from detectors.prometheus.labels import INSTANCE_LABELS, ScrapeTarget
 from detectors.prometheus.node_names import NodeNames
 from detectors.prometheus.screening_queries import (
     OUTLINE_HOURS,
@@ -210,7 +210,7 @@ class Search:
                 for t, text in series.values:
                     period = math.ceil(t / HOUR / OUTLINE_HOURS)
                     if not outline.is_steady(period, float(text), is_count=screen.counts_samples):
-                        found[period].add(target.instance)
+                        found[period].update(map(target.get, INSTANCE_LABELS))
                     elif screen.counts_samples:
                         outline.steady.append(period)
             moving |= {

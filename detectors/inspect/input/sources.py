@@ -8,15 +8,15 @@ import lzma
 import sys
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from contextlib import suppress
+from copy import copy
 from importlib import import_module
 from pathlib import Path
 from threading import Thread
 from typing import Any, BinaryIO, Final, cast
 
 from detectors.inspect.input.spool import Extent
-from detectors.inspect.input.unread import Unread
 from outrider.errors import InputError
 from outrider.parsers.text.prefixes import last_message
 from outrider.parsers.text.wrappers import Unwrapper, visible
@@ -208,11 +208,8 @@ class Source:
         self.note: Note = quiet
         #: Called with each block that is read, and the number of its first line.
         self.on_block: Callable[[int, bytes], None] | None = None
-        self.unread = Unread()
-        #: Whether a line has a form that Outrider recognizes.
-        self.is_understood = False
-        #: Whether it is the log of a run that has made its last step.
-        self.has_finished = False
+        #: Numbers of the lines that the search for unknown errors passes over.
+        self.excused: Set[int] = frozenset()
         #: Whether the end of a packed file is missing, or the middle of a very long line.
         self.is_cut_off = False
         self._tail_bytes = tail_bytes
@@ -255,6 +252,12 @@ class Source:
         part.note = self.note
         part.is_cut_off = self.is_cut_off
         return part
+
+    def excusing(self, lines: Set[int]) -> "Source":
+        """Return a copy in which these lines are known to be harmless."""
+        view = copy(self)
+        view.excused = lines
+        return view
 
     def on_progress(self, progress: Progress) -> None:
         """Set the function that is called with the number of (compressed) bytes after each read."""

@@ -3,6 +3,7 @@
 They identify no fault. They prevent a healthy verdict, and are quoted for the reader.
 """
 
+import sys
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final
@@ -19,9 +20,11 @@ from outrider.parsers.training.trailing_errors import (
     LINE_CHARS_MAX,
     REGULAR_END_KINDS,
     entry_of_trailing_error,
+    is_diagnostic,
     is_own_failure,
     reports_failure,
     reports_fatal_end,
+    reports_tool_error,
 )
 
 #: Different lines that are read at the end of a log.
@@ -80,7 +83,7 @@ def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
         if (record is None or record.kind == "task_exit") and reports_bad_exit(line.text):
             found.append(line)
         elif record is None:
-            if not is_kernel_log(line.text) and reports_failure(line.text):
+            if not is_kernel_log(line.text) and reports_tool_error(line.text):
                 found.append(line)
         elif record.kind == "ignored_traceback":  # it excuses its own lines, not those above it
             found = [line for line in found if reports_bad_exit(line.text)]
@@ -89,6 +92,12 @@ def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
         elif record.kind in ("step", "progress"):
             break
     return found[::-1]
+
+
+def errors_of_commands(source: Source, book: MessageBook) -> list[EvidenceLine]:
+    """Return the unknown errors of commands after the last progress, however the run has ended."""
+    lines = failures_before(source, sys.maxsize, book)
+    return [line for line in lines if is_diagnostic(line.text)][::-1]
 
 
 def failures_before(
@@ -107,7 +116,8 @@ def failures_before(
             is_own_failure(line.text) or (or_complaint and entry_of_trailing_error(line.text, book))
         ):
             yield line
-        if record is not None and record.kind in ("step", "progress"):
+        has_succeeded = record and record.entry and record.entry.role == "success"
+        if has_succeeded or (record is not None and record.kind in ("step", "progress")):
             break
 
 
@@ -117,6 +127,6 @@ def different_lines(source: Source) -> Iterator[EvidenceLine]:
     for number, whole in source.last_lines():
         text = whole[:LINE_CHARS_MAX].strip()
         shape = text.translate(_NO_DIGITS)
-        if shape and shape not in seen and number not in source.unread.excused:
+        if shape and shape not in seen and number not in source.excused:
             seen.add(shape)
             yield EvidenceLine(line=number, text=text, file=source.file)

@@ -39,7 +39,7 @@ class LineSample:
 
 @dataclass(slots=True)
 class Unread:
-    """Lines of one source that could not be read.
+    """Lines that could not be read.
 
     `machine`: reports of the kernel or a driver. `job`: what ranks print; it may only follow from
     another fault.
@@ -49,11 +49,6 @@ class Unread:
     job: LineSample = field(default_factory=LineSample)
     #: The last unknown error above a traceback of `job` that is cut off.
     before_traceback: EvidenceLine | None = None
-    #: One line of each form of a kernel log, with its number. They are searched for unknown errors
-    #: if nothing else is found.
-    forms: list[tuple[int, str]] = field(default_factory=list)
-    #: Numbers of the lines of tracebacks that did no harm to their run.
-    excused: set[int] = field(default_factory=set)
 
 
 def last_cut_traceback(unread: Sequence[EvidenceLine]) -> EvidenceLine | None:
@@ -65,7 +60,7 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
     """Return one finding about all lines that could not be read, or None if there are none.
 
     Args:
-        unread: what was left over, source by source.
+        unread: what was left over.
         found: the findings of the same call. A fault that needs an operator explains what the ranks
             print besides.
     """
@@ -88,12 +83,10 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
     )
     records = [parse_line(line.text) for line in lines if HEADER not in line.text]
     kinds = {record and record.kind for record in records}
-    if _NCCL_WARN_PREFIX not in lines[0].text or not kinds <= {"nccl_warn", "harmless"}:
+    if _NCCL_WARN_PREFIX not in lines[0].text or kinds != {"nccl_warn"}:
         before = next(filter(None, (sample.before_traceback for sample in unread)), None)
         return blind if has_severe or before is None else _with_error_before(blind, before)
-    if "harmless" in kinds:
-        return _with_first_warning(blind, "A call of NCCL failed after a warning")
-    return _with_first_warning(blind, "NCCL gives a warning that Outrider does not know")
+    return _with_first_warning(blind)
 
 
 def _with_error_before(found: Finding, error: EvidenceLine) -> Finding:
@@ -109,8 +102,9 @@ def _with_error_before(found: Finding, error: EvidenceLine) -> Finding:
     )
 
 
-def _with_first_warning(found: Finding, headline: str) -> Finding:
+def _with_first_warning(found: Finding) -> Finding:
     """Quote NCCL's first warning. Nothing shows that a rank has ended, so no fault is named."""
+    headline = "NCCL gives a warning that Outrider does not know"
     quote = found.evidence[0].text.rpartition(_NCCL_WARN_PREFIX)[2][:_QUOTED_CHARS_MAX].strip()
     return replace(
         found,

@@ -11,14 +11,19 @@ import msgspec
 from detectors.core.rules.network.nic_events import is_legitimate_refusal
 from detectors.core.rules.network.port_links import BOOT_SECONDS
 from detectors.inspect.context import Context
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import EvidenceLine, Finding, finding, message_finding, part_finding
 from detectors.inspect.input.machine_labels import NO_NAMES, MachineLabels
 from detectors.inspect.input.sources import Source
-from detectors.inspect.input.unread import LineSample
+from detectors.inspect.input.unread import Unread
 from detectors.inspect.kernel.address_ranges import unassigned_ranges
 from detectors.inspect.kernel.advice import with_advice
-from detectors.inspect.kernel.boots import Boots, without_explained_reboots
-from detectors.inspect.kernel.gpu_faults import merge_by_gpu, with_failed_retirement, with_reasons
+from detectors.inspect.kernel.boots import Boots, report_date, without_explained_reboots
+from detectors.inspect.kernel.gpu_faults import (
+    merge_by_gpu,
+    merge_by_machine,
+    with_reasons,
+)
 from detectors.inspect.kernel.nvlink_echoes import without_secondary_errors
 from detectors.inspect.kernel.oops_traces import ModuleFrame, module_frame, with_module
 from detectors.inspect.kernel.program_xids import as_seen_in_file, stopped_program
@@ -35,13 +40,12 @@ from outrider.parsers.kernel.kernel_log import (
     has_prefixes,
     message_signal,
     new_filter,
-    other_devices,
     relevant_lines,
 )
 from outrider.parsers.kernel.service_messages import read_host_report
 from outrider.parsers.text.kernel_log_prefix import is_unread_report, split_record, split_wrapped
 from outrider.parsers.text.mentions import without_mentions
-from outrider.parsers.text.prefixes import origin, visible_text
+from outrider.parsers.text.prefixes import Stamp, origin, visible_text
 from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX
 from outrider.signals import Signal, Subject
 
@@ -64,6 +68,7 @@ _BOOT_LINES_SECONDS: Final = 60.0
 _FIRST_LINES: Final = 100
 #: Events below which the kernel prints where it was.
 _TRACED: Final = ("oops", "soft_lockup", "hard_lockup", "hung_task")
+_FOLLOW_A_GPU_FAULT: Final = ("gpu.driver_hang", "node.hung", "node.panic")
 _WITHDRAWN: Final = "device_plugin_withdrew_gpu"
 _COUNT_OF_MEMORY: Final = (
     "Count them in the whole log. If they continue, replace the part they name."
@@ -90,12 +95,11 @@ class _Machine:
     newest: dict[str, EvidenceLine] = field(default_factory=dict)
     #: Whether the lines are of a bug report, which quotes one boot from several logs.
     is_report: bool = False
+    report_date: Stamp | None = None
     #: Whether they are a few chosen lines, which do not show how often something happens.
     is_excerpt: bool = False
     #: Times of the kernel's lines at the beginning of the log.
     times: Sequence[float] = ()
-    #: Address -> kind of the network cards and disks that the bus has listed.
-    devices: dict[str, str] = field(default_factory=dict)
     #: Addresses that harmless lines show to be GPUs; live, the driver is asked.
     gpus: set[str] = field(default_factory=set)
     #: Event of `_TRACED` -> its first line, and the first frame of a module in the trace below it.
@@ -146,7 +150,15 @@ def _event_key(signal: Signal) -> str:
 
 def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     """Return the incidents that kernel logs show, machine by machine."""
+    return analyze_kernel_logs(sources, context).findings
+
+
+def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatch:
+    """Return those incidents, and the lines that no rule has read."""
     machines: dict[str | None, _Machine] = {}
+    unread = Unread()
+    understood: set[str] = set()
+    forms: dict[Source, list[EvidenceLine]] = {source: [] for source in sources}
     kept = 0
     named_by_others: set[str | None] = set()
     labels = MachineLabels()
@@ -155,8 +167,10 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
         labels.begin_file(source.name)
         bare = not has_prefixes(source.head_text)
         log = KernelLog(bare=bare, book=context.messages)
-        source.is_understood = not bare
+        if not bare:
+            understood.add(source.name)
         is_report = BUG_REPORT in source.head_text
+        date = report_date(source.head_text) if is_report else None
         is_chosen = isinstance(source, Source) and is_excerpt(source)
         times = _first_times(source)
         host = None
@@ -176,9 +190,9 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
                 if signal is None:
                     if is_unread_report(raw):
                         line = EvidenceLine(line=at, text=raw.strip(), file=source.file)
-                        source.unread.machine.add(line)
+                        unread.machine.add(line)
                     continue
-                source.is_understood = True
+                understood.add(source.name)
                 has_pcie = has_pcie or signal.kind == "pcie"
                 # A line without a name belongs to the machine that the lines before it name.
                 host = host if signal.node in named_by_others else signal.node or host
@@ -190,7 +204,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
                         source.note_gap(f"has more than {MACHINES_MAX} machines: split it")
                         continue
                     machine = machines[name] = _Machine(
-                        is_report=is_report, is_excerpt=is_chosen, times=times
+                        is_report=is_report, report_date=date, is_excerpt=is_chosen, times=times
                     )
                 named_by_lines.add(signal.node)
                 if kept < _KEPT_IN_ALL * 2:
@@ -199,17 +213,18 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
                     event = signal.data.get("event", "")
                     if event in _TRACED and event not in machine.traces:
                         machine.traces[event] = (line, module_frame(block, number, line))
-            source.unread.forms += [
-                (number + at, sample[:LINE_CHARS_MAX].decode("utf-8", "replace"))
+            forms[source] += [
+                EvidenceLine(
+                    line=number + at,
+                    text=sample[:LINE_CHARS_MAX].decode("utf-8", "replace").strip(),
+                    file=source.file,
+                )
                 for at, sample in known.samples(block, min(_FORMS, _FORMS_IN_ALL // len(sources)))
             ]
             if len(machines) == 1 and has_pcie:
-                only = next(iter(machines.values()))
-                only.gpus |= gpu_addresses(block)
-                only.devices |= other_devices(block)
-            if b"NCCL WARN" in block or source.unread.job.count:
-                _keep_warnings(block.decode("utf-8", "replace"), number, source)
-    for note in labels.notes(is_node_known=context.node is not None):
+                next(iter(machines.values())).gpus |= gpu_addresses(block)
+    is_one_report = len(sources) == 1 and is_report  # its headings name logs, not machines
+    for note in labels.notes(is_node_known=context.node is not None or is_one_report):
         sources[0].note(note)
     if len(machines) == 1 and named_by_lines == {None}:  # one label may be a container's or a run's
         machines = {None: machines.popitem()[1]}
@@ -222,11 +237,12 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
         for found in _analyze_machine(alone or full_names.get(name or "", name), machine, context)
     ]
     if not found and len(sources) == 1 and is_chosen:
-        return unassigned_ranges(sources[0], context)
+        found = unassigned_ranges(sources[0], context)
     signals = (pair for machine in machines.values() for pair in machine.signals)
-    return without_secondary_errors(
+    found = without_secondary_errors(
         found, {line: signal for signal, line in signals if signal.kind == "xid"}
     )
+    return FileBatch("kmsg", sources, found, unread=[unread], understood=understood, forms=forms)
 
 
 def _service_report(line: str, context: Context) -> Signal | None:
@@ -244,27 +260,17 @@ def _first_times(source: Source) -> list[float]:
     return [record.t for record in records if record and record.t is not None]
 
 
-def _keep_warnings(text: str, number: int, source: Source) -> None:
-    """Note warnings of NCCL in a kernel log, where they are not analyzed.
-
-    A training step after them shows that they were harmless.
-    """
-    from outrider.parsers.training.scanner import parse_line
-
-    for at, line in enumerate(text.split("\n"), number):
-        if "NCCL WARN" in line and (record := parse_line(line)) and record.kind != "harmless":
-            source.unread.job.add(EvidenceLine(line=at, text=line.strip(), file=source.file))
-        elif source.unread.job.count and "loss" in line and parse_line(line) is not None:
-            source.unread.job = LineSample()
-
-
 def _analyze_machine(node: str | None, machine: _Machine, context: Context) -> list[Finding]:
     signals = machine.signals + sorted(machine.last.values(), key=lambda item: item[0].t)
     if machine.is_newest_first:
         signals = machine.signals[::-1]
+    starts = [line for signal, line in signals if signal.data.get("event") == "boot"]
+    is_in_order = not (machine.is_report or machine.is_newest_first)
+    boots = Boots(starts, machine.report_date, is_in_order=is_in_order)
     found = [
         _with_detail(found, machine, context)
-        for found in _replayed(node, machine, signals, context)
+        for period in _split_report(signals, boots)
+        for found in _replayed(node, machine, period, context)
     ]
     found = with_reasons(merge_by_gpu(found), machine.signals, context)
     found = _without_consequences(found) + _refused_commands(node, machine.signals, context)
@@ -282,15 +288,21 @@ def _analyze_machine(node: str | None, machine: _Machine, context: Context) -> l
         found = [candidate for candidate in found if candidate.fault != "gpu.slow"] + narrow
     found.sort(key=lambda found: found.fault == "nic.degraded")  # a stuck CPU makes a card time out
     found = as_unresolved_warnings(found or _few_corrected(node, machine), machine.signals, context)
-    return _by_boot(found, machine, context)
+    return merge_by_machine(_by_boot(found, boots, machine, context))
 
 
-def _by_boot(findings: list[Finding], machine: _Machine, context: Context) -> list[Finding]:
+def _split_report(signals: SignalLines, boots: Boots) -> list[SignalLines]:
+    """Set apart the old events of a bug report that its present boot does not have."""
+    recent = {_event_key(signal) for signal, line in signals if not boots.is_before_dmesg(line)}
+    present = [pair for pair in signals if _event_key(pair[0]) in recent]
+    earlier = [pair for pair in signals if _event_key(pair[0]) not in recent]
+    return [present, earlier] if earlier else [present]
+
+
+def _by_boot(
+    findings: list[Finding], boots: Boots, machine: _Machine, context: Context
+) -> list[Finding]:
     """Mark the findings whose events have not occurred since the newest boot."""
-    starts = [line for signal, line in machine.signals if signal.data.get("event") == "boot"]
-    if not starts:
-        return findings
-    boots = Boots(starts, is_in_order=not (machine.is_report or machine.is_newest_first))
     repeated = {
         line: machine.newest.get(_event_key(signal), line) for signal, line in machine.signals
     }
@@ -341,21 +353,7 @@ def _with_detail(found: Finding, machine: _Machine, context: Context) -> Finding
     for line, frame in machine.traces.values():
         if found.fault in ("node.panic", "node.hung") and frame and line in found.evidence:
             return with_module(found, frame)
-    if found.fault != "node.pcie":
-        return with_failed_retirement(found)
-    bridges = [
-        signal.data
-        for signal, _ in machine.signals
-        if signal.pci == found.subject.pci and "bus_first" in signal.data
-    ]
-    below = [
-        f"{kind} {pci}"
-        for pci, kind in machine.devices.items()
-        if any(bus["bus_first"] <= int(pci[5:7], 16) <= bus["bus_last"] for bus in bridges)
-        and pci[:4] == (found.subject.pci or "")[:4]
-    ]
-    why = f"{found.explanation}; below it: {', '.join(below[:4])}"
-    return replace(found, explanation=why) if below else found
+    return found
 
 
 def _few_corrected(node: str | None, machine: _Machine) -> list[Finding]:
@@ -466,35 +464,16 @@ def _counted(
 
 
 def _without_consequences(found: list[Finding]) -> list[Finding]:
-    """Leave out a panic, hung tasks and lock-ups that followed a GPU's fatal error."""
-    gpus = [
-        candidate
-        for candidate in found
-        if candidate.fault.startswith("gpu.")
-        and candidate.response in ("drain", "restart")
-        and candidate.xids
-    ]
-    if not gpus:
-        return found
-    followers = [
-        candidate
-        for candidate in found
-        if candidate.fault in ("gpu.driver_hang", "node.hung", "node.panic") and not candidate.xids
-    ]
-    return [
-        candidate
-        for candidate in found
-        if candidate not in followers or not _follows(candidate, gpus[0])
-    ]
+    """Leave out a panic, hung tasks and lock-ups below a GPU's fatal error."""
+    fatal = (gpu for gpu in found if gpu.xids and gpu.response in ("drain", "restart"))
+    start = next((line for gpu in fatal for line in gpu.evidence), None)
 
+    def follows(other: Finding) -> bool:
+        if start is None or other.xids or other.fault not in _FOLLOW_A_GPU_FAULT:
+            return False
+        return any(at.file == start.file and at.line > start.line for at in other.evidence[:1])
 
-def _follows(found: Finding, cause: Finding) -> bool:
-    """Return whether a finding's lines are below the cause's first line, in the same file."""
-    if not found.evidence or not cause.evidence:
-        return False
-    first = found.evidence[0]
-    start = cause.evidence[0]
-    return first.file == start.file and first.line > start.line
+    return [other for other in found if not follows(other)]
 
 
 def _refused_commands(node: str | None, signals: SignalLines, context: Context) -> list[Finding]:

@@ -3,6 +3,7 @@
 The rules see all boots, because a reboot clears some faults and not others.
 """
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
@@ -10,9 +11,17 @@ from typing import Final
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding
 from detectors.inspect.ranking import drop, lower
-from outrider.parsers.text.prefixes import seconds_between, stamp
+from outrider.parsers.text.prefixes import Stamp, seconds_between, stamp
 
 _DAY_SECONDS: Final = 86_400
+#: As date(1) prints it. The time zone before the year is left out.
+_REPORT_DATE: Final = re.compile(r"^Date: (.{8,40}?\d:\d\d:\d\d)(?: \S+){0,2}?( \d{4})?\s*$", re.M)
+
+
+def report_date(head: str) -> Stamp | None:
+    """Return when a bug report was made."""
+    match = _REPORT_DATE.search(head)
+    return stamp("".join(match.groups(""))) if match else None
 
 
 class Boots:
@@ -20,12 +29,17 @@ class Boots:
 
     Args:
         starts: the first line of each boot.
+        date: that of the bug report which quotes them. Its `dmesg` is of the present boot.
         is_in_order: lines without a date are in the order of time within each file.
     """
 
-    def __init__(self, starts: Sequence[EvidenceLine], *, is_in_order: bool) -> None:
+    def __init__(
+        self, starts: Sequence[EvidenceLine], date: Stamp | None, *, is_in_order: bool
+    ) -> None:
         # A bug report quotes one boot from several logs.
         self._starts = list({stamp(line.text) or line: line for line in starts}.values())
+        self._date = date
+        self._has_whole_dmesg = date is not None and not all(stamp(line.text) for line in starts)
         self._is_in_order = is_in_order
 
     def mark_age(
@@ -40,10 +54,17 @@ class Boots:
         later = [
             start for start in self._starts if all(self._follows(start, line) for line in lines)
         ]
-        if not lines or not later:
+        if not lines:
             return found
+        if not later:
+            days = int(min(map(self._age_seconds, lines)) // _DAY_SECONDS)
+            why = f"{found.explanation.rstrip('.')}. That was {days} days before the report."
+            return replace(found, explanation=why) if days > 1 else found
         age = f"{len(later)} boot{'s' * (len(later) > 1)}"
-        age_seconds = min(max(_seconds(line, start) or 0.0 for start in later) for line in lines)
+        age_seconds = min(
+            max(_seconds(line, start) or self._age_seconds(line) for start in later)
+            for line in lines
+        )
         if days := int(age_seconds // _DAY_SECONDS):
             age += f" and at least {days} day{'s' * (days > 1)}"
         if found.response == "restart" and (days or len(later) > 1):
@@ -51,9 +72,18 @@ class Boots:
         why = f"{found.explanation.rstrip('.')}. That was {age} before the end of the log."
         return replace(found, explanation=why).with_data(earlier=f"{age} ago")
 
+    def is_before_dmesg(self, line: EvidenceLine) -> bool:
+        """Return whether a bug report quotes a line from before the boot that its `dmesg` shows."""
+        return self._has_whole_dmesg and self._age_seconds(line) > _DAY_SECONDS  # for time zones
+
+    def _age_seconds(self, line: EvidenceLine) -> float:
+        return seconds_between(stamp(line.text), self._date) or 0.0
+
     def _follows(self, start: EvidenceLine, line: EvidenceLine) -> bool:
         if seconds := _seconds(line, start):
             return seconds > 0
+        if self.is_before_dmesg(line) and stamp(start.text) is None:
+            return True
         return self._is_in_order and start.file == line.file and start.line > line.line
 
 

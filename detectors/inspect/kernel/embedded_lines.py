@@ -4,7 +4,6 @@ from dataclasses import replace
 from typing import Final
 
 from detectors.inspect.findings import EvidenceLine, Finding
-from detectors.inspect.input.unread import Unread
 from outrider.unknown_keys import Note, quiet
 
 #: Put before a kernel message that was inside another line, to read as `dmesg -xt` prints it.
@@ -20,28 +19,16 @@ class KernelLines:
     def __init__(self, lines: list[tuple[int, str | None, str]]) -> None:
         self.name = "kernel lines"
         self.file = None
-        self.path = None
-        self.size = 0
         self._lines = lines
-        self.head = self._text()[: 1 << 16]
-        self.head_text = self.head.decode("utf-8", "replace")
+        self.head_text = self._text()[: 1 << 16].decode("utf-8", "replace")
         self.note: Note = quiet
-        self.unread = Unread()
-        self.is_understood = True
 
     def _text(self) -> bytes:
         return "".join(f"{text}\n" for _, _, text in self._lines).encode()
 
-    def on_progress(self, _progress: object) -> None:
-        """Report nothing: the lines were read already."""
-
     def numbered_blocks(self) -> list[tuple[int, bytes]]:
         """Return all lines as one block."""
         return [(1, self._text())]
-
-    def lines(self) -> list[str]:
-        """Return the lines."""
-        return [text for _, _, text in self._lines]
 
     def moved(self, found: Finding) -> Finding:
         """Return the finding with the evidence's true line numbers."""

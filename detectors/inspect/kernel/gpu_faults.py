@@ -12,9 +12,13 @@ from detectors.inspect.findings import (
     message_finding,
     with_message,
 )
+from outrider.parsers.text.prefixes import seconds_between, stamp
 from outrider.signals import Signal
 
-_RETIREMENT_FAILED: Final = 64
+_RECOVERY_ACTION: Final = 154
+#: Between an error and the recovery action that the driver derives from it.
+_BURST_LINES: Final = 100
+_BURST_SECONDS: Final = 300.0
 
 
 def merge_by_gpu(found: list[Finding]) -> list[Finding]:
@@ -39,6 +43,67 @@ def merge_by_gpu(found: list[Finding]) -> list[Finding]:
                 joined.remove(report)
                 break
     return joined
+
+
+def merge_by_machine(found: list[Finding]) -> list[Finding]:
+    """Join what the driver prints for each GPU, although it is about their whole machine."""
+    groups: dict[object, list[Finding]] = {}
+    for at, incident in enumerate(found):
+        is_setting = incident.data.message and incident.culprit in ("node", "none", "app")
+        cause: object = _RECOVERY_ACTION if _only_asks_for_reboot(incident) else None
+        cause = incident.data.message if is_setting and incident.subject.pci else cause
+        groups.setdefault(
+            (cause, incident.state, incident.data.earlier) if cause else at, []
+        ).append(incident)
+    joined = [_joined(group) for group in groups.values()]
+    for demand in list(filter(_only_asks_for_reboot, joined)):
+        causes = [other for other in joined if _led_to(other, demand)]
+        if cause_found := max(causes, key=lambda other: other.severity, default=None):
+            joined[joined.index(cause_found)] = _with_demand(cause_found, demand)
+            joined.remove(demand)
+    return joined
+
+
+def _only_asks_for_reboot(found: Finding) -> bool:
+    return found.repair == "reboot_node" and {xid.xid for xid in found.xids} == {_RECOVERY_ACTION}
+
+
+def _joined(group: list[Finding]) -> Finding:
+    first, *others = sorted(group, key=lambda found: -found.severity)
+    if not others:
+        return first
+    devices = ", ".join(str(found.subject.pci) for found in others)
+    return replace(
+        first,
+        explanation=f"{first.explanation.rstrip('.')}. The same is reported for {devices}.",
+        evidence=tuple(line for found in group for line in found.evidence)[:EVIDENCE_MAX],
+        xids=tuple(xid for found in group for xid in found.xids),
+    )
+
+
+def _led_to(error: Finding, demand: Finding) -> bool:
+    """Return whether a GPU's error came with the driver's demand for a reboot."""
+    if error is demand or error.state != "open" or error.data.earlier != demand.data.earlier:
+        return False
+    first = demand.evidence[0]
+    return bool(error.xids) and any(
+        line.file == first.file
+        and abs(first.line - line.line) <= _BURST_LINES
+        and abs(seconds_between(stamp(line.text), stamp(first.text)) or 0.0) <= _BURST_SECONDS
+        for line in error.evidence
+    )
+
+
+def _with_demand(error: Finding, demand: Finding) -> Finding:
+    return replace(
+        error if error.needs_operator else demand,
+        subject=error.subject,
+        response=max(error, demand, key=lambda found: found.severity).response,
+        repair=error.repair if error.repair == "replace_part" else demand.repair,
+        explanation=f"{error.explanation.rstrip('.')}. The driver requests a reboot (Xid 154).",
+        evidence=(*error.evidence, *demand.evidence)[:EVIDENCE_MAX],
+        xids=(*error.xids, *(replace(xid, root=False) for xid in demand.xids)),
+    )
 
 
 def with_reasons(
@@ -74,14 +139,3 @@ def with_reasons(
 def _is_general(found: Finding, context: Context) -> bool:
     entry = context.messages.named(found.data.message or "")
     return entry is not None and entry.is_general
-
-
-def with_failed_retirement(found: Finding) -> Finding:
-    """Note that a reset may not be enough, if the GPU could not retire the memory that failed."""
-    has_failed = any(xid.xid == _RETIREMENT_FAILED and not xid.sxid for xid in found.xids)
-    if found.fault != "gpu.ecc_uncontained" or not has_failed:
-        return found
-    why = f"{found.explanation}: the bad memory could not be retired, so the error can return"
-    # `GPU` in a step is a placeholder for its address.
-    step = "Replace the device if it reports a failed retirement or remapping after the reset."
-    return replace(found, explanation=why, next_steps=(step, *found.next_steps))

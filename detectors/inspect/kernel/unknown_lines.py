@@ -5,6 +5,7 @@ expect lines in lower case.
 """
 
 import re
+from collections.abc import Sequence
 from itertools import chain, islice
 from typing import Final
 
@@ -21,10 +22,11 @@ from outrider.parsers.text.kernel_log_prefix import (
 )
 from outrider.parsers.text.mentions import without_mentions
 from outrider.parsers.text.prefixes import stamp
+from outrider.parsers.training.scanner import parse_line
 from outrider.parsers.training.trailing_errors import (
-    LINE_CHARS_MAX,
-    reports_failure,
+    is_only_a_notice,
     reports_fatal_end,
+    reports_tool_error,
 )
 
 #: Different lines that are read at the end of a log, besides one line of each form before.
@@ -88,6 +90,10 @@ _REPORT_CONTINUATION_PATTERN: Final = re.compile(
 )
 _CORRECTED: Final = re.compile(r"(?<!un)correct(?:ed|able)|\bce\b|machine check events")
 _NOT_CORRECTED: Final = re.compile(r"fatal|uncorr|recoverable|deferred|failed")
+#: A shell's prompt. By convention, a command begins its errors with its own name.
+_PROMPT: Final = re.compile(r"(?:.{0,40}\w@.{1,160}?)?[$#] (?:sudo )?(?P<command>[\w./-]+)")
+#: Tables and counters have the words of errors as their names.
+_COUNTER: Final = re.compile(r"\||  : |[ .]{3}\d+$")
 
 
 def is_excerpt(source: Source) -> bool:
@@ -96,7 +102,9 @@ def is_excerpt(source: Source) -> bool:
     return text.count("\n") <= EXCERPT_LINES_MAX and _BOOT not in text
 
 
-def unknown_of_kernel(source: Source, book: MessageBook) -> list[EvidenceLine]:
+def unknown_of_kernel(
+    source: Source, forms: Sequence[EvidenceLine], book: MessageBook
+) -> list[EvidenceLine]:
     """Return the unknown trouble of the kernel itself and of the parts that training needs."""
     is_bare = not has_prefixes(source.head_text)
     is_chosen = is_excerpt(source)
@@ -106,7 +114,7 @@ def unknown_of_kernel(source: Source, book: MessageBook) -> list[EvidenceLine]:
     boot_t: float | None = None
     has_corrected = False
     found = []
-    for line in _sampled_lines(source):
+    for line in _sampled_lines(source, forms):
         text = line.text
         if _BOOT not in text and not any(map(text.lower().__contains__, _STEMS)):
             continue
@@ -133,30 +141,40 @@ def unknown_of_kernel(source: Source, book: MessageBook) -> list[EvidenceLine]:
     ]
 
 
-def fatal_lines_of_tools(source: Source) -> list[EvidenceLine]:
-    """Return the lines of a terminal session in which a command, not the kernel, has given up.
+def errors_of_tools(
+    source: Source, forms: Sequence[EvidenceLine], book: MessageBook
+) -> list[EvidenceLine]:
+    """Return the lines of a terminal session in which a command, not the kernel, reports an error.
 
     A journal's services and the many probes of a bug report fail on healthy machines too.
     """
     if BUG_REPORT in source.head_text or not has_prefixes(source.head_text):
         return []
-    return [
-        line
-        for line in _sampled_lines(source)
-        if not (split_record(line.text) or stamp(line.text))
-        and reports_fatal_end(line.text)
-        and reports_failure(line.text)
-        and not split_wrapped(line.text)
-    ]
+    errors: list[EvidenceLine] = []
+    command = None
+    for line in _sampled_lines(source, forms):
+        text = line.text
+        if prompt := _PROMPT.match(text):
+            command = prompt["command"]
+        elif split_record(text) or stamp(text) or split_wrapped(text):
+            continue
+        elif (record := parse_line(text, book=book)) and record.kind in ("step", "progress"):
+            errors.clear()  # a training has run since
+        elif reports_tool_error(text) or "NCCL WARN" in text or text.startswith(f"{command}: "):
+            is_known = (record and record.kind == "harmless") or book.find("kernel", text)
+            is_harmless = (
+                is_known or _COUNTER.search(text) or is_only_a_notice(text, has_finished=False)
+            )
+            if reports_fatal_end(text) or not is_harmless:
+                errors.append(line)
+    return errors
 
 
-def _sampled_lines(source: Source) -> list[EvidenceLine]:
+def _sampled_lines(source: Source, forms: Sequence[EvidenceLine]) -> list[EvidenceLine]:
     """Return one line of each form, and the last different lines, in their order."""
-    last = ((line.line, line.text) for line in islice(different_lines(source), LAST_LINES_MAX))
-    return [
-        EvidenceLine(line=number, text=text[:LINE_CHARS_MAX].strip(), file=source.file)
-        for number, text in sorted(dict(chain(source.unread.forms, last)).items())
-    ]
+    last = islice(different_lines(source), LAST_LINES_MAX)
+    lines = {line.line: line for line in chain(forms, last)}
+    return [lines[number] for number in sorted(lines)]
 
 
 def _is_probing(record: KernelRecord, boot_t: float | None) -> bool:

@@ -4,6 +4,7 @@ A witness sees whether a job exits and whether the warning recurs. A file does n
 such a warning prevents a healthy verdict.
 """
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
@@ -17,6 +18,11 @@ from outrider.signals import Signal
 CRASHES_MANY: Final = 3
 #: An orderly boot, and a slot that has fewer lanes by design.
 _POSSIBLY_INTENDED_FAULTS: Final = ("node.reboot", "gpu.slow")
+#: A service that has reached its own limit, unless it is one that runs jobs or is a training.
+_SERVICE_LIMIT: Final = re.compile(
+    r"oom_memcg=/system\.slice/(?!slurm|pbs|lsf|docker|containerd|kubelet|outrider)[^/,]+\.service,"
+    r".*task=(?!python|pt_|torch|ray)"
+)
 
 
 def as_unresolved_warnings(
@@ -36,7 +42,9 @@ def as_unresolved_warnings(
         is_by_design = incident.fault in _POSSIBLY_INTENDED_FAULTS or of_slots.issuperset(
             incident.evidence
         )
-        if (
+        if incident.fault == "job.oom" and incident.subject.rank is None and not incident.headline:
+            judged.append(_killed_process(incident, signals))
+        elif (
             incident.response != "watch"
             or incident.state != "open"
             or incident.xids
@@ -51,6 +59,27 @@ def as_unresolved_warnings(
             steps = (*advice, *incident.next_steps)
             judged.append(replace(incident, prevents_healthy_verdict=True, next_steps=steps))
     return judged
+
+
+def _killed_process(found: Finding, signals: Sequence[tuple[Signal, EvidenceLine]]) -> Finding:
+    """Describe a kill for lack of memory whose victim is not known to be a rank."""
+    kills = [
+        (signal.data.get("pid"), line)
+        for signal, line in signals
+        if signal.data.get("event") == "oom"
+    ]
+    services = {pid for pid, line in kills if _SERVICE_LIMIT.search(line.text)}
+    if not services or any(pid and pid not in services for pid, _ in kills):
+        return replace(found, headline="A process ran out of memory")
+    return replace(
+        found,
+        headline="A service was killed at its own memory limit",
+        culprit="none",
+        response="watch",
+        repair="investigate",
+        next_steps=("Check that the service runs again; raise its MemoryMax, or find its leak.",),
+        prevents_healthy_verdict=True,
+    )
 
 
 def _crash(

@@ -14,7 +14,7 @@ _NODES_SHOWN: Final = 10
 def jobs_table(jobs: Sequence[JobOutcome]) -> list[str]:
     """Return the lines of the table."""
     rows = [("job", "node", "outcome")]
-    rows += [(job.name, _shorten(job.failed_nodes), _outcome(job)) for job in jobs]
+    rows += [(job.name, _shorten(job.failed_nodes), outcome_of(job)) for job in jobs]
     job_width = max(len(row[0]) for row in rows)
     node_width = max(len(row[1]) for row in rows)
     lines = [f"{job:{job_width}}  {node:{node_width}}  {outcome}" for job, node, outcome in rows]
@@ -44,7 +44,7 @@ def _shorten(nodes: Sequence[str]) -> str:
     return f"{nodes[0]} +{len(nodes) - 1}" if len(nodes) > 1 else "".join(nodes) or "-"
 
 
-def _outcome(job: JobOutcome) -> str:
+def outcome_of(job: JobOutcome) -> str:
     """Return how a job's newest attempt went."""
     if any(batch.failures for batch in job.batches):
         return "unknown: it was not analyzed"

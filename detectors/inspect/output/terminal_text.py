@@ -8,9 +8,9 @@ import click
 from detectors.inspect.answer import Answer
 from detectors.inspect.findings import Finding
 from detectors.inspect.kernel.program_xids import is_open_gpu_error
-from detectors.inspect.output.jobs_table import jobs_table
+from detectors.inspect.output.jobs_table import jobs_table, outcome_of
 from outrider.catalogue import FAULTS
-from outrider.explain.entries import REPAIRS
+from outrider.node_conditions import REPAIRS
 from outrider.shell_commands import fill_in, outrider_command
 from outrider.signals import Subject
 from outrider.user_text import on_one_line
@@ -40,8 +40,10 @@ _FIRST: Final = {
 def print_answer(answer: Answer, *, show_all: bool) -> None:
     """Print the findings to standard output, and the caveats about them to standard error."""
     shown = answer.shown(show_all=show_all)
-    if not shown and len(answer.jobs) < 2:
-        print_harmless(answer.findings)
+    if all(found.data.earlier for found in shown) and len(answer.jobs) < 2:
+        if shown and answer.jobs and len(answer.jobs[0].batches) > 1:
+            click.echo(on_one_line(f"The newest run: {outcome_of(answer.jobs[0])}."))
+        print_harmless([found for found in answer.findings if not found.data.earlier])
     _print_findings(shown)
     if len(answer.jobs) > 1:
         for line in jobs_table(answer.jobs):
@@ -238,9 +240,11 @@ def _with_names(step: str, subject: Subject) -> str:
 
 
 def _print_evidence(found: Finding, label: str = "") -> None:
-    for number, line in enumerate(found.evidence[:_LINES_SHOWN]):
-        text = line.text[:200].expandtabs(8).translate(_CONTROL)
+    lines = dict.fromkeys((*found.evidence[:_LINES_SHOWN], *found.failure.lines))
+    for number, line in enumerate(lines):
+        text = line.text if line in found.failure.lines else line.text[:200]
+        text = text.expandtabs(8).translate(_CONTROL)
         _print_field("" if number else label, f"{line.location}  {text}", dim=True)
-    count = found.data.unread_lines or len(found.evidence)
-    if (more := count - _LINES_SHOWN) > 0:
+    count = found.data.unread_lines or len(set(found.evidence))
+    if (more := count - len(lines)) > 0:
         _print_field("", f".. {more} more line{'s' * (more != 1)}", dim=True)

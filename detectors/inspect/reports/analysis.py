@@ -82,7 +82,6 @@ def by_subject(reported: Iterable[Reported], context: Context) -> list[Finding]:
 def _reports(source: Source, context: Context) -> list[ToolReport]:
     if is_of_hosts(source.head_text):
         outputs = outputs_by_host(_text(source))
-        source.is_understood = True
         return [report for lines in outputs.values() for report in _reports_of_host(lines, source)]
     text = source.head_text
     read = reader_of(text) or (read_tools if tools_in(text) else None)
@@ -94,7 +93,6 @@ def _reports(source: Source, context: Context) -> list[ToolReport]:
         raise InputError(damage or "is a report without any result", file=source.name)
     if (damage := damage or _kernel_line_above(text)) and read is not read_tools:
         source.note_gap(damage)
-    source.is_understood = True
     return with_prompts(fields, text, source, context)
 
 

@@ -38,8 +38,8 @@ class NvidiaSmiSections:
             elif number <= _LINES_MAX and "nvidia-smi -" in line:
                 self._prompts[number] = line
 
-    def findings(self, context: Context) -> list[Finding]:
-        """Return one finding for each GPU that a report shows as not healthy."""
+    def findings(self, context: Context) -> list[Finding] | None:
+        """Return one finding for each GPU that a report shows as not healthy; None: no report."""
         fields: list[Field] = []
         try:
             for field in read_query("\n".join(line for _, line in self._lines)):
@@ -49,7 +49,8 @@ class NvidiaSmiSections:
             self._source.note_gap(str(error))
         if len(self._lines) > _LINES_MAX:
             self._source.note_gap(f"has over {_LINES_MAX} lines of reports: split it")
-        self._source.is_understood |= bool(fields)
+        if not fields:
+            return None
         numbers = range(1, max((field.title_line for field in fields), default=0) + 1)
         text = "\n".join(self._prompts.get(at, "") for at in numbers)
         return judge(with_prompts(fields, text, self._source, context), context)

@@ -4,9 +4,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from detectors.core.collective_waits import GpuLoad, gpu_load, is_waiting
+from detectors.core.rules.analysis.collective_waits import GpuLoad, gpu_load, is_waiting
 from detectors.core.rules.network.port_counters import LOSSES_PER_SECOND, TOGETHER_MIN
 from detectors.inspect.context import Context
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import Finding, finding, part_finding
 from detectors.inspect.input.sources import Source
 from detectors.inspect.reports.analysis import Reported, by_subject
@@ -27,6 +28,11 @@ from outrider.signals import Subject
 
 def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     """Return the incidents that one scrape or several show."""
+    return analyze_scrapes(sources, context).findings
+
+
+def analyze_scrapes(sources: Sequence[Source], context: Context) -> FileBatch:
+    """Return those incidents, and which files have a known series."""
     table = read_table(sources, context)
     found = _replayed(table, context) + _silent(table, context)
     found += by_subject(_fields(table, context), context)
@@ -36,8 +42,9 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
         finding.fault.startswith("gpu.") and finding.response in ("drain", "restart")
         for finding in found
     )
-    # A broken GPU is why the others wait.
-    return found if broken else found + find_hang(table, context) + _old_xids(table, context)
+    if not broken:  # a broken GPU is why the others wait
+        found += find_hang(table, context) + _old_xids(table, context)
+    return FileBatch("metrics", sources, found, understood=table.understood)
 
 
 def _note_unknown_health(

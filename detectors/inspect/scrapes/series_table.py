@@ -134,6 +134,8 @@ class SeriesTable:
     samples: int = 0
     bad: int = 0
     kept: int = 0
+    #: The names of the files with a known series.
+    understood: set[str] = field(default_factory=set)
     #: The file that is being read, and the machine of its series that name none.
     source: Source | None = None
     scrape_node: str | None = None
@@ -361,7 +363,7 @@ def read_table(sources: Sequence[Source], context: Context) -> SeriesTable:
                 t = _since_first(reader.stamp, sample.labels.get("instance"), first_stamps)
             if table.add(sample, t, number, line.strip()):
                 understood.add(host)
-        source.is_understood = bool(understood)
+                table.understood.add(source.name)
         if understood and (
             silent := [reader for reader in readers if reader and reader not in understood]
         ):

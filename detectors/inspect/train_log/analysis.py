@@ -2,93 +2,89 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from detectors.inspect.context import Context
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import Finding, message_finding
 from detectors.inspect.input.result_lines import ends_with_results
 from detectors.inspect.input.sources import Source
+from detectors.inspect.input.unread import Unread
+from detectors.inspect.internal_errors import analyze_despite_bugs
 from detectors.inspect.reports.nvidia_smi_sections import NvidiaSmiSections
-from detectors.inspect.train_log.candidate_ranking import rank_candidates, refuted_reports
-from detectors.inspect.train_log.candidates import find_candidates
+from detectors.inspect.train_log.candidate_ranking import rank_candidates
+from detectors.inspect.train_log.candidates import Candidates, find_candidates
 from detectors.inspect.train_log.first_failure import work_back
 from detectors.inspect.train_log.log_ends import (
     ends_with_full_bar,
     find_silent_exit,
     with_fatal_signal,
 )
-from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.records import (
     TrainingLog,
     read_log,
 )
-from detectors.inspect.train_log.step_metrics import LogStepMetrics
+from detectors.inspect.train_log.stray_errors import settle_episodes
 from detectors.inspect.train_log.trailing_errors import with_known_trailing_errors
 from outrider.signals import Subject
 
 
-class JobAnalyzer:
-    """Analyzes the attempts of one job, the earliest first.
+class AnalyzedAttempt(NamedTuple):
+    """The findings of an attempt, and its parsed log unless a bug has stopped the analysis."""
 
-    Attributes:
-        has_finished: the last of them has trained to its end.
-    """
-
-    def __init__(self) -> None:
-        self.has_finished = False
-        self._step_metrics: LogStepMetrics | None = None
-
-    def __call__(self, sources: Sequence[Source], context: Context) -> list[Finding]:
-        """Return the findings of the next attempt."""
-        captures = [NvidiaSmiSections(source) for source in sources]
-        log = _parse(sources, context, self._step_metrics)
-        findings = _find_incidents(log, captures, context)
-        self._step_metrics = log.metrics
-        self.has_finished = log.end() is RunEnding.REACHED
-        return findings
+    batch: FileBatch
+    log: TrainingLog | None
 
 
-def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
-    """Return the findings of the logs of one attempt."""
-    return JobAnalyzer()(sources, context)
+def analyze_attempt(
+    sources: list[Source], context: Context, earlier: TrainingLog | None
+) -> AnalyzedAttempt:
+    """Analyze the logs of one attempt, which may resume from the `earlier` one."""
+    log: TrainingLog | None = None
 
-
-def _find_incidents(
-    log: TrainingLog, captures: list[NvidiaSmiSections], context: Context
-) -> list[Finding]:
-    candidates = find_candidates(log, context)
-    findings = rank_candidates(candidates, log, context)
-    findings = _add_preceding_errors(findings, log, context)
-    if not (findings or log.episodes or log.metrics.has_steps()):  # it is no job's log after all
-        findings = [found for capture in captures for found in capture.findings(context)]
-    if any(found.severity for found in findings):
-        for note in log.machines.notes(is_node_known=context.node is not None):
-            log.sources[0].note(note)
-    return findings + refuted_reports(candidates, log, context) + _notes(log)
-
-
-def _parse(
-    sources: Sequence[Source], context: Context, earlier: LogStepMetrics | None
-) -> TrainingLog:
-    log = read_log(sources, context, earlier)
-    has_finished = log.has_ended_well()
-    for source in sources:
-        source.has_finished = has_finished
-        source.is_understood = (
-            source.is_understood or ends_with_full_bar(source) or ends_with_results(source)
+    def run_stages(usable: Sequence[Source], context: Context) -> FileBatch:
+        nonlocal log
+        captures = [(source.name, NvidiaSmiSections(source)) for source in usable]
+        log = _parse(usable, context, earlier)
+        candidates = find_candidates(log, context)
+        findings = _find_incidents(candidates, log, context)
+        understood = set(log.understood)
+        if not (findings or log.episodes or log.metrics.has_steps()):  # no job's log after all
+            for name, capture in captures:
+                if (reported := capture.findings(context)) is not None:
+                    findings += reported
+                    understood.add(name)
+        return FileBatch(
+            "train_log",
+            log.sources,
+            findings + _notes(log),
+            unread=(Unread(machine=log.unread_reports), candidates.unread),
+            understood=understood,
+            has_finished=log.has_ended_well(),
         )
+
+    batch = analyze_despite_bugs(run_stages, "train_log", sources, context)
+    return AnalyzedAttempt(batch, log)
+
+
+def _parse(sources: Sequence[Source], context: Context, earlier: TrainingLog | None) -> TrainingLog:
+    log = read_log(sources, context, earlier.metrics if earlier else None)
+    settle_episodes(log, context)
+    for source in sources:
+        if source.name in log.understood or ends_with_full_bar(source) or ends_with_results(source):
+            log.understood.add(source.name)
     return log
 
 
-def _add_preceding_errors(
-    findings: list[Finding], log: TrainingLog, context: Context
-) -> list[Finding]:
-    """Look above the end of the first process that died, and above the end of the log."""
-    findings = with_known_trailing_errors(
-        [work_back(found, log) for found in findings], log, context
-    )
-    if not any(found.needs_operator for found in findings):
+def _find_incidents(candidates: Candidates, log: TrainingLog, context: Context) -> list[Finding]:
+    findings = with_known_trailing_errors(rank_candidates(candidates, log, context), log, context)
+    # Lines that could not be read are more informative than the signal that follows them.
+    if not (candidates.unread.job.count or any(found.needs_operator for found in findings)):
         findings = with_fatal_signal(findings, log, context) or find_silent_exit(log, context)
-    return findings
+    if any(found.severity for found in findings):
+        for note in log.machines.notes(is_node_known=context.node is not None):
+            log.sources[0].note(note)
+    return [work_back(found, log) for found in findings]
 
 
 def _notes(log: TrainingLog) -> list[Finding]:

@@ -33,15 +33,6 @@ def rank_candidates(candidates: Candidates, log: TrainingLog, context: Context) 
     return _drop_minor_findings(_join_repetitions(findings + results, context), context)
 
 
-def refuted_reports(candidates: Candidates, log: TrainingLog, context: Context) -> list[Finding]:
-    """Return, as notes, the reports of tools that the run itself has proved wrong."""
-    return [
-        lower(found, "ignore", "the run then trained to its end", context)
-        for found in candidates.tool_reports
-        if is_refuted(found, log)
-    ]
-
-
 def _with_tool_reports(candidates: Candidates, log: TrainingLog, context: Context) -> list[Finding]:
     """Return the failures, with the reports of tools where they belong.
 

@@ -5,24 +5,30 @@ from collections.abc import Sequence
 from dataclasses import replace
 from enum import IntEnum
 from math import inf
-from signal import Signals
+from signal import Signals, strsignal
 from typing import Final
 
 import msgspec
 
 from detectors.core.rules.jobs.exits import VICTIM_CODES
 from detectors.inspect.context import Context
-from detectors.inspect.findings import EvidenceLine, Finding, finding, message_finding
+from detectors.inspect.findings import (
+    EvidenceLine,
+    Finding,
+    finding,
+    list_ranks,
+    message_finding,
+    undecided,
+)
 from detectors.inspect.input.unknown_lines import failures_before
 from detectors.inspect.train_log.features import advice_on_feature
 from detectors.inspect.train_log.frame_advice import (
     advice_in_message,
     advice_on_packages,
-    where_raised,
 )
-from detectors.inspect.train_log.later_errors import later_error, uncaught_error
 from detectors.inspect.train_log.missing_names import advice_on_names
 from detectors.inspect.train_log.records import (
+    EXITS,
     FRAMES,
     ErrorEpisode,
     LogRecord,
@@ -50,34 +56,26 @@ class CauseStrength(IntEnum):
     NAMES_CAUSE = 2
 
 
-#: Of the kinds of records that are more than a consequence.
-_STRENGTHS: Final = {
-    "pod_pressure": CauseStrength.NAMES_CAUSE,
-    "start_failed": CauseStrength.NAMES_CAUSE,
-    "port_in_use": CauseStrength.NAMES_CAUSE,
-    "peer_lost": CauseStrength.OWN_EXIT,
-    "config_network": CauseStrength.NAMES_CAUSE,
-    "config_version": CauseStrength.NAMES_CAUSE,
-    "node_failure": CauseStrength.NAMES_CAUSE,
-    "killed": CauseStrength.OWN_EXIT,
-    "elastic_exit": CauseStrength.OWN_EXIT,
-    "task_exit": CauseStrength.OWN_EXIT,
-    "pod_exit": CauseStrength.OWN_EXIT,
-}
+_FAILED_STARTS: Final = ("start_failed", "config_network", "config_version", "port_in_use")
+#: Kinds of records that name a cause without an entry.
+_CAUSES: Final = frozenset({"pod_pressure", "node_failure", *_FAILED_STARTS})
 #: Signals, and the entries for a rank that one of them has ended.
-SIGNAL_OUTCOMES: Final = {
+_SIGNAL_OUTCOMES: Final = {
     Signals.SIGKILL: "rank_killed",
     Signals.SIGBUS: "rank_bus_error",
     Signals.SIGILL: "rank_illegal_instruction",
     Signals.SIGFPE: "rank_divided_by_zero",
     Signals.SIGSEGV: "rank_crashed",
+    Signals.SIGABRT: "rank_aborted",
 }
-#: Exit codes, as Python and as shells give them -> entry.
-_EXIT_OUTCOMES: Final = {
-    code: name
-    for number, name in SIGNAL_OUTCOMES.items()
-    for code in (-number.value, 128 + number.value)
+#: Exit codes, as Python and as shells give them. 128 + N may also be a program's own code.
+_EXIT_SIGNALS: Final = {-number.value: number for number in Signals} | {
+    128 + number.value: number for number in _SIGNAL_OUTCOMES
 }
+#: How launchers name a signal: by its constant, or as strsignal(3) does.
+_SIGNAL_WORDS: Final = {
+    word: -number.value for number in Signals for word in (number.name, strsignal(number)) if word
+} | {"Out Of Memory": -9}
 #: Lines between an exception and the one that it passes on.
 _WRAPPED_LINES_MAX: Final = 400
 _WITHOUT_REASON: Final = ("loader_exited", "checkpoint_failed")
@@ -99,42 +97,23 @@ Evidence = Sequence[EvidenceLine]
 
 def cause_strength(event: LogRecord) -> CauseStrength:
     """Return how strongly a record names a cause."""
-    if event.cause is not None:
+    if event.cause or event.kind in _CAUSES or event.details.kind in ("node_failure", "oom"):
         return CauseStrength.NAMES_CAUSE
-    if event.kind in ("elastic_exit", "task_exit", "pod_exit"):
-        return (
-            CauseStrength.CONSEQUENCE
-            if exit_code(event) in SECONDARY_EXITS
-            else CauseStrength.OWN_EXIT
-        )
-    if event.kind == "cancelled":
-        return (
-            CauseStrength.NAMES_CAUSE
-            if event.details.kind in ("node_failure", "oom")
-            else CauseStrength.CONSEQUENCE
-        )
-    return _STRENGTHS.get(event.kind, CauseStrength.CONSEQUENCE)
+    is_own_exit = event.kind in (*EXITS, "pod_exit") and exit_code(event) not in SECONDARY_EXITS
+    if is_own_exit or event.kind in ("peer_lost", "killed"):
+        return CauseStrength.OWN_EXIT
+    return CauseStrength.CONSEQUENCE
 
 
 def exit_code(event: LogRecord) -> int | None:
     """Return the exit code, or minus the signal, of a line about an exit."""
-    words = {
-        "Killed": -9,
-        "Segmentation fault": -11,
-        "Bus error": -7,
-        "Aborted": -6,
-        "Terminated": -15,
-        "Out Of Memory": -9,
-        "Floating point exception": -8,
-        **{number.name: -number.value for number in Signals},
-    }
     reason = event.details.reason or ""
     if event.details.exitcode is not None:
         return event.details.exitcode
-    return next((code for word, code in words.items() if reason.startswith(word)), None)
+    return next((code for word, code in _SIGNAL_WORDS.items() if reason.startswith(word)), None)
 
 
-def is_crash(event: LogRecord) -> bool:
+def has_crashed(event: LogRecord) -> bool:
     """Return whether a process crashed by itself.
 
     No launcher and no watchdog sends these signals.
@@ -146,7 +125,7 @@ def is_crash(event: LogRecord) -> bool:
 _PRINTED_EXCEPTION: Final = re.compile(r"[\w.]+(?:Error|Exception)\b")
 
 
-def _may_be_caught(event: LogRecord) -> bool:
+def may_be_caught(event: LogRecord) -> bool:
     """Return whether a record is an exception in a rank's error file, without PyTorch's prefix.
 
     Such a file has no steps that would show whether the rank continued.
@@ -158,23 +137,6 @@ def _may_be_caught(event: LogRecord) -> bool:
         and cause_strength(event) == CauseStrength.NAMES_CAUSE
         and bool(_PRINTED_EXCEPTION.match(event.record.text))
     )
-
-
-def without_caught(episode: ErrorEpisode) -> list[LogRecord]:
-    """Return the records without exceptions after which a rank lived until another one ended."""
-    uncaught = (
-        event for event in episode.of("gloo_closed") if event.record.text.startswith("[rank")
-    )
-    lost_peer_at = {event.file: event.line for event in uncaught}
-    exits = episode.of("elastic_exit")
-    was_one_killed = any(exit_code(event) == -9 or is_crash(event) for event in exits)
-    stopped = {event.record.rank for event in exits if was_one_killed and exit_code(event) == -15}
-    return [
-        event
-        for event in episode.records
-        if not (event.line < lost_peer_at.get(event.file, 0) or event.record.rank in stopped)
-        or not _may_be_caught(event)
-    ]
 
 
 def first_cause(causes: list[LogRecord]) -> LogRecord:
@@ -206,20 +168,8 @@ def first_cause(causes: list[LogRecord]) -> LogRecord:
     return min(strongest, key=lambda event: event.order)
 
 
-def _is_more_specific(event: LogRecord, first: LogRecord) -> bool:
-    """Return whether a specific message follows a general one of the same rank."""
-    if event.cause is None or first.cause is None or event.cause.vagueness >= first.cause.vagueness:
-        return False
-    is_near = event.file == first.file and 0 < event.line - first.line <= _NEARBY_LINES
-    is_own = first.cause.is_catch_all and first.cause.fault == "job.app_error"
-    is_open = first.kind != "cuda_error" and not (is_own and first.cause.culprit is None)
-    return is_near and is_open and event.record.rank in (None, first.record.rank)
-
-
 def _is_reason_for(event: LogRecord, first: LogRecord) -> bool:
     """Return whether a later record gives the reason for the first one."""
-    if _is_more_specific(event, first):
-        return True
     if event.kind not in _REASONS:
         return False
     if first.kind in _WITHOUT_REASON or "unknown error" in (first.details.error or ""):
@@ -233,9 +183,7 @@ def _is_reason_for(event: LogRecord, first: LogRecord) -> bool:
     return event.kind == "slurm_oom" or (is_wrapped and event.record.rank == first.record.rank)
 
 
-def subject_of(
-    event: LogRecord, episode: ErrorEpisode, log: TrainingLog, context: Context
-) -> Subject:
+def subject_of(event: LogRecord, episode: ErrorEpisode, context: Context) -> Subject:
     """Return job, rank, node and GPU of a record.
 
     They come from its line, the context and other lines of the same process.
@@ -245,27 +193,11 @@ def subject_of(
     node = record.node or _node_beside(event, episode) or context.node
     gpu = record.gpu
     if rank is None and record.pid is not None:
-        twins = [
-            other
-            for other in episode.records
-            if other.record.pid == record.pid and other.record.rank is not None
-        ]
-        rank = twins[0].record.rank if twins else None
-        local = next(
-            (
-                other.record.local_rank
-                for other in episode.records
-                if other.record.pid == record.pid and other.record.local_rank is not None
-            ),
-            None,
-        )
-        if rank is None and node is not None and local is not None:
-            rank = context.rank_at(node, local)
-    if rank is None and node is not None and record.local_rank is not None:
-        rank = context.rank_at(node, record.local_rank)
-        gpu = record.local_rank if gpu is None else gpu
-    if rank is None and node is not None and gpu is not None:
-        rank = context.rank_at(node, gpu)
+        twins = (other.record for other in episode.records if other.record.pid == record.pid)
+        rank = next((twin.rank for twin in twins if twin.rank is not None), None)
+    device = gpu if record.local_rank is None else record.local_rank
+    if rank is None and node is not None and device is not None:
+        rank = context.rank_at(node, device)
     if rank is None and len(tasks := event.details.tasks) == 1:
         rank = tasks[0] if not context.ranks or tasks[0] in context.ranks else None
     known = context.rank_subject(rank)
@@ -295,8 +227,6 @@ LATE_SECONDS: Final = 120.0
 #: .. if it is one that the end of a job can make too (an exception, a loader): clocks differ by so
 #: much.
 SLACK_SECONDS: Final = 2.0
-#: Kinds that name the ranks that are waited for.
-_NAMED: Final = ("desync_missing", "desync_never", "barrier_missing")
 #: Kinds that no order to stop causes.
 HARD: Final = frozenset(
     {
@@ -325,11 +255,7 @@ def is_before(event: LogRecord, other: LogRecord, slack: float = 0.0) -> bool:
 
 
 def is_root(
-    event: LogRecord,
-    waits: list[LogRecord],
-    episode: ErrorEpisode,
-    log: TrainingLog,
-    context: Context,
+    event: LogRecord, waits: list[LogRecord], episode: ErrorEpisode, context: Context
 ) -> bool:
     """Return whether the time-outs follow from a cause.
 
@@ -345,30 +271,24 @@ def is_root(
         return False  # it compares what a collective that timed out has left
     if not waits or is_before(event, waits[0]):
         return True
-    rank = subject_of(event, episode, log, context).rank
+    rank = subject_of(event, episode, context).rank
     if rank is None:
         return False
     own = [wait for wait in waits if wait.record.rank == rank]
     if own:
         # A rank that waited itself: what it met later follows from the end of the wait.
         return is_before(event, own[0])
-    missing = {named for other in episode.of(*_NAMED) for named in other.details.ranks}
-    if missing and rank not in missing:
-        return False
     if event.stamp is None or waits[0].stamp is None:
         return True
-    unprovoked = event.kind in HARD or event.kind == "segfault" or is_crash(event)
+    unprovoked = event.kind in HARD or event.kind == "segfault" or has_crashed(event)
     return event.stamp - waits[0].stamp <= (LATE_SECONDS if unprovoked else SLACK_SECONDS)
 
 
 #: Other ranks notice a death when a time-out ends, and sites set time-outs of up to two hours.
 _FOLLOWS_SECONDS_MAX: Final = 2.5 * 3600
-#: Ranks with the same error that an explanation lists.
-_RANKS_NAMED: Final = 8
 _QUOTED_CHARS_MAX: Final = 200
 #: Libraries state the condition or the choices at the end of a long message.
 _EXCEPTION_CHARS_MAX: Final = 400
-_LAUNCHER_EXCEPTIONS: Final = ("ChildFailedError", "CalledProcessError", "ProcessExitedException")
 #: Entries whose first step the names in the message make exact.
 _MISSING_NAME_ENTRIES: Final = ("module_missing", "library_has_other_interface")
 #: Entries whose advice is to study the line that raised, which helps little inside a library.
@@ -398,18 +318,12 @@ def _on_other_ranks(
     event: LogRecord, rank: int | None, episode: ErrorEpisode
 ) -> dict[int, LogRecord]:
     """Return the first record of each other rank that has the same error."""
-    kind = independent_error(event)
+    if rank is None or cause_strength(event) != CauseStrength.NAMES_CAUSE:
+        return {}
+    error = independent_error(event) or (event.cause, event.details)
     same: dict[int, LogRecord] = {}
-    for other in (
-        episode.of(event.kind)
-        if rank is not None and cause_strength(event) == CauseStrength.NAMES_CAUSE
-        else ()
-    ):
-        is_same = (
-            independent_error(other) == kind
-            if kind
-            else (other.cause, other.details) == (event.cause, event.details)
-        )
+    for other in episode.of(event.kind):
+        is_same = (independent_error(other) or (other.cause, other.details)) == error
         if is_same and other.record.rank is not None and other.record.rank != rank:
             same.setdefault(other.record.rank, other)
     return same
@@ -419,39 +333,34 @@ def cause_finding(
     event: LogRecord, episode: ErrorEpisode, log: TrainingLog, context: Context
 ) -> Finding:
     """Return the finding about the record that is the cause."""
-    if (uncaught := uncaught_error(event, episode, log)) is not None:
-        event = uncaught
-        episode = replace(episode, records=episode.records[episode.records.index(event) :])
-    chain = _chain(event, episode)
+    event = _outweighing_error(event, episode) or event
+    chain = exception_chain(event, episode)
     if event.cause is not None:
-        event = min(chain, key=_vagueness)
-    subject = subject_of(event, episode, log, context)
+        event = min(chain, key=lambda raised: _vagueness(raised, chain))
+    subject = subject_of(event, episode, context)
     same = _on_other_ranks(event, subject.rank, episode)
-    shown = {id(other) for other in (event, *same.values())}
-    others = [other for other in episode.records if id(other) not in shown]
-    follow = [other for other in others if _is_close_in_time(event, other)]
+    shown = {id(other) for other in (*chain, *same.values())}
+    others = [
+        other
+        for other in episode.records
+        if id(other) not in shown and other.kind != "chained_frame"
+    ]
+    follow = [other for other in others if _can_follow(event, other)]
     evidence = [other.evidence() for other in [event, *same.values(), *follow][:7]]
+    evidence += [other.evidence() for other in chain if other is not event]
     count = "1 other line follows" if len(follow) == 1 else f"{len(follow)} other lines follow"
     cascade = f" {count} from it." if follow else ""
-    if apart := [other for other in others if not _is_close_in_time(event, other)]:
-        other_location = apart[0].evidence().location
-        cascade += f" The error in {other_location} is hours apart, and may have another cause."
-    if not others and _may_be_caught(event) and log.metrics.has_steps():
-        cascade = " No line shows that the job ended: the program may have caught this error."
-    if (later := later_error(chain, episode)) and later.cause:
-        cascade = (
-            f" If the program caught it, or the file has several runs, the error in line "
-            f"{later.line} counts: {quoted_message(later)}. {later.cause.headline}."
-        )
+    if apart := [other for other in others if not _can_follow(event, other)]:
+        last = max(apart, key=lambda other: (other.names_hardware, other.order))
+        evidence.append(last.evidence())
+        cascade += f" The error in {last.evidence().location} may have another cause: "
+        cascade += f"{quoted_message(last)}." + (f" {last.cause.headline}." if last.cause else "")
     if same:
-        ranks = ", ".join(map(str, sorted(same)[:_RANKS_NAMED]))
-        more = f" and {len(same) - _RANKS_NAMED} more" if len(same) > _RANKS_NAMED else ""
-        cascade = f" The same error is on rank{'s' * (len(same) > 1)} {ranks}{more}.{cascade}"
+        cascade = f" The same error is on {list_ranks(sorted(same))}.{cascade}"
     if event.cause is not None:
         entry = _within(event.cause, chain[0].cause)
         if entry.is_general:
-            message, frames = _about_traceback(event, chain)
-            cascade = message + cascade
+            frames = innermost_frames(event, chain)
             advice = _advice(entry, event.details.message or "", frames)
             entry = msgspec.structs.replace(entry, advice=advice)
         return _by_entry(event, entry, subject, evidence, cascade, episode, log, context)
@@ -464,19 +373,37 @@ def cause_finding(
             return outcome_finding(name, subject, evidence, context, cascade)
         case "node_failure" | "cancelled":
             return _lost_node(event, evidence, cascade, episode, log, context)
-        case "start_failed" | "config_network" | "config_version" | "port_in_use":
+        case kind if kind in _FAILED_STARTS:
             return start_finding(event, subject, evidence, context)
         case "peer_lost":
             return outcome_finding("process_not_heard", subject, evidence, context, cascade)
         case _:
-            if name := _EXIT_OUTCOMES.get(exit_code(event) or 0, ""):
-                return outcome_finding(name, subject, evidence, context, cascade)
-            last = _trailing_error(event, episode, log)
-            return _plain_exit(event, subject, evidence, last, _other_roots(subject, episode))
+            if signal := _EXIT_SIGNALS.get(exit_code(event) or 0):
+                return signal_finding(signal, subject, evidence, context, cascade)
+            error = _trailing_error(event, log)
+            return _plain_exit(event, subject, evidence, error)
 
 
-def _is_close_in_time(cause: LogRecord, other: LogRecord) -> bool:
-    """Return whether a record can follow from a cause, as far as their stamps show."""
+def _outweighing_error(first: LogRecord, episode: ErrorEpisode) -> LogRecord | None:
+    """Return a later error of a disk or of the rank's own GPU, which no exception causes."""
+    if first.kind != "exception" or first.cause is None or first.cause.is_general:
+        return None
+    of_disks = [
+        event for event in episode.records if event.cause and "storage." in event.cause.fault
+    ]
+    for event in exception_chain(first, episode) + of_disks:
+        if event.cause and event.cause.outweighs(first.cause, event.record.text):
+            return event
+    return None
+
+
+def _can_follow(cause: LogRecord, other: LogRecord) -> bool:
+    """Return whether a record can follow from a cause, by their entries and their stamps."""
+    is_same_process = other.file == cause.file and cause.record.rank in (None, other.record.rank)
+    if is_same_process and cause.is_program_error and cause.kind == "exception":
+        is_own = other.is_program_error or other.names_hardware
+        if is_own and other.cause != cause.cause:
+            return False
     if cause.stamp is None or other.stamp is None:
         return True
     first = Stamp(cause.stamp, cause.record.yearless)
@@ -510,6 +437,18 @@ def outcome_finding(
     return message_finding(context.messages.outcome(name), subject, evidence, more)
 
 
+def signal_finding(
+    signal: Signals, subject: Subject, evidence: Evidence, context: Context, more: str
+) -> Finding:
+    """Return the finding about a process that a signal has ended, whoever reports that."""
+    if name := _SIGNAL_OUTCOMES.get(signal):
+        return outcome_finding(name, subject, evidence, context, more)
+    headline = f"A process was ended by {signal.name}"
+    step = "Find what sent that signal: a library, a limit (ulimit -a) or the scheduler."
+    ended = undecided("job.rank_exit", subject, f"{headline}.{more}", evidence, step)
+    return replace(ended, headline=headline, is_vague=True)
+
+
 def _within(entry: KnownMessage, outer: KnownMessage | None) -> KnownMessage:
     """Give a general error of the program the culprit of its wrapper, such as a loader's data."""
     is_open = entry.is_general and entry.fault == "job.app_error" and entry.culprit is None
@@ -518,29 +457,20 @@ def _within(entry: KnownMessage, outer: KnownMessage | None) -> KnownMessage:
     return msgspec.structs.replace(entry, culprit=outer.culprit, repair=outer.repair)
 
 
-def _vagueness(event: LogRecord) -> float:
+def _vagueness(event: LogRecord, chain: list[LogRecord]) -> float:
     """Return how vague a record is. Only an unknown exception is vaguer than a wrapper."""
     if event.cause is None:
         return inf
-    if event.cause.name == "queue_stayed_empty":
-        return 3  # loaders poll their queue, and raise their reason while they handle this
-    if event.cause.fault == "job.rank_exit" and _announces(event):
-        return 2.75
+    is_bare = event.kind == "exception" and event.cause.is_general and not event.details.message
+    if is_bare and event is not chain[-1] and not event.cause.is_wrapper:
+        return 3  # such as StopIteration or queue.Empty: its handler raises the reason
     return 1.25 if event.cause.is_wrapper else event.cause.vagueness + event.cause.is_catch_all / 2
 
 
-def _about_traceback(
-    event: LogRecord, chain: list[LogRecord]
-) -> tuple[str, Sequence[TracebackFrame]]:
-    """Return where an exception was raised and how its traceback ends, and its frames."""
+def innermost_frames(event: LogRecord, chain: list[LogRecord]) -> Sequence[TracebackFrame]:
+    """Return the frames of an exception, or of the one that it passes on."""
     is_wrapper = event.cause is not None and event.cause.is_wrapper
-    first = chain[1] if is_wrapper and event is chain[0] and len(chain) > 1 else event
-    frames = first.frames if first.kind == "exception" else ()
-    where = where_raised(frames)
-    if quoted_message(chain[-1]) == quoted_message(event):
-        return where, frames
-    end = f" Its traceback ends with {quoted_message(chain[-1])}."
-    return (end + where if first is chain[-1] else where + end), frames
+    return chain[1].frames if is_wrapper and event is chain[0] and len(chain) > 1 else event.frames
 
 
 def _announces(event: LogRecord) -> bool:
@@ -551,7 +481,7 @@ def _announces(event: LogRecord) -> bool:
     return event.cause.is_wrapper or (is_unknown and event.record.text.rstrip().endswith(":"))
 
 
-def _chain(first: LogRecord, episode: ErrorEpisode) -> list[LogRecord]:
+def exception_chain(first: LogRecord, episode: ErrorEpisode) -> list[LogRecord]:
     """Return an exception, those that were raised while handling it, and those that it wraps."""
     chain = [first]
     is_announced = _announces(first)
@@ -641,17 +571,8 @@ def _lost_node(
     subject = Subject(node=(named[0] if named else event).record.node, job=context.job_name)
     if "daemon" in event.record.text and not log.metrics.has_steps():
         why = "MPI lost its daemon there. Before any step a firewall does that too." + cascade
-        return finding(
-            "node.lost",
-            subject,
-            why,
-            evidence=evidence,
-            culprit="none",
-            response="page",
-            repair="investigate",
-            decisive=False,
-            next_steps=("Find out why that node or pod ended; if it runs, check the firewall.",),
-        )
+        step = "Find out why that node or pod ended; if it runs, check the firewall."
+        return undecided("node.lost", subject, why, evidence, step)
     why = "The scheduler took the node for dead and ended the job." + cascade
     return finding("node.lost", subject, why, evidence=evidence)
 
@@ -692,7 +613,7 @@ def _with_culprit_of_storage(
     nodes = {
         where
         for other in episode.of("storage_error")
-        if (where := subject_of(other, episode, log, context).node)
+        if (where := subject_of(other, episode, context).node)
     }
     if (
         len(nodes) == 1
@@ -777,11 +698,8 @@ def _nan(
     )
 
 
-def _trailing_error(end: LogRecord, episode: ErrorEpisode, log: TrainingLog) -> EvidenceLine | None:
+def _trailing_error(end: LogRecord, log: TrainingLog) -> EvidenceLine | None:
     """Return the error that was printed before a rank's exit, where no entry matches it."""
-    for event in episode.of("exception", "nccl_error", "teardown"):
-        if event.order < end.order and event.details.type not in _LAUNCHER_EXCEPTIONS:
-            return event.evidence()
     sources = (source for source in log.sources if source.file == end.file)
     return next(
         (line for source in sources for line in failures_before(source, end.line, log.messages)),
@@ -789,30 +707,13 @@ def _trailing_error(end: LogRecord, episode: ErrorEpisode, log: TrainingLog) -> 
     )
 
 
-def _other_roots(subject: Subject, episode: ErrorEpisode) -> str:
-    """Return a sentence on the ranks that the job's other launchers name as their first failure."""
-    named = {event.record.rank for event in episode.of("elastic_exit") if event.root_at is not None}
-    ranks = sorted(rank for rank in named if rank is not None and rank != subject.rank)
-    listed = f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks[:_RANKS_NAMED]))}"
-    return f" torchrun also names {listed} as a root cause." if ranks else ""
-
-
 def _plain_exit(
-    event: LogRecord, subject: Subject, evidence: Evidence, message: EvidenceLine | None, more: str
+    event: LogRecord, subject: Subject, evidence: Evidence, message: EvidenceLine | None
 ) -> Finding:
     code = exit_code(event)
-    why = f"A rank ended by itself with exit code {code}, and no known line says why.{more}"
+    why = f"A process ended by itself with exit code {code}, and no known line says why."
     if message is not None:
         why += f' The error before it: "{message.text[-_QUOTED_CHARS_MAX:]}".'
-    return finding(
-        "job.rank_exit",
-        subject,
-        why,
-        is_vague=True,
-        evidence=dict.fromkeys(filter(None, (message, *evidence))),
-        culprit="none",
-        response="page",
-        repair="investigate",
-        decisive=False,
-        next_steps=("Read that rank's own output above the launcher's report.",),
-    )
+    lines = dict.fromkeys(filter(None, (message, *evidence)))
+    step = "Read that rank's own output above the launcher's report."
+    return replace(undecided("job.rank_exit", subject, why, lines, step), is_vague=True)

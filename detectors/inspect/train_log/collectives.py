@@ -9,9 +9,10 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from statistics import mode
 from typing import Final, cast
 
-from detectors.core.collective_waits import (
+from detectors.core.rules.analysis.collective_waits import (
     CollectiveWait,
     Head,
     find_waits,
@@ -19,11 +20,12 @@ from detectors.core.collective_waits import (
     read_records,
     timeout_record,
 )
-from detectors.core.common_cause import most_reported
-from detectors.inspect.context import Context
-from detectors.inspect.findings import EvidenceLine, Finding, finding
+from detectors.core.rules.analysis.common_cause import most_reported
+from detectors.inspect.context import Context, InventoryPart
+from detectors.inspect.findings import EvidenceLine, Finding, finding, list_ranks, undecided
 from detectors.inspect.train_log.causes import outcome_finding, start_finding
 from detectors.inspect.train_log.records import (
+    WAITS,
     ErrorEpisode,
     LogRecord,
     TrainingLog,
@@ -104,15 +106,7 @@ _REASONS: Final[tuple[tuple[re.Pattern[str], str, Culprit, Repair, str], ...]] =
     )
 )
 #: Kinds that a rank prints which waited in vain, or which reports how far it is.
-_TIMEOUTS: Final = (
-    "watchdog_timeout",
-    "watchdog_status",
-    "dump_signal",
-    "desync_timeout",
-    "watchdog_blocking_wait",
-    "gloo_timeout",
-    "barrier_timeout",
-)
+_TIMEOUTS: Final = WAITS | {"dump_signal"}
 #: Kinds by which a desync report names ranks, the surest first, and how it names them.
 _REPORTS: Final = (
     (
@@ -253,10 +247,12 @@ def _suspects(
     waiting = {event.record.rank for event in waits}
     if slow and (len(slow) <= 2 or (waiting and not waiting & set(slow))):
         return slow, "its own lines say that it waits for data"
-    if head is not None and head.missing:
-        nodes = {context.ranks[rank][0] for rank in head.ranks if rank in context.ranks}
-        if len(head.ranks) == 1 or len(nodes) == 1:
-            return list(head.ranks), "it alone printed no time-out"
+    if (
+        head is not None
+        and head.missing
+        and 1 in (len(head.ranks), len(context.nodes_of(head.ranks)))
+    ):
+        return list(head.ranks), "it alone printed no time-out"
     return [], ""
 
 
@@ -328,13 +324,8 @@ def _hint(waits: list[LogRecord]) -> str:
         for event in waits
         if event.details.op == "ALLREDUCE" and event.details.numel_in is not None
     }
-    if 1 not in sizes:
+    if sizes != {1}:
         return ""
-    if len(sizes) > 1:
-        return (
-            " Some reduce one element and others a large tensor, so the ranks may have taken"
-            " different paths through the program, as when a batch skips a part of the model."
-        )
     return (
         " The collective has one element, as a barrier does: there ranks often wait for one"
         " that prepares data, evaluates or saves."
@@ -349,21 +340,9 @@ def _blame(
     context: Context,
 ) -> Finding:
     """Return the finding about the odd ranks, with the reason that their own lines give."""
-    nodes = {context.ranks[rank][0] for rank in suspects if rank in context.ranks}
-    subject = (
-        context.rank_subject(suspects[0])
-        if len(suspects) == 1
-        else Subject(
-            job=context.job_name,
-            rank=suspects[0],
-            node=next(iter(nodes)) if len(nodes) == 1 else None,
-        )
-    )
-    who = (
-        f"Rank {suspects[0]}"
-        if len(suspects) == 1
-        else f"Ranks {', '.join(map(str, suspects[:8]))}"
-    )
+    nodes = context.nodes_of(suspects)
+    subject = context.ranks_subject(suspects)
+    who = list_ranks(suspects).capitalize()
     lines = own[:6] + evidence
     if (reason := _reason(own)) is not None:
         fault, culprit, repair, why = reason
@@ -433,6 +412,11 @@ class PeerError:
     remote_gid: str | None
     status: int | None
 
+    @property
+    def blame(self) -> str | None:
+        """Where its work completion status points to; see `IbStatus`."""
+        return IB_STATUS[self.status].blame if self.status in IB_STATUS else None
+
 
 def complaints(episode: ErrorEpisode, log: TrainingLog, context: Context) -> list[PeerError]:
     """Return all complaints about a peer, with names in place of addresses where they are known."""
@@ -442,26 +426,11 @@ def complaints(episode: ErrorEpisode, log: TrainingLog, context: Context) -> lis
     ):
         peer = event.details.peer
         gid = event.details.remote_gid
-        part = next(
-            (part for part in context.inventory if gid and part.gid and _same_gid(part.gid, gid)),
-            None,
-        )
-        remote = (
-            (part.node if part else None)
-            or (log.node_at(peer, context) if peer else None)
-            or (peer.partition("<")[0] if peer else None)
-        )
-        nic = event.details.nic or _local_nic(event, context)
+        part = _part_at(gid, context)
+        remote = part.node or (peer and (log.node_at(peer, context) or peer.partition("<")[0]))
+        nic = event.details.nic or _part_at(event.details.local_gid, context).nic
         found.append(
-            PeerError(
-                event,
-                event.record.node,
-                nic,
-                remote,
-                part.nic if part else None,
-                gid,
-                _status(event),
-            )
+            PeerError(event, event.record.node, nic, remote, part.nic, gid, _status(event))
         )
     return found
 
@@ -476,16 +445,12 @@ def _status(event: LogRecord) -> int | None:
     return event.details.status
 
 
-def _same_gid(gid: str, other: str) -> bool:
-    return gid.lower().removeprefix("::ffff:") == other.lower().removeprefix("::ffff:")
-
-
-def _local_nic(event: LogRecord, context: Context) -> str | None:
-    gid = event.details.local_gid
-    part = next(
-        (part for part in context.inventory if gid and part.gid and _same_gid(part.gid, gid)), None
-    )
-    return part.nic if part else None
+def _part_at(gid: str | None, context: Context) -> InventoryPart:
+    """Return the site's network device with this GID, or one without any name."""
+    wanted = (gid or "").lower().removeprefix("::ffff:")
+    parts = (part for part in context.inventory if part.gid)
+    fitting = (part for part in parts if str(part.gid).lower().removeprefix("::ffff:") == wanted)
+    return next(fitting, InventoryPart())
 
 
 def find_recovered_errors(
@@ -545,45 +510,22 @@ def _is_bad_event(event: LogRecord) -> bool:
 
 def _local_endpoint(events: list[LogRecord], context: Context) -> Subject:
     """Return the node, device and port that most lines name on their own side."""
-    nic_counts = Counter(
-        (event.record.node or context.node, event.details.nic)
-        for event in events
-        if event.details.nic
-    )
-    if not nic_counts:
-        nodes = Counter(event.record.node for event in events if event.record.node)
-        return Subject(node=nodes.most_common(1)[0][0] if nodes else None)
-    (node, nic), _ = nic_counts.most_common(1)[0]
-    return Subject(node=node, nic=nic, port=_port_of(nic, events))
-
-
-def _port_of(nic: str | None, events: list[LogRecord]) -> int | None:
-    """Return the first port of a device that a line names."""
-    named = (event.details.port for event in events if event.details.nic == nic)
-    return next((port for port in named if port is not None), None)
+    events = [event for event in events if event.details.nic] or events
+    node, nic = mode((event.record.node or context.node, event.details.nic) for event in events)
+    ports = (event.details.port for event in events if event.details.nic == nic)
+    return Subject(node=node, nic=nic, port=next(filter(None, ports), None))
 
 
 def find_network_fault(episode: ErrorEpisode, log: TrainingLog, context: Context) -> Finding | None:
     """Return the fault of the transport; None: no rank reports errors of the transport."""
     lines = complaints(episode, log, context)
-    hard = [
-        complaint
-        for complaint in lines
-        if complaint.status is not None
-        and IB_STATUS.get(complaint.status)
-        and IB_STATUS[complaint.status].blame != "secondary"
-    ]
+    hard = [complaint for complaint in lines if complaint.blame not in (None, "secondary")]
     # An event that has an entry is about a queue's requests, not about its port.
     events = [
         event for event in episode.of("ib_async") if _is_bad_event(event) and not event.record.entry
     ]
-    code = [
-        complaint
-        for complaint in hard
-        if complaint.status is not None and IB_STATUS[complaint.status].blame == "code"
-    ]
-    if code and len(code) == len(hard):
-        return _code_bug(code, context)
+    if {complaint.blame for complaint in hard} == {"code"}:
+        return _code_bug(hard, context)
     # A device that may not touch its own memory says nothing about a peer or a link.
     refused = [complaint for complaint in hard if complaint.status == LOCAL_PROTECTION]
     if refused and len(refused) == len(hard) and not events:
@@ -658,17 +600,14 @@ def _never_worked(broken: Finding, lines: list[PeerError], context: Context) -> 
 
 def _refused_memory(lines: list[PeerError], context: Context) -> Finding:
     status = IB_STATUS[LOCAL_PROTECTION]
-    return finding(
+    return undecided(
         "job.rank_exit",
         Subject(job=context.job_name, node=lines[0].local),
         f"{status.name}: {status.meaning}. A GPU that failed on this node, its driver's "
         "peer-memory module or memory that was freed too early can be the cause; the kernel log "
         "shows which.",
-        evidence=[complaint.record.evidence() for complaint in lines],
-        culprit="none",
-        response="page",
-        repair="investigate",
-        next_steps=("Look for Xids of this node's GPUs: dmesg -T | grep -i xid",),
+        [complaint.record.evidence() for complaint in lines],
+        "Look for Xids of this node's GPUs: dmesg -T | grep -i xid",
     )
 
 
@@ -697,11 +636,6 @@ def _by_counting(hard: list[PeerError], events: list[LogRecord], context: Contex
     evidence = [event.evidence() for event in events] + [
         complaint.record.evidence() for complaint in hard
     ]
-    ports = Counter(
-        (event.record.node or context.node, event.details.nic)
-        for event in events
-        if event.details.nic
-    )
     locals_ = Counter((complaint.local, complaint.nic) for complaint in hard)
     remotes = Counter(complaint.remote for complaint in hard if complaint.remote)
     accused = _most_reported(hard)
@@ -715,19 +649,12 @@ def _by_counting(hard: list[PeerError], events: list[LogRecord], context: Contex
             f"Ports of several nodes behind {leaf} fail together: the switch.",
             evidence=evidence,
         )
-    if ports:
-        (node, nic), _ = ports.most_common(1)[0]
-        subject = Subject(node=node, nic=nic, port=_port_of(nic, events))
-        return _nic(
-            subject,
-            "Its own port reported an error before the transport gave up.",
-            evidence,
-            context,
-        )
-    if events:  # an NCCL before 2.19 does not name the device
-        nodes = Counter(event.record.node or context.node for event in events)
-        why = "A port of this node reported an error."
-        return _nic(Subject(node=nodes.most_common(1)[0][0]), why, evidence, context)
+    if events:
+        subject = _local_endpoint(events, context)
+        why = "Its own port reported an error before the transport gave up."
+        if subject.nic is None:  # an NCCL before 2.19 does not name the device
+            why = "A port of this node reported an error."
+        return _nic(subject, why, evidence, context)
     lines = [complaint for complaint in hard if accused is not None and complaint.remote == accused]
     if len({complaint.local for complaint in lines}) > len(
         {complaint.remote for complaint in hard if complaint.local == accused}

@@ -13,18 +13,17 @@ from dataclasses import replace
 from typing import Final
 
 from detectors.inspect.context import Context
-from detectors.inspect.findings import MACHINE_PARTS, Finding, FirstFailure, finding
+from detectors.inspect.findings import MACHINE_PARTS, Finding, FirstFailure, finding, undecided
 from detectors.inspect.train_log.causes import (
-    LATE_SECONDS,
     CauseStrength,
     cause_finding,
     cause_strength,
     entry_finding,
     exit_code,
     first_cause,
+    has_crashed,
     independent_error,
     is_before,
-    is_crash,
     is_root,
     outcome_finding,
     quoted_message,
@@ -33,7 +32,6 @@ from detectors.inspect.train_log.causes import (
 )
 from detectors.inspect.train_log.collectives import (
     NETWORK_KINDS,
-    complaints,
     find_hang,
     find_network_fault,
     find_recovered_errors,
@@ -43,6 +41,7 @@ from detectors.inspect.train_log.planned_stops import find_planned_stop
 from detectors.inspect.train_log.rank_comparison import compare_ranks
 from detectors.inspect.train_log.records import (
     EXITS,
+    WAITS,
     ErrorEpisode,
     LogRecord,
     TrainingLog,
@@ -54,17 +53,17 @@ from detectors.inspect.train_log.trouble import (
     is_trouble,
 )
 
-_WAITS: Final = frozenset(
-    {
-        "watchdog_timeout",
-        "watchdog_status",
-        "watchdog_blocking_wait",
-        "desync_timeout",
-        "gloo_timeout",
-        "barrier_timeout",
-    }
-)
 _HARD_NETWORK: Final = frozenset({"ib_completion", "peer_closed", "peer_reset", "gloo_closed"})
+_STORE_LOST: Final = ("store_lost", "store_unreachable", "init_store_error")
+#: Kinds that show that a job has broken down, and not why.
+_BREAKDOWNS: Final = (
+    *_STORE_LOST,
+    "teardown",
+    "nccl_error",
+    "exception",
+    "monitor_timeout",
+    "abort",
+)
 #: NCCL's result if a socket, a device or shared memory cannot be set up.
 _SYSTEM_ERROR: Final = ("system", "SystemError")
 _CUDA_ERROR: Final = "nccl_met_cuda_error"
@@ -98,7 +97,7 @@ def explain_episode(
         return []
     node = next(filter(None, (end.record.node for end in episode.of(*EXITS))), None)
     causes = [
-        replace(cause, failure=FirstFailure(node=node, frames=tuple(_first(cause, episode).frames)))
+        replace(cause, failure=FirstFailure(node=node))
         for cause in _by_cause(found, episode, log, context)
     ]
     return [compare_ranks(cause, episode, log, context) for cause in causes]
@@ -157,7 +156,7 @@ def _by_setup(
     if found is not None and _is_own_failure(found) and is_before(_first(found, episode), logged):
         return None  # the others wait in vain for a rank that has failed
     lines = [other.evidence() for other, same in entries if same is entry]
-    return entry_finding(logged, entry, subject_of(logged, episode, log, context), lines)
+    return entry_finding(logged, entry, subject_of(logged, episode, context), lines)
 
 
 def _is_own_failure(found: Finding) -> bool:
@@ -192,19 +191,11 @@ def _with_reason(found: Finding, episode: ErrorEpisode, context: Context) -> Fin
         is_earlier = is_before(reason, first)
         return replace(found, explanation=explanation, evidence=evidence) if is_earlier else found
     headline = "NCCL gives a reason that Outrider does not know"
-    unknown = finding(
-        found.fault if is_wrapper or found.fault == "job.start_failed" else "job.rank_exit",
-        found.subject,
-        f"{headline}. Its own words: {quoted_message(reason)}.",
-        evidence=evidence,
-        culprit="none",
-        response="page",
-        repair="investigate",
-        layers=found.layers,
-        decisive=False,
-        next_steps=("Look that message up; NCCL_DEBUG=INFO shows what led to it.",),
-    )
-    return replace(unknown, headline=headline)
+    fault = found.fault if is_wrapper or found.fault == "job.start_failed" else "job.rank_exit"
+    why = f"{headline}. Its own words: {quoted_message(reason)}."
+    step = "Look that message up; NCCL_DEBUG=INFO shows what led to it."
+    unknown = undecided(fault, found.subject, why, evidence, step)
+    return replace(unknown, headline=headline, layers=found.layers)
 
 
 def _first_warnings(episode: ErrorEpisode) -> list[LogRecord]:
@@ -241,7 +232,7 @@ def _by_cause(
     groups: dict[tuple[str, str | None], list[LogRecord]] = defaultdict(list)
     for event in firsts.values():
         if kind := independent_error(event):
-            node = subject_of(event, episode, log, context).node if kind == "ecc" else None
+            node = subject_of(event, episode, context).node if kind == "ecc" else None
             groups[kind, node].append(event)
     causes = [first_cause(group) for group in groups.values()]
     main = next((event for event in causes if event.evidence() in found.evidence[:1]), None)
@@ -286,7 +277,7 @@ def _survived(
     ):
         return replace(cause, response="page", explanation=why)  # it needs a reset all the same
     if cause.is_vague or cause.fault == "gpu.missing":  # libraries try things, and log errors
-        why = "A rank printed an error, and the job went on."
+        why = "A process printed an error, and the job went on."
         return replace(cause, response="ignore", state="resolved", explanation=why)
     is_noise = log.has_ended_well() or all(_WARNING.search(event.record.text) for event in causes)
     if (is_noise or episode.is_of_preparation()) and cause.culprit not in (
@@ -308,38 +299,26 @@ def _find_fatal_cause(
 
     First a cause that a rank names, then a collective that one rank missed, then the transport.
     """
-    waits = [event for event in trouble if event.kind in _WAITS]
+    waits = [event for event in trouble if event.kind in WAITS]
     sure = [event for event in causes if cause_strength(event) == CauseStrength.NAMES_CAUSE]
     strong = [
         event
         for event in causes
-        if cause_strength(event) == CauseStrength.NAMES_CAUSE or is_crash(event)
+        if cause_strength(event) == CauseStrength.NAMES_CAUSE or has_crashed(event)
     ]
-    roots = [event for event in strong if is_root(event, waits, episode, log, context)]
+    roots = [event for event in strong if is_root(event, waits, episode, context)]
     network = [event for event in trouble if event.kind in _HARD_NETWORK]
     if roots:
         cause = first_cause(roots)
-        if (
-            not network
-            or is_before(cause, network[0])
-            or _is_unordered(cause, network[0])
-            or _is_blamed(cause, network[0], episode, log, context)
-        ):
+        if not network or is_before(cause, network[0]) or _is_unordered(cause, network[0]):
             return cause_finding(cause, episode, log, context)
-        later = [event for event in roots if _is_blamed(event, network[0], episode, log, context)]
-        if later:
-            return cause_finding(first_cause(later), episode, log, context)
     hang = find_hang(episode, log, context)
-    transport = (
-        find_network_fault(episode, log, context)
-        if any(event.kind in NETWORK_KINDS for event in trouble)
-        else None
-    )
+    transport = find_network_fault(episode, log, context) if episode.of(*NETWORK_KINDS) else None
     broken = transport is not None and transport.fault not in ("job.rank_exit", "node.lost")
     if hang is not None and not (broken and hang.fault == "job.hang" and hang.subject.rank is None):
         return hang
     # The launcher names the process to which the others lost their connection.
-    signalled = [event for event in causes if exit_code(event) in (-9, 137) or is_crash(event)]
+    signalled = [event for event in causes if exit_code(event) in (-9, 137) or has_crashed(event)]
     if transport is not None and transport.fault == "job.rank_exit" and signalled and not sure:
         return cause_finding(first_cause(signalled), episode, log, context)
     if transport is not None and (broken or not sure):
@@ -355,10 +334,8 @@ def _find_fatal_cause(
     ]
     if is_plain_exit and of_cuda and transport is None:
         return outcome_finding(_runtime_error(episode), context.job_subject, of_cuda, context)
-    if sure or causes:
-        return cause_finding(first_cause(sure or causes), episode, log, context)
-    if transport is not None:
-        return transport
+    if causes:
+        return cause_finding(first_cause(causes), episode, log, context)
     return _stall(episode, log, context) or _teardown_only(episode, trouble, log, context)
 
 
@@ -413,24 +390,6 @@ def _is_internal_of_setup(event: LogRecord, episode: ErrorEpisode) -> bool:
     return event.details.code == "internal" and (is_of_test or not episode.of("nccl_warn"))
 
 
-def _is_blamed(
-    cause: LogRecord, first: LogRecord, episode: ErrorEpisode, log: TrainingLog, context: Context
-) -> bool:
-    """Return whether a cause is on the node that the others complain about.
-
-    It was only printed late.
-    """
-    where = subject_of(cause, episode, log, context).node
-    if where is None or (
-        cause.stamp is not None
-        and first.stamp is not None
-        and cause.stamp - first.stamp > LATE_SECONDS
-    ):
-        return False
-    named = [complaint for complaint in complaints(episode, log, context) if complaint.remote]
-    return bool(named) and sum(complaint.remote == where for complaint in named) * 2 > len(named)
-
-
 def _stall(episode: ErrorEpisode, log: TrainingLog, context: Context) -> Finding | None:
     """Find data loaders that keep the job waiting, if there is no other fault."""
     stalls = episode.of("loader_stall")
@@ -438,7 +397,7 @@ def _stall(episode: ErrorEpisode, log: TrainingLog, context: Context) -> Finding
         return None
     ranks = sorted({event.record.rank for event in stalls if event.record.rank is not None})
     subject = context.rank_subject(ranks[0] if len(ranks) == 1 else None)
-    nodes = {context.ranks[rank][0] for rank in ranks if rank in context.ranks}
+    nodes = context.nodes_of(ranks)
     several = len(ranks) > 1 and len(nodes) != 1
     return finding(
         "job.dataloader_stall",
@@ -455,21 +414,7 @@ def _teardown_only(
     episode: ErrorEpisode, trouble: list[LogRecord], log: TrainingLog, context: Context
 ) -> Finding | None:
     """Analyze a log that has only consequences."""
-    fatal = [
-        event
-        for event in trouble
-        if event.kind
-        in (
-            "teardown",
-            "nccl_error",
-            "store_lost",
-            "store_unreachable",
-            "init_store_error",
-            "exception",
-            "monitor_timeout",
-            "abort",
-        )
-    ]
+    fatal = [event for event in trouble if event.kind in _BREAKDOWNS]
     aborts = [event for event in trouble if event.kind in EXITS and exit_code(event) in (-6, 134)]
     if all(event.details.type == "ChildFailedError" for event in fatal):
         fatal = aborts + fatal
@@ -483,15 +428,13 @@ def _teardown_only(
         event.order < first.order and "ConnectionError" in event.record.text
         for event in episode.of("rendezvous_end")
     )
-    if is_of_store or first.kind in ("store_lost", "store_unreachable", "init_store_error"):
+    if is_of_store or first.kind in _STORE_LOST:
         return outcome_finding("store_lost", context.rank_subject(0), evidence, context)
     subject = context.rank_subject(None)
     if first.kind in (*EXITS, "abort"):
         return outcome_finding("rank_aborted", subject, evidence, context)
     why = "The job broke down, but only consequences are in this log"
-    if first.kind == "ib_completion":
-        why += ": RDMA requests failed because their connection had broken, here or at the peer."
-    elif first.kind == "teardown" or _PEER_FAILURE_PATTERN.search(first.record.text):
+    if first.kind == "teardown" or _PEER_FAILURE_PATTERN.search(first.record.text):
         why += "."
     else:
         why = (

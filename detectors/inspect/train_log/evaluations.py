@@ -8,7 +8,7 @@ import math
 import re
 from typing import Final, NamedTuple
 
-from detectors.core.loss_trend import HEALING_SHARE, LASTING_RISE
+from detectors.core.rules.analysis.loss_trend import HEALING_SHARE, LASTING_RISE
 from outrider.parsers.text.rules import Record
 
 #: An evaluation has followed a rise if it rose by this part of the training loss's relative rise.

@@ -6,7 +6,7 @@ and never changes the fault class of the finding.
 
 import re
 from collections.abc import Sequence
-from itertools import pairwise, takewhile
+from itertools import takewhile
 from typing import Final
 
 from outrider.catalogue.libraries import TrainingFeature, libraries
@@ -21,11 +21,6 @@ _PASS_THROUGH_FRAME_PATTERN: Final = re.compile(
 def advice_on_feature(frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
     """Return a step for the feature in which a library raised; `frames`: the innermost first."""
     inside = list(takewhile(lambda frame: not frame.is_own, frames))
-    if package := _being_imported(frames[: len(inside) + 1]):
-        return (
-            f"It was raised while {package} was imported: install a version of it that fits this "
-            "Python and the packages that it uses.",
-        )
     raising = [frame for frame in frames if not _PASS_THROUGH_FRAME_PATTERN.search(frame.path)][:1]
     # Trainers such as Megatron-LM run from their source, where they look like the program's own.
     loading = [frame for frame in frames if frame.function == "load_checkpoint"]
@@ -34,15 +29,6 @@ def advice_on_feature(frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
         known.components, raising
     )
     return (f"It was raised {feature.place}: {feature.step}.",) if feature else ()
-
-
-def _being_imported(frames: Sequence[TracebackFrame]) -> str:
-    """Return the innermost installed package that an import statement was loading, or nothing."""
-    for frame, caller in pairwise(frames):
-        is_import = caller.code.startswith(("import ", "from ")) or "importlib" in caller.path
-        if frame.function == "<module>" and frame.package and is_import:
-            return frame.package
-    return ""
 
 
 def _first_among(

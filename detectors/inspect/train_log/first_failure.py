@@ -1,17 +1,20 @@
-"""Add details about the first process that died to a finding that reports only its exit.
+"""The stage `work back`: give every failure the same evidence, whichever entry explains it.
 
-Its last error-like lines and its stack are shown whether or not they match the catalogue, so that
-the entry for a consequence never hides an unknown cause.
+That is the last exception of its chain or the signal, the innermost frames outside the runtime, and
+the error lines just above.
 """
 
 from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from detectors.inspect.findings import EvidenceLine, Finding
+from detectors.inspect.findings import EVIDENCE_MAX, EvidenceLine, Finding
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unknown_lines import failures_before
-from detectors.inspect.train_log.records import TrainingLog
+from detectors.inspect.train_log.causes import exception_chain, innermost_frames, quoted_message
+from detectors.inspect.train_log.frame_advice import where_raised
+from detectors.inspect.train_log.records import EXITS, LogRecord, TrainingLog
+from outrider.parsers.text.kernel_log_prefix import is_kernel_log
 from outrider.parsers.text.prefixes import origin
 from outrider.parsers.training.crash_stacks import first_crash_stack, reports_signal
 from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX, LINES_AFTER_FAILURE_MAX
@@ -22,29 +25,64 @@ _QUOTED_CHARS_MAX: Final = 200
 _ERRORS_SHOWN: Final = 3
 #: Lines above and below the report of a death in which its stack is looked for.
 _STACK_LINES_MAX: Final = 300
+#: Kinds of records that report how a process died, and not why.
+_DEATHS: Final = frozenset({"segfault", "loader_killed", "loader_exited", "killed", *EXITS})
 
 
 def work_back(found: Finding, log: TrainingLog) -> Finding:
-    """Add the stack and the last errors of the process whose death a finding reports."""
-    if not _reports_only_a_death(found, log):
+    """Add the evidence about the first failed process that a finding quotes."""
+    if not found.needs_operator or not found.evidence:
         return found
-    death = found.evidence[0]
-    source = next((source for source in log.sources if source.file == death.file), None)
-    if source is None:
-        return found
-    found = _with_stack(found, death, source, log)
-    return _with_last_errors(found, death, source, log)
+    chain = _quoted_chain(found, log)
+    if not (chain or found.data.message or found.fault == "job.rank_exit"):
+        return found  # it is about the metrics or the machine, and no process has failed
+    death = chain[0].evidence() if chain else found.evidence[0]
+    source = next(source for source in log.sources if source.file == death.file)
+    lacks_reason = _lacks_reason(found, chain, log)
+    if chain:
+        found = _with_traceback(found, chain)
+    found = _with_stack(found, death, source, log, lacks_reason=lacks_reason)
+    errors = _errors_above(death, found.subject, source, log)
+    if errors and lacks_reason:
+        found = _led_by(errors, found)
+    lines = (*errors, chain[-1].evidence() if chain else death)
+    evidence = dict.fromkeys((*found.evidence[: EVIDENCE_MAX - len(lines)], *lines))
+    return replace(found, evidence=tuple(evidence), failure=replace(found.failure, lines=lines))
 
 
-def _reports_only_a_death(found: Finding, log: TrainingLog) -> bool:
-    entry = log.messages.named(found.data.message) if found.data.message else None
-    if entry is None or entry.is_catch_all or not found.evidence or found.state != "open":
+def _quoted_chain(found: Finding, log: TrainingLog) -> list[LogRecord]:
+    """Return the first record that a finding quotes, and the exceptions chained to it."""
+    for line in found.evidence:
+        for episode in log.episodes:
+            for event in episode.records:
+                if event.line == line.line and event.file == line.file:
+                    return exception_chain(event, episode)
+    return []
+
+
+def _lacks_reason(found: Finding, chain: list[LogRecord], log: TrainingLog) -> bool:
+    """Return whether a finding's entry only guesses why a process died: the evidence leads then."""
+    entry = log.messages.named(found.data.message or "")
+    if entry is None or entry.is_catch_all or not (entry.is_general or entry.log == "outcome"):
         return False
-    is_exit = entry.fault == "job.rank_exit" and (entry.is_general or entry.log == "outcome")
-    return is_exit or entry.is_crash
+    if chain and chain[0].evidence() == found.evidence[0]:
+        return chain[0].kind in _DEATHS or entry.fault == "job.rank_exit"
+    return entry.log == "outcome" and not chain
 
 
-def _with_stack(found: Finding, death: EvidenceLine, source: Source, log: TrainingLog) -> Finding:
+def _with_traceback(found: Finding, chain: list[LogRecord]) -> Finding:
+    """Add where an exception was raised, and with which one its traceback ends."""
+    frames = tuple(innermost_frames(chain[0], chain))
+    last = quoted_message(chain[-1])
+    end = "" if last == quoted_message(chain[0]) else f" Its traceback ends with {last}."
+    where = where_raised(frames)
+    why = found.explanation + (end + where if frames == tuple(chain[-1].frames) else where + end)
+    return replace(found, explanation=why, failure=replace(found.failure, frames=frames))
+
+
+def _with_stack(
+    found: Finding, death: EvidenceLine, source: Source, log: TrainingLog, *, lacks_reason: bool
+) -> Finding:
     """Name the innermost frame outside the runtime, and the node that printed it."""
     first = max(death.line - _STACK_LINES_MAX, min(log.last_progress_in(source), death.line))
     near = range(first, death.line + _STACK_LINES_MAX)
@@ -53,7 +91,8 @@ def _with_stack(found: Finding, death: EvidenceLine, source: Source, log: Traini
     if stack is None or not stack.location:
         return found
     subject = found.subject
-    if stack.host and stack.host != subject.node:
+    is_lead = lacks_reason or (found.culprit == "app" and reports_signal(death.text))
+    if (lacks_reason or not subject.node) and stack.host and stack.host != subject.node:
         rank = None if subject.node else subject.rank  # a rank of another node is not this one
         subject = Subject(job=subject.job, node=stack.host, rank=rank)
     step = f"Begin with {stack.location}: check its build and its settings, and what it is given."
@@ -61,24 +100,28 @@ def _with_stack(found: Finding, death: EvidenceLine, source: Source, log: Traini
         found,
         subject=subject,
         explanation=f"{found.explanation} Its stack ends in {stack.location}.",
-        next_steps=(step, *found.next_steps),
-        failure=replace(found.failure, frames=tuple(stack.frames)),
+        next_steps=(step, *found.next_steps) if is_lead else found.next_steps,
+        failure=replace(found.failure, frames=found.failure.frames or tuple(stack.frames)),
     )
 
 
-def _with_last_errors(
-    found: Finding, death: EvidenceLine, source: Source, log: TrainingLog
-) -> Finding:
-    """Quote the unknown errors shortly before a death: native code prints its reason so."""
+def _errors_above(
+    death: EvidenceLine, process: Subject, source: Source, log: TrainingLog
+) -> list[EvidenceLine]:
+    """Return the unknown errors shortly before a death: native code prints its reason so."""
     nearby = [
         line
         for line in failures_before(source, death.line, log.messages)
-        if death.line - line.line <= LINES_AFTER_FAILURE_MAX and not reports_signal(line.text)
+        if death.line - line.line <= LINES_AFTER_FAILURE_MAX
+        and not (reports_signal(line.text) or is_kernel_log(line.text))
+        and not line.text.endswith("Last error:")
     ]
-    of_process = (line for line in nearby if _is_printed_by(line, found.subject))
-    errors = list(islice(of_process, _ERRORS_SHOWN))[::-1] or nearby[:1]
-    if not errors:
-        return found
+    of_process = (line for line in nearby if _is_printed_by(line, process))
+    return list(islice(of_process, _ERRORS_SHOWN))[::-1] or nearby[:_ERRORS_SHOWN]
+
+
+def _led_by(errors: list[EvidenceLine], found: Finding) -> Finding:
+    """Put the errors above a death before the usual reasons for it."""
     is_own = _is_printed_by(errors[0], found.subject) and found.fault == "job.rank_exit"
     # The usual reason for such a death is less specific than what the process itself has printed.
     why = f"{found.headline}." if is_own and found.decisive else found.explanation

@@ -15,7 +15,11 @@ from typing import Final, NamedTuple
 
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.spool import InputSpool
-from detectors.inspect.train_log.attempts import LogOutline, outline_log
+from detectors.inspect.train_log.attempts import LogOutline, LogPart, outline_log
+from detectors.inspect.train_log.restarts import APART_SECONDS, EndFilter
+from detectors.inspect.train_log.rotated_logs import join_rotated
+from outrider.catalogue.message_book import MessageBook
+from outrider.parsers.text.prefixes import RANK_TAG
 
 #: torchrun's `RUN/attempt_0/5/stderr.log`.
 _ATTEMPT_FOLDER: Final = re.compile(r"(?:^|/)attempt_(\d{1,9})/\d+/[^/]+$")
@@ -30,8 +34,6 @@ _JOB_ID: Final = re.compile(
 )
 #: What tells the files of one job's processes apart.
 _PROCESS_IN_NAME: Final = re.compile(r"(?:rank|node|worker|host|task)[-_.]?\d+|std(?:out|err)")
-#: The clocks of two machines may differ by their time zones.
-_APART_SECONDS: Final = 27 * 3600.0
 
 
 class AttemptLog(NamedTuple):
@@ -48,28 +50,50 @@ class JobLogs(NamedTuple):
     attempts: list[AttemptLog]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class _File:
     outline: LogOutline
-    job_id: str | None
+    id_in_text: str | None
+    id_in_name: str | None
     #: Ever finer names of the job that it may belong to: its folders, then its own name.
     groups: tuple[str, ...]
     #: The number of torchrun's folder for an attempt.
     attempt: int | None
 
 
-def split_jobs(sources: Sequence[Source], spool: InputSpool) -> list[JobLogs]:
+def split_jobs(sources: Sequence[Source], spool: InputSpool, book: MessageBook) -> list[JobLogs]:
     """Return the jobs that some logs are of, in the order of their first files."""
-    files = [_describe(outline_log(source, spool)) for source in sources]
-    has_several_ids = len({file.job_id for file in files} - {None}) > 1
-    groups = _group(files, lambda file: file.job_id) if has_several_ids else [files]
+    ends = EndFilter(book)
+    outlines = [outline_log(source, spool, ends) for source in sources]
+    files = [_describe(outline) for outline in join_rotated(outlines, ends)]
+    id_of = _job_ids(files)
+    groups = _group(files, id_of.get) if len(set(id_of.values())) > 1 else [files]
     jobs = [job for group in groups for job in _divide(group, depth=0)]
-    ids = [next((file.job_id for file in job if file.job_id), None) for job in jobs]
+    ids = [next(filter(None, map(id_of.get, job)), None) for job in jobs]
     counts = Counter(ids)
     return [
         JobLogs(job_id if job_id and counts[job_id] == 1 else _main_file(job), _attempts(job))
         for job, job_id in zip(jobs, ids, strict=True)
     ]
+
+
+def _job_ids(files: list[_File]) -> dict[_File, str]:
+    """Return the known ids. A number in a name is none if the text contradicts it."""
+    named = [file for file in files if file.id_in_name]
+    tags = [(file, RANK_TAG.search(file.outline.source.head_text)) for file in named]
+    ranks = {(file.id_in_name, tag[1]) for file, tag in tags if tag}
+    in_text = {(file.id_in_name, file.id_in_text) for file in named if file.id_in_text}
+    are_ranks = bool(ranks) and all(name == rank for name, rank in ranks)
+    by_name = dict(in_text)
+    is_contradicted = are_ranks or len(in_text) > len(set(by_name.values()))
+
+    def id_by_name(name: str | None) -> str | None:
+        if name is None or is_contradicted:
+            return None
+        return name if "_" in name else by_name.get(name, name)  # an array's task has two ids
+
+    ids = {file: id_by_name(file.id_in_name) or file.id_in_text for file in files}
+    return {file: job_id for file, job_id in ids.items() if job_id}
 
 
 def _main_file(files: list[_File]) -> str:
@@ -83,9 +107,11 @@ def _describe(outline: LogOutline) -> _File:
     *folders, last = PurePath(name[: folder.start()] if folder else name).parts or ("",)
     ids = (_JOB_ID.search(part.lower()) for part in (last, *folders[-1:]))
     named_id = next((match[match.lastgroup or 0] for match in ids if match), None)
+    ids_in_text = (part.job_id for part in reversed(outline.parts))
     stem = PurePath(last).stem
     groups = (*folders, _PROCESS_IN_NAME.sub("", stem), stem)
-    return _File(outline, named_id or outline.job_id, groups, int(folder[1]) if folder else None)
+    attempt = int(folder[1]) if folder else None
+    return _File(outline, next(filter(None, ids_in_text), None), named_id, groups, attempt)
 
 
 def _group(files: list[_File], key: Callable[[_File], object]) -> list[list[_File]]:
@@ -122,7 +148,7 @@ def _have_a_gap(outlines: list[LogOutline]) -> bool:
         )
         ends = accumulate((end for _, end in spans), max)
         if any(
-            start - end > _APART_SECONDS for (start, _), end in zip(spans[1:], ends, strict=False)
+            start - end > APART_SECONDS for (start, _), end in zip(spans[1:], ends, strict=False)
         ):
             return True
     return False
@@ -132,11 +158,18 @@ def _attempts(files: list[_File]) -> list[AttemptLog]:
     """Return a job's attempts. Each file's last part, without other evidence, is of the newest."""
     numbers = sorted({file.attempt for file in files if file.attempt is not None}, reverse=True)
     ages = {number: age for age, number in enumerate(numbers)}
-    by_age: dict[int, list[Source]] = defaultdict(list)
+    by_age: dict[int, list[LogPart]] = defaultdict(list)
     for file in files:
         newest_age = 0 if file.attempt is None else ages[file.attempt]
         for age, part in enumerate(reversed(file.outline.parts), newest_age):
             by_age[age].append(part)
     count = len(by_age)
     names = numbers if len(numbers) == count else range(count, 0, -1)
-    return [AttemptLog(f"attempt {names[age]}", by_age[age]) for age in reversed(range(count))]
+    ids = [next((part.job_id for part in by_age[age] if part.job_id), None) for age in range(count)]
+    return [
+        AttemptLog(
+            f"attempt {names[age]}" if ids[age] in (None, ids[0]) else f"job {ids[age]}",
+            [source for part in by_age[age] for source in (*part.rotated, part.source)],
+        )
+        for age in reversed(range(count))
+    ]

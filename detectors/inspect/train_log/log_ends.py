@@ -6,14 +6,13 @@ from signal import Signals
 from typing import Final
 
 from detectors.inspect.context import Context
-from detectors.inspect.findings import EvidenceLine, Finding, finding
+from detectors.inspect.findings import EvidenceLine, Finding, undecided
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unknown_lines import unknown_of_job
-from detectors.inspect.train_log.causes import SIGNAL_OUTCOMES, outcome_finding
-from detectors.inspect.train_log.first_failure import work_back
+from detectors.inspect.train_log.causes import signal_finding
 from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.planned_stops import PLANS, hangup_finding
-from detectors.inspect.train_log.records import LogRecord, TrainingLog
+from detectors.inspect.train_log.records import TrainingLog
 from outrider.parsers.text.prefixes import origin, visible_text
 from outrider.parsers.text.shell_reports import fatal_signal
 from outrider.parsers.training.scanner import parse_line
@@ -21,10 +20,6 @@ from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX
 
 #: Lines with text that may follow the shell's report: a prompt, or the rest of the job script.
 _LINES_AFTER_MAX: Final = 5
-#: Lines above a traceback in which NCCL's warning is looked for.
-_LINES_ABOVE_MAX: Final = 60
-#: What NCCL prints in each function through which an error returns (`NCCLCHECK`).
-_ERROR_RETURNS: Final = re.compile(r"NCCL INFO \S{1,200}:\d{1,6} -> [1-6]\b")
 #: A full bar of tqdm, unless its title names something else than the training.
 _FULL_BAR: Final = re.compile(
     r"(?:(?i:epoch|train|step|iter)[^|]{0,60})? {0,8}100%\|[^|]{0,400}\| (\d{1,12})/\1 "
@@ -48,18 +43,18 @@ def with_fatal_signal(found: list[Finding], log: TrainingLog, context: Context) 
     is_ordered = (
         last and not last.recovered and any(event.kind != "done" for event in last.of(*PLANS))
     )
-    # Lines that could not be read are more informative than the signal that follows them.
-    if is_ordered or log.success is not None or log.sources[0].unread.job.count:
+    if is_ordered or log.success is not None:
         return found
     for source in log.sources:
         if (end := _last_signal(source, log)) is None:
             continue
         signal, line = end
-        name = SIGNAL_OUTCOMES.get(signal, "rank_aborted")
         more = _AFTER_TRAINING_TEXT if log.has_ended_well() else ""
         subject = context.rank_subject(origin(line.text).rank)
-        ended = outcome_finding(name, subject, [line], context, more)
-        ended = hangup_finding(line, context) if signal == Signals.SIGHUP else work_back(ended, log)
+        if signal == Signals.SIGHUP:
+            ended = hangup_finding(line, context)
+        else:
+            ended = signal_finding(signal, subject, [line], context, more)
         return [ended, *(candidate for candidate in found if candidate.fault != "job.planned_stop")]
     return found
 
@@ -77,8 +72,7 @@ def _last_signal(source: Source, log: TrainingLog) -> tuple[Signals, EvidenceLin
 
 def find_silent_exit(log: TrainingLog, context: Context) -> list[Finding]:
     """Return the finding of a log that shows only the clean-up after an early end."""
-    source = log.sources[0]
-    if log.end() is RunEnding.REACHED or source.unread.job.count or log.unread:
+    if log.end() is RunEnding.REACHED or log.unread:
         return []
     if line := _stop_by_launcher(log):
         why = "The launcher has stopped the ranks, and this log does not say why."
@@ -95,19 +89,7 @@ def find_silent_exit(log: TrainingLog, context: Context) -> list[Finding]:
         return []
     if any(unknown_of_job(source, log.messages) for source in log.sources):
         return []  # those lines are quoted, and show more
-    return [
-        finding(
-            "job.rank_exit",
-            context.job_subject,
-            why,
-            evidence=[line],
-            culprit="none",
-            response="page",
-            repair="investigate",
-            decisive=False,
-            next_steps=(step,),
-        )
-    ]
+    return [undecided("job.rank_exit", context.job_subject, why, [line], step)]
 
 
 def _stop_by_launcher(log: TrainingLog) -> EvidenceLine | None:
@@ -147,22 +129,3 @@ def ends_with_full_bar(source: Source) -> bool:
     """Return whether a log's last line is the progress bar of a loop that has run to its end."""
     last = next((text for _, text in source.last_lines() if text.strip()), "")
     return _FULL_BAR.fullmatch(visible_text(last).strip()) is not None
-
-
-def failed_nccl_call(traceback: LogRecord, log: TrainingLog) -> EvidenceLine | None:
-    """Return the first warning above a cut traceback after which NCCL returned an error.
-
-    Some warnings are harmless in one release of NCCL, and end the job in another.
-    """
-    first = None
-    for source in (source for source in log.sources if source.file == traceback.file):
-        above = (line for line in source.last_lines() if line[0] < traceback.line)
-        below = ""
-        for number, text in islice(above, _LINES_ABOVE_MAX):
-            if "NCCL WARN " in text and _ERROR_RETURNS.search(below):
-                first = EvidenceLine(line=number, text=text.strip(), file=source.file)
-            record = parse_line(text, book=log.messages)
-            if record is not None and record.kind in ("step", "progress", "connected"):
-                break
-            below = text if text.strip() else below
-    return first

@@ -36,7 +36,6 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
         except InputError as error:
             errors.append(error)
             continue
-        source.is_understood = True
         end = RunEnding.REACHED if is_finished(content) else RunEnding.UNKNOWN
         for name, points in runs.items():
             found += _judge(name, points, end, source, context)

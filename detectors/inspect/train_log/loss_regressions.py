@@ -12,7 +12,7 @@ from enum import Enum, auto
 from statistics import median
 from typing import Final
 
-from detectors.core.loss_trend import LASTING_RISE
+from detectors.core.rules.analysis.loss_trend import LASTING_RISE
 from detectors.inspect.findings import Finding
 
 #: Losses whose median is a level.
@@ -21,8 +21,6 @@ LEVEL_REPORTS: Final = 16
 LOST_SHARE_MAX: Final = 0.25
 #: A loss below this share of its first value has fitted its data, and may be rounded to 0.
 FITTED_SHARE: Final = 0.005
-#: Healed spikes from which another one of their height is the noise of batches.
-USUAL_SPIKES: Final = 3
 #: Levels whose median the run has held, and the fewest of a run in which a dip is distinguished
 #: from a fall.
 HELD_LEVELS: Final = 5
@@ -59,12 +57,6 @@ class Levels:
         self._newest = math.nan
         #: The level with which the epoch before ended, if each epoch counts its own steps.
         self.epoch_before: float | None = None
-        #: The heights of the last spikes that have healed.
-        self.healed: deque[float] = deque(maxlen=LEVEL_REPORTS)
-
-    def add_healed(self, height: float) -> None:
-        """Add a spike that has healed."""
-        self.healed.append(height)
 
     def add(self, loss: float) -> None:
         """Add a finite loss."""
@@ -120,9 +112,6 @@ def as_usual(found: Finding, levels: Levels, last: float) -> Finding | None:
         return _note(found, "But the epoch before ended as high, as with sorted data or a sum.")
     if levels.is_near_held_level(last):
         return _note(found, "But it was lower only for a few batches, as on repetitive data.")
-    is_noisy = found.response == "watch" and len(levels.healed) >= USUAL_SPIKES
-    if is_noisy and last <= max(levels.healed):
-        return _note(found, "But earlier batches had such losses too.")
     return None
 
 

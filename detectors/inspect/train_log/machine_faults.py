@@ -7,10 +7,10 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
-from detectors.inspect.input.kinds import analyzer_of
+from detectors.inspect.input.unread import Unread
 from detectors.inspect.kernel.embedded_lines import AS_KERNEL, KernelLines
 from detectors.inspect.train_log.causes import (
-    is_crash,
+    has_crashed,
     subject_of,
 )
 from detectors.inspect.train_log.collectives import (
@@ -35,8 +35,9 @@ _START_BLOCKING_FAULTS: Final = ("gpu.missing", "node.driver_mismatch")
 _SAME_CHARS: Final = 48
 
 
-def kernel_findings(log: TrainingLog, context: Context) -> list[Finding]:
-    """Return the findings about the kernel lines of each node."""
+def kernel_findings(log: TrainingLog, context: Context) -> tuple[list[Finding], Unread]:
+    """Return the findings about the kernel lines of each node, and the lines without one."""
+    unread = Unread()
     nodes: dict[str | None, list[tuple[int, str | None, str]]] = defaultdict(list)
     by_kernel = [text for _, _, _, text in log.kernel if not text.startswith(AS_KERNEL)]
     known = {text[at : at + _SAME_CHARS] for text in by_kernel if (at := text.find("NVRM: ")) >= 0}
@@ -44,27 +45,27 @@ def kernel_findings(log: TrainingLog, context: Context) -> list[Finding]:
         if text.startswith(AS_KERNEL) and text.removeprefix(AS_KERNEL)[:_SAME_CHARS] in known:
             continue  # a program quotes a line that the log has from the kernel itself
         nodes[node].append((line, file, text))
-    found = []
+    found: list[Finding] = []
     if len(nodes) == 1 and log.machines.names(next(iter(nodes))):
         nodes = {None: nodes.popitem()[1]}  # one prompt may be a container's
     for node, lines in nodes.items():
+        from detectors.inspect.kernel.analysis import analyze_kernel_logs  # seldom needed
+
         source = KernelLines(lines)
         source.note = log.sources[0].note
-        analyze = analyzer_of("kmsg")
         site = replace(context, node=node or context.node)
-        found += [source.moved(found) for found in analyze([source], site)]  # type: ignore[list-item]
-        unread = source.unread.machine
-        all_unread = log.sources[0].unread.machine
-        for line_unread in unread.first:
-            all_unread.add(source.moved_line(line_unread))
-        all_unread.count += unread.count - len(unread.first)
+        batch = analyze_kernel_logs([source], site)  # type: ignore[list-item]
+        found += map(source.moved, batch.findings)
+        for left in batch.unread:
+            unread.machine.first += map(source.moved_line, left.machine.first)
+            unread.machine.count += left.machine.count
     kept = [line for lines in nodes.values() for line in lines]
     copied = [number for number, _, text in kept if text.startswith(AS_KERNEL)]
     if copied and found:
         first = log.sources[0]
         why = "reads as the kernel's, but does not say who wrote it"
         first.note(f"{first.name}: line {copied[0]} {why}")
-    return [candidate for candidate in found if candidate.severity >= 1]
+    return [candidate for candidate in found if candidate.severity >= 1], unread
 
 
 def is_tool_report(found: Finding) -> bool:
@@ -107,11 +108,11 @@ def _rank_hit(
     for episode in episodes:
         exits = episode.of("elastic_exit")
         hit = [event for event in exits if event.record.pid in pids]
-        crashed = [event for event in exits if is_crash(event)]
+        crashed = [event for event in exits if has_crashed(event)]
         if not hit and broken.fault == "job.app_error" and len(crashed) == 1:
             hit = crashed  # the kernel names the thread that crashed, the launcher its process
         for logged in hit:
-            rank = subject_of(logged, episode, log, context).rank
+            rank = subject_of(logged, episode, context).rank
             if rank is None and logged.record.local_rank is not None:
                 rank = context.rank_at(node, logged.record.local_rank)
             if rank is not None:

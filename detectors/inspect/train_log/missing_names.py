@@ -20,8 +20,6 @@ _NO_PACKAGE: Final = re.compile(rf"No module named '{_NAME}'")
 _NO_KEYWORD: Final = re.compile(
     rf"(?P<function>[\w.]{{1,120}}\(\)) got an unexpected keyword argument '{_NAME}'"
 )
-#: The classes that libraries add with every model that they support.
-_MODEL_CLASS: Final = re.compile(r"[A-Z]\w+(?:For[A-Z]\w+|Config|Processor|Model|Pipeline)")
 #: Functions that only pass on a look-up or a call.
 _PASS_THROUGH_FUNCTION_PATTERN: Final = re.compile(
     r"__getattr__|getattr|import_module|.*(?:wrap|decorat|call_impl).*"
@@ -39,7 +37,7 @@ def advice_on_names(message: str, frames: Sequence[TracebackFrame]) -> tuple[str
         ),
         None,
     )
-    user = _user(caller)
+    user = caller.package if caller and caller.package else "the program"
     if found := next(filter(None, (pattern.search(message) for pattern in _NOT_IN_MODULE)), None):
         return (_not_in_module(found, user),)
     if found := _NO_PACKAGE.search(message):
@@ -58,12 +56,6 @@ def advice_on_names(message: str, frames: Sequence[TracebackFrame]) -> tuple[str
     return ()
 
 
-def _user(frame: TracebackFrame | None) -> str:
-    if frame is not None and "/transformers_modules/" in frame.path:
-        return "the model's own code"
-    return frame.package if frame is not None and frame.package else "the program"
-
-
 def _not_in_module(found: re.Match[str], user: str) -> str:
     package = found["package"]
     lacks = f"{found['module']} has no `{found['name']}` here"
@@ -76,16 +68,6 @@ def _not_in_module(found: re.Match[str], user: str) -> str:
             f"Install the older {package} that {user} requires, or update {user} to use "
             f"{successor}: {lacks}."
         )
-    if found["module"] in libraries().model_libraries and _MODEL_CLASS.fullmatch(found["name"]):
-        return (
-            f"Update {package} to a release that has this model, or use the version that {user} "
-            f"requires: {lacks}."
-        )
     if package in sys.stdlib_module_names:
         return f"Use the Python that {user} requires, and no own module named {package}: {lacks}."
-    if "No module" in found.string or (".py)" in found.string and "-packages" not in found.string):
-        return (
-            f"Use the version of {package} that {user} requires, and check that no other folder "
-            f"of that name comes first on Python's path: {lacks}."
-        )
     return f"Use the version of {package} that {user} requires, or update {user}: {lacks}."

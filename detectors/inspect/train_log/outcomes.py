@@ -4,18 +4,37 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from detectors.inspect.answer import FileBatch, FilesVerdict, JobOutcome
+from detectors.inspect.answer import FilesVerdict, JobOutcome
 from detectors.inspect.context import Context
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import Finding
-from detectors.inspect.input.sources import Progress
-from detectors.inspect.internal_errors import analyze_despite_bugs
-from detectors.inspect.ranking import as_already_fixed, is_program_error, report
-from detectors.inspect.train_log.analysis import JobAnalyzer
-from detectors.inspect.train_log.jobs import JobLogs
+from detectors.inspect.input.result_lines import continues_after
+from detectors.inspect.input.sources import Progress, Source
+from detectors.inspect.input.spool import InputSpool
+from detectors.inspect.ranking import lower, report
+from detectors.inspect.train_log.analysis import analyze_attempt
+from detectors.inspect.train_log.attempts import period_of
+from detectors.inspect.train_log.jobs import AttemptLog, JobLogs, split_jobs
+from detectors.inspect.train_log.loss_regressions import RunEnding
+from detectors.inspect.train_log.records import LATE_STEPS_MAX, TrainingLog
+from detectors.inspect.train_log.trouble import CONTEXT_LOST
 from detectors.inspect.verdict import judge
+from outrider.parsers.text.prefixes import seconds_between
 
 #: Earlier attempts with the same failure that an explanation lists.
 _REPETITIONS_NAMED: Final = 5
+
+
+def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
+    """Return the findings of training logs without any other files."""
+    with InputSpool() as spool:
+        jobs = split_jobs(sources, spool, context.messages)
+        outcomes = [
+            judge_job(job, [], context, lambda _: None, is_kind_guessed=False) for job in jobs
+        ]
+    if failures := [text for job in outcomes for batch in job.batches for text in batch.failures]:
+        raise RuntimeError(failures[0])
+    return [found for job in outcomes for found in job.verdict.findings]
 
 
 def judge_job(
@@ -31,30 +50,60 @@ def judge_job(
     Args:
         beside: other files of the time of its newest attempt, such as kernel logs.
     """
-    analyzer = JobAnalyzer()
+    log = None
     batches = []
     for attempt in job.attempts:
         for source in attempt.sources:
             source.on_progress(progress)
-        analyzed = analyze_despite_bugs(analyzer, "train_log", attempt.sources, context)
-        batches.append(FileBatch("train_log", attempt.sources, *analyzed))
+        batch, log = analyze_attempt(attempt.sources, context, log)
+        batches.append(batch)
     newest = judge([*beside, batches[-1]], context, is_kind_guessed=is_kind_guessed)
     earlier = [
-        found.with_data(earlier=attempt.name)
+        found.with_data(earlier=_with_age(attempt, job.attempts[-1]))
         for attempt, batch in reversed(list(zip(job.attempts[:-1], batches, strict=False)))
         for found in judge([batch], context, is_kind_guessed=is_kind_guessed).findings
+        if found.fault != "job.planned_stop"
     ]
     findings = _without_repetitions(newest.findings, earlier, context)
-    if analyzer.has_finished and not any(found.needs_operator for found in newest.findings):
-        findings = [
-            as_already_fixed(found, context) if is_program_error(found) else found
-            for found in findings
-        ]
+    if log is not None and _has_trained(log, newest.findings):
+        findings = [_as_fixed(found, context) for found in findings]
     return JobOutcome(
         name=job.name,
         verdict=FilesVerdict(findings, newest.abstention),
-        has_finished=analyzer.has_finished,
+        has_finished=log is not None and log.end() is RunEnding.REACHED,
         batches=batches,
+    )
+
+
+def _with_age(attempt: AttemptLog, newest: AttemptLog) -> str:
+    """Return an attempt's name, with the days between its end and that of the newest one."""
+    old, new = (next(filter(None, map(period_of, run.sources)), None) for run in (attempt, newest))
+    days = int((seconds_between(old[1], new[1]) or 0) // 86_400) if old and new else 0
+    return f"{attempt.name}, {days} day{'s' * (days > 1)} ago" if days > 0 else attempt.name
+
+
+def _has_trained(log: TrainingLog, findings: list[Finding]) -> bool:
+    """Return whether an attempt has trained to its end, to a planned stop, or for long."""
+    if any(found.needs_operator for found in findings):
+        return False
+    if (end := log.end()) is RunEnding.REACHED:
+        return True
+    if not log.metrics.has_steps():
+        return continues_after(log.sources[0], 0) and not log.has_work_left()
+    is_stopped = any(found.fault == "job.planned_stop" for found in findings)
+    return is_stopped or (end is RunEnding.UNKNOWN and log.records >= LATE_STEPS_MAX)
+
+
+def _as_fixed(found: Finding, context: Context) -> Finding:
+    """Resolve a program's error that the newest attempt has not met; a GPU's may come back."""
+    is_of_program = found.fault in ("job.app_error", "job.oom") and found.response == "page"
+    if not is_of_program or any(CONTEXT_LOST.search(line.text) for line in found.evidence):
+        return found
+    return replace(
+        lower(found, "watch", "a later run trains without it", context),
+        explanation=f"{found.explanation} Later in this log, a run trains without that error.",
+        state="resolved",
+        prevents_healthy_verdict=True,
     )
 
 

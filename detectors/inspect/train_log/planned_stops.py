@@ -12,8 +12,8 @@ from detectors.inspect.train_log.causes import (
     CauseStrength,
     cause_strength,
     exit_code,
+    has_crashed,
     is_before,
-    is_crash,
     outcome_finding,
 )
 from detectors.inspect.train_log.records import ErrorEpisode, LogRecord, TrainingLog
@@ -105,7 +105,7 @@ def find_planned_stop(
     if has_failed or episode.of("watchdog_timeout"):
         # The end of training explains lost peers, but not a failure of the last save.
         plans = [event for event in plans if event.kind != "done"]
-    if not plans or any(_is_later_start(event, plans[-1]) for event in causes):
+    if not plans:
         return None
     plan = plans[0]
     strong = [event for event in plans if _is_strong(event)]
@@ -160,8 +160,7 @@ def find_planned_stop(
     if plan.kind == "signal_received":
         words += "; if nobody meant that, find the signal's sender, and start it without a terminal"
     is_handled = episode.of("done") or any(event.kind == "saved" for event in episode.progress)
-    continued = episode.recovered and not episode.restarted
-    if plan.details.signal in ("SIGHUP", "1") and not (is_handled or continued):
+    if plan.details.signal in ("SIGHUP", "1") and not (is_handled or episode.recovered):
         return hangup_finding(plan.evidence(), context)
     return finding(
         "job.planned_stop",
@@ -215,12 +214,6 @@ def _after_the_end(
     )
 
 
-def _is_later_start(cause: LogRecord, plan: LogRecord) -> bool:
-    """Return whether another run, appended to the log of a stopped one, has failed to start."""
-    of_a_start = ("wrong_arguments", "source_not_parsed", "program_not_found")
-    return cause.cause is not None and cause.cause.name in of_a_start and cause.order > plan.order
-
-
 def _is_strong(plan: LogRecord) -> bool:
     # The kubelet stops a container for any reason, an eviction too.
     is_reported_stop = "Stopping container" in plan.record.text
@@ -248,7 +241,7 @@ def _is_own_end(cause: LogRecord, plans: list[LogRecord]) -> bool:
     if cause.kind != "task_exit":
         return True
     was_handled = any(not _step_cancel(event) for event in plans)
-    return exit_code(cause) not in (None, -9, 137) and (is_crash(cause) or not was_handled)
+    return exit_code(cause) not in (None, -9, 137) and (has_crashed(cause) or not was_handled)
 
 
 def _follows_error_report(plan: LogRecord, log: TrainingLog) -> bool:

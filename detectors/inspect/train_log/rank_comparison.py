@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Final
 
 from detectors.inspect.context import Context
-from detectors.inspect.findings import Finding
-from detectors.inspect.train_log.causes import cause_strength, exit_code, is_crash
+from detectors.inspect.findings import Finding, list_ranks
+from detectors.inspect.train_log.causes import cause_strength, exit_code, has_crashed
 from detectors.inspect.train_log.records import EXITS, ErrorEpisode, LogRecord, TrainingLog
 from detectors.inspect.train_log.trouble import is_trouble
 
@@ -45,7 +45,7 @@ def compare_ranks(
         return found
     groups: dict[tuple[str, ...], list[int]] = defaultdict(list)
     for rank, record in firsts.items():
-        groups[_signature(record)].append(rank)
+        groups[signature(record)].append(rank)
     by_size = sorted(groups.values(), key=len, reverse=True)
     if not by_size or len(by_size[0]) < _MAJORITY_MIN:
         return found
@@ -76,7 +76,7 @@ def _with_silent_ranks(
     return replace(named, subject=found.subject, next_steps=found.next_steps)
 
 
-def _signature(record: LogRecord) -> tuple[str, ...]:
+def signature(record: LogRecord) -> tuple[str, ...]:
     """Return what is equal in the same error of two ranks."""
     message = (record.details.message or "").translate(_NO_DIGITS)
     return record.kind, record.details.type or "", message
@@ -86,7 +86,7 @@ def _crashed_alike(episode: ErrorEpisode) -> int:
     """Return the number of nodes if there are several, and all report the same crash; else 0."""
     exits = [record for record in episode.of(*EXITS) if record.record.node]
     nodes = {record.record.node for record in exits}
-    is_alike = len(set(map(exit_code, exits))) == 1 and is_crash(exits[0])
+    is_alike = len(set(map(exit_code, exits))) == 1 and has_crashed(exits[0])
     return len(nodes) if is_alike and len(nodes) > 1 else 0
 
 
@@ -96,9 +96,7 @@ def _with_all_alike(found: Finding, count: str) -> Finding:
 
 
 def _with_suspects(found: Finding, ranks: Sequence[int], how: str, context: Context) -> Finding:
-    listed = ", ".join(map(str, ranks[:_RANKS_NAMED]))
-    more = f" and {len(ranks) - _RANKS_NAMED} more" if len(ranks) > _RANKS_NAMED else ""
-    names = f"rank{'s' * (len(ranks) > 1)} {listed}{more}"
+    names = list_ranks(ranks)
     is_new = len(ranks) == 1 and found.subject.rank != ranks[0]
     has_no_suspect = found.subject.rank is None or found.fault == "job.start_failed"
     return replace(

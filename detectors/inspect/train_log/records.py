@@ -25,6 +25,7 @@ from detectors.inspect.input.result_lines import (
     wrapper_reports_end,
 )
 from detectors.inspect.input.sources import Source
+from detectors.inspect.input.unread import LineSample
 from detectors.inspect.kernel.embedded_lines import AS_KERNEL
 from detectors.inspect.train_log.epochs import is_next_epoch, with_epoch_headings
 from detectors.inspect.train_log.loss_regressions import RunEnding
@@ -102,6 +103,17 @@ FRAMES: Final = frozenset(
 )
 #: Kinds in which a launcher reports an exit.
 EXITS: Final = ("elastic_exit", "task_exit")
+#: Kinds that a rank prints which has waited for the others in vain.
+WAITS: Final = frozenset(
+    {
+        "watchdog_timeout",
+        "watchdog_status",
+        "watchdog_blocking_wait",
+        "desync_timeout",
+        "gloo_timeout",
+        "barrier_timeout",
+    }
+)
 #: Kinds after which a rank is dead: one late step line does not prove that the job lives.
 FATAL: Final = frozenset(
     {
@@ -230,6 +242,12 @@ class LogRecord(msgspec.Struct, gc=False):
             _INFRASTRUCTURE_FAULTS
         )
 
+    @property
+    def is_program_error(self) -> bool:
+        """Whether it names an error of the program, and does not only pass on another."""
+        entry = self.cause
+        return bool(entry and entry.fault in ("job.app_error", "job.oom") and not entry.is_wrapper)
+
     def evidence(self) -> EvidenceLine:
         """Return the line as evidence."""
         return EvidenceLine(line=self.line, text=self.record.text.strip(), file=self.file)
@@ -239,15 +257,14 @@ class LogRecord(msgspec.Struct, gc=False):
 class ErrorEpisode:
     """Trouble without progress in between.
 
-    `recovered`: the job stepped on afterwards; `restarted`: in a new attempt. `progress`: what
-    ranks reported of their phases. `is_at_start`: no progress came before it. `names_hardware`: a
-    record may be about hardware or storage.
+    `recovered`: the job stepped on afterwards. `progress`: what ranks reported of their phases.
+    `is_at_start`: no progress came before it. `names_hardware`: a record may be about hardware or
+    storage.
     """
 
     records: list[LogRecord] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
     recovered: bool = False
-    restarted: bool = False
     is_at_start: bool = False
     names_hardware: bool = False
     progress: list[LogRecord] = field(default_factory=list)
@@ -292,6 +309,10 @@ class TrainingLog:
     nodes: set[str] = field(default_factory=set)
     #: Serious lines that no rule reads, since the job last made progress.
     unread: list[LogRecord] = field(default_factory=list)
+    #: Reports of a driver that no rule reads.
+    unread_reports: LineSample = field(default_factory=LineSample)
+    #: The names of the files in which a line shows how the job is doing.
+    understood: set[str] = field(default_factory=set)
     #: The first line of each harmless message that is worth a note.
     notes: dict[str, LogRecord] = field(default_factory=dict)
     #: The line by which the run has reached its goal.
@@ -348,9 +369,7 @@ class TrainingLog:
 
     def has_work_left(self) -> bool:
         """Return whether the log names steps or epochs that the run has not made."""
-        if self.last_epoch is not None and self.last_epoch.kind == "script_end":
-            return False
-        if self.has_own_end:
+        if self.has_own_end or (self.last_epoch and self.last_epoch.kind == "script_end"):
             return False
         epochs = filter(None, map(_newest_epoch, self.sources))
         return self.metrics.has_steps_left() or any(
@@ -409,13 +428,15 @@ def read_log(
     """
     log = TrainingLog(LogStepMetrics(context, earlier=earlier), sources, context.messages)
     years = [_year_in(source) for source in sources]
-    known = next((year for year in years if year != YEAR_UNKNOWN), YEAR_UNKNOWN)
-    years = [known if year == YEAR_UNKNOWN else year for year in years]
+    first_year = next((year for year in years if year != YEAR_UNKNOWN), YEAR_UNKNOWN)
+    years = [first_year if year == YEAR_UNKNOWN else year for year in years]
+    scanner = Scanner(book=log.messages)
+    known = new_filter(log.messages)
     if len(sources) == 1:
-        records: Iterable[LogRecord] = _read(sources[0], years[0], log)
+        records: Iterable[LogRecord] = _read(sources[0], years[0], log, scanner, known)
     else:
         streams = [
-            list(_thinned(_read(source, year, log)))
+            list(_thinned(_read(source, year, log, scanner, known)))
             for source, year in zip(sources, years, strict=True)
         ]
         records = _merged(streams)
@@ -438,18 +459,14 @@ class _Builder:
         self._losses_since = 0
         self._chars_since = 0
         self._last_step = -1
-        self._last_step_text = ""
-        #: The last heading or full bar of an epoch, and whether the next step is its first.
+        #: The last heading or full bar of an epoch.
         self._epoch_text = ""
-        self._has_new_heading = False
-        self._restart_since = False
         #: Node and rank of an item of a ChildFailedError block.
         self._item: tuple[str | None, int | None] = (None, None)
         #: The time of that item, if it is below `Root Cause`.
         self._root_at: float | None = None
         self._order = 0
         self._steps_unread = 0
-        self._steps_after_goal = 0
         self._has_advanced = False
         self._last_progress = ""
 
@@ -543,11 +560,7 @@ class _Builder:
         self._log.losses_since_nan += 1
         self._log.last_epoch = None
         if step is not None:
-            if step < self._last_step and not self._has_new_heading:
-                self._restart_since |= not is_next_epoch(self._last_step_text, text)
-            self._has_new_heading = False
             self._last_step = step
-            self._last_step_text = text
         self._advanced()
 
     def _result(self, event: LogRecord) -> None:
@@ -569,7 +582,6 @@ class _Builder:
         """Handle a heading or a full bar. A loop that only catches errors prints no losses."""
         text = event.record.text
         if is_next_epoch(self._epoch_text, text):
-            self._has_new_heading = True
             is_bar = event.kind != "epoch"
             self._log.losses_since_nan += is_bar
             if is_bar or self._losses_since:
@@ -600,10 +612,6 @@ class _Builder:
     def _advanced(self) -> None:
         self._has_advanced = True
         self._log.losses_since_overflow += 1
-        if self._log.success is not None:
-            self._steps_after_goal += 1
-            if self._steps_after_goal > LATE_STEPS_MAX:
-                self._log.success = None  # another run follows
         if self._log.unread:
             self._steps_unread += 1
             if self._steps_unread >= STEPS_TO_RECOVER:
@@ -624,14 +632,11 @@ class _Builder:
             self._recover()
         if event.record.entry is not None and event.record.entry.role == "success":
             self._log.success = event
-            self._steps_after_goal = 0
         self._trouble(event)
 
     def _follows_failure(self, end: LogRecord) -> bool:
         """Return whether the words of a regular end directly follow an error that ended a rank."""
-        if self._open is None or self._steps_since or self._losses_since or self._restart_since:
-            return False
-        if end.record.entry is not None and end.record.entry.role == "success":
+        if self._open is None or self._steps_since or self._losses_since:
             return False
         errors = [event for event in self._open.records if event.cause is not None]
         if _AFTER_ANY_END in end.record.text:
@@ -641,7 +646,6 @@ class _Builder:
     def _recover(self) -> None:
         assert self._open is not None
         self._open.recovered = True
-        self._open.restarted = self._restart_since
         self._finish()
 
     def _progress(self, event: LogRecord) -> None:
@@ -649,8 +653,6 @@ class _Builder:
         if len(keep) < KEPT_PER_KIND:
             keep.append(event)
         if event.kind in STARTS:
-            is_first = self._open is not None and self._open.is_of_preparation()
-            self._restart_since |= event.kind == "attempt" or not is_first
             self._log.metrics.started(event.kind, event.details.step, event.file)
 
     def _trouble(self, event: LogRecord) -> None:
@@ -663,7 +665,6 @@ class _Builder:
             log.unread.clear()  # what comes below a traceback's first line shows what it is
         if self._open is None:
             self._open = ErrorEpisode(is_at_start=not self._has_advanced)
-            self._restart_since = False
             log.metrics.trouble_began()
         self._steps_since = 0
         self._losses_since = 0
@@ -697,14 +698,13 @@ class _Builder:
             del episodes[next((at for at in middle if not episodes[at].names_hardware), middle[0])]
         self._open = None
         self._steps_since = 0
-        self._restart_since = False
 
     def close(self) -> None:
         """End the last episode with the log."""
         self._log.records = self._order
         if self._open is not None:
             fatal = bool(FATAL & set(self._open.counts))
-            self._open.recovered = self._steps_since > 0 and not self._restart_since and not fatal
+            self._open.recovered = self._steps_since > 0 and not fatal
             self._finish()
 
 
@@ -713,33 +713,16 @@ def last_lines(log: TrainingLog, rank: int, first_wait: LogRecord) -> list[Evide
 
     This reads the files a second time.
     """
-    tags = (
-        f"[rank{rank}]",
-        f"[Rank {rank}]",
-        f"[rank {rank}]",
-        f"rank {rank}:",
-        f"rank={rank}]",
-        f"rank{rank}:",
-        f"rank {rank}]",
-    )
+    tag = re.compile(rf"\b[Rr]ank[ =]?{rank}[\]:]")
     found: deque[EvidenceLine] = deque(maxlen=LAST_LINES)
     for source in log.sources:
-        is_of_other_rank = source.file and rank_of_file(source.name) not in (None, rank)
-        if is_of_other_rank or not source.can_read_again:
+        if source.file and rank_of_file(source.name) not in (None, rank):
             continue
-        number = source.first_line
-        for block in source.blocks():
-            text = block.decode("utf-8", "replace")
-            if any(tag in text for tag in tags):
-                for offset, line in enumerate(text.split("\n")):
-                    if source.file == first_wait.file and number + offset >= first_wait.line:
-                        break
-                    if any(tag in line[:200] for tag in tags):
-                        shown = line[:400].strip()
-                        found.append(
-                            EvidenceLine(line=number + offset, text=shown, file=source.file)
-                        )
-            number += text.count("\n")
+        for number, line in enumerate(source.lines(), source.first_line):
+            if source.file == first_wait.file and number >= first_wait.line:
+                break
+            if "ank" in line and tag.search(line, 0, 200):
+                found.append(EvidenceLine(line=number, text=line[:400].strip(), file=source.file))
     return list(found)
 
 
@@ -791,13 +774,13 @@ def _year_in(source: Source) -> int:
     return YEAR_UNKNOWN
 
 
-def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
+def _read(
+    source: Source, year: int, log: TrainingLog, scanner: Scanner, known: LineFilter
+) -> Iterator[LogRecord]:
     """Yield the records of a file; its metrics are analyzed at once, in the file's own order."""
     metrics = log.metrics
     last = None
     before = b""
-    scanner = Scanner(book=log.messages)
-    known = new_filter(log.messages)
     file = source.file
     hint = rank_of_file(source.name) if file else None
     log.machines.begin_file(source.name)
@@ -832,17 +815,16 @@ def _read(source: Source, year: int, log: TrainingLog) -> Iterator[LogRecord]:
                 record = msgspec.structs.replace(record, wall=wall, rank=rank)  # noqa: PLW2901
             line = number + offset
             if record.step is not None:
-                source.is_understood = True
+                log.understood.add(source.name)
                 metrics.step(record, line, file)
             elif record.kind == "stage":
                 metrics.heading(record, file)
                 continue
             else:
-                source.is_understood |= record.kind not in _NEUTRAL_KINDS
+                if record.kind not in _NEUTRAL_KINDS:
+                    log.understood.add(source.name)
                 if record.kind in ("loss_line", "progress"):
                     metrics.result(record, file)
-                elif record.kind == "finished":
-                    metrics.ended(file)
                 else:
                     log.machines.add(line, record)
             placed = LogRecord(line, file, record, last)
@@ -942,7 +924,7 @@ def _keep_wrapped(number: int, line: str, file: str | None, log: TrainingLog) ->
         log.kernel.append((number, file, inside.host, AS_KERNEL + inside.message))
     elif is_unread_report(line) and parse_line(line) is None:
         unread = EvidenceLine(line=number, text=line.strip(), file=file)
-        log.sources[0].unread.machine.add(unread)
+        log.unread_reports.add(unread)
 
 
 def _year(wall: float) -> int:

@@ -17,12 +17,12 @@ from typing import Final, cast
 
 from msgspec import UNSET, structs
 
-from detectors.core.loss_trend import BLOCK_REPORTS
+from detectors.core.cluster.state import ClusterState
+from detectors.core.cluster.thresholds import HINDSIGHT
+from detectors.core.rules.analysis.loss_trend import BLOCK_REPORTS
 from detectors.core.rules.base import RuleContext
 from detectors.core.rules.jobs.steps import StepRules
-from detectors.core.state import ClusterState
-from detectors.core.suspicions import SuspicionTable
-from detectors.core.thresholds import HINDSIGHT
+from detectors.core.rules.suspicions import SuspicionTable
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
 from detectors.inspect.train_log.epochs import is_next_epoch
@@ -143,11 +143,6 @@ class LogStepMetrics:
             file: lines for file, lines in self._files.items() if lines.has_history
         }
 
-    def ended(self, file: str | None) -> None:
-        """Record the regular end of a run: further steps may be those of another."""
-        if file in self._files:
-            self._files[file].ended()
-
     def _lines_of(self, file: str | None) -> "StepLines":
         """Return the step lines of a file, also of one that is new."""
         if file not in self._files:
@@ -228,9 +223,6 @@ class StepLines:
         self._job = context.job_name or _NO_JOB
         self._fleet = Fleet(jobs=(Job(job=self._job, slots=tuple(slots)),))
         self._size = len(slots)
-        self._begin_run()
-        self._has_ended = False
-        self._earlier: list[Finding] = []
         #: When the newest finite loss other than 0 came, and when each vote last changed.
         self._real_t = 0.0
         self._voted_t: dict[str, float] = {}
@@ -257,9 +249,6 @@ class StepLines:
         self.stamps: deque[float] = deque(maxlen=WINDOW)
         self._times: deque[float] = deque(maxlen=WINDOW)
         self._times_before: list[float] = []
-
-    def _begin_run(self) -> None:
-        """Judge the next steps by rules that have seen none."""
         self._cluster = ClusterState(self._fleet)
         self._suspicions = SuspicionTable(_WITNESS, math.inf, HINDSIGHT)
         policy = Policy().with_limits(self._context.reading_limits)
@@ -321,8 +310,6 @@ class StepLines:
         payload = found.metrics
         step = found.number
         rank = record.rank
-        if self._has_ended:
-            self._after_the_end(step, rank)
         last = self._last.get(rank, -1)
         if last < 0:
             self.printers.add(rank)
@@ -430,8 +417,6 @@ class StepLines:
         for vote in self._suspicions.changed(t):
             if self._dismiss(vote):
                 continue
-            if vote.fault == "job.loss_spike" and vote.verdict is Verdict.CLEAR:
-                self._levels.add_healed(max(self._newest_losses(), default=0.0))
             is_new = vote.key not in self._votes
             is_baseless = self._is_unannounced or vote.verdict is Verdict.CLEAR
             if not (vote.fault == "job.resume_mismatch" and is_new and is_baseless):
@@ -479,19 +464,6 @@ class StepLines:
     def has_history(self) -> bool:
         """Whether its rules have seen a step, in this attempt or in one that it continues."""
         return self._t > 0
-
-    def ended(self) -> None:
-        """See `LogStepMetrics.ended`."""
-        self._has_ended = True
-
-    def _after_the_end(self, step: int | None, rank: int | None) -> None:
-        """Begin another run, unless this step continues the one that has ended."""
-        self._has_ended = False
-        if self._restored is None and (step is None or step < self._last.get(rank, -1)):
-            self._earlier = self.findings(None, RunEnding.REACHED)
-            self._last.clear()
-            self._stamped_times.restart()
-            self._begin_run()
 
     def _next_attempt(self) -> None:
         """Begin another attempt of the job with the next step."""
@@ -581,7 +553,7 @@ class StepLines:
             odd_rank: the only rank whose loss was not finite, while others' were.
         """
         newest = (self._by_result(vote, odd_rank, end) for vote in self._votes.values())
-        return self._earlier + [in_hindsight(found, end) for found in newest]
+        return [in_hindsight(found, end) for found in newest]
 
     def _by_result(self, vote: Vote, odd_rank: int | None, end: RunEnding) -> Finding:
         """Return the finding of a vote, as the rest of its run lets it appear."""

@@ -1,34 +1,64 @@
-"""Ignore errors from exit handlers, destructors and loggers if the run continued or finished."""
+"""The last step of parsing: settle which of a log's errors have ended their process."""
 
+import re
 from bisect import bisect_left
 from collections import Counter
+from collections.abc import Iterator
 from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.input.sources import Source
-from detectors.inspect.train_log.records import FRAMES, ErrorEpisode, LogRecord, TrainingLog
+from detectors.inspect.train_log.causes import (
+    CauseStrength,
+    cause_strength,
+    exit_code,
+    has_crashed,
+    may_be_caught,
+)
+from detectors.inspect.train_log.records import (
+    EXITS,
+    FRAMES,
+    LATE_STEPS_MAX,
+    ErrorEpisode,
+    LogRecord,
+    TrainingLog,
+)
 
 _TRACEBACK_KINDS: Final = FRAMES | {"exception", "cause", "teardown", "peer_reset", "peer_connect"}
+#: How C++ and PyTorch's hook print an exception that ends the process; a CUDA error does, too.
+_UNCAUGHT: Final = re.compile(
+    r"what\(\): |\[rank\d+\]: [\w.]+(?:Error|Exception)\b|Error: CUDA error: (?!out of)"
+)
 
 
-def drop_stray_errors(log: TrainingLog, context: Context) -> None:
-    """Remove such tracebacks from the episodes, unless they show a failed save or part."""
+def settle_episodes(log: TrainingLog, context: Context) -> None:
+    """Complete the episodes of a log that has been read to its end."""
+    _drop_stray_errors(log, context)
+    _join_across_late_steps(log.episodes)
+    for episode in log.episodes:
+        episode.records = _without_caught(episode)
+        episode.records = episode.records[_first_uncaught(episode.records, log) :]
+
+
+def _drop_stray_errors(log: TrainingLog, context: Context) -> None:
+    """Remove the tracebacks of exit handlers, destructors and loggers, if the run survived them."""
     if not any(log.strays.values()):
         return
-    excused = {source.file: source.unread.excused for source in log.sources}
+    excused: dict[str | None, set[int]] = {source.file: set() for source in log.sources}
 
     def kept(records: list[LogRecord]) -> list[LogRecord]:
         return [event for event in records if event.line not in excused[event.file]]
 
     for episode in (episode for episode in log.episodes if _is_survived(episode, log)):
         for source in log.sources:
-            _excuse(episode, source, log.strays.get(source.file, []))
+            excused[source.file].update(_harmless_lines(episode, source, log))
         dropped = [event for event in episode.records if event.line in excused[event.file]]
         if dropped:
             location = dropped[0].evidence().location
             context.explain(f"the traceback at {location} is dropped: it did not end its process")
         episode.counts -= Counter(event.kind for event in dropped)
         episode.records = kept(episode.records)
+    log.sources = [source.excusing(excused[source.file]) for source in log.sources]
     log.unread = kept(log.unread)
     log.episodes = [episode for episode in log.episodes if episode.records]
 
@@ -43,7 +73,8 @@ def _is_survived(episode: ErrorEpisode, log: TrainingLog) -> bool:
     return has_trained and (log.metrics.has_printed_all_steps() or not log.has_work_left())
 
 
-def _excuse(episode: ErrorEpisode, source: Source, strays: list[range]) -> None:
+def _harmless_lines(episode: ErrorEpisode, source: Source, log: TrainingLog) -> Iterator[int]:
+    strays = log.strays.get(source.file, [])
     own = [event for event in episode.records if event.file == source.file] if strays else []
     own.sort(key=lambda event: event.line)
     numbers = [event.line for event in own]
@@ -53,4 +84,52 @@ def _excuse(episode: ErrorEpisode, source: Source, strays: list[range]) -> None:
             event.kind in _TRACEBACK_KINDS and not event.names_hardware for event in inside
         )
         if is_harmless and (inside or not episode.recovered):
-            source.unread.excused.update(lines)
+            yield from lines
+
+
+def _join_across_late_steps(episodes: list[ErrorEpisode]) -> None:
+    """Join a job's end to the uncaught error before it, if it has no cause of its own.
+
+    Launchers copy standard output and standard error separately, so steps may follow the error.
+    """
+    if len(episodes) < 2:
+        return
+    before, end = episodes[-2:]
+    is_unexplained = bool(end.of(*EXITS)) and all(
+        cause_strength(event) < CauseStrength.NAMES_CAUSE for event in end.records
+    )
+    is_near = end.records[0].order - before.records[-1].order <= LATE_STEPS_MAX
+    is_uncaught = any(_UNCAUGHT.search(event.record.text) for event in before.records)
+    if is_unexplained and is_near and is_uncaught and not before.of(*EXITS):
+        end.records[:0] = before.records
+        end.counts += before.counts
+        del episodes[-2]
+
+
+def _without_caught(episode: ErrorEpisode) -> list[LogRecord]:
+    """Return the records without exceptions after which a rank lived until another one ended."""
+    uncaught = (
+        event for event in episode.of("gloo_closed") if event.record.text.startswith("[rank")
+    )
+    lost_peer_at = {event.file: event.line for event in uncaught}
+    exits = episode.of("elastic_exit")
+    was_one_killed = any(exit_code(event) == -9 or has_crashed(event) for event in exits)
+    stopped = {event.record.rank for event in exits if was_one_killed and exit_code(event) == -15}
+    return [
+        event
+        for event in episode.records
+        if not (event.line < lost_peer_at.get(event.file, 0) or event.record.rank in stopped)
+        or not may_be_caught(event)
+    ]
+
+
+def _first_uncaught(records: list[LogRecord], log: TrainingLog) -> int:
+    """Skip an exception without PyTorch's prefix if work, and then one with it, has followed."""
+    first = next((event for event in records if event.cause), None)
+    last = next((event for event in records if _UNCAUGHT.match(event.record.text)), None)
+    if not (first and first.is_program_error and first.record.rank is None and last and last.cause):
+        return 0
+    sources = (source for source in log.sources if source.file == first.file == last.file)
+    lines = (line for source in sources for line in source.last_lines())
+    has_worked = any(first.line < at < last.line and "100%|" in text for at, text in lines)
+    return records.index(last) if has_worked and not last.cause.is_general else 0

@@ -46,13 +46,12 @@ def with_known_trailing_errors(
         return [_explained(candidate, log, context) for candidate in found]
     for source in () if log.has_ended_well() else log.sources:
         end, _ = next(source.last_lines(), (0, ""))
-        if (trailing := _trailing_error_finding(source, end + 1, None, log, context)) is not None:
-            return [trailing]
-        if (trailing := _above_cut_traceback(source, log, context)) is not None:
-            return [trailing]
-        if (trailing := _raised_by_last_line(source, log, context)) is not None:
-            return [trailing]
-        if (trailing := _destructor_finding(source, log, context)) is not None:
+        if trailing := (
+            _trailing_error_finding(source, end + 1, None, log, context)
+            or _above_cut_traceback(source, log, context)
+            or _raised_by_last_line(source, log, context)
+            or _destructor_finding(source, log, context)
+        ):
             return [trailing]
     return []
 

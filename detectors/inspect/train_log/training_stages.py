@@ -10,7 +10,7 @@ from collections import deque
 from statistics import median
 from typing import Final
 
-from detectors.core.loss_trend import FALL_MIN, LASTING_RISE
+from detectors.core.rules.analysis.loss_trend import FALL_MIN, LASTING_RISE
 from outrider.parsers.text.line_filter import LineFilter
 from outrider.parsers.text.prefixes import last_message, visible_text
 from outrider.parsers.text.rules import Details, Record

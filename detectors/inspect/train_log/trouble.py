@@ -7,19 +7,24 @@ from detectors.inspect.train_log.causes import (
     CauseStrength,
     cause_strength,
 )
+from detectors.inspect.train_log.collectives import NETWORK_KINDS
 from detectors.inspect.train_log.planned_stops import PLANS
 from detectors.inspect.train_log.records import (
+    FATAL,
     FRAMES,
+    STARTS,
+    WAITS,
     ErrorEpisode,
     LogRecord,
 )
 
 #: After these errors of CUDA, every further call of the process fails. ROCm
 #: aborts it by itself.
-_CONTEXT_LOST: Final = re.compile(
+CONTEXT_LOST: Final = re.compile(
     r"illegal (?:memory access|instruction) was|misaligned address|unspecified launch failure"
     r"|launch timed out and|device-side assert triggered|(?:Exception|access fault) by GPU node"
 )
+_ENDS: Final = FATAL.union(WAITS, NETWORK_KINDS, PLANS) - {"done"}
 
 
 def is_trouble(event: LogRecord) -> bool:
@@ -49,6 +54,11 @@ def is_trouble(event: LogRecord) -> bool:
     )
 
 
+def may_end_run(event: LogRecord) -> bool:
+    """Return whether a record is a failure, an order to stop, or a trainer's regular end."""
+    return event.kind in _ENDS or cause_strength(event) > CauseStrength.CONSEQUENCE
+
+
 def is_failed_save(event: LogRecord) -> bool:
     """Return whether a snapshot could not be written.
 
@@ -62,17 +72,20 @@ def is_failed_save(event: LogRecord) -> bool:
 
 def ends_its_process(event: LogRecord) -> bool:
     """Return whether a record is a crash, or an error after which a GPU's context is lost."""
-    return event.kind == "segfault" or _CONTEXT_LOST.search(event.record.text) is not None
+    return event.kind == "segfault" or CONTEXT_LOST.search(event.record.text) is not None
 
 
 def has_continued(episode: ErrorEpisode) -> bool:
-    """Return whether the job stepped on after the trouble, in the same attempt.
+    """Return whether the job stepped on after the trouble.
 
     Steps after a launcher's report of a failure were only printed late: standard output is
     buffered, or two files were joined.
     """
-    if not episode.recovered or episode.restarted or episode.of("elastic_exit"):
+    if not episode.recovered or episode.of("elastic_exit"):
         return False
+    file = episode.records[0].file
+    if any(event.kind in STARTS and event.file != file for event in episode.progress):
+        return False  # what another file shows after loading a checkpoint is no survival
     return not (
         episode.of("task_exit")
         and any(cause_strength(event) == CauseStrength.NAMES_CAUSE for event in episode.records)

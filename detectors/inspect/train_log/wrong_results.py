@@ -23,8 +23,6 @@ from outrider.signals import Subject
 
 #: Repeats of a wrong answer on one device that make it a suspect worth leaving.
 REPEATS_TO_DRAIN: Final = 2
-#: Devices with one transient error each: from here on the common factor is the program.
-DEVICES_TO_BLAME_CODE: Final = 3
 _ON_DATA: Final = ("batch", "input", "sample", "shard", "data")
 #: The entry of a warning that explains a loss of 0, and the last lines that are searched for it.
 _DROPPED_LABELS: Final = "labels_dropped_by_mismatch"
@@ -54,8 +52,6 @@ def find_wrong_results(log: TrainingLog, context: Context) -> list[Finding]:
     if found and found[0].fault == "job.loss_nan" and found[0].severity:
         return found
     in_words = _reported_non_finite(log, context)
-    if in_words and in_words[0].response == "page":
-        return in_words
     if log.episodes:
         found = [candidate for candidate in found if candidate.fault != "job.straggler"]
     return strongest_first(in_words + found)[:1] or _corrupted_last_step(log, context)
@@ -102,40 +98,22 @@ def _reported_non_finite(log: TrainingLog, context: Context) -> list[Finding]:
     The step lines do not show them.
     """
     if (line := log.metrics.bad_evaluation) is not None:
-        return [
-            finding(
-                "job.loss_nan",
-                context.job_subject,
-                "The loss of an evaluation is not finite, though the training loss is: the "
-                "weights, or the evaluation's data or arithmetic, are corrupted.",
-                evidence=[line],
-                response="page",
-                next_steps=CORRUPTED_STEPS,
-            )
-        ]
-    if lowest := [event for event in log.results if event.kind == "scale_minimum"]:
-        return [
-            finding(
-                "job.loss_nan",
-                context.job_subject,
-                "Steps are skipped at the lowest loss scale: gradients overflow at every scale.",
-                evidence=[event.evidence() for event in lowest[-6:]],
-                response="page",
-                next_steps=CORRUPTED_STEPS,
-            )
-        ]
+        why = (
+            "The loss of an evaluation is not finite, though the training loss is: the "
+            "weights, or the evaluation's data or arithmetic, are corrupted."
+        )
+        return [_non_finite_finding(None, [line], why, context)]
+    if lowest := [event.evidence() for event in log.results if event.kind == "scale_minimum"]:
+        why = "Steps are skipped at the lowest loss scale: gradients overflow at every scale."
+        return [_non_finite_finding(None, lowest[-6:], why, context)]
     if overflows := _collapse_of_loss_scale(log):
-        return [
-            finding(
-                "job.loss_nan",
-                context.job_subject,
-                f"The loss scale has collapsed to {overflows[-1].details.scale:g} or less: "
-                "gradients overflow in every step, and the steps are skipped.",
-                evidence=[overflow.evidence() for overflow in overflows[-6:]],
-                response="page",
-                next_steps=(_AVOID_OVERFLOWS, *CORRUPTED_STEPS[1:]),
-            )
-        ]
+        why = (
+            f"The loss scale has collapsed to {overflows[-1].details.scale:g} or less: "
+            "gradients overflow in every step, and the steps are skipped."
+        )
+        evidence = [overflow.evidence() for overflow in overflows[-6:]]
+        steps = (_AVOID_OVERFLOWS, *CORRUPTED_STEPS[1:])
+        return [_non_finite_finding(None, evidence, why, context, next_steps=steps)]
     lines = [event for event in log.results if event.kind == "nan_text"]
     if not lines:
         return []
@@ -145,7 +123,7 @@ def _reported_non_finite(log: TrainingLog, context: Context) -> list[Finding]:
         finding(
             "job.loss_nan",
             context.rank_subject(ranks.pop() if len(ranks) == 1 else None),
-            "A rank reports values that are not finite."
+            "A process reports values that are not finite."
             + (" They come with the data." if on_data else ""),
             evidence=[event.evidence() for event in lines],
             culprit="data" if on_data else "app",
@@ -206,7 +184,7 @@ def _reruns(log: TrainingLog, context: Context) -> list[Finding]:
         ]
     transient = _transient(verdicts, log, context)
     if transient:
-        return [_transient_errors(transient, lines, context)]
+        return [_transient_errors(transient, lines)]
     return [
         _non_finite_finding(
             _rerun_subject(verdicts[0], log, context).rank,
@@ -254,12 +232,10 @@ class _Transient(NamedTuple):
     steps: set[int | None]
 
 
-def _transient_errors(
-    transient: list[_Transient], lines: list[EvidenceLine], context: Context
-) -> Finding:
+def _transient_errors(transient: list[_Transient], lines: list[EvidenceLine]) -> Finding:
     """Analyze results that did not repeat.
 
-    One device did so again and again, many devices once, or one once.
+    One device did so again and again, or only once.
     """
     subject, steps = max(transient, key=lambda transient: len(transient.steps))
     if len(steps) >= REPEATS_TO_DRAIN:
@@ -268,15 +244,6 @@ def _transient_errors(
             "same data and code: wrong arithmetic, not bad data."
         )
         return _sdc(subject, lines, text, "drain")
-    if len(transient) >= DEVICES_TO_BLAME_CODE:
-        return _non_finite_finding(
-            None,
-            lines,
-            f"Results that do not repeat on {len(transient)} GPUs, once each: the common factor "
-            "is the program (a race, an uninitialised buffer), not one device.",
-            context,
-            repair="investigate",
-        )
     text = (
         "One result that did not repeat on the same GPU. Once proves nothing; a second one on "
         "this GPU would."

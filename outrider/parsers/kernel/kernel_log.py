@@ -86,9 +86,6 @@ _GPU_LINES: Final = (
     re.compile(rb"vfio-pci ([0-9a-f:]{10})\.0: +device \[10de:"),
     re.compile(rb"nvidia ([0-9a-f:]{10})\.0: "),
 )
-_OTHER_DEVICE: Final = re.compile(
-    rb"pci ([0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]): \[\w{4}:\w{4}\] type 00 class 0x0([12])"
-)
 #: Messages of NVIDIA's driver other than Xids: literal -> event.
 _DRIVER: Final[tuple[tuple[str, str], ...]] = (
     ("NV_ERR_RESET_REQUIRED", "gpu_reset_required"),
@@ -236,12 +233,6 @@ def gpu_addresses(block: bytes) -> set[str]:
     """Return the GPUs that the bus has listed or the driver has taken in a part of a log."""
     found = (match for pattern in _GPU_LINES for match in pattern.findall(block))
     return {address.decode() for address in found}
-
-
-def other_devices(block: bytes) -> dict[str, str]:
-    """Return the kind of each network card and disk that the bus has listed, by its address."""
-    found = _OTHER_DEVICE.findall(block)
-    return {pci.decode(): "disk" if kind == b"1" else "network card" for pci, kind in found}
 
 
 def has_prefixes(head: str) -> bool:

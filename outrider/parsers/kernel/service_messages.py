@@ -9,21 +9,25 @@ Sources: NVML and CUDA error strings (`nvmlErrorString`, `cudaGetErrorString`), 
 modules (`nv.c`), the fabric manager's log, TensorFlow's `cuda_diagnostics`, slurmctld.
 """
 
-from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
 from outrider.parsers.kernel.host_kernel_messages import VIRTUAL_INTERFACE
 from outrider.parsers.text.prefixes import YEAR_UNKNOWN
-from outrider.parsers.text.rules import Gates, Groups, Record, first_record, gate, rule
+from outrider.parsers.text.rules import (
+    Gates,
+    Groups,
+    Record,
+    adding,
+    first_record,
+    gate,
+    gated,
+    rule,
+)
 from outrider.signals import Signal
 
 _PCI: Final = r"(?P<pci>[0-9a-fA-F]{4,8}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2})"
-
-
-def _event(name: str) -> Callable[[Groups], Groups]:
-    return lambda groups: groups | {"event": name}
 
 
 def _switch_error(groups: Groups) -> Groups:
@@ -32,34 +36,26 @@ def _switch_error(groups: Groups) -> Groups:
 
 
 HOST_GATES: Final[Gates] = (
-    gate(
+    gated(
+        "gpu_report",
         "GPU is lost",
-        rule(
-            "gpu_report",
-            "GPU is lost",
-            rf"(?:{_PCI}.{{0,80}})?GPU is lost",
-            convert=_event("gpu_lost"),
-        ),
+        rf"(?:{_PCI}.{{0,80}})?GPU is lost",
+        convert=adding(event="gpu_lost"),
     ),
-    gate(
-        "ERROR_GPU_IS_LOST",  # NVML's name of the error, which its bindings print
-        rule(
-            "gpu_report",
-            "ERROR_GPU_IS_LOST",
-            rf"(?:{_PCI}.{{0,80}})?(?::|(?i:error|returned|with)) "
-            r"(?:NVML_)?ERROR_GPU_IS_LOST\b(?! *=)",
-            convert=_event("gpu_lost"),
-        ),
+    # NVML's name of the error, which its bindings print
+    gated(
+        "gpu_report",
+        "ERROR_GPU_IS_LOST",
+        rf"(?:{_PCI}.{{0,80}})?(?::|(?i:error|returned|with)) "
+        r"(?:NVML_)?ERROR_GPU_IS_LOST\b(?! *=)",
+        convert=adding(event="gpu_lost"),
     ),
     *(
-        gate(
+        gated(
+            "gpu_report",
             text,
-            rule(
-                "gpu_report",
-                text,
-                rf"(?:{_PCI}.{{0,80}})?{text}",
-                convert=_event("gpu_reset_required"),
-            ),
+            rf"(?:{_PCI}.{{0,80}})?{text}",
+            convert=adding(event="gpu_reset_required"),
         )
         for text in ("GPU requires reset", "NV_ERR_RESET_REQUIRED")
     ),
@@ -69,25 +65,22 @@ HOST_GATES: Final[Gates] = (
             "gpu_report",
             "Unable to",
             rf"handle for (?:GPU|gpu)(?:\d{{1,2}}: | ?)(?:{_PCI})?",
-            convert=_event("gpu_lost"),
+            convert=adding(event="gpu_lost"),
         ),
     ),
     # A row of nvidia-smi's table, or the one below it.
-    gate(
+    gated(
+        "gpu_report",
         "ERR!",
-        rule(
-            "gpu_report",
-            "ERR!",
-            rf"(?:{_PCI}\.\d .{{0,60}})?\| +ERR!|^\|? *(?:ERR! +){{2}}",
-            convert=_event("gpu_lost"),
-        ),
+        rf"(?:{_PCI}\.\d .{{0,60}})?\| +ERR!|^\|? *(?:ERR! +){{2}}",
+        convert=adding(event="gpu_lost"),
     ),
     gate(
         "initialize NVML: Unknown Error",
-        rule("gpu_report", "NVML", convert=_event("gpus_detached")),
+        rule("gpu_report", "NVML", convert=adding(event="gpus_detached")),
     ),
     *(
-        gate(text, rule("host_report", text, convert=_event("driver_mismatch")))
+        gated("host_report", text, convert=adding(event="driver_mismatch"))
         for text in (
             "river/library version mismatch",
             "NVRM: API mismatch",
@@ -99,7 +92,7 @@ HOST_GATES: Final[Gates] = (
     ),
     # CUDA errors 803 and 804
     *(
-        gate(text, rule("host_report", text, convert=_event("other_cuda_library")))
+        gated("host_report", text, convert=adding(event="other_cuda_library"))
         for text in (
             "SYSTEM_DRIVER_MISMATCH",
             "SystemDriverMismatch",
@@ -109,15 +102,15 @@ HOST_GATES: Final[Gates] = (
         )
     ),
     *(
-        gate(text, rule("host_report", text, convert=_event("fabric_not_ready")))
+        gated("host_report", text, convert=adding(event="fabric_not_ready"))
         for text in ("system not yet initialized", "SYSTEM_NOT_READY", "SystemNotReady")
     ),
     gate(
         "NV_WARN_NOTHING_TO_DO",
-        rule("host_report", "NVSwitch", convert=_event("no_nvswitch")),
+        rule("host_report", "NVSwitch", convert=adding(event="no_nvswitch")),
     ),
     *(
-        gate(text, rule("host_report", text, convert=_event("fabric_manager_failed")))
+        gated("host_report", text, convert=adding(event="fabric_manager_failed"))
         for text in (
             "t match with driver version",
             "aborting fabric manager",
@@ -126,60 +119,46 @@ HOST_GATES: Final[Gates] = (
             "Failed to start nvidia-fabricmanager",
         )
     ),
-    gate(
+    gated(
+        "host_report",
         "nvidia-fabricmanager.service",
-        rule(
-            "host_report",
-            "service",
-            r"service failed|Failed with result|code=exited, status=[1-9]",
-            convert=_event("fabric_manager_failed"),
-        ),
+        r"service failed|Failed with result|code=exited, status=[1-9]",
+        convert=adding(event="fabric_manager_failed"),
     ),
-    gate(
+    gated(
+        "switch_report",
         "detected NVSwitch ",
-        rule(
-            "switch_report",
-            "atal error",
-            r"detected NVSwitch (?P<non>non-)?fatal error (?P<code>\d{1,6}) .{0,80}?pci bus id "
-            rf"{_PCI}.{{0,60}}?port (?P<link>\d{{1,3}})",
-            convert=_switch_error,
-        ),
+        r"detected NVSwitch (?P<non>non-)?fatal error (?P<code>\d{1,6}) .{0,80}?pci bus id "
+        rf"{_PCI}.{{0,60}}?port (?P<link>\d{{1,3}})",
+        convert=_switch_error,
     ),
-    gate(
-        "XidCriticalError",  # of Kubernetes' device plugin
-        rule(
-            "xid_report", "Xid=", r"Xid=(?P<code>\d{1,3})(?: on \w+=(?P<key>GPU-[\da-f-]{8,40}))?"
-        ),
+    # of Kubernetes' device plugin
+    gated(
+        "xid_report",
+        "XidCriticalError",
+        r"Xid=(?P<code>\d{1,3})(?: on \w+=(?P<key>GPU-[\da-f-]{8,40}))?",
     ),
-    gate(
-        " detected on ",  # of gpud
-        rule(
-            "xid_report",
-            " detected on ",
-            rf"\b(?:XID|Xid) (?P<code>\d{{1,3}}) ?(?:\(.{{1,120}}?\) )?"
-            rf"detected on (?:GPU )?PCI:{_PCI}",
-        ),
+    # of gpud
+    gated(
+        "xid_report",
+        " detected on ",
+        rf"\b(?:XID|Xid) (?P<code>\d{{1,3}}) ?(?:\(.{{1,120}}?\) )?"
+        rf"detected on (?:GPU )?PCI:{_PCI}",
     ),
-    gate(
+    gated(
+        "carrier_report",
         ": Lost carrier",
-        rule(
-            "carrier_report",
-            "Lost carrier",
-            rf"(?<![\w.-])(?!{VIRTUAL_INTERFACE})(?P<nic>[\w.-]{{2,15}}): Lost carrier",
-        ),
+        rf"(?<![\w.-])(?!{VIRTUAL_INTERFACE})(?P<nic>[\w.-]{{2,15}}): Lost carrier",
     ),
     *(
-        gate(text, rule("host_report", "systemd", convert=_event("shutdown")))
+        gate(text, rule("host_report", "systemd", convert=adding(event="shutdown")))
         for text in ("System is rebooting", "System is powering down", "Syncing filesystems and")
     ),
-    gate(
+    gated(
+        "host_report",
         "setup failure on node",
-        rule(
-            "host_report",
-            "rolog",
-            r"[Pp]rolog.{0,60}failure on node (?P<node>[\w.-]{1,120})",
-            convert=_event("check_failed"),
-        ),
+        r"[Pp]rolog.{0,60}failure on node (?P<node>[\w.-]{1,120})",
+        convert=adding(event="check_failed"),
     ),
 )
 

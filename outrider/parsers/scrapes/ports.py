@@ -2,13 +2,17 @@
 
 The exporters are node_exporter and Outrider's agent. `raw_lane` counts errors before correction,
 which are normal on a fast link. Sources: node_exporter's collectors `infiniband`, `ethtool`,
-`netdev`, `netclass`, `pcidevice`, `edac`, `filesystem`, `vmstat`, `boottime`; Linux
+`netdev`, `netclass`, `pcidevice`, `edac`, `filesystem`, `meminfo`, `vmstat`, `boottime`; Linux
 `Documentation/ABI/stable/sysfs-class-infiniband`; mlx5 ethtool counters; the `hw_counters` of
 mlx5, bnxt_re and EFA; `outrider.metrics`.
 """
 
+import errno
+import os
 import re
 from typing import Final
+
+from outrider.hardware_states import TIMED_OUT
 
 #: Kernel's name of a port counter -> measure. Errors of the port's own physical layer are separate
 #: from errors that the port only receives.
@@ -85,6 +89,7 @@ _ETHTOOL: Final[tuple[tuple[re.Pattern[str], str], ...]] = (
 _NETWORK: Final[dict[str, str]] = {
     "node_network_carrier_down_changes_total": "downed",
     "node_network_carrier": "carrier",
+    "node_network_up": "operational",
     "node_network_receive_errs_total": "receive_errors",
     "node_network_speed_bytes": "rate_bytes",
     "outrider_port_up": "up",
@@ -106,6 +111,9 @@ _HOST: Final[dict[str, str]] = {
     "node_filesystem_files_free": "inodes_free",
     "node_filesystem_files": "inodes",
     "node_filesystem_readonly": "disk_readonly",
+    "node_filesystem_device_error": "statfs_error",
+    "node_memory_memavailable_bytes": "memory_available",
+    "node_memory_memtotal_bytes": "memory_total",
     "node_vmstat_oom_kill": "oom_kills",
     "node_boot_time_seconds": "boot_time",
     "outrider_host_oom_kills_total": "oom_kills",
@@ -114,6 +122,11 @@ _HOST: Final[dict[str, str]] = {
     "outrider_gpus": "gpus",
     "outrider_gpus_expected": "gpus_expected",
     "up": "scrape_up",
+}
+#: Values of node_exporter's label `device_error` -> the error as the agent names it.
+_STATFS_ERRORS: Final = {
+    **{os.strerror(code).lower(): name for code, name in errno.errorcode.items()},
+    "mountpoint timeout": TIMED_OUT,
 }
 #: Virtual network interfaces, which carry no training traffic.
 VIRTUAL: Final = re.compile(
@@ -196,17 +209,25 @@ def pci_address(labels: dict[str, str]) -> str:
     )
 
 
+def statfs_error(labels: dict[str, str]) -> str:
+    """Return the error of a series of the measure `statfs_error`; empty: it names none."""
+    text = labels.get("device_error", "").lower()
+    return _STATFS_ERRORS.get(text, text)
+
+
 def host_measure(name: str, labels: dict[str, str]) -> tuple[str, str] | None:
     """Return (measure, part) of a series about the machine itself, or None.
 
     `part` is a memory controller, a mount point or a scraped job.
     """
-    measure = _HOST.get(name)
+    measure = _HOST.get(name.lower())
     if measure is None:
         if name == "outrider_host_edac_errors_total":
             return f"memory_{labels.get('kind', '')}", labels.get("controller", "")
+        if name == "outrider_host_memory_bytes":
+            return f"memory_{labels.get('kind', '')}", ""
         return None
-    if measure.startswith(("disk", "inodes")) and labels.get("fstype") in NO_DISK:
+    if measure.startswith(("disk", "inodes", "statfs")) and labels.get("fstype") in NO_DISK:
         return None
     if measure == "scrape_up":
         return measure, f"{labels.get('job', '')} {labels.get('instance', '')}".strip()

@@ -170,34 +170,8 @@ class LineRule:
 Gate = tuple[str, tuple[LineRule, ...]]
 Gates = tuple[Gate, ...]
 
-#: Fields of `Details` that are lists of ranks, whole numbers, and other numbers. `code` is a number
-#: where it looks like one.
-_RANKS: Final = ("ranks", "tasks")
-_INTEGERS: Final = frozenset(
-    {
-        "completed",
-        "device",
-        "elapsed_ms",
-        "enqueued",
-        "exitcode",
-        "finished",
-        "from_rank",
-        "link",
-        "local_peer",
-        "ms",
-        "number",
-        "numel_in",
-        "numel_out",
-        "port",
-        "seq",
-        "status",
-        "step",
-        "timeout_ms",
-        "vendor",
-        "worker_pid",
-    }
-)
-_NUMBERS: Final = ("scale", "seconds")
+#: Field of `Details` -> its type. `code` is a number where it looks like one.
+_TYPES: Final = Details.__annotations__
 
 
 def rule(
@@ -216,6 +190,23 @@ def rule(
 def gate(literal: str, *rules: LineRule) -> tuple[str, tuple[LineRule, ...]]:
     """Return rules that are tried only on lines with `literal`, in order."""
     return literal, rules
+
+
+def gated(
+    kind: str,
+    literal: str,
+    pattern: str | None = None,
+    *,
+    flags: int = 0,
+    convert: Callable[[Groups], Groups | None] | None = None,
+) -> Gate:
+    """Return a rule whose literal is its own gate."""
+    return gate(literal, rule(kind, literal, pattern, flags=flags, convert=convert))
+
+
+def adding(**fields: str) -> Callable[[Groups], Groups]:
+    """Return a conversion that adds constant fields to what a pattern has found."""
+    return lambda groups: groups | fields
 
 
 def first_record(line: str, gates: Gates, year: int) -> Record | None:
@@ -270,12 +261,12 @@ def _details(groups: Groups) -> Details:
     values = dict[str, object]()
     for name, text in groups.items():
         try:
-            if name in _INTEGERS or (name == "code" and text.isdecimal()):
+            if _TYPES.get(name) == int | None or (name == "code" and text.isdecimal()):
                 values[name] = int(text)
-            elif name in _NUMBERS:
+            elif _TYPES.get(name) == float | None:
                 values[name] = float(text)
             else:
-                values[name] = parse_ranks(text) if name in _RANKS else text
+                values[name] = parse_ranks(text) if name in ("ranks", "tasks") else text
         except ValueError:
             continue
     return msgspec.convert(values, Details)

@@ -29,6 +29,13 @@ _NAMES: Final = {
     Signals.SIGILL: ("Illegal instruction",),
     Signals.SIGBUS: ("Bus error",),
     Signals.SIGFPE: ("Floating point exception",),
+    Signals.SIGTRAP: ("Trace/breakpoint trap",),
+    Signals.SIGSYS: ("Bad system call",),
+    Signals.SIGXCPU: ("CPU time limit exceeded",),
+    Signals.SIGXFSZ: ("File size limit exceeded",),
+    Signals.SIGALRM: ("Alarm clock",),
+    Signals.SIGUSR1: ("User defined signal 1",),
+    Signals.SIGUSR2: ("User defined signal 2",),
 }
 _SIGNALS: Final = {name: number for number, names in _NAMES.items() for name in names}
 _NAME: Final = "|".join(map(re.escape, _SIGNALS))
@@ -37,10 +44,10 @@ _CORE: Final = r"(?P<core> *[(\uff08][^()]{3,40}[)\uff09])?"
 #: A terminal shows the name alone, which may follow a progress bar or be marked up in a paste.
 _ALONE: Final = re.compile(rf"(?:^|\] ?)[*_`]{{0,3}}(?P<name>{_NAME}){_CORE}[*_`]{{0,3}}$")
 #: `run.sh: line 3: 71 NAME COMMAND`, `[1]+  NAME  COMMAND`. Bash pads the name to 24 columns, so
-#: no blank follows `Floating point exception`.
+#: no blank follows a name of that length.
 _WITH_COMMAND: Final = re.compile(
     rf"(?:\d[:\uff1a] +\d{{1,9}}|^\[\d{{1,3}}\][+-]? +(?:\d{{1,9}})?) +(?P<name>{_NAME})"
-    r"(?: |$|(?<=point exception))"
+    r"(?: |$|(?<=[A-Z][a-z ]{23}))"
 )
 #: GNU time and PyCharm give the signal's number.
 _BY_NUMBER: Final = re.compile(r"(?:Command terminated|\d \(interrupted) by signal (\d{1,2})\b")

@@ -9,7 +9,7 @@ be asynchronously reported ..") give no records.
 import re
 from typing import Final
 
-from outrider.parsers.text.rules import Gates, Groups, gate, rule
+from outrider.parsers.text.rules import Gates, Groups, gate, gated, rule
 
 #: Exception types and texts that only report that another process failed: never a cause.
 _SECONDARY_TYPES: Final = (
@@ -189,18 +189,15 @@ _WAITED: Final = (
     r"(?P<seconds>\d{1,6}(?:\.\d{1,6})?) ?(?P<unit>ms|m(?=in|\b)|s(?=ec|\b))"
 )
 
-_CUDA: Final[Gates] = (
+CUDA_GATES: Final[Gates] = (
     # First, because an allocation that meets a broken GPU is reported as a lack of memory.
-    gate(
-        "_UNCORRECTABLE",
-        rule("cuda_error", "CUDA_ERROR_", r"(?P<error>CUDA_ERROR_(?:ECC|NVLINK)_UNCORRECTABLE)"),
-    ),
+    gated("cuda_error", "_UNCORRECTABLE", r"(?P<error>CUDA_ERROR_(?:ECC|NVLINK)_UNCORRECTABLE)"),
     gate("destroyed cuda before watchdog", rule("ignored_exception", "terminating watchdog")),
     gate("RESOURCE_EXHAUSTED", rule("cuda_oom", "ut of memory"), rule("cuda_oom", "allocate")),
     gate("esource exhausted", rule("cuda_oom", "exhausted: O")),
-    gate("OOM when allocating", rule("cuda_oom", "OOM when allocating")),
-    gate("_STATUS_ALLOC_FAILED", rule("cuda_oom", "_STATUS_ALLOC_FAILED")),
-    gate("Failed to CUDA calloc", rule("cuda_oom", "Failed to CUDA calloc")),
+    gated("cuda_oom", "OOM when allocating"),
+    gated("cuda_oom", "_STATUS_ALLOC_FAILED"),
+    gated("cuda_oom", "Failed to CUDA calloc"),
     gate("memory error on GPU", rule("cuda_oom", "Out of memory error on GPU")),  # Paddle
     gate(
         "out of memory",
@@ -224,79 +221,52 @@ _CUDA: Final[Gates] = (
         rule("cuda_oom", "OutOfMemoryError", r"OutOfMemoryError: CUDA|OutOfMemoryError: HIP"),
         rule("cuda_oom", "cupy.cuda.memory.OutOfMemoryError: "),
     ),
-    gate(
+    gated(
+        "cuda_error",
         "CUDA error",
-        rule(
-            "cuda_error",
-            "CUDA error",
-            r"CUDA error(?: \d{1,4}(?: (?:in file|at) \S{1,300}(?: line \d{1,7})?)?)?: "
-            r"(?!out of memory)(?P<error>[^\n]{3,160})",
-        ),
+        r"CUDA error(?: \d{1,4}(?: (?:in file|at) \S{1,300}(?: line \d{1,7})?)?)?: "
+        r"(?!out of memory)(?P<error>[^\n]{3,160})",
     ),
-    gate(
+    gated(
+        "cuda_error",
         "cuda runtime error (",
-        rule(
-            "cuda_error",
-            "cuda runtime error",
-            r"cuda runtime error \(\d{1,4}\) ?: (?P<error>[^\n]{3,160}?)(?: at |$)",
-        ),
+        r"cuda runtime error \(\d{1,4}\) ?: (?P<error>[^\n]{3,160}?)(?: at |$)",
     ),
     gate(
         "CUDA_ERROR_",
         rule("cuda_oom", "CUDA_ERROR_OUT_OF_MEMORY"),
         rule("cuda_error", "CUDA_ERROR_", r"(?P<error>CUDA_ERROR_[A-Z_]{3,60}(?:: [^\n]{3,100})?)"),
     ),
-    gate(
-        "Cuda failure",
-        rule("cuda_error", "Cuda failure", r"Cuda failure (?:\d{1,4} )?'(?P<error>[^']{1,160})'"),
-    ),
-    gate(
+    gated("cuda_error", "Cuda failure", r"Cuda failure (?:\d{1,4} )?'(?P<error>[^']{1,160})'"),
+    gated(
+        "cuda_error",
         "CUDNN_STATUS_",
-        rule(
-            "cuda_error",
-            "CUDNN_STATUS_",
-            r"(?P<error>CUDNN_STATUS_(?:EXECUTION_FAILED|INTERNAL_ERROR|MAPPING_ERROR)\w{0,40})",
-        ),
+        r"(?P<error>CUDNN_STATUS_(?:EXECUTION_FAILED|INTERNAL_ERROR|MAPPING_ERROR)\w{0,40})",
     ),
-    gate(
+    gated(
+        "cuda_error",
         "CUDA driver ",
-        rule(
-            "cuda_error",
-            "CUDA driver",
-            r"(?P<error>CUDA driver (?:initialization failed|error|version is insufficient)"
-            r"[^\n]{0,80})",
-        ),
+        r"(?P<error>CUDA driver (?:initialization failed|error|version is insufficient)"
+        r"[^\n]{0,80})",
     ),
-    gate(
-        "CUDA-capable device",
-        rule("cuda_error", "is detected", r"(?P<error>[Nn]o CUDA-capable device is detected)"),
-    ),
-    gate("Found no NVIDIA driver", rule("cuda_error", "Found", r"(?P<error>no NVIDIA driver)")),
-    gate(
-        "No CUDA GPUs",
-        rule("cuda_error", "are available", r"(?P<error>No CUDA GPUs are available)"),
-    ),
-    gate(
+    gated("cuda_error", "CUDA-capable device", r"(?P<error>[Nn]o CUDA-capable device is detected)"),
+    gated("cuda_error", "Found no NVIDIA driver", r"(?P<error>no NVIDIA driver)"),
+    gated("cuda_error", "No CUDA GPUs", r"(?P<error>No CUDA GPUs are available)"),
+    gated(
+        "cuda_error",
         "CUBLAS_STATUS_",
-        rule(
-            "cuda_error",
-            "CUBLAS_STATUS_",
-            r"(?P<error>CUBLAS_STATUS_(?:EXECUTION_FAILED|INTERNAL_ERROR|NOT_INITIALIZED))",
-        ),
+        r"(?P<error>CUBLAS_STATUS_(?:EXECUTION_FAILED|INTERNAL_ERROR|NOT_INITIALIZED))",
     ),
-    gate(
+    gated(
+        "cuda_error",
         "cudaError",
-        rule(
-            "cuda_error",
-            "cudaError",
-            r"(?P<error>cudaError(?:ECC\w{0,20}|Illegal\w{0,20}|LaunchFailure"
-            r"|Assert|LaunchTimeout|NvlinkUncorrectable|\w{0,20}Nvlink\w{0,20}"
-            r"|DevicesUnavailable|NoDevice|HardwareStackError|ContainedError|SystemNotReady))",
-        ),
+        r"(?P<error>cudaError(?:ECC\w{0,20}|Illegal\w{0,20}|LaunchFailure"
+        r"|Assert|LaunchTimeout|NvlinkUncorrectable|\w{0,20}Nvlink\w{0,20}"
+        r"|DevicesUnavailable|NoDevice|HardwareStackError|ContainedError|SystemNotReady))",
     ),
     # Other libraries put their own words before CUDA's.
     *(
-        gate(text, rule("cuda_error", text, f"(?P<error>{text})"))
+        gated("cuda_error", text, f"(?P<error>{text})")
         for text in (
             "uncorrectable ECC error encountered",
             "uncorrectable NVLink error detected",
@@ -317,7 +287,7 @@ _CUDA: Final[Gates] = (
     # Triton, Darknet and Transformer Engine, Caffe, Paddle, nccl-tests, CNTK, ONNX Runtime,
     # FlashAttention, vLLM, MXNet, Thrust, and the macro `gpuErrchk` that many programs have copied.
     *(
-        gate(text, rule("cuda_error", text, before + r"(?P<error>[a-zA-Z][^\n']{3,160})"))
+        gated("cuda_error", text, before + r"(?P<error>[a-zA-Z][^\n']{3,160})")
         for text, before in (
             ("Error [CUDA]: ", r"Error \[CUDA\]: (?!out of memory)"),
             ("CUDA Error: ", r"CUDA Error: (?!out of memory|no error)"),
@@ -331,14 +301,11 @@ _CUDA: Final[Gates] = (
             ("CUDA failure ", r"CUDA failure (?:\S{1,80} '|\d{1,4}: )(?!out of memory)"),
         )
     ),
-    gate(
+    gated(
+        "device_assert",
         "Assertion `",
-        rule(
-            "device_assert",
-            "failed",
-            r"(?:block: \[[\d,]{1,30}\], thread: \[[\d,]{1,30}\] )?Assertion `"
-            r"(?P<message>[^`]{1,200}?)` failed",
-        ),
+        r"(?:block: \[[\d,]{1,30}\], thread: \[[\d,]{1,30}\] )?Assertion `"
+        r"(?P<message>[^`]{1,200}?)` failed",
     ),
 )
 
@@ -368,31 +335,28 @@ _LOADER: Final[Gates] = (
     gate("dataloader.py", rule("waiting_frame", "_get_", r", in _(?:try_)?get_(?:data|batch)\b")),
     gate("Pin memory thread", rule("loader_exited", "exited unexpectedly")),
     *(
-        gate(word, rule("loader_stall", word, _WAITED, flags=re.IGNORECASE, convert=_stall_seconds))
+        gated("loader_stall", word, _WAITED, flags=re.IGNORECASE, convert=_stall_seconds)
         for word in ("oader", "prefetch", "dataset", " batch ", "data fetch", " shard")
     ),
 )
 
 _PROCESS: Final[Gates] = (
-    gate("egmentation fault", rule("segfault", "egmentation fault")),
-    gate("egfault encountered", rule("segfault", "egfault encountered")),
-    gate("Bus error", rule("bus_error", "Bus error")),
-    gate("insufficient shared memory", rule("bus_error", "insufficient shared memory")),
+    gated("segfault", "egmentation fault"),
+    gated("segfault", "egfault encountered"),
+    gated("bus_error", "Bus error"),
+    gated("bus_error", "insufficient shared memory"),
     gate(
         "Fatal Python error",
         rule("abort", "Fatal Python error: Aborted"),  # watchdogs end a process so
         rule("segfault", "Fatal Python error", r"Fatal Python error: (?P<message>.{1,80})"),
     ),
-    gate(
+    gated(
+        "segfault",
         "corrupted ",
-        rule(
-            "segfault",
-            "corrupted ",
-            r"(?:malloc\(\)|free\(\)|double free|corrupted size|corrupted double-linked)",
-        ),
+        r"(?:malloc\(\)|free\(\)|double free|corrupted size|corrupted double-linked)",
     ),
     *(
-        gate(text, rule("segfault", text))
+        gated("segfault", text)
         for text in (
             *("(): invalid pointer", "double free or corruption", "*** stack smashing"),
             *("(): invalid next size", "(): invalid chunk size", "(): unaligned tcache chunk"),
@@ -400,39 +364,25 @@ _PROCESS: Final[Gates] = (
         )
     ),
     # The kernel's messages without the kernel's prefix, as a collector or a user copied them.
-    gate(
-        "Killed process",
-        rule("host_oom", "ut of memory", r"[Oo]ut of memory: Killed process (?P<pid>\d{1,9})"),
-    ),
-    gate(
-        "Killed",
-        rule(
-            "killed", "Killed", r"(?:^|[\s:\]])Killed(?:\s*$|\s+(?:python|torchrun|\S{0,40}train))"
-        ),
-    ),
+    gated("host_oom", "Killed process", r"[Oo]ut of memory: Killed process (?P<pid>\d{1,9})"),
+    gated("killed", "Killed", r"(?:^|[\s:\]])Killed(?:\s*$|\s+(?:python|torchrun|\S{0,40}train))"),
     gate("file </torch_", rule("bus_error", "unable to ")),
     gate("object </torch_", rule("bus_error", "unable to open shared memory")),
     gate("CPUAllocator", rule("host_oom", "posix_memalign"), rule("host_oom", "memory: you tried")),
     gate("bad_alloc", rule("host_oom", "std::bad_alloc")),
-    gate(
-        "annot allocate memory",
-        rule("host_oom", "annot allocate memory", r"allocate memory(?! in static TLS)"),
-    ),
+    gated("host_oom", "annot allocate memory", r"allocate memory(?! in static TLS)"),
 )
 
 _STORAGE: Final[Gates] = (
     *(
-        gate(
+        gated(
+            "storage_error",
             word,
-            rule(
-                "storage_error",
-                word,
-                # A limit of namespaces, and a command that a disk lacks, have the same errno.
-                _NOT_NETWORK_ERROR
-                + r"(?<!namespace: )(?<!identify\) failed: )(?P<errno>"
-                + {"file handle": r"Stale (?:NFS )?file handle"}.get(word, re.escape(word))
-                + r")",
-            ),
+            # A limit of namespaces, and a command that a disk lacks, have the same errno.
+            _NOT_NETWORK_ERROR
+            + r"(?<!namespace: )(?<!identify\) failed: )(?P<errno>"
+            + {"file handle": r"Stale (?:NFS )?file handle"}.get(word, re.escape(word))
+            + r")",
         )
         for word in (
             "No space left on device",
@@ -449,21 +399,13 @@ _STORAGE: Final[Gates] = (
         rule("checkpoint_failed", "file write failed"),
         rule("checkpoint_failed", "unexpected pos"),
     ),
-    gate("serialization.py", rule("saving_frame", "save", r'", line \d+, in _?save\b')),
-    gate("state_dict_saver.py", rule("saving_frame", "save", r'", line \d+, in _?save')),
-    gate(
-        "save_checkpoint",
-        rule("saving_frame", ", in ", r'", line \d+, in _?save_checkpoint\b'),
-    ),
-    gate("PytorchStreamWriter failed", rule("checkpoint_failed", "PytorchStreamWriter failed")),
-    gate("Error while serializing", rule("checkpoint_failed", "Error while serializing")),
-    gate(
-        "write(): fd ",
-        rule(
-            "checkpoint_failed",
-            "failed with",
-            r"write\(\): fd \d{1,9} failed with (?P<errno>.{3,60})",
-        ),
+    gated("saving_frame", "serialization.py", r'", line \d+, in _?save\b'),
+    gated("saving_frame", "state_dict_saver.py", r'", line \d+, in _?save'),
+    gated("saving_frame", "save_checkpoint", r'", line \d+, in _?save_checkpoint\b'),
+    gated("checkpoint_failed", "PytorchStreamWriter failed"),
+    gated("checkpoint_failed", "Error while serializing"),
+    gated(
+        "checkpoint_failed", "write(): fd ", r"write\(\): fd \d{1,9} failed with (?P<errno>.{3,60})"
     ),
     gate(
         "heckpoint",
@@ -481,43 +423,32 @@ _STORAGE: Final[Gates] = (
 _CHAINED: Final = r"above exception(?:, another exception| was the direct cause)"
 
 _EXCEPTIONS: Final[Gates] = (
-    gate(
-        "SIGTERMException",  # Lightning raises it for the signal
-        rule("signal_received", "SIGTERM", r"(?:^|exceptions\.)(?P<signal>SIGTERM)Exception\s*$"),
+    # Lightning raises it for the signal
+    gated(
+        "signal_received", "SIGTERMException", r"(?:^|exceptions\.)(?P<signal>SIGTERM)Exception\s*$"
     ),
-    gate("Exception ignored in", rule("ignored_traceback", "Exception ignored in")),
-    gate("above exception", rule("chained_frame", "above exception", _CHAINED)),
+    gated("ignored_traceback", "Exception ignored in"),
+    gated("chained_frame", "above exception", _CHAINED),
     # multiprocessing cannot remove its temporary folder on NFS, and continues.
     gate("resource busy: '.nfs", rule("ignored_exception", "resource busy")),
-    gate("Error", rule("exception", "Error", _EXCEPTION, convert=_classify_exception)),
-    gate(
-        "StopIteration",
-        rule("exception", "StopIteration", _EXCEPTION, convert=_classify_exception),
-    ),
-    gate("Exception", rule("exception", "Exception", _EXCEPTION, convert=_classify_exception)),
     *(
-        gate(f"{end}: ", rule("exception", f"{end}: ", _EXCEPTION, convert=_classify_exception))
-        for end in _OTHER_ENDINGS
-    ),
-    *(
-        gate(name, rule("exception", name, _EXCEPTION, convert=_classify_exception))
-        for name in _OTHER_NAMES
+        gated("exception", text, _EXCEPTION, convert=_classify_exception)
+        for text in (
+            "Error",
+            "StopIteration",
+            "Exception",
+            *(f"{end}: " for end in _OTHER_ENDINGS),
+            *_OTHER_NAMES,
+        )
     ),
     # An exception of C++ that nothing caught.
-    gate(
+    gated(
+        "exception",
         "what():",
-        rule(
-            "exception",
-            "what():",
-            r"what\(\): +(?P<message>.{1,500})",
-            convert=lambda groups: _classify_exception(groups | {"type": "a C++ exception"}),
-        ),
+        r"what\(\): +(?P<message>.{1,500})",
+        convert=lambda groups: _classify_exception(groups | {"type": "a C++ exception"}),
     ),
-    gate(
-        "KeyboardInterrupt",
-        rule("exception", "KeyboardInterrupt", _EXCEPTION, convert=_classify_exception),
-    ),
+    gated("exception", "KeyboardInterrupt", _EXCEPTION, convert=_classify_exception),
 )
 
-CUDA_GATES: Final[Gates] = _CUDA
 ERROR_GATES: Final[Gates] = _LOADER + _PROCESS + _STORAGE + _EXCEPTIONS

@@ -10,7 +10,7 @@ NCCL's `init.cc` and `socket.cc`; c10d's stores; gloo.
 
 from typing import Final
 
-from outrider.parsers.text.rules import Gates, Groups, gate, rule
+from outrider.parsers.text.rules import Gates, Groups, gate, gated, rule
 
 
 def _as_signal(groups: Groups) -> Groups:
@@ -20,19 +20,15 @@ def _as_signal(groups: Groups) -> Groups:
 
 
 _RAY: Final[Gates] = (
-    gate(
-        "node running low on memory",
-        rule(
-            "host_oom",
-            "node running low on memory",
-            r"low on memory(?:.{0,80}IP: (?P<node>[\d.]+))?",
-        ),
+    gated(
+        "host_oom", "node running low on memory", r"low on memory(?:.{0,80}IP: (?P<node>[\d.]+))?"
     ),
-    gate(
+    gated(
+        "host_oom",
         "killed due to memory pressure",
-        rule("host_oom", "Workers", r"\b[1-9]\d{0,5} Workers \(tasks / actors\) killed"),
+        r"\b[1-9]\d{0,5} Workers \(tasks / actors\) killed",
     ),
-    gate("Memory on the node (IP: ", rule("process_place", "IP: ", r"\(IP: (?P<node>[\d.]{7,15})")),
+    gated("process_place", "Memory on the node (IP: ", r"\(IP: (?P<node>[\d.]{7,15})"),
     gate("because its node has died", rule("node_failure", "node has died")),
     gate(
         "marked dead because the ",
@@ -40,32 +36,23 @@ _RAY: Final[Gates] = (
         rule("node_failure", "heartbeats"),
     ),
     gate("because its worker process has died", rule("killed", "worker process has died")),
-    gate(
+    gated(
+        "killed",
         "A worker died or was killed",
-        rule(
-            "killed",
-            "system error",
-            r"system error(?:.{0,800}Worker IP address: (?P<node>[\d.]+))?",
-        ),
+        r"system error(?:.{0,800}Worker IP address: (?P<node>[\d.]+))?",
     ),
-    gate("\tip: ", rule("process_place", "\tip: ", r"^\s+ip: (?P<node>[\d.]{7,15})\s*$")),
-    gate("\tpid: ", rule("process_place", "\tpid: ", r"^\s+pid: (?P<pid>\d{1,9})\s*$")),
-    gate("   ip: ", rule("process_place", "ip: ", r"^\s+ip: (?P<node>[\d.]{7,15})\s*$")),
+    gated("process_place", "\tip: ", r"^\s+ip: (?P<node>[\d.]{7,15})\s*$"),
+    gated("process_place", "\tpid: ", r"^\s+pid: (?P<pid>\d{1,9})\s*$"),
+    gated("process_place", "   ip: ", r"^\s+ip: (?P<node>[\d.]{7,15})\s*$"),
 )
 
 _JAX: Final[Gates] = (
-    gate(
-        "heartbeat timeout",
-        rule("peer_lost", "task:", r"/task:(?P<rank>\d{1,7})\b.{0,40}heartbeat timeout"),
-    ),
+    gated("peer_lost", "heartbeat timeout", r"/task:(?P<rank>\d{1,7})\b.{0,40}heartbeat timeout"),
     # Below a barrier's time-out, each task that did not reach it has a line.
-    gate(
+    gated(
+        "absent_rank",
         "/job:jax_worker/",
-        rule(
-            "absent_rank",
-            "/task:",
-            r"(?:^|\s)/job:\w{1,40}/replica:\d{1,4}/task:(?P<ranks>\d{1,7})\s*$",
-        ),
+        r"(?:^|\s)/job:\w{1,40}/replica:\d{1,4}/task:(?P<ranks>\d{1,7})\s*$",
     ),
     gate(
         "Barrier timed out",
@@ -76,17 +63,13 @@ _JAX: Final[Gates] = (
 )
 
 _SLURM: Final[Gates] = (
-    gate(
+    gated(
+        "node_failure",
         " not responding",
-        rule(
-            "node_failure",
-            "odes ",
-            r"(?:error: |^)Nodes (?P<node>[\w.\[\],-]{1,120}) not responding",
-        ),
+        r"(?:error: |^)Nodes (?P<node>[\w.\[\],-]{1,120}) not responding",
     ),
-    gate(
-        "due to failure of node",
-        rule("node_failure", "of node ", r"due to failure of node (?P<node>[\w.-]{1,120})"),
+    gated(
+        "node_failure", "due to failure of node", r"due to failure of node (?P<node>[\w.-]{1,120})"
     ),
 )
 
@@ -107,64 +90,52 @@ _MPI: Final[Gates] = (
         rule("task_exit", "= ", r"= +KILLED BY SIGNAL: (?P<signal>\d{1,2})", convert=_as_signal),
     ),
     gate("process has unexpectedly disconnected", rule("peer_lost", "MPI communication peer")),
-    gate("Horovod has been shut down", rule("teardown", "Horovod has been shut down")),
-    gate(
+    gated("teardown", "Horovod has been shut down"),
+    gated(
+        "task_exit",
         "exited on signal",
-        rule(
-            "task_exit",
-            "process rank",
-            r"process rank (?P<rank>\d{1,7}) with PID (?:(?P<pid>\d{1,9})|\S{1,12}) "
-            r"on node (?P<node>[\w.-]{1,120}) exited on signal (?P<signal>\d{1,2})",
-            convert=_as_signal,
-        ),
+        r"process rank (?P<rank>\d{1,7}) with PID (?:(?P<pid>\d{1,9})|\S{1,12}) "
+        r"on node (?P<node>[\w.-]{1,120}) exited on signal (?P<signal>\d{1,2})",
+        convert=_as_signal,
     ),
     gate(
         "has lost communication with a remote daemon",
         rule("node_failure", "lost communication"),
     ),
-    gate(
-        "Remote daemon: ",
-        rule("node_failure", "on node", r"Remote daemon: .{0,60} on node (?P<node>[\w.-]{1,253})"),
+    gated(
+        "node_failure", "Remote daemon: ", r"Remote daemon: .{0,60} on node (?P<node>[\w.-]{1,253})"
     ),
 )
 
 _DEEPSPEED: Final[Gates] = (
-    gate(
+    gated(
+        "elastic_exit",
         "exits with return code = ",
-        rule("elastic_exit", "return code", r"exits with return code = (?P<exitcode>-?\d{1,3})"),
+        r"exits with return code = (?P<exitcode>-?\d{1,3})",
     ),
 )
 
 _LIGHTNING: Final[Gates] = (
-    gate(
+    gated(
+        "elastic_exit",
         "Child process with PID",
-        rule(
-            "elastic_exit",
-            "terminated with code",
-            r"PID (?P<pid>\d{1,9}) terminated with code (?P<exitcode>-?\d{1,3})",
-        ),
+        r"PID (?P<pid>\d{1,9}) terminated with code (?P<exitcode>-?\d{1,3})",
     ),
 )
 
 _PADDLE: Final[Gates] = (
-    gate(
+    gated(
+        "elastic_exit",
         " status failed cmd ",
-        rule(
-            "elastic_exit",
-            "Container rank ",
-            r"Container rank (?P<rank>\d{1,7}) .{0,2000} code (?P<exitcode>-?\d{1,3}) log ",
-        ),
+        r"Container rank (?P<rank>\d{1,7}) .{0,2000} code (?P<exitcode>-?\d{1,3}) log ",
     ),
 )
 
 _COMPOSER: Final[Gates] = (
-    gate(
+    gated(
+        "elastic_exit",
         "crashed with exit code",
-        rule(
-            "elastic_exit",
-            "Rank ",
-            r"Rank (?P<rank>\d{1,7}) crashed with exit code (?P<exitcode>-?\d{1,3})",
-        ),
+        r"Rank (?P<rank>\d{1,7}) crashed with exit code (?P<exitcode>-?\d{1,3})",
     ),
 )
 
@@ -173,10 +144,9 @@ _KUBERNETES: Final[Gates] = (
         "[DiskPressure]",
         rule("pod_pressure", "condition", r"\[(?P<resource>DiskPressure)\]"),
     ),
-    gate("Node: ", rule("process_place", "Node: ", r"^Node: {2,}(?P<node>[\w.-]{1,253})/")),
-    gate(
-        "System OOM encountered",
-        rule("host_oom", "System OOM", r"(?:node/(?P<node>[\w.-]{1,253}).{0,40})?System OOM"),
+    gated("process_place", "Node: ", r"^Node: {2,}(?P<node>[\w.-]{1,253})/"),
+    gated(
+        "host_oom", "System OOM encountered", r"(?:node/(?P<node>[\w.-]{1,253}).{0,40})?System OOM"
     ),
     gate(
         "OOMKilling",
@@ -198,7 +168,7 @@ _NO_WARNING: Final = r"^(?!.{0,60}(?:\[W|WARN)|.*:\d{1,7}: \w{0,60}Warning: )"
 _START: Final[Gates] = (
     # Functions in a traceback that run only while the processes first connect.
     *(
-        gate(name, rule("starting_frame", name, rf", in \w{{0,20}}{name}|\.{name}\w+\("))
+        gated("starting_frame", name, rf", in \w{{0,20}}{name}|\.{name}\w+\(")
         for name in (
             "init_process_group",
             "_rendezvous_handler",
@@ -211,17 +181,10 @@ _START: Final[Gates] = (
         )
     ),
     *(
-        gate(
-            text,
-            rule(
-                "port_in_use",
-                text,
-                _NO_WARNING + r".*?(?::(?P<port>\d{2,5}) .{0,30}?)?" + text,
-            ),
-        )
+        gated("port_in_use", text, _NO_WARNING + r".*?(?::(?P<port>\d{2,5}) .{0,30}?)?" + text)
         for text in ("ddress already in use", "EADDRINUSE", "another process is utilizing it")
     ),
-    gate("no socket interface found", rule("start_failed", "no socket interface found")),
+    gated("start_failed", "no socket interface found"),
     *(
         gate(
             text,
@@ -235,7 +198,7 @@ _START: Final[Gates] = (
         for text in ("No route to host", "Connection refused", "Network is unreachable")
     ),
     *(
-        gate(text, rule("start_failed", text, _NO_WARNING + "(?!.*(?:HTTP|urlopen))"))
+        gated("start_failed", text, _NO_WARNING + "(?!.*(?:HTTP|urlopen))")
         for text in ("Name or service not known", "Temporary failure in name resolution")
     ),
 )

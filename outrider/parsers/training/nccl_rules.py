@@ -7,7 +7,7 @@ address (management network), not that of its InfiniBand adapter.
 
 from typing import Final, NamedTuple
 
-from outrider.parsers.text.rules import Gates, Groups, gate, rule
+from outrider.parsers.text.rules import Gates, Groups, gate, gated, rule
 
 
 class IbStatus(NamedTuple):
@@ -76,10 +76,10 @@ _COMPLETION: Final = (
 )
 
 NCCL_GATES: Final[Gates] = (
-    gate("Got completion", rule("ib_completion", "Got ", _COMPLETION, convert=_completion)),
+    gated("ib_completion", "Got completion", _COMPLETION, convert=_completion),
     # The same status in the words of UCX, Open MPI, libfabric and NVSHMEM.
     *(
-        gate(text, rule("ib_completion", text, convert=lambda _: {"status": "12"}))
+        gated("ib_completion", text, convert=lambda _: {"status": "12"})
         for text in (
             "ransport retry count exceeded",
             "ransport retry counter exceeded",
@@ -91,34 +91,25 @@ NCCL_GATES: Final[Gates] = (
             "ibv_poll_cq failed, status: 12",
         )
     ),
-    gate(
+    gated(
+        "ib_async",
         " async e",
-        rule(
-            "ib_async",
-            "Got ",
-            r"NET/IB ?: ?(?:(?P<nic>[\w.-]{1,40}):(?P<port>\d{1,3}) )?Got "
-            r"(?P<level>non-fatal |fatal )?async (?:error )?event ?: ?(?P<event>[\w /-]{1,60}?)"
-            r"(?:\((?P<number>\d{1,3})\))?\s*$",
-        ),
+        r"NET/IB ?: ?(?:(?P<nic>[\w.-]{1,40}):(?P<port>\d{1,3}) )?Got "
+        r"(?P<level>non-fatal |fatal )?async (?:error )?event ?: ?(?P<event>[\w /-]{1,60}?)"
+        r"(?:\((?P<number>\d{1,3})\))?\s*$",
     ),
-    gate(
+    gated(
+        "ib_async",
         " async fatal event",
-        rule(
-            "ib_async",
-            "NET/IB",
-            r"NET/IB ?: ?(?P<nic>[\w.-]{1,40}):(?P<port>\d{1,3}) async fatal event"
-            r"(?: on [^:]{1,300})?: (?P<event>[\w /-]{1,60}?)\s*$",
-        ),
+        r"NET/IB ?: ?(?P<nic>[\w.-]{1,40}):(?P<port>\d{1,3}) async fatal event"
+        r"(?: on [^:]{1,300})?: (?P<event>[\w /-]{1,60}?)\s*$",
     ),
     *(
-        gate(
+        gated(
+            "address",
             word,
-            rule(
-                "address",
-                word,
-                r"(?:Using|OOB) (?:\[\d{1,2}\])?[\w.-]{1,20}:\[?"
-                r"(?P<address>[\da-fA-F.:]{2,45}?)\]?<0>",
-            ),
+            r"(?:Using|OOB) (?:\[\d{1,2}\])?[\w.-]{1,20}:\[?"
+            r"(?P<address>[\da-fA-F.:]{2,45}?)\]?<0>",
         )
         for word in ("Bootstrap : Using", "Bootstrap: Using", "; OOB ")
     ),
@@ -205,31 +196,28 @@ NCCL_GATES: Final[Gates] = (
         for name in ("init", "bootstrap", "transport")
     ),
     # PyTorch repeats NCCL's last warning without its prefix.
-    gate("closed by remote peer", rule("peer_closed", "peer", "closed by remote peer " + _PEER)),
-    gate("Call to ibv_", rule("ib_call", "failed", r"Call to (?P<call>ibv_\w{1,40}) failed")),
+    gated("peer_closed", "closed by remote peer", "closed by remote peer " + _PEER),
+    gated("ib_call", "Call to ibv_", r"Call to (?P<call>ibv_\w{1,40}) failed"),
     gate(" ibv_", rule("ib_call", "UCX ", r"ERROR .{0,20}(?P<call>ibv_\w{1,40})\(")),  # UCX
     gate("UCX  ERROR", rule("ib_call", "Input/output error")),  # of the network, not of storage
     gate("shared memory segment", rule("shm_full", "Error while creating shared memory")),
     gate("shm/nccl-", rule("shm_full", "failed to extend"), rule("shm_full", "Could not map")),
     gate("Call to recv from", rule("peer_reset", "failed", "Call to recv from " + _PEER)),
-    gate("Init COMPLETE", rule("connected", "Init COMPLETE")),
+    gated("connected", "Init COMPLETE"),
     gate("socketStartConnect", rule("peer_connect", "failed", "Connect to " + _PEER)),
     *(
         gate("nccl" + code, rule("nccl_error", code, r"\bnccl(?P<code>" + code + r"\w{0,20})"))
         for code in ("RemoteError", "SystemError", "InternalError", "UnhandledCudaError", "Invalid")
     ),
-    gate(
+    gated(
+        "nccl_error",
         "remote process exited",
-        rule(
-            "nccl_error",
-            "remote process exited",
-            r"(?P<code>remote process exited) or there was a network error",
-        ),
+        r"(?P<code>remote process exited) or there was a network error",
     ),
-    gate("unhandled ", rule("nccl_error", " error", r"unhandled (?P<code>cuda|system) error")),
-    gate("NCCL error: internal", rule("nccl_error", " error", r"error: (?P<code>internal) error")),
+    gated("nccl_error", "unhandled ", r"unhandled (?P<code>cuda|system) error"),
+    gated("nccl_error", "NCCL error: internal", r"error: (?P<code>internal) error"),
     gate(", internal error", rule("nccl_error", "NCCL error in", r", (?P<code>internal) error")),
-    gate("NCCL Error 3: ", rule("nccl_error", "internal", r"3: (?P<code>internal) error")),
+    gated("nccl_error", "NCCL Error 3: ", r"3: (?P<code>internal) error"),
     # nccl-tests, and programs that have copied its check
     gate(
         "NCCL failure ",

@@ -18,10 +18,11 @@ from outrider.parsers.text.prefixes import RANK_TAG, stamp, visible_text
 from outrider.parsers.text.rules import (
     TEXT_CHARS_MAX,
     Gates,
-    Groups,
     Record,
     StepLine,
+    adding,
     gate,
+    gated,
     rule,
 )
 from outrider.parsers.training.loss_names import has_moving_target
@@ -443,10 +444,6 @@ _RANK_AND_NODE: Final = (
 _RESULTS: Final = r"(?:.{0,80}?\((?P<result>.{1,120}?)\)\s*$)?"
 
 
-def _with_verdict(verdict: str) -> Callable[[Groups], Groups]:
-    return lambda groups: groups | {"verdict": verdict}
-
-
 RERUN_GATES: Final[Gates] = (
     gate(
         "nexpected result",
@@ -460,25 +457,25 @@ RERUN_GATES: Final[Gates] = (
             "rerun",
             "First rerun",
             _RANK_AND_NODE + r"First rerun: unexpected result is not reproducible" + _RESULTS,
-            convert=_with_verdict("transient"),
+            convert=adding(verdict="transient"),
         ),
         rule(
             "rerun",
             "First rerun",
             _RANK_AND_NODE + r"First rerun: unexpected result is reproducible" + _RESULTS,
-            convert=_with_verdict("repeats_here"),
+            convert=adding(verdict="repeats_here"),
         ),
         rule(
             "rerun",
             "Second rerun",
             _RANK_AND_NODE + r"Second rerun: unexpected result is not reproducible" + _RESULTS,
-            convert=_with_verdict("persistent"),
+            convert=adding(verdict="persistent"),
         ),
         rule(
             "rerun",
             "Second rerun",
             _RANK_AND_NODE + r"Second rerun: unexpected result is reproducible" + _RESULTS,
-            convert=_with_verdict("correct"),
+            convert=adding(verdict="correct"),
         ),
     ),
     gate(
@@ -487,44 +484,35 @@ RERUN_GATES: Final[Gates] = (
             "rerun",
             "transient error",
             _RANK_AND_NODE + r"Possible transient error",
-            convert=_with_verdict("transient"),
+            convert=adding(verdict="transient"),
         ),
         rule(
             "rerun",
             "persistent error",
             _RANK_AND_NODE + r"Possible persistent error",
-            convert=_with_verdict("persistent"),
+            convert=adding(verdict="persistent"),
         ),
     ),
-    gate(
+    gated(
+        "rerun",
         "Correct result (but",
-        rule(
-            "rerun",
-            "Correct result",
-            _RANK_AND_NODE + r"Correct result \(but possible [Aa]pplication error",
-            convert=_with_verdict("correct"),
-        ),
+        _RANK_AND_NODE + r"Correct result \(but possible [Aa]pplication error",
+        convert=adding(verdict="correct"),
     ),
-    gate(
+    gated(
+        "rerun",
         "rerun on a different GPU",
-        rule(
-            "rerun",
-            "different GPU",
-            _RANK_AND_NODE + r"Need to rerun on a different GPU",
-            convert=_with_verdict("repeats_here"),
-        ),
+        _RANK_AND_NODE + r"Need to rerun on a different GPU",
+        convert=adding(verdict="repeats_here"),
     ),
-    gate("rescheduled on the same GPU", rule("rerun_same_gpu", "rescheduled on the same GPU")),
-    gate(
+    gated("rerun_same_gpu", "rescheduled on the same GPU"),
+    gated(
+        "nan_local",
         "found ",
-        rule(
-            "nan_local",
-            "found ",
-            r"(?:[Rr]ank (?P<rank>\d{1,7}): )?found "
-            r"(?P<what_number>NaN|Inf|nan|inf) in (?P<where>local [\w ]{2,60}"
-            r"|input[\w ]{0,40}|batch[\w ]{0,40}|gradients?[\w ]{0,40}|loss[\w ]{0,40})"
-            r"(?:.{0,120}?[Dd]evice:? (?P<gpu>\d{1,3}),? node:? (?P<node>[\w.-]{1,120}))?",
-        ),
+        r"(?:[Rr]ank (?P<rank>\d{1,7}): )?found "
+        r"(?P<what_number>NaN|Inf|nan|inf) in (?P<where>local [\w ]{2,60}"
+        r"|input[\w ]{0,40}|batch[\w ]{0,40}|gradients?[\w ]{0,40}|loss[\w ]{0,40})"
+        r"(?:.{0,120}?[Dd]evice:? (?P<gpu>\d{1,3}),? node:? (?P<node>[\w.-]{1,120}))?",
     ),
 )
 
@@ -549,14 +537,11 @@ _NO_NAN_FOUND: Final = (
 _NOT_FILE_HASH: Final = r"^(?!.*(?:download|\bfiles?\b|\bgit\b|commit|cache|https?:|package)).*?"
 
 NAN_GATES: Final[Gates] = (
-    gate(
+    gated(
+        "overflow",
         "OVERFLOW!",
-        rule(
-            "overflow",
-            "OVERFLOW!",
-            r"OVERFLOW! Rank (?P<rank>\d{1,7}) Skipping step\.(?:.{0,40}?loss scale: "
-            r"(?P<scale>[\d.]{1,20}))?(?:.{0,40}?[Rr]educing to (?P<next_scale>[\d.]{1,20}))?",
-        ),
+        r"OVERFLOW! Rank (?P<rank>\d{1,7}) Skipping step\.(?:.{0,40}?loss scale: "
+        r"(?P<scale>[\d.]{1,20}))?(?:.{0,40}?[Rr]educing to (?P<next_scale>[\d.]{1,20}))?",
     ),
     gate(
         "loss scale",
@@ -569,22 +554,19 @@ NAN_GATES: Final[Gates] = (
         rule("scale_minimum", "loss scale to: 0.000"),  # fairseq
     ),
     *(
-        gate(
+        gated(
+            "nan_text",
             word,
-            rule(
-                "nan_text",
-                word,
-                # The first alternative takes source code and checks of data, which are dropped.
-                rf"(?P<source>^.{{0,40}}  (?:raise|assert|if) |{_NO_NAN_FOUND})|"
-                r"(?:\brank[ :=]?(?P<rank>\d{1,7})\b.{0,80}?)?(?:loss|grad\w{0,6}|norm"
-                r"|weights?|logits|activations?|output|param\w{0,6}|batch|input|sample|tensor)"
-                r"\b[^|\n]{0,60}?\b(?:is|are|became|becomes|was|contains?|has|have|=|:|of|went"
-                r"|turned|to|non-finite|not finite)\b[^|\n]{0,30}?\b(?:nans?|infs?|non-finite)\b"
-                r"(?![_(=])|\b(?:nans?|infs?|non-finite)\b (?:\w{1,12} ){0,2}?"
-                r"(?:detected|found|encountered|in|loss|gradients?|grads?|values?)\b.{0,80}",
-                flags=_I,
-                convert=lambda groups: None if "source" in groups else groups,
-            ),
+            # The first alternative takes source code and checks of data, which are dropped.
+            rf"(?P<source>^.{{0,40}}  (?:raise|assert|if) |{_NO_NAN_FOUND})|"
+            r"(?:\brank[ :=]?(?P<rank>\d{1,7})\b.{0,80}?)?(?:loss|grad\w{0,6}|norm"
+            r"|weights?|logits|activations?|output|param\w{0,6}|batch|input|sample|tensor)"
+            r"\b[^|\n]{0,60}?\b(?:is|are|became|becomes|was|contains?|has|have|=|:|of|went"
+            r"|turned|to|non-finite|not finite)\b[^|\n]{0,30}?\b(?:nans?|infs?|non-finite)\b"
+            r"(?![_(=])|\b(?:nans?|infs?|non-finite)\b (?:\w{1,12} ){0,2}?"
+            r"(?:detected|found|encountered|in|loss|gradients?|grads?|values?)\b.{0,80}",
+            flags=_I,
+            convert=lambda groups: None if "source" in groups else groups,
         )
         for word in ("NaN", " nan", "non-finite")
     ),
@@ -613,18 +595,15 @@ NAN_GATES: Final[Gates] = (
         ),
     ),
     *(
-        gate(
+        gated(
+            "replica_mismatch",
             word,
-            rule(
-                "replica_mismatch",
-                word,
-                _NOT_FILE_HASH
-                + r"(?:(?:weight|param\w{0,6}|gradient|replica|result|determinism|output)"
-                r"[\w ]{0,40} )?(?:hash\w{0,3}|checksums?|digests?|check)\b.{0,80}?"
-                r"(?:mismatch|do(?:es)? not match|don't match|differs?|failed)"
-                r"(?:.{0,80}?\brank[ =:]?(?P<rank>\d{1,7})\b)?",
-                flags=_I,
-            ),
+            _NOT_FILE_HASH
+            + r"(?:(?:weight|param\w{0,6}|gradient|replica|result|determinism|output)"
+            r"[\w ]{0,40} )?(?:hash\w{0,3}|checksums?|digests?|check)\b.{0,80}?"
+            r"(?:mismatch|do(?:es)? not match|don't match|differs?|failed)"
+            r"(?:.{0,80}?\brank[ =:]?(?P<rank>\d{1,7})\b)?",
+            flags=_I,
         )
         for word in (" hash", "hecksum", "eterminism")
     ),
@@ -671,30 +650,21 @@ LIFE_GATES: Final[Gates] = (
         ),
         rule("phase_checkpoint", "writing", r"writing[^\n]{0,40}checkpoint"),
     ),
-    gate(
+    gated(
+        "resumed",
         "esuming from",
-        rule(
-            "resumed",
-            "esuming from",
-            r"esuming from (?:iteration|step|checkpoint)?\S{0,120}?(?P<step>\d{1,12})?\b",
-        ),
+        r"esuming from (?:iteration|step|checkpoint)?\S{0,120}?(?P<step>\d{1,12})?\b",
     ),
-    gate(
+    gated(
+        "phase_eval",
         "valuati",
-        rule(
-            "phase_eval",
-            "valuat",
-            r"(?i:(?:start\w{0,3}|begin\w{0,4}|running|evaluating)\b.{0,30}(?:evaluat|validat)"
-            r"|\bevaluating\b|evaluation started)",
-        ),
+        r"(?i:(?:start\w{0,3}|begin\w{0,4}|running|evaluating)\b.{0,30}(?:evaluat|validat)"
+        r"|\bevaluating\b|evaluation started)",
     ),
-    gate(
+    gated(
+        "phase_compile",
         "ompil",
-        rule(
-            "phase_compile",
-            "ompil",
-            r"(?i:compiling|recompil|torch\.compile|compilation (?:start|of|took))",
-        ),
+        r"(?i:compiling|recompil|torch\.compile|compilation (?:start|of|took))",
     ),
 )
 
@@ -732,7 +702,7 @@ _TEST_LINE: Final = (
 #: `script_end`: scripts print these words after a failed command too, so they excuse no error.
 RESULT_GATES: Final[Gates] = (
     *(
-        gate(text, rule("script_end", text, rf"{text}(?i:ed?)?\W{{0,80}}$"))
+        gated("script_end", text, rf"{text}(?i:ed?)?\W{{0,80}}$")
         for text in (
             "Finished Training",
             "Finished training",
@@ -744,10 +714,10 @@ RESULT_GATES: Final[Gates] = (
             "TRAINING COMPLET",
         )
     ),
-    gate("poch", rule("progress", "poch", _EPOCH_LINE, flags=_I)),
-    *(gate(word, rule("progress", word, _EPOCH_LINE, flags=_I)) for word in ("EPOCH", "Ep ")),
+    gated("progress", "poch", _EPOCH_LINE, flags=_I),
+    *(gated("progress", word, _EPOCH_LINE, flags=_I) for word in ("EPOCH", "Ep ")),
     *(
-        gate(word, rule("loss_line", word, _TEST_LINE, flags=_I))
+        gated("loss_line", word, _TEST_LINE, flags=_I)
         for word in ("ccuracy", " Acc", "_acc", "RMSE")
     ),
     *(

@@ -2,7 +2,7 @@
 
 This runs over every log before any rule does, so it costs a few plain searches for each block.
 Sources: torchrun (`run.py`, `elastic/multiprocessing/errors`), Slurm's srun and slurmstepd, the
-launchers of DeepSpeed and Accelerate, Open MPI, and PyTorch's hook for uncaught exceptions.
+launchers of DeepSpeed and Accelerate, Open MPI, LSF, and PyTorch's hook for uncaught exceptions.
 """
 
 import re
@@ -11,8 +11,11 @@ from typing import Final, Literal, NamedTuple
 
 #: `start`: a launcher starts the ranks. `exit`: it reports that one has ended. `rule`: a line of
 #: `=`, as torchrun's report ends with. `traceback`, `error`: the first and last line of a rank's
-#: uncaught exception. `job_id`: the scheduler's number of the job.
-BoundaryKind = Literal["start", "exit", "rule", "traceback", "error", "job_id"]
+#: uncaught exception. `job_start`, `job_end`: a job script or the scheduler names the job.
+#: `restart`: the training begins again. `rerun`: a program without a rank runs on after its death.
+BoundaryKind = Literal[
+    "start", "exit", "rule", "traceback", "error", "job_start", "job_end", "restart", "rerun"
+]
 
 _LINE_BYTES_MAX: Final = 600
 #: Literal, kind, and a pattern whose group is the process or job that the line is about.
@@ -33,18 +36,25 @@ _MARKERS: Final[tuple[tuple[bytes, BoundaryKind, bytes], ...]] = (
     (b"=" * 40, "rule", b""),
     (b"]: Traceback (most", "traceback", rb"\[(rank\d{1,7})\]: Traceback"),
     (b"Error: ", "error", rb"\[(rank\d{1,7})\]: [\w.]{1,200}Error: "),
-    (b"SLURM_JOB", "job_id", rb"SLURM_JOB_?ID[=: ]{1,4}(\d{1,12})\b"),
-    (b"slurmstepd", "job_id", rb"(?:\*{3} JOB |\*{3} STEP |StepId=)(\d{1,12})\b"),
+    (b"SLURM_JOB", "job_start", rb"SLURM_JOB_?ID[=: ]{1,4}(\d{1,12})\b"),
+    (b"*** ", "job_end", rb"\*{3} (?:JOB|STEP) (\d{1,12})\S{0,20} (?:ON|CANCELLED) "),
+    (b"slurmstepd", "job_end", rb"StepId=(\d{1,12})\b"),
+    (b"Subject: Job ", "job_end", rb"Job (\d{1,12})\S{0,12}: <"),
+    (b"is above this job summary", "job_end", b""),
 )
 
 
 class RunBoundary(NamedTuple):
-    """One such line. `subject` names a process or a job, or is empty."""
+    """One such line. `subject` names a process or a job, or is empty.
+
+    `after`: for `restart` and `rerun`, the last line that is known to be of the run before.
+    """
 
     line: int
     kind: BoundaryKind
-    subject: str
-    text: str
+    subject: str = ""
+    text: str = ""
+    after: int = 0
 
 
 def find_boundaries(block: bytes, first_line: int) -> list[RunBoundary]:

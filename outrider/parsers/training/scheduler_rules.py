@@ -5,10 +5,9 @@ and container states, eviction reasons of Kueue and Volcano, and the messages of
 when they receive a signal or finish.
 """
 
-from collections.abc import Callable
 from typing import Final
 
-from outrider.parsers.text.rules import Gates, Groups, gate, rule
+from outrider.parsers.text.rules import Gates, Groups, adding, gate, gated, rule
 
 #: Text in Slurm's cancellation reason -> kind of cancellation. slurmstepd (`req.c`, up to 26.05)
 #: has TIME LIMIT, PREEMPTION, NODE FAILURE, JOB REQUEUE, SIGNAL and TASK FAILURE.
@@ -33,10 +32,6 @@ def _cancel_kind(groups: Groups) -> Groups:
     return groups | {"kind": kind}
 
 
-def _with_kind(kind: str) -> Callable[[Groups], Groups]:
-    return lambda groups: groups | {"kind": kind}
-
-
 def _node_name(groups: Groups) -> Groups:
     name = groups.get("node") or groups.get("node2")
     return {"node": name} if name else {}
@@ -52,47 +47,39 @@ _NO_ERROR: Final = r"^(?:(?!(?:Error|Exception|ERROR): (?!\d)).)*?"
 #: What precedes a job's state in the output of scontrol, seff and sacct.
 _JOB_STATE: Final = r"(?:State[=:] ?|^\d[\w.+]{0,30}(?:  |\|).{0,120}?[ |])"
 _SLURM: Final[Gates] = (
-    gate("Out Of Memory", rule("slurm_oom", ": task", r"(?P<node>[\w.-]{1,120}): tasks? \d")),
+    gated("slurm_oom", "Out Of Memory", r"(?P<node>[\w.-]{1,120}): tasks? \d"),
     # LSF's report on a job
-    gate("TERM_MEMLIMIT", rule("slurm_oom", "TERM_MEMLIMIT")),
-    gate("TERM_RUNLIMIT", rule("cancelled", "TERM_RUNLIMIT", convert=_with_kind("time_limit"))),
+    gated("slurm_oom", "TERM_MEMLIMIT"),
+    gated("cancelled", "TERM_RUNLIMIT", convert=adding(kind="time_limit")),
     gate(
         "PBS: job killed: ",
         rule("slurm_oom", "mem ", r"killed: v?mem "),
-        rule("cancelled", "walltime ", convert=_with_kind("time_limit")),
+        rule("cancelled", "walltime ", convert=adding(kind="time_limit")),
     ),
     gate(
         "JobState=",
-        rule("cancelled", "JobState=TIMEOUT", convert=_with_kind("time_limit")),
+        rule("cancelled", "JobState=TIMEOUT", convert=adding(kind="time_limit")),
     ),
-    gate("OUT_OF_ME", rule("slurm_oom", "OUT_OF_ME", _JOB_STATE + "OUT_OF_ME")),
-    gate(
-        "memory limit",
-        rule("slurm_oom", "xceeded", r"[Ee]xceeded (?:job |step )?memory limit(?! at some point)"),
+    gated("slurm_oom", "OUT_OF_ME", _JOB_STATE + "OUT_OF_ME"),
+    gated(
+        "slurm_oom", "memory limit", r"[Ee]xceeded (?:job |step )?memory limit(?! at some point)"
     ),
-    gate("NODE_FAIL", rule("node_failure", "NODE_FAIL", _JOB_STATE + "NODE_FAIL")),
-    gate(
-        "error: Node failure on",
-        rule("node_failure", "failure", r"Node failure on (?P<node>[\w.\[\],-]{1,120})"),
+    gated("node_failure", "NODE_FAIL", _JOB_STATE + "NODE_FAIL"),
+    gated(
+        "node_failure", "error: Node failure on", r"Node failure on (?P<node>[\w.\[\],-]{1,120})"
     ),
-    gate(
+    gated(
+        "cancelled",
         " CANCELLED AT ",
-        rule(
-            "cancelled",
-            " CANCELLED AT ",
-            r"\*\*\* (?P<level>JOB|STEP) (?P<job>[\w.+]{1,40}) ON (?P<node>[\w.,\[\]-]{1,200}) "
-            r"CANCELLED AT \S{8,30}(?: DUE (?:TO|to) (?P<reason>[A-Za-z ]{2,60}))?",
-            convert=_cancel_kind,
-        ),
+        r"\*\*\* (?P<level>JOB|STEP) (?P<job>[\w.+]{1,40}) ON (?P<node>[\w.,\[\]-]{1,200}) "
+        r"CANCELLED AT \S{8,30}(?: DUE (?:TO|to) (?P<reason>[A-Za-z ]{2,60}))?",
+        convert=_cancel_kind,
     ),
-    gate(
+    gated(
+        "cancelled",
         " FAILED (non-zero exit code",
-        rule(
-            "cancelled",
-            " FAILED (",
-            r"\*\*\* (?P<level>JOB|STEP) (?P<job>[\w.+]{1,40}) ON ",
-            convert=_with_kind("task_failure"),
-        ),
+        r"\*\*\* (?P<level>JOB|STEP) (?P<job>[\w.+]{1,40}) ON ",
+        convert=adding(kind="task_failure"),
     ),
     gate(
         "slurm",
@@ -110,13 +97,13 @@ _SLURM: Final[Gates] = (
             "cancelled",
             "ime limit exhausted",
             r"ime limit exhausted for (?:JobId=|job )(?P<job>\d{1,12})",
-            convert=_with_kind("time_limit"),
+            convert=adding(kind="time_limit"),
         ),
         rule(
             "cancelled",
             "preempt",
             r"[Pp]reempt(?:ed|ing) (?:job )?(?:JobId=)?(?P<job>\d{1,12})",
-            convert=_with_kind("preempted"),
+            convert=adding(kind="preempted"),
         ),
         rule(
             "node_failure",
@@ -145,156 +132,113 @@ _SLURM: Final[Gates] = (
             "cancelled",
             "job allocation",
             r"Force Terminated (?:job|JobId=)\s?(?P<job>\d{1,12})",
-            convert=_with_kind("cancelled"),
+            convert=adding(kind="cancelled"),
         ),
         rule("user_stop", "interrupt", r"interrupt \(|sending Ctrl-C"),
         rule("launcher_end", "erminating", r"[Tt]erminating (?:StepId|job step)|termination"),
         rule("launcher_end", "Job step aborted"),
     ),
-    gate(
+    gated(
+        "cancelled",
         "scancel",
-        rule(
-            "cancelled",
-            "scancel",
-            _NO_ERROR + r"\bscancel\b(?: (?P<job>\d{1,12}))?",
-            convert=_with_kind("cancelled"),
-        ),
+        _NO_ERROR + r"\bscancel\b(?: (?P<job>\d{1,12}))?",
+        convert=adding(kind="cancelled"),
     ),
 )
 
 _KUBERNETES: Final[Gates] = (
-    gate("OOMKilled", rule("pod_oom", "OOMKilled")),
-    gate("(node failure)", rule("node_failure", "(node failure)")),
-    gate(
+    gated("pod_oom", "OOMKilled"),
+    gated("node_failure", "(node failure)"),
+    gated(
+        "cancelled",
         "reempt",
-        rule(
-            "cancelled",
-            "reempt",
-            r"\bPreempt(?:ed|ing)\b(?: (?:by|to accommodate|in favor)|\s+pod/|$|:)"
-            r"|PreemptionByScheduler|(?:job|workload|pod|jobset)\b.{0,80}\b(?:was "
-            r"|is |being |will be )?preempted|DUE TO PREEMPTION|[Pp]reemption (?:notice|signal)",
-            convert=_with_kind("preempted"),
-        ),
+        r"\bPreempt(?:ed|ing)\b(?: (?:by|to accommodate|in favor)|\s+pod/|$|:)"
+        r"|PreemptionByScheduler|(?:job|workload|pod|jobset)\b.{0,80}\b(?:was "
+        r"|is |being |will be )?preempted|DUE TO PREEMPTION|[Pp]reemption (?:notice|signal)",
+        convert=adding(kind="preempted"),
     ),
-    gate(
-        "low on resource",
-        rule("pod_pressure", "low on resource", r"low on resource: (?P<resource>[\w-]{1,40})"),
-    ),
+    gated("pod_pressure", "low on resource", r"low on resource: (?P<resource>[\w-]{1,40})"),
     *(
         gate(text, rule("pod_pressure", "exceed", convert=lambda _: {"resource": "own storage"}))
         for text in ("ephemeral local storage", "local ephemeral storage", "Usage of EmptyDir")
     ),
-    gate("evicting pod", rule("cancelled", "evicting pod", convert=_with_kind("evicted"))),
-    gate("TaintManagerEviction", rule("node_failure", "TaintManagerEviction")),
-    gate(
+    gated("cancelled", "evicting pod", convert=adding(kind="evicted")),
+    gated("node_failure", "TaintManagerEviction"),
+    gated(
+        "cancelled",
         "Evict",
-        rule(
-            "cancelled",
-            "Evict",
-            r"EvictionByEvictionAPI|JobEvicted|\bEvicted\b.{0,120}"
-            r"(?:[Pp]reempt|maximum execution time|DeactivatedBy|drain)",
-            convert=_with_kind("evicted"),
-        ),
+        r"EvictionByEvictionAPI|JobEvicted|\bEvicted\b.{0,120}"
+        r"(?:[Pp]reempt|maximum execution time|DeactivatedBy|drain)",
+        convert=adding(kind="evicted"),
     ),
-    gate(
+    gated(
+        "cancelled",
         "DeadlineExceeded",
-        rule(
-            "cancelled",
-            "DeadlineExceeded",
-            r"(?<!code = )(?<!\.)\bDeadlineExceeded\b",
-            convert=_with_kind("time_limit"),
-        ),
+        r"(?<!code = )(?<!\.)\bDeadlineExceeded\b",
+        convert=adding(kind="time_limit"),
     ),
-    gate(
+    gated(
+        "node_failure",
         "NotReady",
-        rule(
-            "node_failure",
-            "NotReady",
-            r"NodeNotReady(?:.{0,120}?\bnode[/ ](?P<node>[\w.-]{1,120}))?"
-            r"|[Nn]ode[/ ](?P<node2>[\w.-]{1,120}) (?:status is now: )?(?:is )?(?:now )?NotReady",
-            convert=_node_name,
-        ),
+        r"NodeNotReady(?:.{0,120}?\bnode[/ ](?P<node>[\w.-]{1,120}))?"
+        r"|[Nn]ode[/ ](?P<node2>[\w.-]{1,120}) (?:status is now: )?(?:is )?(?:now )?NotReady",
+        convert=_node_name,
     ),
-    gate(
-        "Stopping container", rule("cancelled", "Stopping container", convert=_with_kind("deleted"))
-    ),
-    gate("eleting pod", rule("cancelled", "eleting pod", convert=_with_kind("deleted"))),
-    gate(
+    gated("cancelled", "Stopping container", convert=adding(kind="deleted")),
+    gated("cancelled", "eleting pod", convert=adding(kind="deleted")),
+    gated(
+        "cancelled",
         " suspended",
-        rule(
-            "cancelled",
-            "uspended",
-            r"\b(?:Job|JobSet|Workload|workload|job)\b.{0,60}\b[Ss]uspended\b",
-            convert=_with_kind("cancelled"),
-        ),
+        r"\b(?:Job|JobSet|Workload|workload|job)\b.{0,60}\b[Ss]uspended\b",
+        convert=adding(kind="cancelled"),
     ),
-    gate("exit code 137", rule("killed", "exit code 137")),
-    gate(
+    gated("killed", "exit code 137"),
+    # SageMaker adds the program's exception, which says more.
+    gated(
+        "pod_exit",
         "xitCode",
-        # SageMaker adds the program's exception, which says more.
-        rule(
-            "pod_exit",
-            "xitCode",
-            r"[Ee]xitCode[\"': ]{1,4}(?P<exitcode>-?\d{1,3})(?!\d| ErrorMessage \"[\w.]+Error: )",
-        ),
+        r"[Ee]xitCode[\"': ]{1,4}(?P<exitcode>-?\d{1,3})(?!\d| ErrorMessage \"[\w.]+Error: )",
     ),
 )
 
 _SIGNALS: Final[Gates] = (
     *(
-        gate(
+        gated(
+            "signal_received",
             word,
-            rule(
-                "signal_received",
-                word,
-                r"(?i:received|caught|got)\s+(?:signal:? )?(?:\d{1,2} ?\(?)?"
-                r"(?P<signal>SIG(?:TERM|INT|USR1|USR2|HUP|CONT|XCPU))|(?P<signal2>SIG"
-                r"(?:TERM|INT|USR1|USR2|HUP)) (?:signal )?(?:was )?(?:received|caught)",
-                convert=_signal_name,
-            ),
+            r"(?i:received|caught|got)\s+(?:signal:? )?(?:\d{1,2} ?\(?)?"
+            r"(?P<signal>SIG(?:TERM|INT|USR1|USR2|HUP|CONT|XCPU))|(?P<signal2>SIG"
+            r"(?:TERM|INT|USR1|USR2|HUP)) (?:signal )?(?:was )?(?:received|caught)",
+            convert=_signal_name,
         )
         for word in ("SIGTERM", "SIGINT", "SIGUSR", "SIGHUP", "SIGCONT", "SIGXCPU")
     ),
-    gate(
+    gated(
+        "signal_received",
         " signal",
-        rule(
-            "signal_received",
-            " signal",
-            r"(?i:(?:received|caught|got) (?:termination |shutdown |stop )?signal)"
-            r"(?:[ :]{1,3}(?P<signal>(?:2|10|12|15))\b|\s*$|[,.;])",
-        ),
+        r"(?i:(?:received|caught|got) (?:termination |shutdown |stop )?signal)"
+        r"(?:[ :]{1,3}(?P<signal>(?:2|10|12|15))\b|\s*$|[,.;])",
     ),
-    gate(
+    gated(
+        "reclaim",
         "eclaim",
-        rule(
-            "reclaim",
-            "eclaim",
-            r"(?i:spot|instance|node|vm|capacity)\b.{0,80}\breclaim"
-            r"|\breclaim\w{0,4}\b.{0,60}\b(?i:spot|instance|node|vm)",
-        ),
+        r"(?i:spot|instance|node|vm|capacity)\b.{0,80}\breclaim"
+        r"|\breclaim\w{0,4}\b.{0,60}\b(?i:spot|instance|node|vm)",
     ),
-    gate(
-        "nterruption",
-        rule(
-            "reclaim",
-            "nterruption",
-            r"(?i:spot|instance)\b.{0,40}interruption(?: notice| warning)?",
-        ),
+    gated(
+        "reclaim", "nterruption", r"(?i:spot|instance)\b.{0,40}interruption(?: notice| warning)?"
     ),
-    gate(
+    gated(
+        "reclaim",
         "aintenance",
-        rule(
-            "reclaim",
-            "aintenance",
-            r"(?i:TERMINATE_ON_HOST_MAINTENANCE|(?:host|scheduled|upcoming) maintenance "
-            r"(?:event|notice|window))",
-        ),
+        r"(?i:TERMINATE_ON_HOST_MAINTENANCE|(?:host|scheduled|upcoming) maintenance "
+        r"(?:event|notice|window))",
     ),
 )
 
 _END: Final[Gates] = (
-    gate("^CTraceback", rule("user_stop", "^CTraceback")),
-    gate("exiting program", rule("done", "exiting program", _NO_ERROR + "exiting program")),
+    gated("user_stop", "^CTraceback"),
+    gated("done", "exiting program", _NO_ERROR + "exiting program"),
     gate(
         "raining ",
         rule("done", "after training is done"),

@@ -8,7 +8,7 @@ records decide which rank caused it.
 
 from typing import Final
 
-from outrider.parsers.text.rules import Gates, Groups, gate, parse_ranks, rule
+from outrider.parsers.text.rules import Gates, Groups, gate, gated, parse_ranks, rule
 
 #: The process group of a watchdog line: `[PG ID 2 PG GUID 7(tp_1) Rank 5]` (2.5 and later), `[PG 2
 #: (tp_1) Rank 5]`, `[PG 2 Rank 5]`.
@@ -41,16 +41,13 @@ _WATCHDOG: Final[Gates] = (
         ),
         rule("watchdog_timeout", "collective operation timeout"),  # the rest of the line is cut off
     ),
-    gate(
+    gated(
+        "watchdog_stuck",
         "watchdog got stuck",
-        rule(
-            "watchdog_stuck",
-            "watchdog got stuck",
-            r"watchdog got stuck for (?P<seconds>\d{1,9}) seconds",
-        ),
+        r"watchdog got stuck for (?P<seconds>\d{1,9}) seconds",
     ),
     # The rules for CUDA errors come first, so a CUDA error inside a teardown line is found.
-    gate("terminated with exception", rule("teardown", "terminated with exception")),
+    gated("teardown", "terminated with exception"),
     gate(
         "ast enqueued",
         rule(
@@ -63,99 +60,68 @@ _WATCHDOG: Final[Gates] = (
         ),
         rule("watchdog_status", "ast enqueued", _ENQUEUED),
     ),
-    gate(
+    gated(
+        "dump_signal",
         "dump signal",
-        rule(
-            "dump_signal",
-            "dump signal",
-            r"dump signal .{0,60}?from\s+(?:rank (?P<from_rank>\d{1,7})|this local rank"
-            r"|another rank)",
-        ),
+        r"dump signal .{0,60}?from\s+(?:rank (?P<from_rank>\d{1,7})|this local rank"
+        r"|another rank)",
     ),
-    gate("Heartbeat monitor timed out", rule("monitor_timeout", "Heartbeat monitor timed out")),
-    gate(
+    gated("monitor_timeout", "Heartbeat monitor timed out"),
+    gated(
+        "section_timeout",
         "Did not get ",
-        rule(
-            "section_timeout",
-            " heartbeat",
-            r"Did not get (?:initial|subsequent) heartbeat"
-            r"(?:\. Waited (?P<seconds>[\d.]{1,12}) seconds)?",
-        ),
+        r"Did not get (?:initial|subsequent) heartbeat"
+        r"(?:\. Waited (?P<seconds>[\d.]{1,12}) seconds)?",
     ),
-    gate(
+    gated(
+        "section_timeout",
         "has been open for",
-        rule(
-            "section_timeout",
-            "has been open for",
-            r"Section '(?P<section>[\w.-]{1,60})' has been open for (?P<seconds>[\d.]{1,12})",
-        ),
+        r"Section '(?P<section>[\w.-]{1,60})' has been open for (?P<seconds>[\d.]{1,12})",
     ),
-    gate(
-        "acquire GIL", rule("gil_hang", "acquire GIL", r"Could not acquire GIL within \d{1,6} ms")
-    ),
-    gate(
-        "timed out in blocking wait", rule("watchdog_blocking_wait", "timed out in blocking wait")
-    ),
+    gated("gil_hang", "acquire GIL", r"Could not acquire GIL within \d{1,6} ms"),
+    gated("watchdog_blocking_wait", "timed out in blocking wait"),
     gate("NCCL operations have failed or timed out", rule("teardown", "have failed or timed out")),
     gate("avoid data inconsistency", rule("teardown", "taking the entire process down")),
-    gate("async exception", rule("teardown", "async exception")),
-    gate("was aborted on rank", rule("teardown", "was aborted on rank")),
-    gate(
+    gated("teardown", "async exception"),
+    gated("teardown", "was aborted on rank"),
+    gated(
+        "init_store_error",
         "retrieving ncclUniqueId",
-        rule(
-            "init_store_error",
-            "got error",
-            r"setting up NCCL communicators? and retrieving ncclUniqueId.{0,400}got error",
-        ),
+        r"setting up NCCL communicators? and retrieving ncclUniqueId.{0,400}got error",
     ),
 )
 
 _DESYNC: Final[Gates] = (
-    gate(
+    gated(
+        "desync_unfinished",
         "joined but didn't",
-        rule(
-            "desync_unfinished",
-            "but didn't finish collective",
-            r"\[(?P<ranks>[\d, -]{1,2000})\] joined but didn't finish collective #"
-            r"(?P<seq>\d{1,18})",
-            convert=_with_ranks,
-        ),
+        r"\[(?P<ranks>[\d, -]{1,2000})\] joined but didn't finish collective #"
+        r"(?P<seq>\d{1,18})",
+        convert=_with_ranks,
     ),
-    gate(
+    gated(
+        "desync_never",
         "never joined any",
-        rule(
-            "desync_never",
-            "never joined any",
-            r"ranks \[(?P<ranks>[\d, -]{1,2000})\].{0,120}never joined any",
-            convert=_with_ranks,
-        ),
+        r"ranks \[(?P<ranks>[\d, -]{1,2000})\].{0,120}never joined any",
+        convert=_with_ranks,
     ),
-    gate(
+    gated(
+        "desync_missing",
         "didn't join collective",
-        rule(
-            "desync_missing",
-            "didn't join collective",
-            r"\[(?P<ranks>[\d, -]{1,2000})\] finished collective #(?P<finished>\d{1,18}), "
-            r"but didn't join collective #(?P<seq>\d{1,18})",
-            convert=_with_ranks,
-        ),
+        r"\[(?P<ranks>[\d, -]{1,2000})\] finished collective #(?P<finished>\d{1,18}), "
+        r"but didn't join collective #(?P<seq>\d{1,18})",
+        convert=_with_ranks,
     ),
-    gate(
+    gated(
+        "desync_timeout",
         "Timeout at collective",
-        rule(
-            "desync_timeout",
-            "Timeout at collective",
-            r"\[(?P<rank>\d{1,7})\] Timeout at collective: (?P<op>\w{1,40}), #(?P<seq>\d{1,18})",
-        ),
+        r"\[(?P<rank>\d{1,7})\] Timeout at collective: (?P<op>\w{1,40}), #(?P<seq>\d{1,18})",
     ),
-    gate(
+    gated(
+        "desync_never",
         "are the lagging ranks",
-        rule(
-            "desync_never",
-            "lagging ranks",
-            r"ranks \[(?P<ranks>[\d, -]{1,2000})\] are the lagging ranks",
-            convert=_with_ranks,
-        ),
+        r"ranks \[(?P<ranks>[\d, -]{1,2000})\] are the lagging ranks",
+        convert=_with_ranks,
     ),
     gate(
         "ollective",
@@ -201,7 +167,7 @@ _GLOO: Final[Gates] = (
             r"Timed out waiting (?P<ms>\d{1,12})ms for (?P<side>recv|send) operation",
         ),
     ),
-    gate("timeout caused pair closure", rule("gloo_secondary", "timeout caused pair closure")),
+    gated("gloo_secondary", "timeout caused pair closure"),
     gate("op.preamble.length", rule("collective_mismatch", "<= op.nbytes")),
     gate(
         "monitoredBarrier",
@@ -221,37 +187,32 @@ _GLOO: Final[Gates] = (
 )
 
 _STORE: Final[Gates] = (
-    gate("recvValue failed", rule("store_lost", "recvValue failed")),
-    gate("sendBytes failed", rule("store_lost", "sendBytes failed")),
+    gated("store_lost", "recvValue failed"),
+    gated("store_lost", "sendBytes failed"),
     gate("failed to recv, got", rule("store_lost", "failed to recv, got 0 bytes")),
-    gate(
+    gated(
+        "store_unreachable",
         "client socket has timed out",
-        rule(
-            "store_unreachable",
-            "client socket",
-            r"timed out after (?:(?P<ms>\d{1,9})ms|\d{1,9}s) while trying to connect to "
-            r"\(?(?P<peer>[^,)]{1,120})(?:, |:)\d{1,5}",
-        ),
+        r"timed out after (?:(?P<ms>\d{1,9})ms|\d{1,9}s) while trying to connect to "
+        r"\(?(?P<peer>[^,)]{1,120})(?:, |:)\d{1,5}",
     ),
-    gate(
+    gated(
+        "store_timeout",
         "wait timeout after",
-        rule("store_timeout", "keys:", r"wait timeout after \d{1,9}ms, keys: (?P<key>\S{1,200})"),
+        r"wait timeout after \d{1,9}ms, keys: (?P<key>\S{1,200})",
     ),
     gate("keep-alive heartbeat", rule("store_lost", "RendezvousConnectionError")),
     gate("shutdown the rendezvous", rule("rendezvous_end", "failed to shutdown")),
     gate("waitForInput: ", rule("store_timeout", "timed out after")),
-    gate("Socket Timeout", rule("store_timeout", "Socket Timeout")),
+    gated("store_timeout", "Socket Timeout"),
 )
 
 _ELASTIC: Final[Gates] = (
-    gate(
+    gated(
+        "elastic_exit",
         "(exitcode: ",
-        rule(
-            "elastic_exit",
-            "failed (exitcode: ",
-            r"failed \(exitcode: (?P<exitcode>-?\d{1,4})\) local_rank: (?P<local_rank>\d{1,4})"
-            r"(?: \(pid: (?P<pid>\d{1,9})\))?",
-        ),
+        r"failed \(exitcode: (?P<exitcode>-?\d{1,4})\) local_rank: (?P<local_rank>\d{1,4})"
+        r"(?: \(pid: (?P<pid>\d{1,9})\))?",
     ),
     gate(
         "closing signal",
@@ -263,59 +224,41 @@ _ELASTIC: Final[Gates] = (
             r"Sending process (?P<pid>\d{1,9}) closing signal (?P<signal>\w{1,12})",
         ),
     ),
-    gate(
+    gated(
+        "elastic_exit",
         "terminated with ",
-        rule(
-            "elastic_exit",
-            "process ",
-            r"process (?P<local_rank>\d{1,4}) terminated with "
-            r"(?:exit code (?P<exitcode>\d{1,3})|signal (?P<reason>SIG[A-Z]{3,4}))",
-        ),
+        r"process (?P<local_rank>\d{1,4}) terminated with "
+        r"(?:exit code (?P<exitcode>\d{1,3})|signal (?P<reason>SIG[A-Z]{3,4}))",
     ),
-    gate(
-        "died with <Signals",
-        rule("elastic_exit", "died with", r"died with <Signals\.(?P<reason>SIG[A-Z]{3,4})"),
-    ),
-    gate("Unable to shutdown process", rule("elastic_closing", "Unable to shutdown process")),
-    gate(
+    gated("elastic_exit", "died with <Signals", r"died with <Signals\.(?P<reason>SIG[A-Z]{3,4})"),
+    gated("elastic_closing", "Unable to shutdown process"),
+    gated(
+        "elastic_stuck",
         "did not exit after",
-        rule(
-            "elastic_stuck",
-            "did not exit after",
-            r"Process (?P<pid>\d{1,9}) did not exit after (?P<signal>\w{1,12}) within",
-        ),
+        r"Process (?P<pid>\d{1,9}) did not exit after (?P<signal>\w{1,12}) within",
     ),
-    gate(
+    gated(
+        "signal_received",
         "got signal",
-        rule(
-            "signal_received",
-            "got signal",
-            r"Process (?P<agent_pid>\d{1,9}) got signal: (?P<signal>\d{1,3})",
-        ),
+        r"Process (?P<agent_pid>\d{1,9}) got signal: (?P<signal>\d{1,3})",
     ),
-    gate(
+    gated(
+        "signal_received",
         "death signal",
-        rule(
-            "signal_received",
-            "death signal",
-            r"Received (?:Signals\.)?(?P<signal>\w{1,20}) death signal",
-        ),
+        r"Received (?:Signals\.)?(?P<signal>\w{1,20}) death signal",
     ),
     gate(
         "will restart worker group",
         rule("elastic_restart", "Worker group"),
         rule("elastic_membership", "Detected"),
     ),
-    gate("Starting worker group", rule("attempt", "Starting worker group")),
-    gate("Root Cause (first observed", rule("elastic_root", "Root Cause (first observed")),
+    gated("attempt", "Starting worker group"),
+    gated("elastic_root", "Root Cause (first observed"),
     # Fields of the ChildFailedError block, one a line; consumers join them.
-    gate(
+    gated(
+        "elastic_field",
         "exitcode  : ",
-        rule(
-            "elastic_field",
-            "exitcode  :",
-            r"exitcode  : (?P<exitcode>-?\d{1,4}) \(pid: (?P<pid>\d{1,9})\)",
-        ),
+        r"exitcode  : (?P<exitcode>-?\d{1,4}) \(pid: (?P<pid>\d{1,9})\)",
     ),
     gate(
         "      : ",

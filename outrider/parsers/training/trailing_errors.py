@@ -4,9 +4,11 @@ Shells, schedulers and libraries print many errors after which a job continues. 
 cause only if the job ends right after it, and nothing else explains why.
 """
 
+import os
 import re
 from collections import deque
 from collections.abc import Iterable, Sequence
+from errno import errorcode
 from functools import cache
 from itertools import islice
 from typing import Final, NamedTuple
@@ -16,7 +18,7 @@ from outrider.parsers.text.kernel_log_prefix import is_kernel_log
 from outrider.parsers.text.mentions import is_source_code, without_mentions
 from outrider.parsers.text.prefixes import origin
 from outrider.parsers.text.rules import TEXT_CHARS_MAX, Record
-from outrider.parsers.text.shell_reports import fatal_signal
+from outrider.parsers.text.shell_reports import fatal_signal, reports_bad_exit
 from outrider.parsers.training.error_rules import as_printed
 from outrider.signals import Signal
 
@@ -54,6 +56,30 @@ _FAILED: Final = re.compile(
     r"|sending nmi|\billegal\b|\bcorrupt|(?:^e\d{4} [\d:. ]{8,30}|: e )[\w/.-]{1,200}\.cc:\d+\] "
 )
 _INABILITY: Final = re.compile(r"\b(?:could not|unable to|cannot)\b")
+#: A notice says how its program continues.
+_WORKAROUND: Final = re.compile(r"[.,;] (?:so |will )?(?:treat|using|skipp|assum|default|continu)")
+#: How tools end a line about an error: with a text of strerror(3), or with what they do not find.
+_TOOL_ERROR: Final = re.compile(
+    rf"[:(] ?(?:{'|'.join(re.escape(os.strerror(code).lower()) for code in errorcode)})\W*$"
+    r"|^[\w./-]+: .*\bnot found\b|^no (?:\w+ ){0,3}(?:devices?|hcas?) (?:were )?(?:found|detected)"
+)
+#: Commands of job scripts that print their own name only before a diagnostic.
+_COMMANDS: Final = (
+    "cp|mv|rm|ln|ls|cat|dd|mkdir|rmdir|touch|chmod|chown|u?mount|tar|gzip|xz|zstd|unzip"
+    "|rsync|scp|sftp|ssh|curl|wget|awk|sed|grep|xargs|modprobe"
+)
+#: A diagnostic in any words: of such a command, of any about a file, or with an error's level.
+#: It needs several words, unlike a setting, and is no report of work done (`tar: Removing ..`).
+_DIAGNOSTIC: Final = re.compile(
+    rf"(?:/\S*/)?(?:{_COMMANDS}): (?!\d+\W|created |remov(?:ed|ing) )\S+ \S"
+    r"|[a-z][\w.-]*: \.{0,2}/[^\s:]+: [a-z]+ [a-z]|(?:-e-|e:|\[e\]) +[a-z]+ "
+    r"|(?!srun|slurm)[a-z][\w.-]*: (?:error|fatal): "
+    r"|(?:\[?\d[\d/:., t-]{7,30}\]? )?(?!srun|slurm)(?:[a-z][\w.-]*:? ){0,2}"
+    r"(?:(?:error|fatal|failed) ?:|[<\[](?:error|fatal)[>\]]) +\W?[a-z]\S* +[a-z'\"(]"
+)
+#: Any other command signs its messages with its name, in lower case and perhaps with a verb.
+#: The shell's own complaints, which name a line, have entries.
+_SIGNED: Final = re.compile(r"(?!srun|slurm)[a-z][\w.-]*(?: [a-z]+)?: (?!line \d)")
 _SAVE_WORDS: Final = re.compile(r"sav(?:e|ing)|writ(?:e|ing)|upload|checkpoint|ckpt|snapshot")
 #: An exception of any name, as Python prints it: `filelock._error.Timeout: `.
 _WITH_MODULE: Final = re.compile(r"(?:\[\w{1,20}\]: )?(?:[a-z_]\w{0,60}\.){1,6}[A-Z]\w{1,60}: ")
@@ -88,16 +114,33 @@ def reports_failure(line: str) -> bool:
     return bool(_FATAL.search(message) or _FAILED.search(message)) and not _HARMLESS.search(message)
 
 
-def is_only_a_notice(line: str) -> bool:
-    """Return whether a line says no more than that something other than a save was not possible."""
+def reports_tool_error(line: str) -> bool:
+    """Return whether a line has the words of a failure, or the form of a tool's error."""
+    message = _normalized(line)
+    has_form = _TOOL_ERROR.search(message) and not _HARMLESS.search(message)
+    return bool(has_form) or is_diagnostic(line) or reports_failure(line)
+
+
+def is_diagnostic(line: str) -> bool:
+    """Return whether a line is a command's error by its form, so no noise of a teardown."""
+    message = _normalized(line)
+    is_signed = _SIGNED.match(line) and (_FAILED.search(message) or _TOOL_ERROR.search(message))
+    return bool(is_signed or _DIAGNOSTIC.match(message)) and not _HARMLESS.search(message)
+
+
+def is_only_a_notice(line: str, *, has_finished: bool) -> bool:
+    """Return whether a line only says that something was not possible, and that did no harm."""
     rest = _INABILITY.sub("", _normalized(line))
-    return not (_FATAL.search(rest) or _FAILED.search(rest) or _SAVE_WORDS.search(rest))
+    is_serious = any(words.search(rest) for words in (_FATAL, _FAILED, _SAVE_WORDS, _TOOL_ERROR))
+    has_continued = has_finished or _WORKAROUND.search(rest) is not None
+    return has_continued and not (is_serious or reports_bad_exit(line))
 
 
 def is_own_failure(line: str) -> bool:
     """Return whether a line says that something failed, and is no report of an exit."""
+    is_error = reports_failure(line) or is_diagnostic(line)
     # The heading of torchrun's report, and the shell's report of another process.
-    return reports_failure(line) and not (line.endswith(".py FAILED") or fatal_signal(line))
+    return is_error and not (line.endswith(".py FAILED") or fatal_signal(line))
 
 
 def _normalized(line: str) -> str:

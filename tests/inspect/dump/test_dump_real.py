@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from detectors.core.collective_waits import head_of_chain
+from detectors.core.rules.analysis.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
 from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source

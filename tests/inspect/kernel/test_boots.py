@@ -40,3 +40,14 @@ def test_fault_that_returns_after_a_flood_is_of_the_present_boot() -> None:
     found = findings(*flood, ("Apr 09 01:00:00", BOOT), ("Apr 09 02:00:00", LOST_GPU))
     assert (found[0]["fault"], found[0]["response"]) == ("gpu.fallen_off_bus", "restart")
     assert "data" not in found[0]
+
+
+def test_bug_reports_date_sets_old_lines_apart_from_its_dmesg() -> None:
+    report = (
+        "Start of NVIDIA bug report log file.\nDate: Sun Apr 12 18:50:28 UTC 2026\n"
+        f"Apr  8 07:00:00 gn-1 kernel: {LOST_GPU}\n"
+        f"[    0.000000] {BOOT}\n[   99.000000] {MISMATCH}\n"
+    )
+    text = CliRunner().invoke(inspect, ["-"], input=report).stdout
+    present, _, old = text.partition("Earlier (1 boot and at least 4 days ago)")
+    assert "node.driver_mismatch" in present and "gpu.fallen_off_bus" in old

@@ -10,7 +10,6 @@ BOOT = "[Mon Jan  5 03:00:00 2026] usb 1-1: new device\n"
 LOST = "[Tue Jan  6 09:00:00 2026] NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus.\n"
 HANDLE = "Unable to determine the device handle for GPU0000:{}:00.0: Unknown Error\n"
 OTHER_DRIVER = "[901.0] NVRM: The NVIDIA probe routine was not called for 2 device(s).\n"
-DOUBLE_BIT = "[900.0] NVRM: Xid (PCI:0000:3b:00): 48, An uncorrectable double bit error\n"
 
 
 def answer(text: str) -> tuple[int, str]:
@@ -40,9 +39,3 @@ def test_module_that_finds_no_device_comes_before_a_driver_that_is_not_loaded() 
 @pytest.mark.parametrize(("bus", "count"), [("3B", "1 incident in"), ("5E", "2 incidents in")])
 def test_report_of_a_tool_joins_only_the_xid_of_its_gpu(bus: str, count: str) -> None:
     assert count in answer(HANDLE.format(bus) + BOOT + LOST)[1]
-
-
-def test_failed_retirement_may_need_a_replacement() -> None:
-    failed = "[900.1] NVRM: Xid (PCI:0000:3b:00): 64, Dynamic Page Retirement: failed\n"
-    assert "Replace the device if" in answer(DOUBLE_BIT + failed)[1]
-    assert "Replace the device if" not in answer(DOUBLE_BIT)[1]

@@ -35,7 +35,7 @@ def test_excerpt_has_versions_error_frames_and_ranks() -> None:
     assert result.stdout.splitlines()[1:] == [
         "versions: nccl 2.21.5, cuda 12.4, python 3.12",
         "",
-        "finding: A rank ended with an exception that Outrider does not know"
+        "finding: A process ended with an exception that Outrider does not know"
         " (job.rank_exit, exception_not_known)",
         "first error: [rank3]: <..> cannot read <..> on <..>",
         "then:        srun: error: <..>: task 3: Exited with exit code 1",

@@ -41,7 +41,6 @@ def findings(text: str, *options: str) -> list[dict]:
         (frame("torch/_inductor/a.py") + frame("sympy/b.py") + "KeyError: 1", "torch.compile"),
         (frame("deepspeed/runtime/zero/a.py") + "KeyError: 1", "ZeRO"),
         (frame("deepspeed/runtime/zero/a.py") + frame("net/a.py") + "KeyError: 1", "Print the"),
-        (frame("a/a.py", code="import b") + frame("b/b.py", "<module>") + "KeyError: 1", "b was"),
         (frame("b/cli.py", "<module>") + "KeyError: 1", "Print the"),
         ("ValueError: the table is full; try a larger table", "try a larger table"),
     ],

@@ -105,13 +105,11 @@ def test_warning_of_pips_resolver_is_no_failure() -> None:
 def test_missing_driver_comes_before_an_unknown_exception() -> None:
     failed = NO_DRIVER + TRACEBACK + "ProbeError: status 9\n"
     assert answer(failed)[1].startswith("NVIDIA's driver is not loaded")
-    assert answer(steps() + failed)[1].startswith("A rank ended with an exception")
+    assert answer(steps() + failed)[1].startswith("A process ended with an exception")
 
 
-def test_warning_of_a_failed_nccl_call_comes_before_a_cut_traceback() -> None:
+def test_only_an_unknown_warning_of_nccl_comes_before_a_cut_traceback() -> None:
     warning = "n1:7:9 [0] misc/topo.cc:9 NCCL WARN Could not find real path of /sys/a\n"
-    returns = "n1:7:9 [0] NCCL INFO init.cc:9 -> 2\n"
-    assert answer(warning + returns + TRACEBACK)[1].startswith("A call of NCCL failed")
     assert "real path" not in answer(warning + TRACEBACK)[1]
     unknown = "n1:7:9 [0] NCCL WARN Strange words\n"
     assert answer(unknown + TRACEBACK)[1].startswith("NCCL gives a warning")

@@ -29,7 +29,7 @@ def faults(*lines: str) -> list[str]:
         (ABORT, JOB),
         (STEP, TASK + "Exited with exit code 1"),
         (STEP, TASK + "Segmentation fault"),
-        ("solver: fatal: the mesh is broken", TIME_LIMIT),
+        ("Fatal problem in the solver: the mesh is broken", TIME_LIMIT),
     ],
 )
 def test_cancellation_after_a_failure_is_not_planned(lines: tuple[str, ...]) -> None:

@@ -22,7 +22,6 @@ def step(loss: float) -> str:
     [
         ("AdamW", "transformers", "to use torch.optim.AdamW"),
         ("cached_download", "huggingface_hub", "Install the older huggingface_hub"),
-        ("NetForCausalLM", "transformers", "Update transformers to a release that has this model"),
         ("AdamW", "gadgets", "Use the version of gadgets"),
     ],
 )

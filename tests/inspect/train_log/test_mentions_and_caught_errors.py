@@ -88,11 +88,6 @@ def test_exception_that_its_rank_outlived_is_not_the_cause(
     assert found["fault"] == fault
 
 
-def test_exception_without_any_sign_of_an_end_may_have_been_caught(tmp_path: Path) -> None:
-    (found,) = findings(tmp_path, {"rank_1.err": CAUGHT, "rank_1.out": steps(1, 9)})
-    assert "may have caught" in found["explanation"]
-
-
 def test_empty_files_of_a_folder_are_not_worth_a_line(tmp_path: Path) -> None:
     assert "is empty" in str(run(tmp_path, {"rank_0.err": ""}).exception)
     result = run(tmp_path, {"rank_0.out": steps(1, 9)})

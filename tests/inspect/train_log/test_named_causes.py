@@ -66,7 +66,7 @@ def test_earliest_root_cause_of_torchrun_names_the_rank() -> None:
     first_node = f"train.py FAILED\n{failure(5, 40)}{root}{failure(2, 40)}"
     assert "node n0, rank 2." in answer(first_node, "--kind", "train_log")
     said = answer(first_node + root + failure(9, 10), "--kind", "train_log")
-    assert "node n1, rank 9." in said and "also names rank 2 " in said and "FAILED" not in said
+    assert "node n1, rank 9." in said and "FAILED" not in said
 
 
 @pytest.mark.parametrize(

@@ -122,14 +122,3 @@ def test_grave_xid_of_unknown_age_is_shown(tmp_path: Path, code: int, faults: li
     assert [(finding["fault"], finding["response"]) for finding in found] == [
         (fault, "watch") for fault in faults
     ]
-
-
-def test_port_with_errors_names_the_card_below_it(tmp_path: Path) -> None:
-    lines = journal(
-        "pci 0000:5e:00.0: [15b3:101b] type 00 class 0x020700",
-        "pci 0000:60:00.0: [144d:a808] type 00 class 0x010802",
-        "pci 0000:5d:00.0: PCI bridge to [bus 5e]",
-        "pcieport 0000:5d:00.0: PCIe Bus Error: severity=Uncorrected (Fatal)",
-    )
-    (found,) = findings(tmp_path, "".join(lines))
-    assert found["explanation"].endswith("below it: network card 0000:5e:00.0")

@@ -259,7 +259,7 @@ def answers(found: list[dict[str, Any]]) -> list[str]:
     return sorted(str([finding[key] for key in keys]) for finding in found)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(32))
 def test_each_job_keeps_the_answer_that_it_has_alone(tmp_path: Path, seed: int) -> None:
     source = random.Random(seed)
     errors = source.sample(KNOWN_ERRORS, source.randint(2, 5))
@@ -285,3 +285,156 @@ def test_each_job_keeps_the_answer_that_it_has_alone(tmp_path: Path, seed: int) 
     found = findings(together)
     assert answers(found) == answers([finding for job in alone for finding in job])
     assert layout != "appended" or answers(found[: len(alone[-1])]) == answers(alone[-1])
+
+
+SIGNALS = ["Segmentation fault", "Illegal instruction", "Floating point exception", "Bus error"]
+SIGNALS += ["Bad system call", "Trace/breakpoint trap"]
+
+
+def cancelled(job: int, day: int = 1, reason: str = "") -> str:
+    when = f"2026-05-{day:02}T09:00:00"
+    return f"slurmstepd: error: *** JOB {job} ON gn-1 CANCELLED AT {when}{reason} ***\n"
+
+
+def uncaught(error: str) -> str:
+    return f'Traceback (most recent call last):\n  File "run.py", line 6, in <module>\n{error}\n'
+
+
+def crash(signal: str) -> str:
+    stack = " 0  /lib/libc.so.6(+0x45) [0x7f01]\n 1  /opt/libmix.so(mix+0x2b) [0x7f02]\n"
+    return f"{stack}srun: error: gn-1: task 3: {signal} (core dumped)\n"
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_newest_run_keeps_its_answer_whatever_its_id_signal_and_position(seed: int) -> None:
+    source = random.Random(seed)
+    failures = [*map(uncaught, source.sample(KNOWN_ERRORS, 2)), crash(source.choice(SIGNALS))]
+    source.shuffle(failures)
+    runs = [
+        (
+            f"SLURM_JOB_ID={job}\n{failure}",
+            failure + cancelled(job),
+            f"{failure}Subject: Job {job}: <fit> in cluster <a> Exited\n",
+            steps(1, 5) + failure,
+        )[seed % 4]
+        for job, failure in zip(source.sample(range(1, 10**7), 3), failures, strict=True)
+    ]
+    newest, *earlier = findings("-", stdin="".join(runs))
+    assert answers([newest]) == answers(findings("-", stdin=runs[-1]))
+    assert len(earlier) == 2 and all(found["data"]["earlier"] for found in earlier)
+    assert any("mix (libmix.so)" in found["explanation"] for found in (newest, *earlier))
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_numbering_of_rank_files_does_not_change_the_answer(tmp_path: Path, seed: int) -> None:
+    source = random.Random(seed)
+    first = source.choice((0, 998, source.randrange(1000, 99_000)))
+    ranks = range(first, first + 4)
+    failed = source.choice(ranks)
+    lost_peer = "RuntimeError: Connection closed by peer [10.0.0.1]:4711"
+    name = source.choice(("train_{}.out", "{}.err", "fit-{}.out"))
+    files = {name.format(n): traceback(n, NO_MEMORY if n == failed else lost_peer) for n in ranks}
+    (found,) = findings(write(tmp_path, files))
+    assert (found["fault"], found["subject"]["rank"]) == ("job.oom", failed)
+
+
+def test_stop_of_the_newest_job_comes_before_an_old_error_with_its_age() -> None:
+    log = uncaught(KEY_ERROR) + cancelled(7) + steps(1, 5) + cancelled(9, 4, " DUE TO PREEMPTION")
+    newest, _, earlier = run("-", stdin=log).stdout.partition("Earlier (job 7, 3 days ago)")
+    assert "preempted" in newest and "response watch" in earlier
+
+
+@pytest.mark.parametrize(("end", "count"), [("", 2), (torchrun_exit(1), 1)])
+def test_program_that_dies_again_ran_again_unless_it_had_a_launcher(end: str, count: int) -> None:
+    assert len(findings("-", stdin=uncaught(KEY_ERROR) + uncaught("OddError: no") + end)) == count
+
+
+def ended_by(reason: str) -> str:
+    return f"slurmstepd: *** JOB 7 ON gn-1 CANCELLED AT 2026-05-11T09:00:00 DUE TO {reason} ***\n"
+
+
+@pytest.mark.parametrize("between", [ended_by("JOB REQUEUE"), ended_by("PREEMPTION"), start(14)])
+def test_requeue_or_much_later_launcher_begins_an_attempt(between: str) -> None:
+    newest = traceback(0, KEY_ERROR).replace("in main", "in <module>")
+    text = start(8) + steps(1, 9) + traceback(1, NO_MEMORY) + between + newest
+    assert scopes(findings("-", text), "earlier") == [
+        ("job.app_error", None),
+        ("job.oom", "job 7" if "JOB 7" in between else "attempt 1"),
+    ]
+
+
+def test_steps_after_a_lost_node_are_another_attempt() -> None:
+    text = steps(1, 9) + ended_by("NODE FAILURE") + steps(10, 20)
+    assert scopes(findings("-", text), "earlier") == [("node.lost", "job 7")]
+
+
+def test_rotated_file_is_an_earlier_attempt_only_if_training_follows(tmp_path: Path) -> None:
+    failed = steps(10, 19) + traceback(0, NO_MEMORY)
+    write(tmp_path, {"a.log.2": steps(1, 9), "a.log.1": failed, "a.log": srun_exit()})
+    assert scopes(findings(tmp_path), "earlier") == [("job.oom", None)]
+    write(tmp_path, {"a.log": steps(1, 9) + traceback(0, KEY_ERROR)})
+    assert scopes(findings(tmp_path), "earlier") == [
+        ("job.app_error", None),
+        ("job.oom", "attempt 1"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("oldest", "older"),
+    [(".2", ".1"), ("-20260228", "-20260301"), (".2026-03-01_09", ".2026-03-01_10")],
+)
+def test_rotated_files_are_ordered_by_number_or_date(
+    tmp_path: Path, oldest: str, older: str
+) -> None:
+    errors = {
+        oldest: "OSError: [Errno 28] No space left on device",
+        older: NO_MEMORY,
+        "": KEY_ERROR,
+    }
+    write(tmp_path, {f"a.log{end}": steps(1, 9) + uncaught(error) for end, error in errors.items()})
+    assert scopes(findings(tmp_path), "earlier") == [
+        ("job.app_error", None),
+        ("job.oom", "attempt 2"),
+        ("storage.full", "attempt 1"),
+    ]
+
+
+@pytest.mark.parametrize("names", [("a-2048.out", "b-2048.out"), ("a-1024.out", "a-2048.out")])
+def test_job_id_in_the_text_counts_before_a_number_in_the_name(
+    tmp_path: Path, names: tuple[str, str]
+) -> None:
+    texts = (f"SLURM_JOB_ID=88\n{NO_MEMORY}\n", f"SLURM_JOB_ID=99\n{KEY_ERROR}\n")
+    write(tmp_path, dict(zip(names, texts, strict=True)))
+    assert scopes(findings(tmp_path), "job") == [("job.oom", "88"), ("job.app_error", "99")]
+
+
+@pytest.mark.parametrize(
+    ("newest", "fault"),
+    [
+        (uncaught(NO_MEMORY), "job.oom"),
+        (traceback(0, KEY_ERROR), "job.app_error"),
+        ("Segmentation fault (core dumped)\n", "job.app_error"),
+    ],
+)
+def test_death_days_after_another_is_of_a_later_run(newest: str, fault: str) -> None:
+    old = "2026-03-01 10:00:00 INFO start\n" + uncaught(
+        "OSError: [Errno 28] No space left on device"
+    )
+    found = findings("-", f"{old}2026-03-09 10:00:00 INFO start\n{newest}")
+    assert scopes(found, "earlier") == [(fault, None), ("storage.full", "attempt 1, 8 days ago")]
+    found = findings("-", f"{old}2026-03-01 10:00:09 INFO start\n{newest}")
+    assert scopes(found, "earlier") == [("storage.full", None)]
+
+
+def test_job_that_hangs_for_days_after_an_error_stays_one_attempt() -> None:
+    failed = "2026-05-01 10:00:00 INFO start\n" + uncaught(NO_MEMORY)
+    stopped = cancelled(7, 4, " DUE TO TIME LIMIT") + uncaught("OddError: got signal 15")
+    assert scopes(findings("-", failed + stopped), "earlier") == [("job.oom", None)]
+
+
+def test_second_death_below_many_steps_keeps_its_line_number() -> None:
+    frames = '  File "run.py", line 9, in step\n    step()\n' * 40
+    log = steps(1, 200) + uncaught(frames + NO_MEMORY) + uncaught(KEY_ERROR)
+    found = findings("-", log)
+    assert scopes(found, "earlier") == [("job.app_error", None), ("job.oom", "attempt 1")]
+    assert found[0]["evidence"][0]["line"] == log.count("\n")

@@ -107,3 +107,18 @@ def test_rank_without_a_time_out_is_named_but_not_blamed() -> None:
     )
     found = answer(STEPS + "".join(timeout.format(rank) for rank in (0, 1, 3, 4)))
     assert "Rank 2 reported no time-out" in found["explanation"] and found["subject"] == {}
+
+
+def test_entry_hides_neither_the_message_nor_its_frame_nor_the_error_above() -> None:
+    log = (
+        "the frobnicator failed\n"
+        'Traceback (most recent call last):\n  File "fit.py", line 4, in main\n'
+        f"torch.OutOfMemoryError: CUDA out of memory. {'Some is free. ' * 20}Process 7 has more.\n"
+    )
+    text = CliRunner().invoke(inspect, ["-"], input=log).stdout
+    assert "frobnicator" in text and "main (fit.py:4)" in text and "Process 7" in text
+
+
+def test_handled_exception_without_a_message_is_not_the_cause() -> None:
+    chained = "During handling of the above exception, another exception occurred:"
+    assert answer(f"StopIteration\n\n{chained}\n\nOddError: no\n")["evidence"][0]["line"] == 5

@@ -102,4 +102,5 @@ def test_every_gpu_series_of_the_agent_is_known() -> None:
         "outrider_gpu_fabric_state",
         "outrider_gpu_fabric_healthy",
         "outrider_gpu_processes",
+        "outrider_gpu_info",
     }
