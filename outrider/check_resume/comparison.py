@@ -1,281 +1,282 @@
-"""Choose where to kill a job, and compare its resume with undisturbed runs. No I/O."""
+"""Compare a resumed job with the undisturbed run, and with the job that was killed. No I/O."""
 
-import math
-from collections.abc import Iterator, Mapping, Sequence
+import itertools
+from collections.abc import Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
-from outrider.check_resume.causes import likely_cause, nondeterminism_cause
-from outrider.protocol.resume_trace import (
-    EPOCH,
-    INPUTS,
-    LEARNING_RATE,
-    LOSS,
-    MODEL,
-    RANDOM_PREFIX,
-    UNATTACHED_PREFIX,
-    EventKind,
-    Moment,
-    TraceEvent,
-)
+from outrider.check_resume.baseline import Baseline, StepPair, ValuePair, pair_events, pair_steps
+from outrider.check_resume.kills import SECOND, Kill
+from outrider.check_resume.traces import CommandStart
+from outrider.protocol.resume_trace import EPOCH, LEARNING_RATE, ValueKind
 
 #: Two runs give one sample of the noise in each step, so a third may differ by several times that.
-NOISE_FACTOR: Final = 5.0
-#: In float32 a sum in another order changes the loss by about this share.
-_NOISE_MIN: Final = 1e-6
-_KILL_POSITIONS: Final[Mapping[str, Moment]] = {
-    "within an epoch": "next step",
-    "at an epoch's end": "step end",
-    "at an epoch's start": "next step",
-    "in an evaluation": "evaluation",
-}
-
-
-class CommandStart(NamedTuple):
-    """One start of the command.
-
-    Attributes:
-        traces: the events of each rank.
-        status: with which the command has exited; None: it was killed as planned.
-        output: its last lines.
-    """
-
-    traces: Mapping[int, Sequence[TraceEvent]]
-    status: int | None
-    output: Sequence[str]
-
-    def events(self, kind: EventKind, rank: int = 0) -> list[TraceEvent]:
-        """Return a rank's events of one kind."""
-        return [event for event in self.traces.get(rank, ()) if event.kind == kind]
-
-    def steps(self, rank: int = 0) -> dict[int, TraceEvent]:
-        """Return a rank's finished steps by number."""
-        return {event.step: event for event in self.events("step", rank)}
-
-    def texts(self, kind: EventKind) -> list[str]:
-        """Return the texts of all ranks' events of one kind, each once."""
-        events = (event for rank in self.traces for event in self.events(kind, rank))
-        return list(dict.fromkeys(event.text for event in events))
-
-
-class Kill(NamedTuple):
-    """Where a job is killed. `after_step` is None if the run did not reach such a position."""
-
-    description: str
-    moment: Moment
-    after_step: int | None
+_NOISE_FACTOR: Final = 5.0
+#: What a resumed job has not computed before its first update.
+_LOADED: Final = frozenset(kind for kind in ValueKind if kind < ValueKind.BATCH)
+#: What the rounding errors of kernels do not change.
+_DRAWN: Final = frozenset({ValueKind.BATCH, ValueKind.GENERATOR})
+#: What may differ between two first steps of a seeded script.
+_UNRELATED_TO_STEP: Final = frozenset(kind for kind in ValueKind if kind > ValueKind.BATCH)
 
 
 class Difference(NamedTuple):
-    """The first step at which two runs differ, on the lowest rank that shows it."""
-
-    step: int
-    rank: int
-    parts: Sequence[str]
-    detail: str
-    cause: str
-
-
-class Baseline(NamedTuple):
-    """What two undisturbed runs show.
+    """The first step at which two runs differ, on the rank with the earliest kind of value.
 
     Attributes:
-        run: the first of them.
-        unstable: the parts in which they differ.
-        difference: their first difference in the model or the loss; None: they are deterministic.
-        loss_noise: the largest difference of their losses, as a share of the mean loss.
+        values: those that differ; the ones from which others are computed come first.
+        failure, detail: what is wrong with the resume as a whole, if no values were compared.
     """
 
-    run: CommandStart
-    unstable: frozenset[str]
-    difference: Difference | None
-    loss_noise: float
+    step: int
+    rank: int = 0
+    values: Sequence[ValuePair] = ()
+    failure: Literal["", "snapshot", "exit status", "step number", "number of steps"] = ""
+    detail: str = ""
 
 
 class KillOutcome(NamedTuple):
-    """The result of one kill. `notes`: the SDK's lines about the resume."""
+    """The result of one kill.
+
+    Attributes:
+        notes: the SDK's lines about the resume.
+        reason: why the result is `cannot tell`.
+        compared: the kinds of state that were compared exactly.
+        without_effect: the variables that differ although the state does not.
+        first_step: of the resumed job.
+    """
 
     kill: Kill
-    result: Literal["exact", "within noise", "differs", "not reached"]
+    result: Literal["exact", "within noise", "differs", "cannot tell", "not reached"]
     difference: Difference | None = None
     notes: Sequence[str] = ()
+    reason: str = ""
+    compared: frozenset[ValueKind] = frozenset()
+    without_effect: Sequence[str] = ()
+    first_step: int | None = None
 
 
-def measure_baseline(first: CommandStart, second: CommandStart) -> Baseline:
-    """Compare two undisturbed runs."""
-    unstable: set[str] = set()
-    difference = None
-    noise = 0.0
-    for step, rank, expected, found in _pairs(first, second):
-        parts = _differing(expected, found)
-        unstable.update(parts)
-        noise = max(noise, _loss_distance(first, rank, expected, found))
-        if difference is None and {MODEL, LOSS} & set(parts):
-            cause = nondeterminism_cause(parts)
-            difference = Difference(step, rank, parts, _detail(parts, expected, found), cause)
-    return Baseline(first, frozenset(unstable), difference, noise)
+class ResumeVerdict(NamedTuple):
+    """The result of the whole check, and the reason if it is `cannot tell`."""
+
+    outcome: Literal["exact", "differs", "cannot tell"]
+    reason: str = ""
 
 
-def choose_kills(run: CommandStart) -> list[Kill]:
-    """Return a kill for each kind of position, from the trace of an undisturbed run."""
-    steps = run.steps()
-    saved = [step for step in steps if steps[step].can_be_saved and step + 1 in steps]
-    ends = [step for step in saved if steps[step + 1].begins_epoch]
-    evaluated = [event.step for event in run.events("evaluation") if event.step in saved]
-    within = [step for step in saved if step not in ends and step not in evaluated]
-    # In a later epoch the order of the data is not the one that a new process begins with. After a
-    # prime number of steps, whatever repeats every few steps is in the middle of its period.
-    first_end = min(ends, default=-1)
-    within.sort(key=lambda step: (step <= first_end, step < 4, not _is_prime(step + 1), step))
-    evaluated.sort(key=lambda step: step == 0)
-    candidates = (within, ends, ends, evaluated)
-    return [
-        Kill(position, moment, next(iter(found), None))
-        for (position, moment), found in zip(_KILL_POSITIONS.items(), candidates, strict=True)
-    ]
+def align(earlier: Sequence[CommandStart], resumed: CommandStart) -> CommandStart:
+    """Return a resumed start with the step numbers of its job, given the job's earlier starts.
+
+    A script may load any of its checkpoints, so its parameters show where it is. If no step had
+    them, or only the very first one while the rest has moved on, the newest checkpoint is assumed.
+    """
+    if resumed.uses_sdk or (first := resumed.steps().get(0)) is None:
+        return resumed
+    newest = max((step for start in earlier for step in start.checkpoints()), default=-1) + 1
+    history = {step: event for start in earlier for step, event in start.steps().items()}
+    pairs = {step: pair_events(0, event, first).values for step, event in history.items()}
+
+    def likeness(step: int) -> tuple[int, bool, int]:
+        equal = [value.kind for value in pairs.get(step, ()) if not value.differs]
+        return equal.count(ValueKind.PARAMETER), step == newest, len(equal)
+
+    if not any(value.differs for value in pairs[0] if value.kind not in _UNRELATED_TO_STEP):
+        return resumed
+    return resumed.shifted(max({*history, newest} - {0}, key=likeness, default=0))
+
+
+def why_not_killed(kill: Kill, killed: CommandStart) -> KillOutcome | None:
+    """Return the result of a start that has not left what its resume needs; None: it has."""
+    assert kill.after_step is not None
+    has_ended = killed.status is not None or killed.has_timed_out
+    if killed.uses_sdk and not killed.has_timed_out:
+        if not has_ended and not killed.texts("unsaved"):
+            return None
+        detail = "; ".join(killed.texts("unsaved")) or f"the command failed: {killed.last_error()}"
+        difference = Difference(kill.after_step, failure="snapshot", detail=detail)
+        return KillOutcome(kill, "differs", difference, killed.texts("log"))
+    if has_ended:
+        reason = f"the command ended or stalled before it was killed: {killed.last_error()}"
+    elif not killed.checkpoints() or (kill.in_file and not killed.texts("interrupted")):
+        reason = "the script does not write its checkpoints at the same steps in each run"
+    else:
+        return None
+    return KillOutcome(kill, "cannot tell", reason=reason)
 
 
 def judge(
-    baseline: Baseline, kill: Kill, killed: CommandStart, resumed: CommandStart | None
+    baseline: Baseline, kill: Kill, killed: CommandStart, resumed: CommandStart
 ) -> KillOutcome:
-    """Return the result of a kill; `resumed` is None if the killed start saved nothing."""
-    assert kill.after_step is not None
-    lines = killed.texts("log") + (resumed.texts("log") if resumed else [])
-    notes = [line for line in dict.fromkeys(lines) if not line.startswith("restored step")]
-    difference = _why_not_resumed(kill.after_step, killed, resumed)
-    if difference is None:
-        assert resumed is not None
-        found = [_first_difference(baseline, resumed)]
-        if baseline.difference is not None:
-            found.insert(0, _restored_difference(killed, resumed))
-        difference = next(filter(None, found), None) or _other_length(baseline.run, resumed)
-    if difference is not None:
-        return KillOutcome(kill, "differs", difference, notes)
-    return KillOutcome(
-        kill, "exact" if baseline.difference is None else "within noise", None, notes
-    )
-
-
-def _why_not_resumed(
-    step: int, killed: CommandStart, resumed: CommandStart | None
-) -> Difference | None:
-    if resumed is None:
-        detail = "; ".join(killed.texts("unsaved")) or f"the command failed: {_last_line(killed)}"
-        return Difference(step, 0, ["snapshot"], detail, "nothing was saved to resume from")
-    if resumed.status:
-        return Difference(
-            max(resumed.steps(), default=step) + 1,
-            0,
-            ["exit status"],
-            f"the resumed command exited with status {resumed.status}: {_last_line(resumed)}",
-            "the script does not expect to begin here; if the restored step ends an epoch, the "
-            "code after it runs again without that epoch's batches",
-        )
-    if (first := min(resumed.steps(), default=step + 1)) != step + 1:
-        cause = "the script has loaded a checkpoint of its own"
-        if not first:
-            cause = "the script does not call run.restore() before its first step"
-        detail = f"the job continued with step {first}, not {step + 1}"
-        return Difference(first, 0, ["step number"], detail, cause)
-    return None
-
-
-def _first_difference(baseline: Baseline, resumed: CommandStart) -> Difference | None:
-    """Compare exactly what undisturbed runs have in common, and else the loss within its noise."""
-    tolerance = NOISE_FACTOR * max(baseline.loss_noise, _NOISE_MIN)
-    is_noisy = baseline.difference is not None
-    #: Inputs and random states that have differed: they matter once they change the state.
-    hints: list[str] = []
-    for step, rank, expected, found in _pairs(baseline.run, resumed):
-        parts = [part for part in _differing(expected, found) if part not in baseline.unstable]
-        if is_noisy:
-            parts = [part for part in parts if part not in (LOSS, MODEL)]
-            if _loss_distance(baseline.run, rank, expected, found) > tolerance:
-                parts.insert(0, LOSS)
-        hints += [part for part in parts if _is_hint(part) and part not in hints]
-        # Noise hides what other inputs do to the model.
-        state = [part for part in parts if not _is_hint(part) or (is_noisy and part == INPUTS)]
+    """Return the result of a kill. Both starts have the step numbers of their job."""
+    lines = dict.fromkeys(killed.texts("log") + resumed.texts("log"))
+    notes = [line for line in lines if not line.startswith("restored step")]
+    first_step = min(resumed.steps(), default=None)
+    outcome = KillOutcome(kill, "differs", notes=notes, first_step=first_step)
+    if difference := _why_not_resumed(kill, killed, resumed):
+        return outcome._replace(difference=difference)
+    compared: set[ValueKind] = set()
+    #: What has differed so far without being state, by rank and name.
+    variables: dict[tuple[int, str], ValuePair] = {}
+    pairs = sorted(_comparable(baseline, killed, resumed), key=lambda pair: pair.step)
+    for step, of_step in itertools.groupby(pairs, lambda pair: pair.step):
+        state: dict[int, list[ValuePair]] = {}
+        for _, rank, values in of_step:
+            for value in values:
+                if baseline.is_state(rank, value):
+                    compared.add(value.kind)
+                    if value.differs:
+                        state.setdefault(rank, []).append(value)
+                elif not value.differs:
+                    variables.pop((rank, value.name), None)
+                elif baseline.changes(rank, value) or value.name.endswith(".training"):
+                    variables[rank, value.name] = value
         if state:
-            detail = _detail(state, expected, found)
-            return Difference(step, rank, state, detail, likely_cause([*state, *hints]))
+            rank = min(state, key=lambda rank: min(value.kind for value in state[rank]))
+            others = [value for key, value in variables.items() if key[0] == rank]
+            since = step - (first_step or 0)
+            reset = [value for value in others if baseline.starts_over(rank, value, since)]
+            difference = Difference(step, rank, in_order(state[rank], others, reset))
+            return outcome._replace(difference=difference)
+    if resumed.has_timed_out:  # it may hang, or only take long to load
+        reason = "the resumed command finished no step within --timeout"
+        return outcome._replace(result="cannot tell", reason=reason)
+    if difference := _other_length(baseline.run, kill, resumed):
+        return outcome._replace(difference=difference)
+    names = list(dict.fromkeys(name for _, name in variables))
+    outcome = outcome._replace(compared=frozenset(compared), without_effect=names)
+    if baseline.divergence is None:
+        return outcome._replace(result="exact")
+    reason = _doubt(baseline, killed, resumed)
+    return outcome._replace(result="cannot tell" if reason else "within noise", reason=reason)
+
+
+def conclude(baseline: Baseline, outcomes: Sequence[KillOutcome]) -> ResumeVerdict:
+    """Return the result of all kills."""
+    if any(outcome.result == "differs" for outcome in outcomes):
+        return ResumeVerdict("differs")
+    reasons = [outcome.reason for outcome in outcomes if outcome.reason]
+    compared = {kind for outcome in outcomes for kind in outcome.compared}
+    if compared.isdisjoint({ValueKind.PARAMETER, ValueKind.PART}):
+        reasons.append("no parameters could be compared")
+    if baseline.divergence is not None and ValueKind.BATCH not in compared:
+        reasons.append("the script is not deterministic, and its batches could not be compared")
+    if not baseline.run.uses_sdk and any(
+        (outcome.kill.description, outcome.result) == (SECOND, "not reached")
+        for outcome in outcomes
+    ):
+        reasons.append("a second resume needs a second checkpoint: raise --steps")
+    return ResumeVerdict("cannot tell", reasons[0]) if reasons else ResumeVerdict("exact")
+
+
+def in_order(
+    state: Sequence[ValuePair], others: Sequence[ValuePair] = (), reset: Sequence[ValuePair] = ()
+) -> list[ValuePair]:
+    """Return differing values in the order of a step.
+
+    Of those that are not state, counters and those that the resume has `reset` come before the
+    loss, and an average's own counter before the average. The rest are mostly results, and are
+    listed only if no state precedes the loss.
+    """
+    first, *rest = sorted(state, key=lambda value: value.kind)
+    counters = [value for value in others if value.is_count]
+    if first.kind > ValueKind.VARIABLE:
+        return list(dict.fromkeys([*counters, *reset, first, *others, *rest]))
+    is_average = first.kind == ValueKind.WEIGHT_COPY
+    own = [value for value in counters if is_average and value.owner == first.owner]
+    rest += [value for value in counters if value not in own]
+    if first.kind == ValueKind.BATCH:
+        rest += [value for value in others if value.kind == ValueKind.GENERATOR]
+    return [*own, first, *sorted(rest, key=lambda value: value.kind)]
+
+
+def _why_not_resumed(kill: Kill, killed: CommandStart, resumed: CommandStart) -> Difference | None:
+    assert kill.after_step is not None
+    expected = kill.after_step + 1
+    step = max(resumed.steps(), default=kill.after_step) + 1
+    prefix = "".join(
+        f"after a kill in the write of {path}, " for path in killed.texts("interrupted")
+    )
+    if resumed.status:
+        what = f"exited with status {resumed.status}: {resumed.last_error()}"
+        return Difference(step, failure="exit status", detail=f"{prefix}the resumed command {what}")
+    first = min(resumed.steps(), default=expected)
+    if first == 0 or (resumed.uses_sdk and first != expected):
+        detail = f"{prefix}the job continued with step {first}, not {expected}"
+        return Difference(first, failure="step number", detail=detail)
     return None
 
 
-def _restored_difference(killed: CommandStart, resumed: CommandStart) -> Difference | None:
-    """Compare the resumed state exactly with that of the killed start itself."""
+def _comparable(
+    baseline: Baseline, killed: CommandStart, resumed: CommandStart
+) -> Iterator[StepPair]:
+    """Yield the values that an exact resume reproduces bit for bit."""
+    is_noisy = baseline.divergence is not None
+    for pair in pair_steps(baseline.run, resumed):
+        values = [
+            value for value in pair.values if (pair.rank, value.name) not in baseline.unstable
+        ]
+        yield pair._replace(values=list(filter(_ignores_noise, values)) if is_noisy else values)
+    if not is_noisy:
+        return
+    # The killed job itself had the state that was saved, whatever its rounding errors were.
     for rank in resumed.traces:
         before = killed.steps(rank)
-        pairs = [(before.get(event.step), event) for event in resumed.events("restored", rank)]
-        pairs += zip(killed.events("begin", rank), resumed.events("begin", rank), strict=False)
-        for expected, found in pairs:
-            parts = [] if expected is None else _differing(expected, found)
-            if state := [part for part in parts if not _is_hint(part)]:
-                detail = "the restored state is not the one that the killed job had"
-                return Difference(found.step, rank, state, detail, likely_cause(parts))
-    return None
+        for event in resumed.events("restored", rank):
+            if event.step in before:
+                yield pair_events(rank, before[event.step], event)
+        for events in itertools.product(
+            killed.events("begin", rank), resumed.events("begin", rank)
+        ):
+            if events[0].step == events[1].step:
+                yield pair_events(rank, *events)
+    for pair in _repeated_step(killed, resumed):
+        differing = {value.kind for value in pair.values if value.differs}
+        kinds = _LOADED | (_DRAWN - (differing & {ValueKind.BATCH}))
+        if differing.isdisjoint({ValueKind.LOSS, ValueKind.BATCH}):
+            kinds |= {ValueKind.BUFFER}
+        yield pair._replace(values=[value for value in pair.values if value.kind in kinds])
 
 
-def _other_length(run: CommandStart, resumed: CommandStart) -> Difference | None:
+def _repeated_step(killed: CommandStart, resumed: CommandStart) -> Iterator[StepPair]:
+    first = min(resumed.steps(), default=None)
+    return (pair for pair in pair_steps(killed, resumed) if pair.step == first)
+
+
+def _ignores_noise(value: ValuePair) -> bool:
+    """Return whether a value that two noisy runs have in common is so by more than chance."""
+    if value.kind == ValueKind.PART:
+        return value.owner in (EPOCH, LEARNING_RATE)
+    if value.kind in (ValueKind.PARAMETER, ValueKind.LOSS, ValueKind.GRADIENT, ValueKind.SCALER):
+        return False
+    return value.is_count or value.kind in (*_DRAWN, ValueKind.HYPERPARAMETER)
+
+
+def _doubt(baseline: Baseline, killed: CommandStart, resumed: CommandStart) -> str:
+    """Return why the resume of a script that is not deterministic cannot pass; empty: it can."""
+    for pair in _repeated_step(killed, resumed):
+        if any(value.kind == ValueKind.BATCH and value.differs for value in pair.values):
+            return (
+                "the resumed job gets other batches than the killed one, but so does each new "
+                "run: seed the script's random generators"
+            )
+    tolerance = _NOISE_FACTOR * max(baseline.loss_noise, baseline.loss_rounding())
+    for pair in pair_steps(baseline.run, resumed):
+        if (distance := baseline.loss_distance(pair)) > tolerance:
+            return (
+                f"the loss of step {pair.step} is off by {distance:.2g} of the mean loss, and by "
+                f"{baseline.loss_noise:.2g} without a kill: see torch.use_deterministic_algorithms"
+            )
+    return ""
+
+
+def _other_length(run: CommandStart, kill: Kill, resumed: CommandStart) -> Difference | None:
+    assert kill.after_step is not None
     expected = max(run.steps()) + 1
-    restored = [event.step for event in resumed.events("restored")]
-    found = max([*resumed.steps(), *restored], default=-1) + 1
-    if found == expected:
+    found = max(resumed.steps(), default=kill.after_step) + 1
+    if resumed.uses_sdk:
+        last = kill.then.after_step if kill.then else None
+        is_wrong = found != expected if last is None else found <= last
+    else:  # only an exit is the script's own decision
+        is_wrong = found != expected and (resumed if found < expected else run).status == 0
+    if not is_wrong:
         return None
-    return Difference(
-        min(found, expected),
-        0,
-        ["number of steps"],
-        f"the resumed job ended after {found} steps, and the undisturbed one after {expected}",
-        likely_cause([INPUTS]),
-    )
-
-
-def _pairs(
-    first: CommandStart, second: CommandStart
-) -> Iterator[tuple[int, int, TraceEvent, TraceEvent]]:
-    """Yield step, rank and both records, for the steps that both starts have run."""
-    by_rank = {rank: (first.steps(rank), second.steps(rank)) for rank in first.traces}
-    for step in first.steps():
-        for rank, (expected, found) in by_rank.items():
-            if step in expected and step in found:
-                yield step, rank, expected[step], found[step]
-
-
-def _differing(expected: TraceEvent, found: TraceEvent) -> list[str]:
-    """Return the parts that differ; those that are likelier to be the cause come first."""
-    parts = [
-        part for part, value in expected.parts.items() if found.parts.get(part, value) != value
-    ]
-    return sorted(parts, key=lambda part: (not part.startswith(UNATTACHED_PREFIX), part != LOSS))
-
-
-def _is_hint(part: str) -> bool:
-    return part == INPUTS or part.startswith(RANDOM_PREFIX)
-
-
-def _loss_distance(run: CommandStart, rank: int, expected: TraceEvent, found: TraceEvent) -> float:
-    """Return the difference of two losses, as a share of the run's mean loss."""
-    if LOSS not in expected.parts or expected.parts[LOSS] == found.parts.get(LOSS):
-        return 0.0
-    losses = [abs(float(event.parts.get(LOSS, "nan"))) for event in run.events("step", rank)]
-    finite = list(filter(math.isfinite, losses))
-    distance = abs(float(expected.parts[LOSS]) - float(found.parts.get(LOSS, "nan")))
-    if not math.isfinite(distance):
-        return math.inf
-    return distance / (sum(finite) / len(finite) or 1.0)
-
-
-def _detail(parts: Sequence[str], expected: TraceEvent, found: TraceEvent) -> str:
-    return "; ".join(
-        f"{part} {found.parts.get(part)} in place of {expected.parts[part]}"
-        for part in parts
-        if part in (LOSS, LEARNING_RATE, EPOCH)
-    )
-
-
-def _last_line(start: CommandStart) -> str:
-    errors = [line for line in start.output if "Error" in line or "Exception" in line]
-    return next(reversed(errors or start.output), "it printed nothing").strip()
-
-
-def _is_prime(number: int) -> bool:
-    return number > 1 and all(number % factor for factor in range(2, math.isqrt(number) + 1))
+    detail = f"the resumed job ran to step {found}, and the undisturbed one to step {expected}"
+    return Difference(min(found, expected), failure="number of steps", detail=detail)

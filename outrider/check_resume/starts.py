@@ -1,111 +1,193 @@
 """Start the user's command in a scratch folder, follow its ranks' traces, and kill it."""
 
 import contextlib
+import functools
 import os
+import re
 import signal
 import subprocess
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from outrider.check_resume.comparison import CommandStart
+from outrider.check_resume.scratch import Scratch
+from outrider.check_resume.traces import CommandStart
 from outrider.errors import InputError
 from outrider.protocol import resume_trace
-from outrider.protocol.resume_trace import Plan, TraceEvent
+from outrider.protocol.resume_trace import Plan, TraceEvent, TraceReader
+from outrider.system.linux import restrict_writes
 
 _POLL_SECONDS: Final = 0.05
 #: How long the other ranks may take to stop after the first. They may wait for it in a collective.
 _STRAGGLER_SECONDS: Final = 10.0
-_OUTPUT_LINES: Final = 12
-#: They describe an attempt of the real job, if the check is run from its environment.
-_ATTEMPT_VARIABLES: Final = (
-    "OUTRIDER_ATTEMPT",
-    "OUTRIDER_FENCE",
-    "OUTRIDER_SLOT",
-    "OUTRIDER_CONTINUE",
-)
+#: A write in the background counts as finished when no file has changed for so long.
+_QUIET_SECONDS: Final = 3.0
+_PROBE_POLL_SECONDS: Final = 0.25
+_OUTPUT_LINES: Final = 200
+_WRAPPER_BYTES_MAX: Final = 1 << 16
+_PROJECT_FOLDERS_MAX: Final = 500
+
+
+def starts_sdk_script(command: Sequence[str]) -> bool:
+    """Return whether a command, or a wrapper that it names, may start a script with the SDK."""
+    texts = list(command)
+    for word in command:
+        if os.path.isfile(word) and not word.endswith(".py"):
+            with contextlib.suppress(OSError), open(word, "rb") as file:
+                texts.append(os.fsdecode(file.read(_WRAPPER_BYTES_MAX)))
+    words = re.findall(r"[\w./-]+", " ".join(texts))
+    if resume_trace.names_sdk_script([*command, *words], Path()):
+        return True
+    return not any(word.endswith(".py") for word in command) and _has_sdk_script(Path.cwd())
+
+
+@functools.cache
+def _has_sdk_script(project: Path) -> bool:
+    """Return whether a project attaches the SDK, for a command line that does not show that."""
+    folders = deque([project])
+    for _ in range(_PROJECT_FOLDERS_MAX):
+        if not folders:
+            break
+        top = folders.popleft()
+        _, below, names = next(os.walk(top), ("", [], []))
+        if "pyvenv.cfg" not in names and "conda-meta" not in below:
+            if resume_trace.names_sdk_script(names, top):
+                return True
+            folders += (top / name for name in sorted(below) if not name.startswith("."))
+    return False
 
 
 def run_start(
     command: Sequence[str],
-    folder: Path,
+    scratch: Scratch,
     plan: Plan,
     *,
     timeout_seconds: float,
     on_steps: Callable[[int], None],
+    waits_for_writes: bool,
 ) -> CommandStart:
     """Run the command until its ranks stop as planned, or it exits.
 
     Args:
-        folder: for snapshots, traces and the working directory; created at its first use.
         timeout_seconds: without a new event, after which the command is given up.
         on_steps: called with the number of steps that the job has finished.
+        waits_for_writes: let threads and processes in the background finish a checkpoint first.
 
     Raises:
-        InputError: the command cannot be started, or has made no progress in that time.
+        InputError: the command cannot be started or observed, or would change the user's files.
     """
-    working = _mirror_working_directory(folder / "files")
+    folder = scratch.folder
     resume_trace.write_plan(folder, plan)
-    environment = {
-        name: value for name, value in os.environ.items() if name not in _ATTEMPT_VARIABLES
-    }
-    environment |= {resume_trace.VARIABLE: str(folder), "PWD": str(working)}
-    environment.setdefault("WANDB_MODE", "disabled")
-    resume_trace.isolate(environment)
     output = folder / f"{plan.name}.log"
+    restrict = functools.partial(restrict_writes, [str(folder), *plan.allowed, *plan.caches])
     try:
         with output.open("wb") as file:
             process = subprocess.Popen(
-                command,
-                cwd=working,
-                env=environment,
+                scratch.fill_in(command),
+                cwd=scratch.working,
+                env=scratch.environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
+                preexec_fn=restrict if plan.is_confined else None,  # noqa: PLW1509 - no locks
             )
     except OSError as error:
         raise InputError(f"cannot be started: {error.strerror}", file=command[0]) from None
+    reader = TraceReader(folder, plan)
+    has_timed_out = False
     try:
-        status = _follow(process, folder, plan, timeout_seconds, on_steps)
+        _follow(process, folder, plan, reader, timeout_seconds, on_steps)
+        if waits_for_writes and not any(map(_is_interrupted, reader.traces.values())):
+            _wait_for_writes(scratch, timeout_seconds)
+    except TimeoutError:
+        has_timed_out = True
     finally:
+        status = process.returncode
         _kill_job(process, folder)
-    lines = output.read_text(errors="replace").strip().splitlines()
-    return CommandStart(resume_trace.read_traces(folder, plan), status, lines[-_OUTPUT_LINES:])
+    reader.read()
+    lines = scratch.shorten(output.read_text(errors="replace")).strip().splitlines()
+    traces = {
+        rank: [event._replace(text=scratch.shorten(event.text)) for event in trace]
+        for rank, trace in sorted(reader.traces.items())
+    }
+    start = CommandStart(traces, status, lines[-_OUTPUT_LINES:], has_timed_out)
+    if reasons := start.texts("refused"):
+        raise InputError(reasons[0])
+    return start
 
 
 def _follow(
     process: "subprocess.Popen[bytes]",
     folder: Path,
     plan: Plan,
+    reader: TraceReader,
     timeout_seconds: float,
     on_steps: Callable[[int], None],
-) -> int | None:
-    """Wait until the ranks have stopped, and return None; or the command's exit status."""
-    seen = 0
-    changed_at = time.monotonic()
-    while (status := process.poll()) is None:
+) -> None:
+    """Wait until the ranks have stopped or the command has exited. Raises TimeoutError."""
+    changed_at = probed_at = time.monotonic()
+    while process.poll() is None:
         time.sleep(_POLL_SECONDS)
-        traces = resume_trace.read_traces(folder, plan)
-        events = [event for trace in traces.values() for event in trace]
-        if len(events) != seen:
-            seen = len(events)
-            changed_at = time.monotonic()
-            on_steps(max((event.step + 1 for event in events if event.kind == "step"), default=0))
-        quiet_seconds = time.monotonic() - changed_at
-        stopped = sum(map(_has_stopped, traces.values()))
-        world = next((event.step for event in events if event.kind == "attached"), None)
-        if stopped == world or (stopped and quiet_seconds > _STRAGGLER_SECONDS):
-            return None
-        if quiet_seconds > timeout_seconds:
-            what = "finished no step" if events else "not called outrider.attach"
-            raise InputError(f"the command has {what} for {timeout_seconds:g} s", key="--timeout")
-    return status
+        now = time.monotonic()
+        for event in reader.read():
+            changed_at = now
+            if event.kind in ("interrupted", "refused"):
+                return
+            if event.kind == "attached" and plan.ends_at_sdk:
+                return
+            if event.kind == "step":
+                on_steps(event.step + 1)
+        if not reader.traces and now - probed_at > _PROBE_POLL_SECONDS:
+            probed_at = now
+            _require_probe(_job_processes(process, folder), folder, plan)
+        stopped = list(filter(None, map(_stop_of, reader.traces.values())))
+        if stopped and (len(stopped) >= stopped[0].step or now - changed_at > _STRAGGLER_SECONDS):
+            return
+        if now - changed_at > timeout_seconds:
+            raise TimeoutError
 
 
-def _has_stopped(trace: Sequence[TraceEvent]) -> bool:
-    return any(event.kind in ("stopped", "unsaved") for event in trace)
+def _require_probe(pids: set[int], folder: Path, plan: Plan) -> None:
+    """Raise InputError if torch is loaded without the probe: nothing would stop that training."""
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            # The list of a process that exits or maps a file meanwhile may be incomplete.
+            if not (_lacks_probe(pid, folder) and _lacks_probe(pid, folder)):
+                continue
+            words = os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")
+            working = Path(f"/proc/{pid}/cwd")
+            may_attach = resume_trace.names_sdk_script(words, working) or _has_sdk_script(
+                Path.cwd()
+            )
+            if plan.own_checkpoints or not may_attach:
+                raise InputError(
+                    "the script's steps cannot be seen: it needs Python 3.11 or newer without -I, "
+                    "-E or -S, and a wrapper that sets PYTHONPATH has to keep $PYTHONPATH in it"
+                )
+
+
+def _lacks_probe(pid: int, folder: Path) -> bool:
+    mapped = Path(f"/proc/{pid}/maps").read_bytes()
+    return b"libtorch_python" in mapped and bytes(folder / resume_trace.PLAN) not in mapped
+
+
+def _wait_for_writes(scratch: Scratch, timeout_seconds: float) -> None:
+    deadline = time.monotonic() + timeout_seconds
+    before = None
+    while (sizes := scratch.file_sizes()) != before and time.monotonic() < deadline:
+        before = sizes
+        time.sleep(_QUIET_SECONDS)
+
+
+def _is_interrupted(trace: Sequence[TraceEvent]) -> bool:
+    return any(event.kind == "interrupted" for event in trace)
+
+
+def _stop_of(trace: Sequence[TraceEvent]) -> TraceEvent | None:
+    return next((event for event in trace if event.kind in ("stopped", "unsaved")), None)
 
 
 def _kill_job(process: "subprocess.Popen[bytes]", folder: Path) -> None:
@@ -145,22 +227,3 @@ def _send(pids: set[int], number: signal.Signals) -> None:
     for pid in pids:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
-
-
-def _mirror_working_directory(root: Path) -> Path:
-    """Return a folder from which relative paths lead to the same files as from the present one.
-
-    It and its parents have a symbolic link for each real entry. What the script creates beside
-    them stays in the scratch folder, so one start does not find another's checkpoints there.
-    """
-    real = Path.cwd()
-    working = root / real.relative_to(real.anchor)
-    if not working.exists():
-        working.mkdir(parents=True)
-        for folder in (real, *real.parents):
-            mirror = root / folder.relative_to(real.anchor)
-            with contextlib.suppress(PermissionError):
-                for entry in folder.iterdir():
-                    with contextlib.suppress(FileExistsError):
-                        (mirror / entry.name).symlink_to(entry)
-    return working

@@ -1,11 +1,6 @@
-"""The `Run` used under `outrider check-resume`: it traces each step, and stops at a set one.
-
-A rank that stops only waits. The command kills all processes of the job at once, so that no
-launcher starts it again and no exit handler saves more than a real fault would.
-"""
+"""The `Run` used under `outrider check-resume`: it traces each step, and stops at a set one."""
 
 import logging
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -13,13 +8,12 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from outrider.protocol import resume_trace
-from outrider.protocol.resume_trace import Moment, TraceEvent
+from outrider.protocol.resume_trace import Moment, RecordedValue, TraceEvent, ValueKind
+from outrider.sdk.probe.rank_trace import rank_trace
 from outrider.sdk.run import Run
 from outrider.sdk.settings import RankIdentity, RunOptions
-from outrider.sdk.state.part_digests import attached_parts, digest_of, unattached_parts
-from outrider.sdk.state.stamp import tensors_in
+from outrider.sdk.state.part_digests import attached_parts, unattached_parts
 from outrider.sdk.state.training_state import TrainingState
-from outrider.sdk.torch_patches import Patch, call_after
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.restore import newest_step
 
@@ -38,9 +32,12 @@ class CheckedRun(Run):
         options: RunOptions,
         **arguments: Any,
     ) -> None:
-        self._folder = folder
-        self._check = resume_trace.read_plan(folder)
-        self._rank = identity.rank
+        from outrider.sdk.probe.step_recorder import step_recorder  # imports torch
+
+        self._trace = rank_trace(folder)
+        self._trace.attached_rank = identity.rank
+        self._record = self._trace.record
+        self._check = self._trace.plan
         logging.getLogger("outrider").addHandler(_Lines(self._record))
         kill_after = self._check.kill_after
         every = None if kill_after is None else kill_after + 1
@@ -48,59 +45,29 @@ class CheckedRun(Run):
         if options.probe is not None and not options.probe_every_steps:
             options = replace(options, probe=None)
         super().__init__(state, identity, options, **arguments)
-        self._record(TraceEvent("attached", identity.world))
+        self._record(TraceEvent("attached"))
         if self.not_saved:
             self._stop(self.not_saved)
-        self._inputs = ""
-        self._loss: float | None = None
-        #: The iterator that gave the last batch, and its count; the same at the last step's end.
-        self._fetched = self._fetched_before = (0, 0)
         self._epoch_before: int | None = None
         self._evaluated_after = -1
         models = state.given_models.values()
         self._modules = {id(module) for model in models for module in model.modules()}
-        self._install_hooks()
+        self._recorder = step_recorder(self._trace)
+        self._recorder.on_forward = self._before_forward
 
-    def _install_hooks(self) -> None:
+    def _before_forward(self, module: Any) -> None:
         import torch
 
-        before_forward = torch.compiler.disable(self._before_forward)
-
-        def hook(module: Any, arguments: Any) -> None:
-            if not torch.compiler.is_compiling():
-                before_forward(module, arguments)
-
-        torch.nn.modules.module.register_module_forward_pre_hook(hook)
-        call_after(Patch.BACKWARD_CHECK, self._after_backward)
-        call_after(Patch.LOADER_CHECK, self._after_fetch)
-
-    def _before_forward(self, module: Any, arguments: Any) -> None:
-        import torch
-
-        if id(module) not in self._modules:
-            return
-        if torch.is_grad_enabled() and (self._steps.in_step or module.training):
-            if not self._inputs and (tensors := tensors_in(arguments)):
-                self._inputs = digest_of([tensor for tensor in tensors if not tensor.is_sparse])
-        elif not self._steps.in_step and self._evaluated_after < self.finished:
+        trains = self._steps.in_step or (torch.is_grad_enabled() and module.training)
+        if id(module) in self._modules and not trains and self._evaluated_after < self.finished:
             self._evaluated_after = self.finished
             self._record(TraceEvent("evaluation", self.finished))
             self._reach("evaluation")
 
-    def _after_backward(self, outputs: Any = None, *_: Any) -> None:
-        for loss in tensors_in([outputs]):
-            if loss.numel() == 1:
-                self._loss = (self._loss or 0.0) + loss.item()
-
-    def _after_fetch(self, iterator: Any) -> None:
-        # Not `id`: the next pass's iterator may get the same address.
-        number = vars(iterator).setdefault("_outrider_number", time.monotonic_ns())
-        self._fetched = (number, iterator._num_yielded)
-
     def _restore(self, steps: range, **options: Any) -> int | None:
         step = super()._restore(steps, **options)
         if step is not None:
-            self._record(TraceEvent("restored", step, attached_parts(self._state)))
+            self._record(TraceEvent("restored", step, _as_values(attached_parts(self._state))))
         return step
 
     def _begin_step(self) -> None:
@@ -108,11 +75,18 @@ class CheckedRun(Run):
         super()._begin_step()
         is_killed = self.finished == self._check.kill_after
         if is_killed or (is_first and self.restored_from):
-            self._record(TraceEvent("begin", self.finished + 1, self._digests()))
-        if is_killed:  # also a rank that takes no part in the evaluation
-            self._stop_with_snapshot()
+            self._record(TraceEvent("begin", self.finished + 1, _as_values(self._digests())))
+        if is_killed:
+            self._wait_for_snapshot()
+            if self._check.moment != "next step":  # this rank takes no part in the evaluation
+                self._stop()
+        self._recorder.discard_state()
 
     def _end_step(self) -> None:
+        values, is_new_pass = self._recorder.finish_step()
+        if self.finished == self._check.kill_after:  # the resumed job repeats this step
+            self._record(TraceEvent("step", self.finished + 1, values))
+            self._stop()
         rates = [
             float(group.get("lr") or 0.0)
             for optimizer in self._state.optimizers.values()
@@ -123,16 +97,14 @@ class CheckedRun(Run):
         if self.not_saved:
             self._stop(self.not_saved)
         parts = self._digests()
-        parts[resume_trace.INPUTS] = self._inputs
         parts[resume_trace.LEARNING_RATE] = ", ".join(map(repr, dict.fromkeys(rates)))
-        if self.loop.counted_epoch is not None:
-            parts[resume_trace.EPOCH] = str(self.loop.counted_epoch)
-        if self._loss is not None:
-            parts[resume_trace.LOSS] = repr(self._loss)
+        if (epoch := self.loop.counted_epoch) is not None:
+            parts[resume_trace.EPOCH] = str(epoch)
+            is_new_pass = self._epoch_before not in (None, epoch)
+        self._epoch_before = epoch
         can_be_saved = self._progress.boundary.step == step
-        self._record(TraceEvent("step", step, parts, "", self._begins_epoch(), can_be_saved))
-        self._inputs = ""
-        self._loss = None
+        values |= _as_values(parts)
+        self._record(TraceEvent("step", step, values, "", is_new_pass, can_be_saved))
         self._reach("step end")
         if step + 1 >= self._check.steps:
             self._stop()
@@ -143,30 +115,18 @@ class CheckedRun(Run):
         if finished and self.is_over and not self.has_failed:
             self._stop()
 
-    def _begins_epoch(self) -> bool:
-        (iterator, count), (iterator_before, count_before) = self._fetched, self._fetched_before
-        epoch = self.loop.counted_epoch
-        is_new_pass = bool(iterator_before) and (
-            iterator != iterator_before or count < count_before
-        )
-        begins = is_new_pass if epoch is None else self._epoch_before not in (None, epoch)
-        self._fetched_before = self._fetched
-        self._epoch_before = epoch
-        return begins
-
     def _digests(self) -> dict[str, str]:
         try:
-            parts = attached_parts(self._state) | unattached_parts(self.unsaved.find())
+            return attached_parts(self._state) | unattached_parts(self.unsaved.find())
         except SnapshotError as error:
             self._stop(str(error))
-        random = self._parts.random.digests()
-        return parts | {resume_trace.RANDOM_PREFIX + kind: random[kind] for kind in random}
 
     def _reach(self, moment: Moment) -> None:
         if (self.finished, moment) == (self._check.kill_after, self._check.moment):
-            self._stop_with_snapshot()
+            self._wait_for_snapshot()
+            self._stop()
 
-    def _stop_with_snapshot(self) -> NoReturn:
+    def _wait_for_snapshot(self) -> None:
         assert self.place.root is not None
         self._steps.publish_state()
         deadline = time.monotonic() + _SNAPSHOT_SECONDS
@@ -176,20 +136,15 @@ class CheckedRun(Run):
             if time.monotonic() > deadline:
                 self._stop(f"no snapshot of step {self.finished} was written")
             time.sleep(self.plan.limits.poll_seconds)
-        self._stop()
 
     def _stop(self, why_unsaved: str = "") -> NoReturn:
-        sys.stdout.flush()
-        self._record(
-            TraceEvent("unsaved", text=why_unsaved) if why_unsaved else TraceEvent("stopped")
-        )
-        # The folder is gone if the command has ended without killing this process.
-        while self._folder.exists():
-            time.sleep(0.2)
-        sys.exit(1)
+        self._trace.stop("unsaved" if why_unsaved else "stopped", why_unsaved)
 
-    def _record(self, event: TraceEvent) -> None:
-        resume_trace.append_event(self._folder, self._check, self._rank, event)
+
+def _as_values(parts: dict[str, str]) -> dict[str, RecordedValue]:
+    return {
+        f"the {part}": RecordedValue(ValueKind.PART, part, text) for part, text in parts.items()
+    }
 
 
 class _Lines(logging.Handler):

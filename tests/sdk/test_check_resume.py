@@ -4,25 +4,27 @@ Most tests fork the script from this process, which has torch loaded. One runs a
 """
 
 import copy
-import json
 import os
 import random
+import shutil
 import subprocess
 import sys
-import traceback
 from pathlib import Path
 
 import pytest
 import torch
-from support.forked_attempts import fork
+from support.forked_checks import Forked, forked_check
+from support.jobs import own_checkpoints_train as own
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import outrider
-from outrider.check_resume import starts
 from outrider.cli.shell import main
-from outrider.sdk import attaching, log
+from outrider.sdk.state.part_digests import without_paths
+from outrider.system.linux import landlock_version
 
 pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("ignore")]
+WITHIN = "within an epoch"
+IN_WRITE = "while it writes a checkpoint"
 
 
 def train(*faults):
@@ -40,6 +42,9 @@ def train(*faults):
     if "no restore" not in faults:
         run.restore()
     Path("own file").touch()
+    if Path("logs").exists():
+        Path("logs/train.log").write_text("")
+    model[0](torch.ones(2)).sum().backward()  # a dry run
     for epoch in run.epochs(3):
         losses = []
         for index, batch in (enumerate if "index" in faults else run.enumerate)(loader):
@@ -60,43 +65,8 @@ def train(*faults):
     run.close()
 
 
-class Forked:
-    """Stands in for `subprocess.Popen`; the command's arguments are those of `train`."""
-
-    #: Gives each start its own noise, and the same one whenever a test runs.
-    starts = 0
-
-    def __init__(self, command, cwd, env, stdout, **_):
-        Forked.starts += 1
-        self.returncode = None
-        self.pid = fork(lambda: self._run(command, cwd, env, stdout))
-
-    def _run(self, command, cwd, env, stdout):
-        try:
-            os.chdir(cwd)
-            os.environ.clear()
-            os.environ.update(env)
-            torch.set_num_threads(1)
-            attaching.runs.clear()
-            log._logged.clear()
-            train(*command[1:])
-            os._exit(0)
-        except BaseException:
-            os.write(stdout.fileno(), traceback.format_exc().encode())
-        finally:
-            os._exit(1)
-
-    def poll(self, flags=os.WNOHANG):
-        if self.returncode is None and (found := os.waitpid(self.pid, flags))[0]:
-            self.returncode = os.waitstatus_to_exitcode(found[1])
-        return self.returncode
-
-    def wait(self):
-        return self.poll(0)
-
-
 @pytest.fixture
-def command(tmp_path, monkeypatch, capsys):
+def command(capsys):
     """Return a function that runs the check, and returns its status and output."""
 
     def run(*arguments):
@@ -104,30 +74,29 @@ def command(tmp_path, monkeypatch, capsys):
             main(["check-resume", *arguments])
         return exit_.value.code, capsys.readouterr()
 
+    return run
+
+
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    return run
 
 
-@pytest.fixture
-def check(command, monkeypatch):
-    def run(*faults):
-        status, output = command("--json", "train", *faults)
-        assert status != 2, output.err
-        report = json.loads(output.out)
-        assert status == (not report["passed"])
-        return report, {kill["place"]: kill for kill in report["kills"]}
-
-    monkeypatch.setattr(starts.subprocess, "Popen", Forked)
-    monkeypatch.setattr(Forked, "starts", 0)
-    return run
+def check(*faults, place=None):
+    report = forked_check(train, "train", *faults, place=place)
+    return report, {kill["place"]: kill for kill in report["kills"]}
 
 
-def test_a_script_that_resumes_exactly_passes_and_leaves_no_file(check, tmp_path, monkeypatch):
+def check_own(*words, place=None):
+    return forked_check(own.train, "--steps=12", "train", "{scratch}", *words, place=place)
+
+
+def test_a_script_that_resumes_exactly_passes_and_leaves_no_file(tmp_path, monkeypatch):
     monkeypatch.setenv("OUTRIDER_SNAPSHOTS", str(tmp_path / "real"))
     report, kills = check()
     assert (report["passed"], report["deterministic"], report["steps"]) == (True, True, 12)
     assert [(kill["after_step"], kill["result"]) for kill in kills.values()] == [
-        (step, "exact") for step in (4, 3, 3, 3)
+        (step, "exact") for step in (4, 3, 3, 3, 6)
     ]
     assert not list(tmp_path.iterdir())
 
@@ -135,26 +104,28 @@ def test_a_script_that_resumes_exactly_passes_and_leaves_no_file(check, tmp_path
 @pytest.mark.parametrize(
     ("fault", "place", "step", "part", "cause"),
     [
-        ("average", "within an epoch", 5, "unattached `average`", "`average` is not attached"),
-        ("plain loader", "within an epoch", 5, "loss", "other batches"),
-        ("index", "within an epoch", 5, "learning rate", "run.enumerate"),
-        ("mean of epoch", "in an evaluation", 4, "exit status", "without that epoch's batches"),
+        ("average", "within an epoch", 5, "unattached `average`", "average[0].weight"),
+        ("plain loader", "within an epoch", 5, "loss", "batch"),
+        ("index", "within an epoch", 5, "learning rate", "['lr']"),
+        ("mean of epoch", "in an evaluation", 4, "exit status", "cannot continue"),
         ("no restore", "at an epoch's end", 0, "step number", "run.restore()"),
     ],
 )
-def test_a_fault_is_reported_with_its_step_part_and_cause(check, fault, place, step, part, cause):
-    report, kills = check(fault)
+def test_a_fault_is_reported_with_its_step_part_and_cause(fault, place, step, part, cause):
+    report, kills = check(fault, place=place)
     difference = kills[place]["difference"]
     assert (report["passed"], difference["step"]) == (False, step)
-    assert part in difference["parts"] and cause in difference["cause"], difference
+    named = [difference["cause"], *(value["name"] for value in difference["values"])]
+    assert part in difference["parts"] and cause in " ".join(named), difference
 
 
-def test_with_noisy_kernels_the_restored_state_is_still_compared_exactly(check):
-    report, kills = check("noise")
+def test_with_noisy_kernels_the_restored_state_is_still_compared_exactly():
+    Path("logs").mkdir()  # a script with the SDK may write there
+    report, kills = check("noise", place=WITHIN)
     assert (report["passed"], report["deterministic"]) == (True, False)
     assert 0 < report["loss_noise"] < 0.01
     assert {kill["result"] for kill in kills.values()} == {"within noise"}
-    difference = check("noise", "average")[1]["within an epoch"]["difference"]
+    difference = check("noise", "average", place=WITHIN)[1]["within an epoch"]["difference"]
     assert difference["parts"] == ["unattached `average`"]
 
 
@@ -162,9 +133,12 @@ def test_with_noisy_kernels_the_restored_state_is_still_compared_exactly(check):
     ("arguments", "reason"),
     [
         (["no-such-program"], "cannot be started"),
-        (["true"], "without calling outrider.attach"),
+        (["true"], "without a step of an optimizer"),
+        (["--resume", "'", "true"], "--resume: no closing quotation"),
+        (["--output", "..", "true"], "contains the working directory"),
+        (["--timeout", "nan", "true"], "nan is not a number"),
         (["false"], "exited with status 1"),
-        (["--timeout", "0.1", "sleep", "600"], "not called outrider.attach for 0.1 s"),
+        (["--timeout", "0.1", "sleep", "600"], "finished no step for 0.1 s"),
     ],
 )
 def test_a_command_that_cannot_be_tested_gets_one_line(command, arguments, reason):
@@ -173,9 +147,153 @@ def test_a_command_that_cannot_be_tested_gets_one_line(command, arguments, reaso
     assert reason in output.err.splitlines()[-1]
 
 
-def test_a_job_whose_state_is_not_saved_is_stopped_with_the_reason(check, command):
-    status, output = command("train", "bad option")
-    assert status == 2 and "lr_scale is -1" in output.err
+def test_a_job_whose_state_is_not_saved_is_stopped_with_the_reason():
+    assert "lr_scale is -1" in forked_check(train, "train", "bad option")["reason"]
+
+
+def test_own_checkpoints_pass_beside_those_of_the_user(tmp_path):
+    (tmp_path / "runs/a").mkdir(parents=True)
+    (tmp_path / "runs/a/last.pt").write_text("real")
+    options = ("--steps=12", "--output=runs/a", "--resume=train runs/a accumulate dry-run")
+    report = forked_check(own.train, *options, "train", "runs/a", "accumulate", "no-load")
+    assert report["outcome"] == "exact" and "loss_sum" in report["without_effect"]
+    assert [kill["resumed_at_step"] for kill in report["kills"]] == [8, 6, 2, 10]
+    assert [path.read_text() for path in (tmp_path / "runs/a").iterdir()] == ["real"]
+
+
+@pytest.mark.parametrize(
+    ("words", "place", "detail"),
+    [
+        ("no-ema-updates", WITHIN, "ema.updates is 1 in place of 9"),
+        ("stale-position", WITHIN, "the model's batch[0]"),
+        ("noise no-scaler", WITHIN, "scaler._growth_tracker is 0 in place of 8"),
+        ("in-place", IN_WRITE, "after a kill in the write of {scratch}/last.pt"),
+    ],
+)
+def test_a_fault_in_own_checkpoints_is_named(words, place, detail):
+    assert check_own(*words.split(), place=place)["difference"]["detail"].startswith(detail)
+
+
+@pytest.mark.parametrize("container", [dict, set, lambda steps: {"losses": tuple(steps)}])
+def test_an_optimizers_lost_history_is_found_before_it_has_an_effect(container):
+    def train_with_history(folder):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        path, first, steps = Path(folder, "last.pt"), 0, {}
+        if path.exists():
+            weights, first = torch.load(path)
+            model.load_state_dict(weights)
+        for step in range(first, 8):
+            model(torch.ones(1)).backward()
+            optimizer.history = container(steps := steps | {step: 1.0})
+            optimizer.step()
+            optimizer.zero_grad()
+            torch.save((model.state_dict(), step + 1), path)
+
+    report = forked_check(train_with_history, "train", "{scratch}", place=WITHIN)
+    assert report["outcome"] == "differs"
+    assert report["difference"]["detail"].startswith("len(optimizer.history")
+
+
+def test_an_endless_script_without_a_checkpoint_or_an_optimizer_is_stopped():
+    def by_hand():
+        model = torch.nn.Linear(1, 1)
+        while True:
+            model(torch.ones(1)).backward()
+            model.weight.data -= model.weight.grad
+
+    assert "no checkpoint between its 12 steps" in check_own("no-save")["reason"]
+    assert "without a torch.optim.Optimizer" in forked_check(by_hand, "train")["reason"]
+
+
+def test_the_update_with_which_torch_creates_an_optimizers_state_is_no_step():
+    from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
+
+    def load():
+        model = torch.nn.Linear(1, 1)
+        get_optimizer_state_dict(model, torch.optim.Adam(model.parameters()))
+
+    assert "ended without a step" in forked_check(load, "train")["reason"]
+
+
+@pytest.fixture
+def real_checkpoint(tmp_path):
+    (tmp_path / "real").mkdir()
+    (tmp_path / "real/last.pt").write_text("real")
+    yield
+    assert [path.read_text() for path in (tmp_path / "real").iterdir()] == ["real"]
+
+
+def attach():
+    model = torch.nn.Linear(1, 1)
+    outrider.attach(model=model, optimizer=torch.optim.SGD(model.parameters()))
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        lambda: torch.save({}, "real/last.pt"),
+        lambda: Path("real/latest").write_text(""),
+        lambda: os.mkdir("real/step-5"),
+        lambda: os.replace("real/last.pt", "old"),
+        lambda: shutil.rmtree(os.path.realpath("real")),
+        lambda: (attach(), torch.save({}, "real/last.pt")),
+        lambda: (attach(), os.rename(os.path.realpath("real"), "old")),
+    ],
+)
+def test_a_script_is_stopped_before_it_changes_the_users_files(script, real_checkpoint, tmp_path):
+    assert f"before it changed {tmp_path}/real/" in forked_check(script, "train")["reason"]
+
+
+def test_a_checkpoints_folder_loses_no_file_to_a_script_with_the_sdk(tmp_path):
+    files = [tmp_path / "runs/step-5" / name for name in (*"abcd", "model.pt", *"wxyz")]
+    files[0].parent.mkdir(parents=True)
+    for file in files:
+        file.touch()
+    report = forked_check(lambda: (attach(), shutil.rmtree("runs/step-5")), "train")
+    assert "before it changed" in report["reason"] and all(map(Path.exists, files))
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("sh", "job.sh"),
+        ("sh", "-c", "echo python $SCRIPT > logs/out"),
+        (sys.executable, "-m", "job"),
+    ],
+)
+def test_a_script_with_the_sdk_and_its_wrapper_may_write_logs(command, words):
+    Path("logs").mkdir()
+    Path("job.sh").write_text("echo python job.py > logs/out")
+    Path("job.py").write_text("open('logs/out', 'w')\nlater = lambda: outrider.attach()")
+    assert "only Python's writes are guarded" in command(*words)[1].err
+    assert Path("logs/out").exists()
+
+
+@pytest.mark.parametrize("folder", ["{scratch}", "."])
+def test_the_kernel_keeps_other_programs_from_the_users_files(
+    command, folder, real_checkpoint, tmp_path
+):
+    if landlock_version() < 2:
+        pytest.skip("the kernel has no Landlock")
+    (tmp_path / "cache").mkdir()
+    script = f"touch {folder}/a && touch cache/a && rm real/last.pt"
+    status, output = command("--allow-write=cache", "env", "LC_ALL=C", "sh", "-c", script)
+    assert status == 2 and "it may write only to" in output.err
+    assert (tmp_path / "cache/a").exists()
+
+
+def test_a_script_that_ignores_the_probe_is_stopped(command):
+    status, output = command(sys.executable, "-E", "-c", "import signal, torch; signal.pause()")
+    assert status == 2 and "steps cannot be seen" in output.err
+
+
+def test_a_frameworks_new_log_folder_is_no_difference():
+    def state(version, score):
+        return without_paths({"dirpath": f"logs/version_{version}", "best": score})
+
+    assert state(0, 1.0) == state(1, 1.0) != state(1, 2.0)
 
 
 SCRIPT = """
@@ -208,6 +326,9 @@ def test_a_wrapper_that_starts_the_launcher_for_the_real_job_is_kept_from_its_fo
         timeout=500,
     )
     assert done.returncode == 1, done.stderr
-    assert "within an epoch, after step 4: DIFFERS at step 5" in done.stdout
-    assert "the loss depends on a value that is not saved" in done.stdout
+    assert done.stdout.splitlines()[:3] == [
+        "DIFFERS: penalty, at step 5",
+        "    undisturbed: 6",
+        "    resumed:     1",
+    ]
     assert not (tmp_path / "real").exists()

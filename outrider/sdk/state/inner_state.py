@@ -23,11 +23,11 @@ _ATTRIBUTES_MAX: Final = 50_000
 _DEPTH_MAX: Final = 3
 _ITEMS_MAX: Final = 64
 #: What torch keeps in an optimizer, also on behalf of schedulers and scalers.
-_TORCH_OPTIMIZER_ATTRIBUTES: Final = frozenset(
+TORCH_OPTIMIZER_ATTRIBUTES: Final = frozenset(
     {"state", "param_groups", "defaults", "found_inf", "grad_scale", "_step_count", "_opt_called"}
 )
 #: Tables that are recomputed for a longer sequence, and the length that they were made for.
-_CACHE_NAME: Final = re.compile(
+CACHE_NAME: Final = re.compile(
     r"(?i)cache|mask|rotary|rope|freq|(?<![a-z])(?:cos|sin|pos|pe)(?![a-z])"
 )
 _SEQUENCES: Final = (list, tuple, collections.deque)
@@ -49,7 +49,7 @@ class InnerAttribute(NamedTuple):
     @property
     def is_named_as_cache(self) -> bool:
         """Whether it or its class is named like a table that follows from the input's shape."""
-        return bool(_CACHE_NAME.search(f"{type(self.owner()).__name__} {self.key}"))
+        return bool(CACHE_NAME.search(f"{type(self.owner()).__name__} {self.key}"))
 
 
 def inner_attributes(state: TrainingState, covered: Iterable[object]) -> list[InnerAttribute]:
@@ -68,7 +68,7 @@ def inner_attributes(state: TrainingState, covered: Iterable[object]) -> list[In
             continue
         members = attributes_of(owner)
         builtin = (
-            module_attributes if isinstance(owner, torch.nn.Module) else _TORCH_OPTIMIZER_ATTRIBUTES
+            module_attributes if isinstance(owner, torch.nn.Module) else TORCH_OPTIMIZER_ATTRIBUTES
         )
         buffers = sorted(members.get("_non_persistent_buffers_set", ()))
         keys = [key for key, value in members.items() if key not in builtin and _is_plain(value)]

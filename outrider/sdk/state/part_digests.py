@@ -1,6 +1,7 @@
 """Digests of all values of a rank's state, part by part, for `outrider check-resume`."""
 
 import hashlib
+import os
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -29,7 +30,8 @@ def attached_parts(state: TrainingState) -> dict[str, str]:
     parts |= {kind: digest_of(tree[kind]) for kind in ("scheduler", "scaler") if tree[kind]}
     for name, saved in tree["extra"].items():
         holder = state.others["extra"][name]
-        value = holder.value() if saved and isinstance(holder, CapturedState) else saved
+        is_captured = saved and isinstance(holder, CapturedState)
+        value = without_paths(holder.value()) if is_captured else saved
         is_own = not str(name).startswith(FRAMEWORK_PREFIX)
         parts[f"extra {name}" if is_own else name.removeprefix(FRAMEWORK_PREFIX)] = digest_of(value)
     return parts
@@ -48,6 +50,13 @@ def unattached_parts(objects: Iterable[ScriptObject]) -> dict[str, str]:
     return parts
 
 
+def without_paths(value: Any) -> Any:
+    """Return a framework's state without paths: Lightning has a new log folder for each start."""
+    if isinstance(value, dict):
+        return {key: without_paths(inner) for key, inner in value.items()}
+    return "" if isinstance(value, str) and os.sep in value else value
+
+
 def _moments(optimizer: Mapping[str, Any]) -> object:
     """Return an optimizer's state in the order of its parameters, without their settings."""
     state = optimizer.get("state", {})
@@ -56,15 +65,20 @@ def _moments(optimizer: Mapping[str, Any]) -> object:
 
 def digest_of(value: Any) -> str:
     """Return a digest of nested tensors and plain values. Raises SnapshotError."""
+    layout = lay_out({"value": _sorted(value)})
+    return digest_of_tensors([placed.tensor for placed in layout.tensors], layout.head)
+
+
+def digest_of_tensors(tensors: Iterable[Any], head: bytes = b"") -> str:
+    """Return a digest of the memory of plain tensors."""
     import torch
 
-    layout = lay_out({"value": _sorted(value)})
-    digest = hashlib.blake2b(layout.head, digest_size=12)
-    for placed in layout.tensors:
-        data = placed.tensor.reshape(-1).contiguous()
-        if placed.size > _HASHED_BYTES_MAX:
+    digest = hashlib.blake2b(head, digest_size=12)
+    for tensor in tensors:
+        data = tensor.reshape(-1).contiguous()
+        if data.nbytes > _HASHED_BYTES_MAX:
             data = data.view(torch.uint8)
-            whole = placed.size - placed.size % (4 * _ROW_WORDS)
+            whole = data.nbytes - data.nbytes % (4 * _ROW_WORDS)
             rows = data[:whole].clone().view(torch.int32).view(-1, _ROW_WORDS)
             digest.update(tensor_bytes(rows.sum(1, dtype=torch.int32).cpu()))
             data = data[whole:]

@@ -27,9 +27,9 @@ Kind = Literal["module", "optimizer", "generator", "object", "weights"]
 _DEPTH_MAX: Final = 4
 _OBJECTS_MAX: Final = 20_000
 _ITEMS_MAX: Final = 64
-_NOT_FOLLOWED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
+NOT_FOLLOWED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
 SCALARS: Final = frozenset({int, float, bool, str, bytes, type(None)})
-_INSTALLED: Final = re.compile(r"-packages/|/lib/python\d|^<frozen")
+INSTALLED: Final = re.compile(r"-packages/|/lib/python\d|^<frozen")
 #: The flag of a function's code; `inspect.CO_OPTIMIZED`.
 _HAS_FAST_LOCALS: Final = 1
 
@@ -90,7 +90,7 @@ def reachable_values() -> Iterator[tuple[str, Any]]:
     while queue and len(seen) < _OBJECTS_MAX:
         name, value, depth = queue.popleft()
         kind = type(value)
-        if kind in SCALARS or id(value) in seen or issubclass(kind, _NOT_FOLLOWED):
+        if kind in SCALARS or id(value) in seen or issubclass(kind, NOT_FOLLOWED):
             continue
         seen.add(id(value))
         if str(kind.__module__).startswith("outrider."):
@@ -206,7 +206,7 @@ class _Search:
         if kind in (list, tuple) or issubclass(kind, dict):
             yield from _items(value)
             return
-        if issubclass(kind, _NOT_FOLLOWED) or kind.__module__.startswith("outrider."):
+        if issubclass(kind, NOT_FOLLOWED) or kind.__module__.startswith("outrider."):
             return
         attributes = attributes_of(value)
         if issubclass(kind, self._torch.nn.Module):
@@ -293,7 +293,7 @@ def script_frames() -> list[types.FrameType]:
 
 def own_frames() -> list[types.FrameType]:
     """Return those of `script_frames` that are not of Python or of an installed package."""
-    return [frame for frame in script_frames() if not _INSTALLED.search(frame.f_code.co_filename)]
+    return [frame for frame in script_frames() if not INSTALLED.search(frame.f_code.co_filename)]
 
 
 def running_code() -> set[types.CodeType]:
@@ -308,7 +308,7 @@ def running_code() -> set[types.CodeType]:
             break
         for function, owner in _functions_in(*queue.popleft()):
             code = function.__code__
-            if code not in found and not _INSTALLED.search(code.co_filename):
+            if code not in found and not INSTALLED.search(code.co_filename):
                 found.add(code)
                 used = (owner, *map(function.__globals__.get, code.co_names))
                 queue += ((value, code) for value in used if type(value) not in SCALARS)

@@ -1,0 +1,193 @@
+"""The result of a check, as text and as JSON. No I/O."""
+
+import json
+import sys
+from collections.abc import Sequence
+from typing import Final
+
+from outrider.check_resume.baseline import Baseline, ValuePair
+from outrider.check_resume.comparison import Difference, KillOutcome, ResumeVerdict, in_order
+from outrider.protocol.resume_trace import LOSS, ValueKind
+
+_JSON_FORMAT: Final = 1
+_OTHERS_MAX: Final = 4
+_NOTES_MAX: Final = 2
+_KIND_NAMES: Final = {
+    ValueKind.PARAMETER: "parameters",
+    ValueKind.SCHEDULER: "schedulers",
+    ValueKind.OPTIMIZER: "optimizer state",
+    ValueKind.HYPERPARAMETER: "learning rates",
+    ValueKind.SCALER: "scalers",
+    ValueKind.WEIGHT_COPY: "averaged weights",
+    ValueKind.BATCH: "batches",
+    ValueKind.GENERATOR: "random generators",
+    ValueKind.BUFFER: "buffers",
+    ValueKind.OPTIMIZER_ATTRIBUTE: "optimizer attributes",
+    ValueKind.LOSS: "losses",
+    ValueKind.GRADIENT: "gradients",
+    ValueKind.PART: "attached objects",
+}
+_FAILURES: Final = {
+    "snapshot": "nothing was saved to resume from",
+    "exit status": "the script cannot continue from what the kill has left",
+    "step number": "the saved state was not loaded: see --resume, or with the SDK run.restore()",
+    "number of steps": "the position in the training is not restored",
+}
+
+
+def as_text(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: ResumeVerdict) -> str:
+    """Return the report: the first difference or the verdict, then one line for each kill."""
+    shown: set[str] = set()
+    ranks = len(baseline.run.traces)
+    if first := _first_difference(outcomes):
+        lines = _headline(first, ranks)
+        shown.add(_subject(first))
+    elif verdict.reason:
+        lines = [f"CANNOT TELL: {verdict.reason}."]
+    else:
+        scope = "" if baseline.divergence is None else " in what can be compared"
+        lines = [f"EXACT{scope}: {', '.join(_compared(outcomes))}."]
+    lines.append("")
+    for outcome in outcomes:
+        if outcome.result == "not reached":
+            continue
+        result = "no difference" if outcome.result == "within noise" else str(outcome.result)
+        if (difference := outcome.difference) and _subject(difference) not in shown:
+            shown.add(_subject(difference))
+            result += f": {_detail(difference)}"
+        step = "" if outcome.first_step is None else f", resumed at step {outcome.first_step}"
+        lines.append(f"Killed {outcome.kill.description}{step}: {result}")
+    if untested := [item.kill.description for item in outcomes if item.result == "not reached"]:
+        lines.append(f"Not tested: a kill {', '.join(untested)}.")
+    runs = f"Undisturbed runs of {len(baseline.run.steps())} steps"
+    runs += f" on {ranks} ranks" if ranks > 1 else ""
+    if divergence := _divergence(baseline):
+        lines.append(
+            f"{runs} differ from step {divergence.step} on, first in {_subject(divergence)}. So "
+            "weights and other computed state were compared only as restored, with the killed job."
+        )
+    else:
+        lines.append(f"{runs} are the same.")
+    if first:
+        notes = dict.fromkeys(note for item in outcomes if item.difference for note in item.notes)
+        lines += [f"The SDK logged: {note}" for note in list(notes)[:_NOTES_MAX]]
+    elif names := _without_effect(outcomes):
+        more = f" and {len(names) - _OTHERS_MAX} more" if len(names) > _OTHERS_MAX else ""
+        listed = ", ".join(names[:_OTHERS_MAX])
+        lines.append(f"Not restored, with no effect seen in these steps: {listed}{more}.")
+    return "\n".join(lines)
+
+
+def as_json(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: ResumeVerdict) -> str:
+    """Return the report as one JSON object."""
+    kills = [
+        {
+            "place": outcome.kill.description,
+            "after_step": outcome.kill.after_step,
+            "resumed_at_step": outcome.first_step,
+            "result": outcome.result,
+            "difference": _fields(outcome.difference),
+            "notes": outcome.notes,
+        }
+        for outcome in outcomes
+    ]
+    return json.dumps(
+        {
+            **_verdict_fields(verdict),
+            "difference": _fields(_first_difference(outcomes)),
+            "compared": _compared(outcomes),
+            "without_effect": _without_effect(outcomes),
+            "steps": len(baseline.run.steps()),
+            "ranks": len(baseline.run.traces),
+            "deterministic": baseline.divergence is None,
+            "difference_without_fault": _fields(_divergence(baseline)),
+            "loss_noise": min(baseline.loss_noise, sys.float_info.max),
+            "kills": kills,
+        }
+    )
+
+
+def refusal_as_json(reason: str) -> str:
+    """Return the JSON object for a command that could not be tested."""
+    return json.dumps(_verdict_fields(ResumeVerdict("cannot tell", reason)))
+
+
+def _verdict_fields(verdict: ResumeVerdict) -> dict[str, object]:
+    return {"format": _JSON_FORMAT, "passed": verdict.outcome == "exact", **verdict._asdict()}
+
+
+def _headline(difference: Difference, ranks: int) -> list[str]:
+    if difference.failure:
+        return [f"DIFFERS: {difference.detail}", f"    {_FAILURES[difference.failure]}"]
+    first, *others = _one_of_each(difference)
+    others = [value for value in others if value.kind < ValueKind.GRADIENT]
+    rank = f" on rank {difference.rank}" if ranks > 1 else ""
+    return [
+        f"DIFFERS: {first.name}, at step {difference.step}{rank}",
+        f"    undisturbed: {first.expected}",
+        f"    resumed:     {first.found}",
+        *(f"  also {_briefly(value)}" for value in others[:_OTHERS_MAX]),
+    ]
+
+
+def _one_of_each(difference: Difference) -> list[ValuePair]:
+    """Return the first differing value of each kind in each object."""
+    firsts: dict[tuple[str, ValueKind], ValuePair] = {}
+    for value in difference.values:
+        firsts.setdefault((value.owner, value.kind), value)
+    return list(firsts.values())
+
+
+def _briefly(value: ValuePair) -> str:
+    return value.name if "#" in value.found + value.expected else _with_values(value)
+
+
+def _with_values(value: ValuePair) -> str:
+    return f"{value.name} is {value.found} in place of {value.expected}"
+
+
+def _subject(difference: Difference) -> str:
+    return difference.failure or difference.values[0].name
+
+
+def _detail(difference: Difference) -> str:
+    return difference.detail or _with_values(difference.values[0])
+
+
+def _fields(difference: Difference | None) -> dict[str, object] | None:
+    if difference is None:
+        return None
+    values = _one_of_each(difference)
+    parts = [value.owner for value in values if value.kind == ValueKind.PART]
+    if parts and any(value.kind == ValueKind.LOSS for value in values):
+        parts.insert(0, LOSS)
+    parts = parts or list(dict.fromkeys(value.owner for value in values))
+    return {
+        "step": difference.step,
+        "rank": difference.rank,
+        "parts": parts or [difference.failure],
+        "detail": _detail(difference),
+        "cause": _FAILURES.get(difference.failure) or f"{_subject(difference)} differs first",
+        "values": [
+            {"name": value.name, "expected": value.expected, "found": value.found}
+            for value in values
+        ],
+    }
+
+
+def _first_difference(outcomes: Sequence[KillOutcome]) -> Difference | None:
+    return next((outcome.difference for outcome in outcomes if outcome.difference), None)
+
+
+def _divergence(baseline: Baseline) -> Difference | None:
+    pair = baseline.divergence
+    return None if pair is None else Difference(pair.step, pair.rank, in_order(pair.values))
+
+
+def _compared(outcomes: Sequence[KillOutcome]) -> list[str]:
+    kinds = {kind for outcome in outcomes for kind in outcome.compared}
+    return [_KIND_NAMES[kind] for kind in sorted(kinds)]
+
+
+def _without_effect(outcomes: Sequence[KillOutcome]) -> list[str]:
+    return list(dict.fromkeys(name for outcome in outcomes for name in outcome.without_effect))

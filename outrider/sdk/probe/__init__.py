@@ -1,0 +1,1 @@
+"""What `outrider check-resume` loads into the processes of the script that it tests."""

@@ -1,0 +1,122 @@
+"""How `outrider check-resume` judges traces."""
+
+import pytest
+
+from outrider.check_resume.baseline import Baseline
+from outrider.check_resume.comparison import align, conclude, judge
+from outrider.check_resume.kills import Kill, choose_kills
+from outrider.check_resume.report import as_text
+from outrider.check_resume.traces import CommandStart
+from outrider.protocol.resume_trace import RecordedValue, TraceEvent, ValueKind
+
+KILL = Kill("within an epoch", 3)
+
+
+def step(number, **texts):
+    """Return a step with one value of some kinds, each named after its kind."""
+    texts = {"parameter": "w{}", "batch": "b{}", "loss": "1.0{}"} | texts
+    values = {
+        name: RecordedValue(ValueKind[name.upper()], name, text.format(number))
+        for name, text in texts.items()
+    }
+    return TraceEvent("step", number, values)
+
+
+def start(first=0, end=8, **texts):
+    return CommandStart({0: [step(number, **texts) for number in range(first, end)]})
+
+
+def report(first, second, killed, resumed, kills=1):
+    baseline = Baseline(first)
+    baseline.add(second)
+    outcomes = [judge(baseline, KILL, killed, resumed)] * kills
+    return as_text(baseline, outcomes, conclude(baseline, outcomes))
+
+
+@pytest.mark.parametrize(
+    ("kind", "undisturbed", "begins"),
+    [
+        ("optimizer_attribute", "{}", "DIFFERS: optimizer_attribute, at step 4"),
+        ("optimizer_attribute", "constant", "EXACT:"),
+        ("generator", "{}", "DIFFERS: generator"),
+        ("generator", "unused", "EXACT:"),
+        ("variable", "{}", "EXACT:"),
+    ],
+)
+def test_only_state_fails_a_resume_without_having_an_effect(kind, undisturbed, begins):
+    run = start(**{kind: undisturbed})
+    assert report(run, run, run, start(4, **{kind: "other"})).startswith(begins)
+
+
+@pytest.mark.parametrize(
+    ("resumed", "begins"),
+    [
+        ({}, "EXACT in what can be compared: parameters, batches."),
+        ({"loss": "1.0{}0001"}, "EXACT in"),  # the first two runs' losses were equal by chance
+        ({"loss": "1.0{}8"}, "CANNOT TELL: the loss of step 4"),
+        ({"loss": "2.0"}, "CANNOT TELL: the loss of step 4"),
+        ({"batch": "other"}, "CANNOT TELL: the resumed job gets other batches"),
+        ({"parameter": "other"}, "DIFFERS: parameter"),
+    ],
+)
+def test_a_script_without_a_seed_is_compared_with_the_killed_job(resumed, begins):
+    job = {"parameter": "y{}", "batch": "y{}"}
+    second = start(parameter="x{}", batch="x{}")
+    text = report(start(), second, start(0, 6, **job), start(4, **job | resumed))
+    assert text.startswith(begins)
+
+
+def test_a_difference_is_reported_once_on_the_rank_where_it_begins():
+    run = CommandStart(dict.fromkeys((0, 1), start().traces[0]))
+    resumed = CommandStart({0: [step(4, loss="2")], 1: [step(4, batch="other")]})
+    text = report(run, run, run, resumed, kills=3)
+    assert text.startswith("DIFFERS: batch, at step 4 on rank 1") and text.count("other") == 1
+
+
+def test_a_resumed_job_that_ends_early_differs():
+    assert "ran to step 6" in report(start(), start(), start(), start(4, 6)._replace(status=0))
+
+
+@pytest.mark.parametrize(
+    ("first", "number"), [(step(2), 2), (step(0), 0), (step(4, parameter="w0"), 4)]
+)
+def test_a_resume_is_placed_by_its_parameters_or_else_after_the_newest_checkpoint(first, number):
+    killed = CommandStart({0: [*map(step, range(4)), TraceEvent("write"), step(4)]})
+    assert list(align([killed], CommandStart({0: [first._replace(step=0)]})).steps()) == [number]
+
+
+def test_a_write_in_the_background_is_one_checkpoint_over_several_steps():
+    events = []
+    for number, path in enumerate(["1/data", "1/index", "3/data", "3/index"]):
+        events += [step(number), TraceEvent("background write", text=path)]
+    kills = choose_kills(CommandStart({0: events}))
+    assert [kill.in_file.path for kill in kills if kill.in_file] == ["3/data", "3/index"]
+
+
+def test_an_attribute_that_the_first_update_initializes_is_no_state():
+    def lazy(first):
+        rest = start(first + 1, optimizer_attribute="41").traces[0]
+        return CommandStart({0: [step(first, optimizer_attribute="None"), *rest]})
+
+    assert report(lazy(0), lazy(0), lazy(0), lazy(4)).startswith("EXACT:")
+
+
+def test_a_noisy_loss_in_bfloat16_may_be_off_by_a_rounding_step():
+    run = start(loss="1.5")
+    second = start(parameter="x{}", loss="1.5")
+    assert report(run, second, run, start(4, loss="1.5078125")).startswith("EXACT in")
+
+
+@pytest.mark.parametrize(
+    ("resumed", "named"),
+    [("0.05", "variable"), ("0.7", "loss"), ("0", "loss")],
+)
+def test_a_schedule_that_starts_over_is_named_before_the_loss(resumed, named):
+    run = start(variable="0.{}5")
+    text = report(run, run, run, start(4, variable=resumed, loss="2"))
+    assert text.startswith(f"DIFFERS: {named}, at step 4")
+
+
+def test_a_resume_that_times_out_has_no_verdict():
+    text = report(start(), start(), start(), CommandStart({}, has_timed_out=True))
+    assert text.startswith("CANNOT TELL: the resumed command finished no step")
