@@ -6,12 +6,18 @@ thresholds. They need root. The status is 1 if a run was wrong.
 
 import argparse
 import json
+import multiprocessing
+import os
 import random
-import subprocess
+import signal
 import sys
+import tempfile
 import time
+from collections import Counter
+from functools import partial
 
-from testbed.simulated_node_check import FAULTS, SimulatedNodes
+from drills.harness.checked_nodes import run_nodes
+from testbed.simulated_node_check import FAULTS, CollidingFabric, SimulatedNodes
 
 REAL_FAULTS = [fault for fault in FAULTS if fault != "frozen"]
 
@@ -22,7 +28,23 @@ def simulated(seed):
     faults = {node: rng.choice(FAULTS) for node in rng.sample(nodes, 1 + seed % 10)}
     verdict = SimulatedNodes(nodes, faults, gpus=8, seed=seed).check()
     named = {node for finding in verdict.findings for node in finding.nodes}
-    return named == set(verdict.excluded) == faults.keys(), verdict.rounds
+    return named == set(verdict.excluded) == faults.keys(), verdict.rounds, outcome(verdict)
+
+
+def collisions(seed, fault=None):
+    """Count a run as right if it excludes no healthy node, and does not pass a bad one."""
+    nodes = [f"n{index:03}" for index in range(128)]
+    faults = {nodes[seed % 128]: fault} if fault else {}
+    fabric = CollidingFabric.from_seed(nodes, seed)
+    verdict = SimulatedNodes(nodes, faults, gpus=8, seed=seed, fabric=fabric).check()
+    named = {node for finding in verdict.findings for node in finding.nodes}
+    return set(verdict.excluded) <= faults.keys() <= named, verdict.rounds, outcome(verdict)
+
+
+def outcome(verdict):
+    if verdict.has_passed or verdict.excluded:
+        return "passed" if verdict.has_passed else "excluded"
+    return "cluster-wide" if any(found.cluster_wide for found in verdict.findings) else "undecided"
 
 
 def planted(seed):
@@ -38,35 +60,58 @@ def healthy(_seed):
 
 
 def real(faults):
-    command = [sys.executable, "-m", "drills.harness.checked_nodes"]
-    command += [f"--fault={node}={fault}" for node, fault in faults.items()]
-    command += ["--", "--gpus=1", "--timeout=15", "--json"]
     began = time.monotonic()
-    done = subprocess.run(command, capture_output=True, text=True, timeout=180)
-    if not done.stdout:
-        print(f"{faults}: WRONG, no verdict: {done.stderr[-300:]}", flush=True)
-        return False, 0
-    result = json.loads(done.stdout)
+    with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
+        if (pid := os.fork()) == 0:  # torch is imported once for all runs
+            os.dup2(output.fileno(), 1)
+            os.dup2(errors.fileno(), 2)
+            signal.alarm(300)
+            try:
+                run_nodes(8, faults, ["--gpus=1", "--timeout=15", "--json"])
+            except Exception as error:
+                print(error, file=sys.stderr)
+            finally:
+                os._exit(0)
+        os.waitpid(pid, 0)
+        output.seek(0)
+        errors.seek(0)
+        if not (text := output.read()):
+            print(f"{faults}: WRONG, no verdict: {errors.read()[-300:]}", flush=True)
+            return False, 0, "no verdict"
+    result = json.loads(text)
     named = {(finding["culprit"], *finding["nodes"]) for finding in result["findings"]}
     is_right = named == {("node", node) for node in faults}
-    answer = "right" if is_right else f"WRONG: {result['findings']}"
-    print(f"{faults}: {time.monotonic() - began:.0f} s, {answer}", flush=True)
-    return is_right, result["rounds"]
+    answer = "right" if is_right else f"WRONG: {result['findings']} {result['speeds']}"
+    seconds = time.monotonic() - began
+    print(f"{faults}: {seconds:.0f} s, load {os.getloadavg()[0]:.1f}, {answer}", flush=True)
+    return is_right, result["rounds"], "passed" if result["passed"] else "not passed"
 
 
 def main():
-    series = {"simulated": simulated, "planted": planted, "healthy": healthy}
+    series = {
+        "simulated": simulated,
+        "collisions": collisions,
+        "collisions-planted": partial(collisions, fault="narrow-pcie"),
+        "planted": planted,
+        "healthy": healthy,
+    }
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--series", choices=series, action="append")
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--first-seed", type=int, default=0)
+    parser.add_argument("--parallel", type=int, default=1, help="runs at the same time")
     given = parser.parse_args()
     missed = False
     for name in given.series or series:
-        results = [series[name](given.first_seed + run) for run in range(given.runs)]
-        right = sum(is_right for is_right, _ in results)
-        rounds = max(rounds for _, rounds in results)
-        print(f"{name}: {right} of {given.runs} right, at most {rounds} rounds", flush=True)
+        seeds = range(given.first_seed, given.first_seed + given.runs)
+        with multiprocessing.get_context("fork").Pool(given.parallel) as pool:
+            rights, rounds, outcomes = zip(*pool.imap(series[name], seeds), strict=True)
+        right = sum(rights)
+        print(
+            f"{name}: {right} of {given.runs} right, at most {max(rounds)} rounds, "
+            f"{dict(Counter(outcomes))}",
+            flush=True,
+        )
         missed |= right < given.runs
     return int(missed)
 

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import importlib.util
-import math
 import os
 import socket
 import sys
@@ -15,12 +14,12 @@ import click
 import msgspec
 from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
 
+from outrider.check_nodes.criteria import Criteria
 from outrider.check_nodes.messages import RAILS_MAX, CheckEnd
 from outrider.check_nodes.output import as_json, as_text, node_results
-from outrider.check_nodes.procedure import Criteria
 from outrider.check_nodes.records import CheckVerdict
 from outrider.check_nodes.settings import CheckSettings
-from outrider.cli.options import config_option
+from outrider.cli.options import config_option, reject_nan
 from outrider.cli.terminal import progress_bar
 from outrider.config.fleet import FleetSection
 from outrider.config.security import read_secrets
@@ -38,12 +37,6 @@ SLURM_PORT: Final = PORT + PORT_OFFSET
 SLURM_COORDINATORS: Final = 3
 _JOB: Final = "check-nodes"
 _SECONDS: Final = click.FloatRange(0, 86400, min_open=True)
-
-
-def _a_number(_context: click.Context, _parameter: click.Parameter, value: float) -> float:
-    if math.isnan(value):
-        raise click.BadParameter("nan is not a number.")
-    return value
 
 
 @click.command("check-nodes", context_settings={"show_default": True})
@@ -74,28 +67,42 @@ def _a_number(_context: click.Context, _parameter: click.Parameter, value: float
     "--min-gpu-speed",
     type=click.FloatRange(0, 1),
     default=Criteria.gpu_share_min,
-    callback=_a_number,
+    callback=reject_nan,
     help="Minimum speed of a GPU, as a fraction of the speed of its peers.",
 )
 @click.option(
     "--min-link-speed",
     type=click.FloatRange(0, 1),
     default=Criteria.link_share_min,
-    callback=_a_number,
+    callback=reject_nan,
     help="Minimum bandwidth of a collective, as a fraction of the bandwidth of its peers.",
+)
+@click.option(
+    "--min-port-speed",
+    type=click.FloatRange(0, 1),
+    default=Criteria.port_share_min,
+    callback=reject_nan,
+    help="Minimum bandwidth between two nodes, as a fraction of the rate of their RDMA ports.",
+)
+@click.option(
+    "--min-nvlink-speed",
+    type=click.FloatRange(0, 1),
+    default=Criteria.nvlink_share_min,
+    callback=reject_nan,
+    help="Minimum bandwidth over NVSwitches, as a fraction of the rate of a GPU's NVLinks.",
 )
 @click.option(
     "--timeout",
     type=_SECONDS,
     default=60,
-    callback=_a_number,
+    callback=reject_nan,
     help="Time-out of one test, in seconds.",
 )
 @click.option(
     "--join-timeout",
     type=_SECONDS,
     default=120,
-    callback=_a_number,
+    callback=reject_nan,
     help="Seconds after which a node that has not started the test is reported as absent.",
 )
 @click.option(
@@ -125,6 +132,8 @@ def check_nodes(
     rails: str | None,
     min_gpu_speed: float,
     min_link_speed: float,
+    min_port_speed: float,
+    min_nvlink_speed: float,
     timeout: float,
     join_timeout: float,
     secret_file: str,
@@ -169,6 +178,8 @@ def check_nodes(
             nics=_nics(rails),
             gpu_share_min=min_gpu_speed,
             link_share_min=min_link_speed,
+            port_share_min=min_port_speed,
+            nvlink_share_min=min_nvlink_speed,
             topology={entry.node: entry for entry in fleet},
         ),
         needs_idle_gpus=for_site and not on_cpu,

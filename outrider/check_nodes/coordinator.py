@@ -10,6 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from outrider.check_nodes.messages import (
+    CHECK_FORMAT,
     GRACE_SECONDS,
     LINK_ERRORS,
     RAILS_MAX,
@@ -126,7 +127,7 @@ class CheckCoordinator:
             return "another node has that name; give each its own with --node"
         if self._expected and join.node not in self._expected:
             return "it is not among --nodes"
-        if len(join.ports) != RAILS_MAX:
+        if join.format != CHECK_FORMAT or len(join.ports) != RAILS_MAX:
             return "it runs another release"
         return "it has begun" if self._joining_over.is_set() else ""
 
@@ -134,7 +135,7 @@ class CheckCoordinator:
         timeout_seconds = self._settings.timeout_seconds
         for node, member in self._members.items():
             work = tuple((task, self._meeting(node, task)) for task in step.work.get(node, ()))
-            send(member.channel, Task(work, timeout_seconds))
+            send(member.channel, Task(work, timeout_seconds, CHECK_FORMAT))
         answers: dict[str, Sequence[WorkOutcome]] = {}
 
         async def collect(node: str) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import socket
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
@@ -12,6 +13,7 @@ import msgspec
 from outrider.check_nodes import workloads
 from outrider.check_nodes.idle import require_idle_gpus
 from outrider.check_nodes.messages import (
+    CHECK_FORMAT,
     GRACE_SECONDS,
     LINK_ERRORS,
     RAILS_MAX,
@@ -48,19 +50,22 @@ async def take_part(
     channel = await _connect(endpoint, settings.join_seconds, secrets)
     try:
         with _reserved_ports() as ports:
-            send(channel, CheckJoin(settings.node, ports))
+            send(channel, CheckJoin(settings.node, ports, CHECK_FORMAT))
             wait_seconds = settings.join_seconds
             while True:
                 line = await asyncio.wait_for(channel.receive(), wait_seconds + 2 * GRACE_SECONDS)
                 message: Task | CheckEnd = _DECODER.decode(line)
                 if isinstance(message, CheckEnd):
                     return message
+                if message.format != CHECK_FORMAT:
+                    return CheckEnd(2, "the check's coordinator runs another release")
                 wait_seconds = message.timeout_seconds
                 tests = [_test(*piece, settings, wait_seconds) for piece in message.work]
                 if tests and settings.needs_idle_gpus:
                     await require_idle_gpus()
                 if tests:
-                    running = (run_in_worker(test, wait_seconds) for test in tests)
+                    began = time.monotonic()
+                    running = (run_in_worker(test, wait_seconds, began) for test in tests)
                     send(channel, TaskDone(tuple(await asyncio.gather(*running))))
     except LINK_ERRORS:
         raise CoordinatorLostError("it stopped answering") from None
@@ -111,5 +116,4 @@ def _test(
     if isinstance(work, Multiply):
         return partial(workloads.multiply, work.gpu, settings.on_cpu)
     assert meeting is not None
-    # The worker is ended first, so a hang reads the same with every library.
-    return partial(workloads.reduce, work, meeting, settings.on_cpu, 2 * timeout_seconds)
+    return partial(workloads.reduce, work, meeting, settings.on_cpu, timeout_seconds)

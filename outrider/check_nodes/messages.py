@@ -16,6 +16,8 @@ LINK_ERRORS: Final = (OSError, ValueError, AuthenticationError, msgspec.DecodeEr
 GRACE_SECONDS: Final = 5.0
 #: Ports that each node reserves; so also the largest number of rails.
 RAILS_MAX: Final = 32
+#: Ranks of different formats issue different collectives, and would fail each other.
+CHECK_FORMAT: Final = 2
 
 
 class CheckJoin(Struct, frozen=True, tag="Join"):
@@ -23,6 +25,7 @@ class CheckJoin(Struct, frozen=True, tag="Join"):
 
     node: str
     ports: tuple[int, ...]
+    format: int = 1
 
 
 class Task(Struct, frozen=True, tag=True):
@@ -33,6 +36,7 @@ class Task(Struct, frozen=True, tag=True):
 
     work: tuple[tuple[Work, tuple[str, int] | None], ...]
     timeout_seconds: float
+    format: int = 1
 
 
 class TaskDone(Struct, frozen=True, tag="Done"):

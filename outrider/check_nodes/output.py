@@ -5,11 +5,13 @@ from typing import Final
 
 import msgspec
 
-from outrider.check_nodes.records import CheckFinding, CheckVerdict
+from outrider.check_nodes.records import CheckFinding, CheckVerdict, SpeedSummary
+from outrider.check_nodes.speeds import speed_text
 from outrider.cli.plurals import counted
 from outrider.launcher.messages import Preflight
 from outrider.launcher.preflight import NodeResult
 from outrider.parsers.text.hostlist import compress
+from outrider.protocol.check_output import CHECK_OUTPUT_MAX
 
 JSON_FORMAT: Final = 1
 #: Reasons in the line of one node. JSON has all.
@@ -23,14 +25,16 @@ def summary(verdict: CheckVerdict) -> str:
     if verdict.has_passed:
         return f"Passed: {total}, {rounds}."
     bad = set(verdict.excluded)
-    undecided = {node for finding in verdict.findings for node in finding.nodes} - bad
+    common = {node for found in verdict.findings if found.cluster_wide for node in found.nodes}
+    undecided = {node for finding in verdict.findings for node in finding.nodes} - bad - common
     counts = {"failed": len(bad), "undecided": len(undecided), "absent": verdict.unnamed_absent}
-    parts = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
-    return f"FAILED: {parts} of {total}, {rounds}."
+    parts = [f"{count} {word}" for word, count in counts.items() if count]
+    parts += [f"a cluster-wide problem on {len(common)}"] if common else []
+    return f"FAILED: {', '.join(parts)} of {total}, {rounds}."
 
 
 def as_text(verdict: CheckVerdict) -> str:
-    """Return a line for each bad node or switch, the summary, and the list to exclude."""
+    """Return a line for each culprit, the speeds, the summary, and the list to exclude."""
     reasons: dict[str, list[str]] = defaultdict(list)
     for finding in verdict.findings:
         reasons[_subject(finding)].append(finding.reason)
@@ -38,7 +42,7 @@ def as_text(verdict: CheckVerdict) -> str:
     if verdict.unnamed_absent:
         absent = counted(verdict.unnamed_absent, "node")
         lines.append(f"{absent} did not join; these did: {compress(verdict.nodes)}")
-    lines += [*verdict.notes, summary(verdict)]
+    lines += [*map(_speed_line, verdict.speeds), *verdict.notes, summary(verdict)]
     if verdict.excluded:
         lines.append(f"--exclude={compress(verdict.excluded)}")
     return "\n".join(lines)
@@ -63,16 +67,33 @@ def node_results(verdict: CheckVerdict) -> dict[str, NodeResult]:
         results.update(dict.fromkeys(finding.nodes, "unknown"))
         if finding.culprit != "undecided" and finding.test != "presence":
             failed.update(finding.nodes)
-        prefix = {"node": "", "switch": f"switch {finding.switch}: ", "undecided": "undecided: "}
+        prefixes = {"node": "", "switch": f"switch {finding.switch}: ", "undecided": "undecided: "}
+        prefix = "cluster-wide: " if finding.cluster_wide else prefixes[finding.culprit]
         for node in finding.nodes:
-            reasons[node].append(prefix[finding.culprit] + finding.reason)
+            reasons[node].append(prefix + finding.reason)
     results.update(dict.fromkeys(failed, "failed"))
     left = len(results) + verdict.unnamed_absent - len(failed)
-    passed = " ".join((summary(verdict) if verdict.has_passed else "Passed.", *verdict.notes))
-    return {
-        node: NodeResult(result, left, _joined(reasons[node]) or passed)
-        for node, result in results.items()
-    }
+    headline = summary(verdict) if verdict.has_passed else "Passed."
+    details = (*map(_speed_line, verdict.speeds), *verdict.notes)
+
+    def line(node: str) -> str:
+        first = f"{_joined(reasons[node])}." if reasons[node] else headline
+        return " ".join((first, *details))[:CHECK_OUTPUT_MAX]  # or the site keeps only the end
+
+    return {node: NodeResult(result, left, line(node)) for node, result in results.items()}
+
+
+def _speed_line(speeds: SpeedSummary) -> str:
+    test = speeds.test
+    expected = "unknown"
+    if speeds.expected is not None:
+        expected = f"{speed_text(speeds.expected, test)} ({speeds.expected_from})"
+    transport = " and ".join(speeds.transports) or "an unknown transport"
+    return (
+        f"{speeds.title}: lowest {speed_text(speeds.lowest, test)}, "
+        f"median {speed_text(speeds.median, test)}, expected {expected}"
+        + ("." if test == "gpu" else f", over {transport}.")
+    )
 
 
 def _joined(reasons: list[str]) -> str:
@@ -82,6 +103,8 @@ def _joined(reasons: list[str]) -> str:
 
 def _subject(finding: CheckFinding) -> str:
     nodes = compress(finding.nodes)
+    if finding.cluster_wide:
+        return f"cluster-wide ({nodes})"
     if finding.culprit == "undecided":
         return f"cannot decide {'between' if len(finding.nodes) > 1 else 'about'} {nodes}"
     return f"switch {finding.switch} ({nodes})" if finding.culprit == "switch" else nodes

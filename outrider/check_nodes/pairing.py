@@ -15,8 +15,8 @@ def choose_pairs(
     """Pair each suspect with a node that passed, and those that remain with each other.
 
     No node is in two pairs, because they would share its link. Pairs cross switches where they can,
-    so that uplinks are tested. If all have failed so far, neighbours are paired instead: a bad
-    switch may have been part of every pair.
+    so that uplinks are tested. If most have failed so far, neighbours are paired instead: a bad
+    switch or crowded uplinks may have been part of every pair.
 
     Args:
         suspects: nodes that have not passed yet, the most urgent first.
@@ -40,7 +40,7 @@ def choose_pairs(
     if len(remaining) % 2:
         remaining.pop()  # it is the most urgent one in the next round
     remaining.sort(key=lambda node: switches.get(node, ""))
-    if partners and not passed:
+    if partners and len(passed) < len(remaining):
         waiting = deque(remaining)
         while waiting:
             node = waiting.popleft()

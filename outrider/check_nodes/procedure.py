@@ -1,18 +1,21 @@
 """Sequence the rounds of a node check, and compute its verdict. No I/O.
 
 A round tests GPUs, then the collective within each node, then pairs on all rails at once. The first
-round tests everything. Later ones pair the suspects, and repeat a test in which a node was slow on
-all nodes, so that it is compared under the same conditions.
+round tests everything, and later ones test the suspects again.
 """
 
-import statistics
-from collections import defaultdict
+import math
+from collections import Counter, defaultdict
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from outrider.check_nodes.peers import CheckedPart, SlowParts, beside_peers, differing_facts
-from outrider.check_nodes.rail import Rail
+from msgspec.structs import replace
+
+from outrider.check_nodes.criteria import Criteria
+from outrider.check_nodes.parts import CheckedPart, SlowParts
+from outrider.check_nodes.peers import compare_inventories
+from outrider.check_nodes.ports import total_speed
+from outrider.check_nodes.rail_groups import RailGroup, network_rails, nvlink_rails
 from outrider.check_nodes.records import (
     CheckFinding,
     CheckVerdict,
@@ -20,32 +23,18 @@ from outrider.check_nodes.records import (
     Inventory,
     Multiply,
     Reduce,
+    SpeedSummary,
     Test,
     Work,
     WorkOutcome,
 )
+from outrider.check_nodes.speeds import PartSpeed, speed_text, summarize
 from outrider.errors import OutriderError
-from outrider.fleet import Node, leaf_of
+from outrider.fleet import leaf_of
 
-#: All nodes; suspects with nodes that passed; and those that failed again, with another one.
-ROUNDS_MAX: Final = 3
-
-
-@dataclass(frozen=True, kw_only=True)
-class Criteria:
-    """What is tested, and what counts as bad.
-
-    Attributes:
-        gpus: how many each node must have; 0: as many as its peers.
-        nics: the network device of each rail; empty: one rail for each GPU.
-        gpu_share_min, link_share_min: of the peers' speed, below which a part is slow.
-    """
-
-    gpus: int = 0
-    nics: tuple[str, ...] = ()
-    gpu_share_min: float = 0.75
-    link_share_min: float = 0.5
-    topology: Mapping[str, Node] = field(default_factory=dict)
+#: A check ends as soon as every node is decided. It takes this long only on a congested fabric.
+ROUNDS_MAX: Final = 16
+_NO_GPU: Final = "torch finds no GPU"
 
 
 class CheckStep(NamedTuple):
@@ -76,8 +65,11 @@ class Procedure:
         self._round = 0
         self._rounds_used = 0
         self._findings: list[CheckFinding] = []
-        self._slow_gpus = SlowParts(criteria.gpu_share_min)
-        self._slow_collectives = SlowParts(criteria.link_share_min)
+        self._notes: list[str] = []
+        self._slow_gpus = SlowParts("gpu", criteria.gpu_share_min)
+        self._slow_collectives = SlowParts(
+            "collective", criteria.link_share_min, criteria.nvlink_share_min
+        )
 
     def steps(self) -> Generator[CheckStep, Answers, CheckVerdict]:
         """Yield each step, take its answers, and return the verdict.
@@ -86,13 +78,15 @@ class Procedure:
             OutriderError: no node has a GPU, or all of several fail a test of their own.
         """
         yield from self._describe()
-        rails = self._rails()
-        while self._round < ROUNDS_MAX:
+        network = list(network_rails(self._active, self._criteria))
+        nvlink = list(nvlink_rails(self._active, self._criteria))
+        while self._rounds_used == self._round < ROUNDS_MAX:
             self._round += 1
             yield from self._test_gpus()
             yield from self._test_collectives()
-            yield from self._test_pairs(rails)
-        return self._verdict(rails)
+            yield from self._test_pairs("pairs", network)
+            yield from self._test_pairs("pairs within NVLink domains", nvlink)
+        return self._verdict([*network, *nvlink])
 
     def _ask(
         self, title: str, work: Mapping[str, Sequence[Work]]
@@ -116,7 +110,8 @@ class Procedure:
         is_everywhere = {node for node, _ in failures} == self._active.keys()
         if failures and is_everywhere and (len(self._active) > 1 or test == "inventory"):
             node, reason = failures[0]
-            raise OutriderError(f"no node can be tested; {node}: {reason}")
+            advice = "; --cpu tests without GPUs" if reason == _NO_GPU else ""
+            raise OutriderError(f"no node can be tested; {node}: {reason}{advice}")
         for node, reason in failures:
             self._drop(node, test, reason)
 
@@ -126,97 +121,145 @@ class Procedure:
         failures = []
         for node, (outcome,) in answers.items():
             inventory = outcome.inventory or Inventory()
-            self._active[node] = Inventory(inventory.gpus[: wanted or None], inventory.facts)
+            self._active[node] = replace(inventory, gpus=inventory.gpus[: wanted or None])
             if not inventory.gpus:
-                failures.append((node, outcome.failure or "torch finds no GPU"))
+                failures.append((node, outcome.failure or _NO_GPU))
         self._drop_all("inventory", failures)
         for node, inventory in list(self._active.items()):
             if len(inventory.gpus) < wanted:
                 self._drop(node, "inventory", f"has {len(inventory.gpus)} of {wanted} GPUs")
-        self._findings += differing_facts(self._active)
+        findings, self._notes = compare_inventories(self._active)
+        self._findings += findings
 
-    def _rails(self) -> list[tuple[str, Rail]]:
-        """Return each rail with its network device."""
-        counts = [len(inventory.gpus) for inventory in self._active.values()]
-        nics = self._criteria.nics or ("",) * statistics.median_high(counts or [0])
-        rails = []
-        for index, nic in enumerate(nics):
-            switches = {
-                name: switch
-                for name, node in self._criteria.topology.items()
-                if (switch := node.nics.get(nic) or leaf_of(node))
-            }
-            label = nic or f"the rail of GPU {index}"
-            rails.append((nic, Rail(label, switches, self._criteria.link_share_min)))
-        return rails
+    def _due(self, parts: SlowParts) -> dict[str, Inventory]:
+        nodes = parts.due(self._active.keys())
+        return {node: inventory for node, inventory in self._active.items() if node in nodes}
+
+    def _members(self, group: RailGroup) -> list[str]:
+        return [node for node in group.gpus if node in self._active]
 
     def _test_gpus(self) -> _Steps:
-        due = self._active if self._slow_gpus.needs_round else {}
-        speeds = {}
+        due = self._due(self._slow_gpus)
         work = {node: [Multiply(gpu) for gpu in range(len(due[node].gpus))] for node in due}
-        failures = []
-        for node, outcomes in (yield from self._ask("GPUs", work)).items():
-            for gpu, outcome in enumerate(outcomes):
-                if outcome.failure:
-                    failures.append((node, f"matrix product on GPU {gpu}: {outcome.failure}"))
-                else:
-                    speeds[CheckedPart(node, gpu, due[node].gpus[gpu])] = outcome.speed
-        self._slow_gpus.add_round(speeds)
-        self._drop_all("gpu", failures)
+        outcomes = {
+            CheckedPart(node, gpu, due[node].gpus[gpu]): outcome
+            for node, own in (yield from self._ask("GPUs", work)).items()
+            for gpu, outcome in enumerate(own)
+        }
+        self._record("gpu", self._slow_gpus, outcomes)
 
     def _test_collectives(self) -> _Steps:
-        due = self._active if self._slow_collectives.needs_round else {}
-        speeds = {}
+        due = self._due(self._slow_collectives)
         work = {
             node: [Reduce(gpu=gpu, rank=gpu, ranks=count) for gpu in range(count)]
             for node, inventory in due.items()
             if (count := len(inventory.gpus)) > 1
         }
-        failures = []
-        for node, outcomes in (yield from self._ask("collectives within nodes", work)).items():
-            if (outcome := _worst(outcomes)).failure:
-                failures.append((node, f"all-reduce within the node: {outcome.failure}"))
-            else:
-                speeds[CheckedPart(node, None, " ".join(due[node].gpus))] = outcome.speed
-        self._slow_collectives.add_round(speeds)
-        self._drop_all("collective", failures)
+        outcomes = {}
+        for node, own in (yield from self._ask("collectives within nodes", work)).items():
+            counts = sorted(Counter(due[node].gpus).items())
+            model = " + ".join(f"{count} x {name}" for name, count in counts)
+            part = CheckedPart(node, None, model, due[node].nvlink_speed)
+            outcomes[part] = _combine({f"GPU {gpu}": outcome for gpu, outcome in enumerate(own)})
+        self._record("collective", self._slow_collectives, outcomes)
 
-    def _test_pairs(self, rails: Sequence[tuple[str, Rail]]) -> _Steps:
-        plans = [rail.next_pairs(list(self._active)) for _, rail in rails]
+    def _record(
+        self, test: Test, parts: SlowParts, outcomes: Mapping[CheckedPart, WorkOutcome]
+    ) -> None:
+        parts.add_round({part: own for part, own in outcomes.items() if not own.failure})
+        by_time = sorted(outcomes.values(), key=lambda own: own.failed_after_seconds)
+        errors = {
+            error: at for at, error in enumerate(dict.fromkeys(own.failure for own in by_time))
+        }
+        ordered = sorted(outcomes.items(), key=lambda item: errors[item[1].failure])
+        self._drop_all(
+            test,
+            [(part.node, f"{part.title}: {own.failure}") for part, own in ordered if own.failure],
+        )
+
+    def _test_pairs(self, title: str, groups: Sequence[RailGroup]) -> _Steps:
+        plans = [(group, group.rail.next_pairs(self._members(group))) for group in groups]
         work: dict[str, list[Work]] = defaultdict(list)
         positions: dict[tuple[str, int], int] = {}
-        for index, ((nic, _), pairs) in enumerate(zip(rails, plans, strict=True)):
+        for group, pairs in plans:
             for pair in pairs:
                 for rank, node in enumerate(pair):
-                    gpu = index * len(self._active[node].gpus) // len(rails)
-                    positions[node, index] = len(work[node])
+                    positions[node, group.number] = len(work[node])
                     work[node].append(
-                        Reduce(gpu=gpu, rank=rank, ranks=2, host=pair[0], port_index=index, nic=nic)
+                        Reduce(
+                            gpu=group.gpus[node],
+                            rank=rank,
+                            ranks=2,
+                            host=pair[0],
+                            port_index=group.number,
+                            nic=group.nic,
+                            over_nvlink=group.over_nvlink,
+                        )
                     )
-        answers = yield from self._ask("pairs", work)
-        for index, ((_, rail), pairs) in enumerate(zip(rails, plans, strict=True)):
-            rail.add_round(
-                {
-                    pair: _worst([answers[node][positions[node, index]] for node in pair])
-                    for pair in pairs
-                    if all(node in answers for node in pair)
-                }
-            )
+        answers = yield from self._ask(title, work)
+        for group, pairs in plans:
+            ranks = {
+                pair: {node: answers[node][positions[node, group.number]] for node in pair}
+                for pair in pairs
+                if all(node in answers for node in pair)
+            }
+            group.rail.add_round({pair: _combine(own) for pair, own in ranks.items()})
 
-    def _verdict(self, rails: Sequence[tuple[str, Rail]]) -> CheckVerdict:
-        active = list(self._active)
-        links = [finding for _, rail in rails for finding in rail.findings(active, self._absent)]
-        notes = []
-        if len(active) == 1:
-            notes.append("The network was not tested: that takes two nodes.")
-        elif active and any(rail.peer_speed is None for _, rail in rails):
-            notes.append("Bandwidth between nodes was not judged: that takes two pairs that work.")
+    def _verdict(self, groups: Sequence[RailGroup]) -> CheckVerdict:
+        links = [
+            finding
+            for group in groups
+            for finding in group.rail.findings(self._members(group), self._absent)
+        ]
+        links.sort(key=lambda finding: finding.failed_after_seconds or math.inf)
+        link_speeds = self._link_speeds(groups)
         return CheckVerdict(
             nodes=self._nodes,
             rounds=self._rounds_used,
-            findings=(*self._absences(), *self._findings, *self._slow_findings(), *links),
-            notes=tuple(notes),
+            findings=(
+                *self._absences(),
+                *self._findings,
+                *self._slow_gpus.findings(self._active.keys()),
+                *self._slow_collectives.findings(self._active.keys()),
+                *links,
+            ),
+            notes=(*self._notes, *self._link_notes(groups, link_speeds)),
+            speeds=(
+                *self._slow_gpus.summaries("Matrix product"),
+                *self._slow_collectives.summaries("Within nodes"),
+                *link_speeds,
+            ),
         )
+
+    def _link_speeds(self, groups: Sequence[RailGroup]) -> list[SpeedSummary]:
+        parts: dict[str, list[PartSpeed]] = defaultdict(list)
+        for group in groups:
+            title = "Within NVLink domains" if group.over_nvlink else "Between nodes"
+            for node, speed in group.rail.speeds().items():
+                if node in self._active:
+                    parts[f"{title} ({self._active[node].gpus[0]})"].append(speed)
+        return [summarize("link", title, own) for title, own in parts.items()]
+
+    def _link_notes(
+        self, groups: Sequence[RailGroup], speeds: Sequence[SpeedSummary]
+    ) -> Iterator[str]:
+        sources = {summary.expected_from for summary in speeds}
+        if len(self._active) == 1:
+            yield "The network was not tested: that takes two nodes."
+        elif self._active and (not sources or None in sources):
+            yield "Bandwidth between nodes was not judged: that takes two pairs that work."
+        if sources and "ports" not in sources:
+            if any(map(total_speed, self._active.values())):
+                yield "The RDMA ports were not tested: that takes NCCL, and RDMA devices as rails."
+            elif any(inventory.uses_nccl for inventory in self._active.values()):
+                yield "No active RDMA port was found. A container must be given the devices."
+        if disturbed := [
+            speed for group in groups for speed in group.rail.disturbed_speeds(self._members(group))
+        ]:
+            yield (
+                f"Slow pairs whose nodes passed another test: {len(disturbed)}, down to "
+                f"{speed_text(min(disturbed), 'link')}. Look for congestion or other load."
+            )
 
     def _absences(self) -> Iterator[CheckFinding]:
         """Yield the absent nodes, or their switch if all of its several nodes are absent."""
@@ -239,22 +282,19 @@ class Procedure:
                     culprit="node", nodes=(name,), test="presence", reason="did not join"
                 )
 
-    def _slow_findings(self) -> Iterator[CheckFinding]:
-        for slow in (self._slow_gpus, self._slow_collectives):
-            for part, (speed, peer_speed) in slow.speeds.items():
-                title, unit = f"matrix product on GPU {part.gpu}", "FLOP/s"
-                if part.gpu is None:
-                    title, unit = "all-reduce within the node", "B/s"
-                yield CheckFinding(
-                    culprit="node",
-                    nodes=(part.node,),
-                    test="collective" if part.gpu is None else "gpu",
-                    reason=f"{title}: {beside_peers(speed, peer_speed, unit)}",
-                    speed=speed,
-                    peer_speed=peer_speed,
-                )
 
+def _combine(ranks: Mapping[str, WorkOutcome]) -> WorkOutcome:
+    """Return the outcome of a collective: its first error, or else its slowest rank's speed.
 
-def _worst(outcomes: Sequence[WorkOutcome]) -> WorkOutcome:
-    """Return the outcome of a collective from those of its ranks."""
-    return min(outcomes, key=lambda outcome: (not outcome.failure, outcome.speed))
+    The ranks that wait for a broken one fail later than it does, and all in the same way.
+    """
+    transports = tuple(sorted({name for own in ranks.values() for name in own.transports}))
+    failed = {rank: own for rank, own in ranks.items() if own.failure}
+    if not failed:
+        return replace(min(ranks.values(), key=lambda own: own.speed), transports=transports)
+    counts = Counter(own.failure for own in failed.values())
+    rank, first = min(
+        failed.items(), key=lambda item: (item[1].failed_after_seconds, counts[item[1].failure])
+    )
+    prefix = "" if counts[first.failure] == len(ranks) else f"{rank}: "
+    return replace(first, failure=prefix + first.failure, transports=transports)

@@ -1,176 +1,253 @@
-"""Find bad nodes and switches from the results of pairwise tests on one network rail. No I/O.
+"""Plan the pairwise tests of one rail, and name its bad nodes and switches. No I/O."""
 
-A test that passes clears both nodes. A node is bad if it never passed, failed at least twice, and
-at least once with a partner that is cleared. A failure that no culprit explains stays undecided,
-unless it was only slow and both nodes were fast with others.
-
-While suspects are tested again, two cleared nodes run beside them as a control. If the control is
-slow or fails, other load may be the cause, and a pair that does not do much worse proves nothing.
-"""
-
+import dataclasses
+import math
+import random
 from collections import defaultdict
-from collections.abc import Mapping, Sequence, Set
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from typing import Final
 
+from msgspec.structs import replace
+
+from outrider.check_nodes.link_evidence import (
+    FAILURES_MIN,
+    SLOW_TESTS_MIN,
+    LinkEvidence,
+    LinkStandard,
+    PairTrial,
+)
 from outrider.check_nodes.pairing import Pair, choose_pairs
-from outrider.check_nodes.peers import beside_peers
 from outrider.check_nodes.records import CheckFinding, Culprit, WorkOutcome
+from outrider.check_nodes.speeds import PartSpeed
 from outrider.parsers.text.hostlist import compress
 
-#: Failed tests that it takes to blame a node.
-FAILURES_MIN: Final = 2
-
-
-class _Trial(NamedTuple):
-    pair: Pair
-    outcome: WorkOutcome
+#: Failures after which a node stays undecided. Each may cost a whole time-out.
+FAILURES_MAX: Final = 5
+#: Slow nodes may share an uplink whatever their partners are. So their last tests take turns.
+TURNS: Final = 4
+#: Pairs of cleared nodes that run beside the suspects. More would cause collisions themselves.
+CONTROLS_MAX: Final = 3
+NODES_PER_CONTROL: Final = 8
+#: If more than this share of the nodes falls short of their ports, the cause is a common one.
+CLUSTER_SHARE: Final = 0.75
 
 
 class Rail:
-    """The tests of one rail.
+    """The tests of one rail among like nodes.
 
     Args:
         label: its name in findings.
         switches: the leaf switch of each node for which it is known.
-        speed_share_min: of the peers' bandwidth, below which a pair is slow.
-
-    Attributes:
-        peer_speed: bytes per second of a healthy pair; None: there was nothing to compare.
     """
 
-    def __init__(self, label: str, switches: Mapping[str, str], speed_share_min: float) -> None:
+    def __init__(self, label: str, switches: Mapping[str, str], standard: LinkStandard) -> None:
         self._label = label
         self._switches = switches
-        self._speed_share_min = speed_share_min
-        self._trials: list[_Trial] = []
-        self._control: Pair | None = None
-        self.peer_speed: float | None = None
+        self._standard = standard
+        self._trials: list[PairTrial] = []
+        self._rounds = 0
+        self._turn_size = 0
+        self._calibration: Pair | None = None
+        self._shortfall: CheckFinding | None = None
+        self._random = random.Random(label)  # noqa: S311
 
     def next_pairs(self, nodes: Sequence[str]) -> list[Pair]:
         """Return the pairs of the next round, of the nodes that still take part."""
-        trials = self._among(set(nodes))
-        passed = self._passed(trials)
+        if self._calibration and set(self._calibration) <= set(nodes):
+            return [self._calibration]
+        evidence = self._evidence(nodes)
+        if self._rounds >= FAILURES_MIN and not self._has_progress(evidence):
+            evidence = self._set_shortfall_aside(nodes, evidence)
+            if not evidence.cleared:
+                return []
+        if not (suspects := self._due(evidence)):
+            return []
         partners: dict[str, set[str]] = defaultdict(set)
-        for (first, second), _ in trials:
+        for _, (first, second), _ in evidence.trials:
             partners[first].add(second)
             partners[second].add(first)
-        partners = dict(partners)
-
-        def evidence(node: str) -> tuple[int, int]:
-            earlier = partners.get(node, set())
-            return len(earlier & passed), len(earlier)
-
-        suspects = sorted((node for node in nodes if node not in passed), key=evidence)
-        references = [node for node in nodes if node in passed]
-        pairs = choose_pairs(suspects, references, partners, self._switches)
+        cleared = [node for node in nodes if node in evidence.cleared]
+        self._random.shuffle(cleared)  # neighbours would share their uplinks
+        references = [node for node in cleared if node not in self._standard.unlike]
+        if self._standard.unlike >= set(suspects) or len(suspects) == 1:
+            references = references or cleared
+        pairs = choose_pairs(suspects, references, dict(partners), self._switches)
+        if not pairs or not evidence.missed:
+            return pairs
         busy = {node for pair in pairs for node in pair}
         free = [node for node in references if node not in busy]
-        has_failures = not all(self._is_good(outcome) for _, outcome in trials)
-        self._control = (free[0], free[-1]) if pairs and has_failures and len(free) > 1 else None
-        return [*pairs, self._control] if self._control else pairs
+        controls = min(CONTROLS_MAX, math.ceil(len(free) / NODES_PER_CONTROL))
+        return pairs + choose_pairs(free[: 2 * controls], [], {}, self._switches)
 
     def add_round(self, outcomes: Mapping[Pair, WorkOutcome]) -> None:
         """Record the tests of a round."""
-        control = outcomes.get(self._control) if self._control else None
-        self._trials += [
-            _Trial(pair, outcome)
-            for pair, outcome in outcomes.items()
-            if control is None or pair == self._control or self._counts(outcome, control)
+        self._rounds += 1
+        self._trials += [PairTrial(self._rounds, *test) for test in outcomes.items()]
+        if self._standard.peer_speed is None:
+            self._set_peer_speed()
+        elif self._calibration:
+            alone = outcomes.get(self._calibration, WorkOutcome())
+            peer_speed = max(self._standard.peer_speed, alone.speed)
+            self._standard = dataclasses.replace(self._standard, peer_speed=peer_speed)
+            self._calibration = None
+
+    def speeds(self) -> dict[str, PartSpeed]:
+        """Return the best test of each node that has a speed."""
+        ordered = sorted(self._trials, key=lambda trial: trial.outcome.speed)
+        best = {node: trial for trial in ordered if trial.outcome.speed for node in trial.pair}
+        return {node: self._standard.compare(trial) for node, trial in best.items()}
+
+    def disturbed_speeds(self, nodes: Sequence[str]) -> list[float]:
+        """Return the speeds of the slow pairs whose nodes both passed another test."""
+        evidence = self._evidence(nodes)
+        return [
+            trial.outcome.speed
+            for trial in evidence.missed
+            if evidence.cleared_in(trial) == 2 and not trial.outcome.failure
         ]
-        speeds = sorted(outcome.speed for _, outcome in self._trials if not outcome.failure)
-        # Later rounds have the fabric to themselves, so they must not raise the standard. It is the
-        # upper quartile, because one bad switch can slow most pairs.
-        if self.peer_speed is None and len(speeds) > 1:
-            self.peer_speed = speeds[-1 - len(speeds) // 4]
 
     def findings(self, nodes: Sequence[str], absent: Set[str]) -> list[CheckFinding]:
         """Return what is wrong with the nodes that took part to the end, and with switches."""
-        trials = self._among(set(nodes))
-        passed = self._passed(trials)
-        failed = [trial for trial in trials if not self._is_good(trial.outcome)]
-        if failed and not passed and len(nodes) > 2:
-            reason = f"no pair passed on {self._label}: {self._describe(failed[-1].outcome)}"
-            return [
-                CheckFinding(culprit="undecided", nodes=tuple(nodes), test="link", reason=reason)
-            ]
-        failures: dict[str, list[tuple[str, WorkOutcome]]] = defaultdict(list)
-        for (first, second), outcome in failed:
-            failures[first].append((second, outcome))
-            failures[second].append((first, outcome))
-        bad = {
-            node: proof[-1]
-            for node, own in failures.items()
-            if node not in passed and len(own) >= FAILURES_MIN
-            if (proof := [outcome for partner, outcome in own if partner in passed])
-        }
-        found = self._bad_switches(bad, passed, absent | failures.keys())
-        explained = {node for finding in found for node in finding.nodes}
-        for node in sorted(bad.keys() - explained):
-            partners = compress({partner for partner, _ in failures[node]})
-            found.append(self._finding("node", (node,), f" with {partners}", bad[node]))
-        explained |= bad.keys()
-        undecided = {
-            tuple(sorted(pair)): outcome
-            for pair, outcome in failed
-            if explained.isdisjoint(pair) and (outcome.failure or not passed.issuperset(pair))
-        }
-        found += [self._finding("undecided", pair, "", last) for pair, last in undecided.items()]
-        mentioned = passed | {node for finding in found for node in finding.nodes}
-        if len(nodes) > 1 and (untested := [node for node in nodes if node not in mentioned]):
-            reason = f"no healthy partner was left on {self._label}"
-            found.append(
-                CheckFinding(culprit="undecided", nodes=tuple(untested), test="link", reason=reason)
-            )
+        evidence = self._set_shortfall_aside(nodes, self._evidence(nodes))
+        found = [self._shortfall] if self._shortfall else []
+        if evidence.missed and not evidence.cleared and len(nodes) > 2:
+            finding = self._finding("undecided", nodes, evidence.missed, ", no pair passed")
+            return [*found, replace(finding, cluster_wide=True)]
+        switches = list(self._bad_switches(evidence, absent))
+        found += switches
+        explained = {node for finding in switches for node in finding.nodes}
+        for node in sorted(evidence.bad - explained):
+            own = list(filter(evidence.cleared_in, evidence.suspects[node]))
+            partners = compress({name for trial in own for name in trial.pair} - {node})
+            found.append(self._finding("node", [node], own, f" with {partners}"))
+        if len(nodes) > 1:
+            found += self._undecided(evidence, explained | evidence.bad)
         return found
 
-    def _bad_switches(
-        self, bad: Mapping[str, WorkOutcome], passed: Set[str], failing: Set[str]
-    ) -> list[CheckFinding]:
+    def _set_peer_speed(self) -> None:
+        """Take the upper quartile of the first speeds, because one bad switch can slow most pairs.
+
+        Later rounds have the fabric to themselves, and do not raise it. But peers that other load
+        has slowed would hide a slow link whose ports are not known. The fastest then runs alone.
+        """
+        standard = self._standard
+        measured = [
+            trial
+            for trial in sorted(self._trials, key=lambda trial: -trial.outcome.speed)
+            if not trial.outcome.failure and standard.unlike.isdisjoint(trial.pair)
+        ]
+        if len(measured) < 2:
+            return
+        quartile = measured[len(measured) // 4].outcome.speed
+        self._standard = dataclasses.replace(standard, peer_speed=quartile)
+        if standard.peer_share_min and not standard.rated:
+            self._calibration = measured[0].pair
+
+    def _evidence(self, nodes: Sequence[str]) -> LinkEvidence:
+        return LinkEvidence(self._trials, nodes, self._standard)
+
+    def _due(self, evidence: LinkEvidence) -> list[str]:
+        """Return the suspects of the next round, the most urgent first."""
+
+        def tests(node: str) -> tuple[int, int]:
+            own = evidence.suspects[node]
+            return sum(map(evidence.cleared_in, own)), len(own)
+
+        if evidence.to_isolate and not self._has_progress(evidence):
+            return [min(sorted(evidence.to_isolate), key=tests)]
+        due = []
+        slow = []
+        for node, own in evidence.suspects.items():
+            failures = sum(bool(trial.outcome.failure) for trial in own)
+            if failures >= FAILURES_MAX:
+                continue
+            if failures < len(own) and len(own) >= SLOW_TESTS_MIN - 1:
+                slow.append(node)
+            elif node not in evidence.bad:
+                due.append(node)
+        waiting = [node for node in slow if node not in evidence.bad]
+        self._random.shuffle(waiting)
+        # While turns clear nodes, the fabric has room for them and they keep their size.
+        size = math.ceil(len(slow) / TURNS)
+        self._turn_size = max(size, self._turn_size if self._has_progress(evidence) else 0)
+        return sorted(due + sorted(waiting, key=tests)[: self._turn_size], key=tests)
+
+    def _has_progress(self, evidence: LinkEvidence) -> bool:
+        return self._rounds in evidence.cleared.values()
+
+    def _set_shortfall_aside(self, nodes: Sequence[str], evidence: LinkEvidence) -> LinkEvidence:
+        """Record it if nearly all nodes miss their ports' speed, and then judge only failures."""
+        short = {
+            node: measured
+            for node, own in evidence.suspects.items()
+            if node in self._standard.rated
+            if (measured := [trial for trial in own if not trial.outcome.failure])
+        }
+        is_common = len(short) > max(2, CLUSTER_SHARE * (len(short) + len(evidence.cleared)))
+        if self._shortfall or not is_common:
+            return evidence
+        trials = [trial for own in short.values() for trial in own]
+        self._shortfall = replace(self._finding("undecided", short, trials), cluster_wide=True)
+        self._standard = dataclasses.replace(self._standard, judges_speed=False)
+        return self._evidence(nodes)
+
+    def _bad_switches(self, evidence: LinkEvidence, absent: Set[str]) -> Iterator[CheckFinding]:
         """Name each switch with several bad nodes and none that passed."""
+        tested = {node for trial in evidence.trials for node in trial.pair}
         members: dict[str, list[str]] = defaultdict(list)
-        for node in sorted((passed | failing) & self._switches.keys()):
+        for node in sorted((tested | absent) & self._switches.keys()):
             members[self._switches[node]].append(node)
-        found = []
         for switch, nodes in members.items():
-            proof = [bad[node] for node in nodes if node in bad]
-            if len(proof) > 1 and passed.isdisjoint(nodes):
-                found.append(self._finding("switch", tuple(nodes), "", proof[0], switch))
-        return found
+            bad = [node for node in nodes if node in evidence.bad]
+            if len(bad) > 1 and evidence.cleared.keys().isdisjoint(nodes):
+                finding = self._finding("switch", nodes, evidence.suspects[bad[0]])
+                yield replace(finding, switch=switch)
+
+    def _undecided(self, evidence: LinkEvidence, explained: Set[str]) -> Iterator[CheckFinding]:
+        """Yield the failures that no culprit explains, and the other nodes that never passed."""
+        failed = {
+            tuple(sorted(trial.pair)): trial
+            for trial in evidence.missed
+            if explained.isdisjoint(trial.pair)
+            if trial.outcome.failure or self._standard.fell_back(trial)
+        }
+        for pair, trial in failed.items():
+            yield self._finding("undecided", pair, [trial])
+        left = sorted(evidence.suspects.keys() - set(explained).union(*failed))
+        if slow := [
+            trial
+            for node in left
+            for trial in evidence.suspects[node]
+            if explained.isdisjoint(trial.pair)
+        ]:
+            yield self._finding("undecided", left, slow)
+        elif left:
+            reason = f"no healthy partner was left on {self._label}"
+            yield CheckFinding(culprit="undecided", nodes=tuple(left), test="link", reason=reason)
 
     def _finding(
-        self,
-        culprit: Culprit,
-        nodes: tuple[str, ...],
-        partners: str,
-        outcome: WorkOutcome,
-        switch: str | None = None,
+        self, culprit: Culprit, nodes: Iterable[str], trials: Sequence[PairTrial], detail: str = ""
     ) -> CheckFinding:
+        """Return a finding with the earliest error of the trials, or else their best speed."""
+        trial = min(
+            trials,
+            key=lambda trial: (
+                not trial.outcome.failure,
+                trial.outcome.failed_after_seconds,
+                -trial.outcome.speed,
+            ),
+        )
+        outcome, peer_speed, port_speed = compared = self._standard.compare(trial)
+        text = outcome.failure or compared.as_text("link")
+        if self._standard.fell_back(trial):
+            text = f"NCCL used sockets instead of RDMA: {text}"
         return CheckFinding(
             culprit=culprit,
-            nodes=nodes,
-            switch=switch,
+            nodes=tuple(nodes),
             test="link",
-            reason=f"all-reduce on {self._label}{partners}: {self._describe(outcome)}",
+            reason=f"all-reduce on {self._label}{detail}: {text}",
             speed=None if outcome.failure else outcome.speed,
-            peer_speed=self.peer_speed,
+            peer_speed=peer_speed,
+            port_speed=port_speed,
+            failed_after_seconds=outcome.failed_after_seconds if outcome.failure else None,
         )
-
-    def _describe(self, outcome: WorkOutcome) -> str:
-        return outcome.failure or beside_peers(outcome.speed, self.peer_speed or 0.0, "B/s")
-
-    def _among(self, nodes: Set[str]) -> list[_Trial]:
-        """Return the trials that count: one with a node that dropped out proves nothing."""
-        return [trial for trial in self._trials if all(node in nodes for node in trial.pair)]
-
-    def _passed(self, trials: Sequence[_Trial]) -> set[str]:
-        return {node for pair, outcome in trials if self._is_good(outcome) for node in pair}
-
-    def _counts(self, outcome: WorkOutcome, control: WorkOutcome) -> bool:
-        """Return whether an outcome is evidence about its pair, given that of the control."""
-        if self._is_good(outcome) or self._is_good(control):
-            return True
-        return not control.failure and outcome.speed < control.speed * self._speed_share_min
-
-    def _is_good(self, outcome: WorkOutcome) -> bool:
-        least = (self.peer_speed or 0.0) * self._speed_share_min
-        return not outcome.failure and outcome.speed >= least

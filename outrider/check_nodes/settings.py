@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from outrider.check_nodes.procedure import Criteria
+from outrider.check_nodes.criteria import Criteria
 
 
 @dataclass(frozen=True, kw_only=True)

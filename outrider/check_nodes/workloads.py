@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import re
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -13,16 +12,18 @@ from typing import Any, Final, NamedTuple
 import torch
 import torch.distributed as dist
 
+from outrider.check_nodes.link_inventory import active_rates_gbps, is_rdma_device, read_nvlinks
+from outrider.check_nodes.ports import PORTS_FACT, encode_ports
 from outrider.check_nodes.records import Inventory, Reduce, WorkOutcome
 
-#: A test runs in batches, and starts none after the time is over. All runs are checked and the
-#: fastest counts, because other load only ever adds time.
-BATCH_RUNS: Final = 10
-BATCHES_MAX: Final = 20
-#: Runs in the first batch of a collective, which must end in time also on a slow link.
-FIRST_RUNS: Final = 3
+#: The warm-up and the least number of timed runs are those of NVSentinel's preflight. All runs are
+#: checked and the fastest counts, because other load only ever adds time.
+WARM_UP_RUNS: Final = 5
+TIMED_RUNS_MIN: Final = 20
+TIMED_RUNS_MAX: Final = 200
 MEASURE_SECONDS: Final = 2.0
-_RDMA_DEVICES: Final = Path("/sys/class/infiniband")
+#: Runs that the host queues without waiting for the device.
+BATCH_RUNS: Final = 5
 _DRIVER_VERSIONS: Final = (Path("/sys/module/nvidia/version"), Path("/sys/module/amdgpu/version"))
 
 
@@ -36,7 +37,9 @@ class _Load(NamedTuple):
 #: deviations of an element of the product.
 _GPU_LOAD: Final = _Load(8192, torch.float16, 1 << 26)
 #: A smaller all-reduce would time the wake-ups of gloo's threads instead of the link.
-_SMALL_LOAD: Final = _Load(256, torch.float32, 1 << 20)
+_CPU_LOAD: Final = _Load(256, torch.float32, 1 << 20)
+#: By device type. Other types get the load of a CPU.
+LOADS: Final = {"cuda": _GPU_LOAD, "cpu": _CPU_LOAD}
 
 
 class _Timer:
@@ -59,15 +62,16 @@ class _Timer:
         return result
 
     def is_over(self) -> bool:
-        """Return whether the time for further runs is over."""
-        return time.monotonic() >= self._end
+        """Return whether enough runs are timed."""
+        runs = len(self._spans)
+        return runs >= TIMED_RUNS_MAX or (runs >= TIMED_RUNS_MIN and time.monotonic() >= self._end)
 
-    def best_seconds(self) -> float:
-        """Wait for the device, and return the time of the fastest run."""
+    def seconds(self) -> list[float]:
+        """Wait for the device, and return the time of each run."""
         if self._on_cpu:
-            return float(min(ended - began for began, ended in self._spans))
+            return [ended - began for began, ended in self._spans]
         torch.accelerator.synchronize()
-        return float(min(began.elapsed_time(ended) for began, ended in self._spans)) / 1e3
+        return [began.elapsed_time(ended) / 1e3 for began, ended in self._spans]
 
     def _now(self) -> Any:
         if self._on_cpu:
@@ -80,32 +84,29 @@ class _Timer:
 def describe(on_cpu: bool, cpu_devices: int, nics: Sequence[str]) -> WorkOutcome:
     """Return this node's inventory, or a failure if it lacks one of the network devices."""
     interfaces = {name for _, name in socket.if_nameindex()}
-    if missing := [nic for nic in nics if nic not in interfaces and not _is_rdma_device(nic)]:
+    if missing := [nic for nic in nics if nic not in interfaces and not is_rdma_device(nic)]:
         return WorkOutcome(failure=f"has no network device {', '.join(missing)} (--rails)")
-    facts = {"torch": str(torch.__version__), "RDMA ports": active_ports(_RDMA_DEVICES)}
+    rates = {nic: active_rates_gbps(nic) for nic in nics if is_rdma_device(nic)}
+    if down := [nic for nic in rates if not rates[nic]]:  # NCCL would use sockets instead
+        return WorkOutcome(failure=f"has no active port on {', '.join(down)} (--rails)")
+    facts = {"torch": str(torch.__version__), PORTS_FACT: encode_ports(active_rates_gbps())}
     for path in _DRIVER_VERSIONS:
         with contextlib.suppress(OSError):
             facts["driver"] = path.read_text().strip()
+    uses_nccl = not on_cpu and torch.cuda.is_available()
     if on_cpu:
         gpus = ["cpu"] * cpu_devices
-    elif torch.cuda.is_available():
+    elif uses_nccl:
         gpus = [torch.cuda.get_device_name(gpu) for gpu in range(torch.cuda.device_count())]
         facts["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
     elif torch.accelerator.is_available():
         gpus = [torch.accelerator.current_accelerator().type] * torch.accelerator.device_count()
     else:
         gpus = []
-    return WorkOutcome(inventory=Inventory(tuple(gpus), facts))
-
-
-def active_ports(devices: Path) -> str:
-    """Return how many RDMA ports are active at each rate. Their names differ among equal nodes."""
-    rates = []
-    for port in devices.glob("*/ports/*"):
-        with contextlib.suppress(OSError):
-            if re.search(r"\bACTIVE\b", (port / "state").read_text()):
-                rates.append((port / "rate").read_text().partition("(")[0].strip())
-    return " + ".join(f"{rates.count(rate)} x {rate}" for rate in sorted(set(rates))) or "none"
+    nvlink_domain, nvlink_speed = read_nvlinks() if uses_nccl else ("", None)
+    return WorkOutcome(
+        inventory=Inventory(tuple(gpus), facts, rates, nvlink_domain, nvlink_speed, uses_nccl)
+    )
 
 
 def multiply(gpu: int, on_cpu: bool) -> WorkOutcome:
@@ -120,13 +121,13 @@ def multiply(gpu: int, on_cpu: bool) -> WorkOutcome:
     factors = [matrix.to(load.matrix_type).to(device) for matrix in (left, right)]
     first = torch.mm(*factors)
     is_right = torch.equal(_times_vector(first.cpu(), weights), expected)
+    is_right &= _all([(torch.mm(*factors) == first).all() for _ in range(WARM_UP_RUNS)])
     timer = _Timer(device)
-    for _ in range(BATCHES_MAX):
-        matches = [(timer.run(torch.mm, *factors) == first).all() for _ in range(BATCH_RUNS)]
-        is_right &= bool(torch.stack(matches).all().item())
-        if timer.is_over():
-            break
-    best_seconds = timer.best_seconds()
+    while not timer.is_over():
+        is_right &= _all(
+            [(timer.run(torch.mm, *factors) == first).all() for _ in range(BATCH_RUNS)]
+        )
+    best_seconds = min(timer.seconds())
     return (
         WorkOutcome(2 * rows**3 / best_seconds) if is_right else WorkOutcome(failure="wrong result")
     )
@@ -136,53 +137,75 @@ def reduce(
     work: Reduce, meeting: tuple[str, int], on_cpu: bool, timeout_seconds: float
 ) -> WorkOutcome:
     """Sum a known pattern over all ranks. The speed is the bus bandwidth, as in nccl-tests."""
+    deadline = time.monotonic() + timeout_seconds
+    if work.host and not work.over_nvlink:  # or a pair in one NVLink domain would test no NIC
+        os.environ["NCCL_MNNVL_ENABLE"] = "0"
     if work.nic:
         _choose_nic(work.nic)
     device, load = _open(work.gpu, on_cpu)
-    timeout = timedelta(seconds=timeout_seconds)
+    # The worker is ended first, so a hang reads the same with every library.
+    timeout = timedelta(seconds=2 * timeout_seconds)
     store = dist.TCPStore(*meeting, work.ranks, is_master=work.rank == 0, timeout=timeout)
     backend = dist.Backend.default_device_backend_map[device.type]
     dist.init_process_group(
         backend, store=store, rank=work.rank, world_size=work.ranks, timeout=timeout
     )
     pattern = (torch.arange(load.reduced_elements, dtype=torch.int32) % 8191).float().to(device)
-    timer = _Timer(device)
+    own = pattern * (work.rank + 1)
+    total = pattern * (work.ranks * (work.ranks + 1) // 2)
 
-    def sums_rightly(run: int) -> Any:
-        values = (pattern + run) * (work.rank + 1)
+    def sums_rightly(run: int, timer: _Timer) -> Any:
+        values = own + run
         timer.run(dist.all_reduce, values)
-        return (values == (pattern + run) * (work.ranks * (work.ranks + 1) // 2)).all()
+        return values.sub_(total).sub_(run * work.ranks).abs_().sum() == 0
 
+    def on_any_rank(condition: bool) -> bool:
+        count = torch.tensor([float(condition)]).to(device)
+        dist.all_reduce(count)
+        return bool(count.item())
+
+    on_any_rank(False)  # NCCL sets its communicator up in the first collective
+    # A very slow link gets fewer runs, so that its result is a speed and not a time-out.
+    connected = time.monotonic()
+    left_seconds = deadline - connected
     is_right = True
-    for runs in (FIRST_RUNS, *[BATCH_RUNS] * (BATCHES_MAX - 1)):
-        is_right &= bool(torch.stack([sums_rightly(run) for run in range(runs)]).all().item())
-        ranks_out_of_time = torch.tensor([float(timer.is_over())]).to(device)
-        dist.all_reduce(ranks_out_of_time)
-        if ranks_out_of_time.item():
+    batch_runs = BATCH_RUNS
+    for run in range(WARM_UP_RUNS):
+        is_right &= _all([sums_rightly(run, _Timer(device))])
+        if on_any_rank(time.monotonic() > connected + left_seconds / 5):
+            batch_runs = 1
             break
-    best_seconds = timer.best_seconds()
+    timer = _Timer(device)
+    while True:
+        is_right &= _all([sums_rightly(run, timer) for run in range(batch_runs)])
+        if on_any_rank(timer.is_over() or time.monotonic() > connected + left_seconds / 2):
+            break
+    best_seconds = min(timer.seconds())
     _leave_together(store, work)
+    if not is_right:
+        return WorkOutcome(failure="wrong result")
     moved_bytes = 4 * load.reduced_elements * 2 * (work.ranks - 1) / work.ranks
-    return (
-        WorkOutcome(moved_bytes / best_seconds) if is_right else WorkOutcome(failure="wrong result")
+    return WorkOutcome(
+        moved_bytes / best_seconds,
+        transports=() if backend == "nccl" else (backend,),
     )
+
+
+def _all(conditions: Sequence[Any]) -> bool:
+    return bool(torch.stack(conditions).all().item())
 
 
 def _open(gpu: int, on_cpu: bool) -> tuple[Any, _Load]:
     torch.set_num_threads(1)
     if on_cpu:
-        return torch.device("cpu"), _SMALL_LOAD
+        return torch.device("cpu"), _CPU_LOAD
     torch.accelerator.set_device_index(gpu)
     device = torch.device(torch.accelerator.current_accelerator().type, gpu)
-    return device, _GPU_LOAD if device.type == "cuda" else _SMALL_LOAD
-
-
-def _is_rdma_device(nic: str) -> bool:
-    return (_RDMA_DEVICES / nic.partition(":")[0]).exists()
+    return device, LOADS.get(device.type, _CPU_LOAD)
 
 
 def _choose_nic(nic: str) -> None:
-    if _is_rdma_device(nic):
+    if is_rdma_device(nic):
         os.environ["NCCL_IB_HCA"] = f"={nic}"  # without "=", mlx5_1 also matches mlx5_10
     else:
         os.environ.update(NCCL_SOCKET_IFNAME=f"={nic}", NCCL_NET="Socket", GLOO_SOCKET_IFNAME=nic)

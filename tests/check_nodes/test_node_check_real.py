@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from drills.harness.emulated_node import EmulatedNode
+from outrider.check_nodes.link_inventory import active_rates_gbps
+from outrider.check_nodes.ports import encode_ports
 from outrider.cli.shell import main
 from outrider.system.linux import free_ports
 
@@ -20,6 +22,11 @@ ANY_SPEED = ["--min-gpu-speed=0", "--min-link-speed=0"]
 def run(*arguments):
     command = [sys.executable, "-m", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=300)
+
+
+def warn_and_exit():
+    Path(os.environ["NCCL_DEBUG_FILE"]).write_text("n0:1:1 [0] ib.cc:1 NCCL WARN port is down\n")
+    os._exit(1)
 
 
 def on_nodes(*arguments):
@@ -54,7 +61,9 @@ def test_missing_gpus_get_one_line(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     done = run("outrider.cli.shell", "check-nodes", "--node=n0")
     assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr == "outrider: no node can be tested; n0: torch finds no GPU\n"
+    assert done.stderr == (
+        "outrider: no node can be tested; n0: torch finds no GPU; --cpu tests without GPUs\n"
+    )
 
 
 @pytest.mark.real
@@ -94,6 +103,7 @@ def test_a_node_that_reaches_no_majority_blames_nobody():
     [
         (signal.pause, 0.1, "no result within 0.1 s"),
         (lambda: os.kill(os.getpid(), signal.SIGKILL), 300, "the test's process ended: Killed"),
+        (warn_and_exit, 300, "the test's process ended: status 1. Last error: port is down"),
         (lambda: 1 // 0, 300, "ZeroDivisionError: "),
     ],
 )
@@ -104,16 +114,30 @@ def test_a_hang_a_crash_and_an_error_of_a_worker_are_results(test, seconds, fail
     assert asyncio.run(run_in_worker(test, seconds)).failure.startswith(failure)
 
 
-def test_only_active_rdma_ports_count(tmp_path):
-    from outrider.check_nodes.workloads import active_ports
+def test_a_node_of_another_release_gets_no_verdict(monkeypatch, capsys):
+    monkeypatch.setattr("outrider.check_nodes.member.CHECK_FORMAT", 1)
+    with pytest.raises(SystemExit, match=r"^2$"):
+        main(["check-nodes", "--cpu", "--join-timeout=0.3"])
+    assert "only 0 of 1 nodes joined" in capsys.readouterr().err
 
+
+def test_only_active_rdma_ports_count(tmp_path):
     ports = [("4: ACTIVE", 400), ("4: ACTIVE", 400), ("4: ACTIVE", 200), ("1: DOWN", 10)]
     for index, (state, rate) in enumerate(ports):
         port = tmp_path / f"mlx5_{index}/ports/1"
         port.mkdir(parents=True)
         (port / "state").write_text(f"{state}\n")
         (port / "rate").write_text(f"{rate} Gb/sec (4X NDR)\n")
-    assert active_ports(tmp_path) == "1 x 200 Gb/sec + 2 x 400 Gb/sec"
+    assert active_rates_gbps("mlx5_2:1", tmp_path) == (200,)
+    assert encode_ports(active_rates_gbps("", tmp_path)) == "1 x 200 Gb/sec + 2 x 400 Gb/sec"
+
+
+def test_a_rail_whose_port_is_down_is_not_tested_over_sockets(tmp_path, monkeypatch):
+    from outrider.check_nodes import link_inventory, workloads
+
+    (tmp_path / "hca0").mkdir()
+    monkeypatch.setattr(link_inventory, "RDMA_DEVICES", tmp_path)
+    assert workloads.describe(True, 1, ["hca0"]).failure == "has no active port on hca0 (--rails)"
 
 
 @pytest.fixture
@@ -124,6 +148,16 @@ def emulated(tmp_path, monkeypatch):
         monkeypatch.setenv(name, value)
     yield node
     node.close()
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(("links", "speed"), [(18, 450e9), (0, None)])
+def test_only_nvlinks_to_switches_have_a_rate_and_a_lone_board_has_no_domain(
+    emulated, links, speed
+):
+    emulated.gpus.set(field147=links, field90=25000, fabric__state=3)
+    code = "from outrider.check_nodes.link_inventory import *; print(read_nvlinks())"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == f"{('', speed)}\n"
 
 
 @pytest.mark.real
