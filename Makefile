@@ -91,9 +91,9 @@ sbom: tools
 	$(BIN)/python deploy/images/sbom.py > out/sbom.cdx.json
 
 # All benchmarks, one after the other. One that misses its goal ends with a non-zero status, and the
-# rest still run. inspect_accuracy is left out: it needs labelled logs. The long series are shortened
-# below; docs/measurements.md has the command behind each figure.
-BENCHMARKS ?= $(filter-out inspect_accuracy,$(basename $(notdir $(wildcard bench/*.py))))
+# rest still run. inspect_accuracy and bmc_requests are left out: they need recordings. The long series
+# are shortened below; docs/measurements.md has the command behind each figure.
+BENCHMARKS ?= $(filter-out inspect_accuracy bmc_requests,$(basename $(notdir $(wildcard bench/*.py))))
 bench_agent := --seconds 15 --links 3
 bench_agent_link := --times 10
 bench_device_schedules := 200

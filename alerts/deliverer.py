@@ -30,19 +30,21 @@ from prometheus_client.registry import Collector
 from alerts.audit import delivery_entry
 from alerts.disabled_targets import CircuitBreaker, DisabledTargets
 from alerts.node_checks import NodeCheckRunner
+from alerts.redact import Redactor
 from alerts.registry import make_senders
 from alerts.schedulers.base import SchedulerSender
 from alerts.schedulers.launcher import RESTART, LauncherRestarts
 from alerts.schedulers.outdated import LateOrders
 from alerts.schedulers.watch import SchedulerWatch
 from alerts.schedulers.witness_client import Report, SignalSender
-from alerts.sender import Attempt, Sender
+from alerts.sender import Attempt, Pager, Sender
 from alerts.webhook_schema import read_message
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Audit, Ledger, LedgerError, OutboxRow, RowState
 from detectors.witness.api import server
 from detectors.witness.fleet_file import POLL_SECONDS as FLEET_POLL_SECONDS
 from detectors.witness.fleet_file import FleetFile
+from detectors.witness.service_reports import DELIVERER, ServiceReporter
 from outrider import __version__
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
@@ -52,6 +54,7 @@ from outrider.config.site import Config, SiteSection, read_config, site_policy
 from outrider.config.witness import WitnessSection
 from outrider.errors import InputError, OutriderError
 from outrider.fleet import leaf_of
+from outrider.incident_alerts import ALERT_CHANGED
 from outrider.incidents import ResultDetail
 from outrider.metrics import METRICS
 from outrider.protocol.wire import UNREADABLE
@@ -87,6 +90,10 @@ BLOCKED_SECONDS: Final = 0.1
 STANDBY_SECONDS: Final = 0.5
 #: How long a replica of the ledger may lag behind our own writes, seconds; usually milliseconds.
 REPLICA_LAG_SECONDS: Final = 1.0
+#: How long a pager counts as failing after its last attempt, seconds.
+PAGER_ERROR_SECONDS: Final = 3600.0
+#: The sections of the configuration that a deliverer reads at its start.
+_SECTIONS: Final = ("alerts", "ledger", "security", "witness")
 #: Types that are done without any target: agents write snapshots themselves, operators may use
 #: only the console, and a site that quarantines nothing has nothing to release.
 OPTIONAL_TYPES: Final = frozenset(
@@ -245,6 +252,7 @@ class Deliverer:
     jitter: random.Random
     metrics: DelivererMetrics = field(default_factory=DelivererMetrics)
     node_checks: NodeCheckRunner | None = None
+    reporter: ServiceReporter | None = None
 
     def __post_init__(self) -> None:
         failures = self.settings.breaker_failures
@@ -278,6 +286,8 @@ class Deliverer:
                 await sender.open()
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._keep_lease())
+                if self.reporter is not None:
+                    group.create_task(self.reporter.run(self._may_send, self._failing_pagers))
                 if self.node_checks is not None:
                     group.create_task(self.node_checks.run(self._may_send))
                 for sender in self.senders:
@@ -312,6 +322,14 @@ class Deliverer:
 
     def _may_send(self) -> bool:
         return time.monotonic() < self._send_until
+
+    def _failing_pagers(self) -> dict[str, str]:
+        since = time.monotonic() - PAGER_ERROR_SECONDS
+        return {
+            sender.name: Redactor(self.settings.redact).text(sender.error)
+            for sender in self.senders
+            if isinstance(sender, Pager) and sender.error and sender.error_t > since
+        }
 
     async def _keep_lease(self) -> None:
         """Acquire the lease and renew it after each third of its duration."""
@@ -476,7 +494,12 @@ class Deliverer:
     def _targets(self, row: OutboxRow) -> list[str]:
         if row.target:
             return [row.target]
-        return [name for name, route in self.routes.items() if route.accepts(row.type)]
+        return [
+            name
+            for name, route in self.routes.items()
+            if route.accepts(row.type)
+            and (row.action != ALERT_CHANGED or isinstance(route.sender, Pager))
+        ]
 
     async def _fan_out(self, row: OutboxRow) -> None:
         """Replace an unaddressed row by one for each target that handles its type."""
@@ -587,7 +610,10 @@ async def serve(config: Config) -> None:
         async with metrics.serve(settings, ledger, tokens), scheduler_reports(config, ledger):
             holder = f"deliverer-{time.monotonic_ns():x}"
             jitter = random.Random()  # noqa: S311
-            await Deliverer(ledger, settings, senders, holder, jitter, metrics, node_checks).run()
+            reporter = ServiceReporter(DELIVERER, config, _SECTIONS, ledger)
+            await Deliverer(
+                ledger, settings, senders, holder, jitter, metrics, node_checks, reporter
+            ).run()
     finally:
         following.cancel()
         await ledger.close()

@@ -10,10 +10,11 @@ import structlog
 
 from alerts.schedulers.spare_check import check_command
 from alerts.schedulers.witness_client import Report
-from detectors.core.node_service import NodeCheck
+from detectors.core.leader.council_state import NodeCheck
 from detectors.ledger.protocol import Ledger, LedgerError
 from detectors.ledger.views import read_leader_state
 from outrider.config.alerts import SpareCheck
+from outrider.protocol.check_output import CHECK_OUTPUT_MAX
 from outrider.signals import CheckOccasion, NodeCheckResult, Signal
 from outrider.system.site_commands import CommandResult, run_command, unsafe_value
 
@@ -93,7 +94,9 @@ class NodeCheckRunner:
             result = CommandResult(None, unsafe)
         else:
             words = check_command(self._check, node, group=group)
-            result = await run_command(words, self._check.timeout_seconds)
+            result = await run_command(
+                words, self._check.timeout_seconds, output_max=CHECK_OUTPUT_MAX
+            )
         signal = result_signal(node, result, check.occasion, check.order)
         log.info("node_check", node=node, result=signal.value, reason=signal.text)
         while True:

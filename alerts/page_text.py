@@ -4,18 +4,21 @@ It begins with the jobs that are down, if there are any. Then it states what hap
 evidence, what was done, and what to do next.
 """
 
-import fnmatch
 import re
 from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import quote
 
+from msgspec.structs import replace
+
 from alerts.redact import Redactor
-from detectors.ledger.views import DeliveryView, IncidentView
+from detectors.ledger.views import DeliveryView, HistoryLine, IncidentView
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig
-from outrider.incidents import NEEDS_APPROVAL
+from outrider.incident_alerts import IncidentAlert
 from outrider.outage_text import full_text, headline, idle_gpus, restart_advice
+from outrider.parsers.text.hostlist import compress
+from outrider.refusals import RefusalKind
 from outrider.shell_commands import COMMAND_IN_TEXT, outrider_command
 from outrider.signals import Subject
 
@@ -26,22 +29,40 @@ ENDED: Final = ("resolved", "refuted")
 
 #: What an operator does for each repair.
 NEXT_STEPS: Final[dict[str, str]] = {
-    "none": "nothing to do.",
-    "reset_gpu": "reset the GPU (or reboot the node), run the node's health check, then"
-    " `{release}`.",
-    "reboot_node": "reboot {node}, run its health check, then `{release}`.",
-    "replace_part": "replace the faulty part of {node}, run its health check, then `{release}`.",
-    "check_link": "check cable, transceiver and port of {subject} and watch the error counters;"
-    " then release quarantined nodes with `outrider release NODE`.",
-    "fix_app": "ask the owner of {job} to look at the program's error.",
-    "fix_data": "ask the owner of {job} to check the data loader and its data source.",
-    "fix_storage": "check the mount and its file server.",
-    "investigate": "find out why {subject} failed; the runbook lists the first commands.",
+    "none": "nothing to repair",
+    "reset_gpu": "reset the GPU (or reboot the node), run the node's health check",
+    "reboot_node": "reboot {node}, run its health check",
+    "replace_part": "replace the faulty part of {node}, run its health check",
+    "check_link": "check cable, transceiver and port of {subject} and watch the error counters",
+    "fix_app": "ask the owner of {job} to look at the program's error",
+    "fix_data": "ask the owner of {job} to check the data loader and its data source",
+    "fix_storage": "check the mount and its file server",
+    "investigate": "examine {subject} (the runbook lists the first commands)",
 }
+#: The same for faults of the monitoring, where nothing is broken.
+_STEPS_BY_FAULT: Final = {
+    "agent.lost": "start the agent on {node}; its log shows why it has ended",
+    "monitor.witness_lost": "start {subject}; its log shows why it has ended",
+}
+
+#: Failures of an order that sending it again does not change.
+_NO_RETRY: Final = frozenset(
+    {
+        "no_target",
+        "no_spare",
+        "pending",
+        "suspended",
+        "spare_unfit",
+        "job_failed",
+        "job_over",
+        "foreign_job",
+        "no_such_node",
+        "not_supported",
+    }
+)
 
 #: An action that was requested, in words.
 _ACTIONS: Final = {
-    "snapshot": "save the last step of {job} on its live ranks",
     "quarantine": "take {node} out of service",
     "drain": "drain {node}",
     "restart": "restart {job}{moves}",
@@ -56,9 +77,9 @@ class Page:
     """What is sent to operators.
 
     Attributes:
-        labels: bounded values; they change only if operators must be notified again.
+        labels: bounded values, which identify its alert.
         links: name -> URL.
-        over: the incident has ended, and its nodes are in service.
+        over: its alert has ended; `since`: when that began, seconds since 1970.
     """
 
     title: str
@@ -68,6 +89,7 @@ class Page:
     links: dict[str, str] = field(default_factory=dict)
     owner: str = ""
     over: bool = False
+    since: float = 0.0
 
     def text(self) -> str:
         """Return the whole page as plain text."""
@@ -78,21 +100,35 @@ class Page:
 def incident_page(
     incident: IncidentView, settings: AlertsConfig, site: str, redactor: Redactor
 ) -> Page:
-    """Return the page of one incident.
+    """Return the page of an incident's first alert, or the one that it would get."""
+    alerts = incident.all_alerts() or replace(incident, alerts=None).all_alerts()
+    return _page(incident, alerts[0], settings, site, redactor)
 
-    Args:
-        incident: with `history` and `actions`.
-    """
+
+def incident_pages(
+    incident: IncidentView, settings: AlertsConfig, site: str, redactor: Redactor
+) -> list[Page]:
+    """Return a page for each alert of an incident, which has its `history` and `actions`."""
+    return [_page(incident, alert, settings, site, redactor) for alert in incident.all_alerts()]
+
+
+def _page(
+    incident: IncidentView,
+    alert: IncidentAlert,
+    settings: AlertsConfig,
+    site: str,
+    redactor: Redactor,
+) -> Page:
     fault = incident.fault
     entry = FAULTS.get(fault)
     names = _names(incident)
-    over = is_over(incident)
     subject = subject_text(incident.subject)
     summary = entry.summary if entry else "unknown fault"
     outages = [] if incident.state in ENDED else list(incident.standstills.values())
     # A phone shows the first words only.
     job = f"Job {names['job']}, " if names["job"] and not incident.subject.job else ""
-    title = f"{'Over: ' if over else ''}{summary} {job}{subject} [{fault}, {incident.state}]"
+    state = "broken" if _still_out_of_service(incident) else incident.state
+    title = f"{_ending(incident, alert)}{summary} {job}{subject} [{fault}, {state}]"
     parts = [
         *(_one_line(full_text(outage)) for outage in outages),
         *map(_one_line, _refused_restarts(incident)),
@@ -109,24 +145,29 @@ def incident_page(
     known = {"site": site, "incident": incident.incident, "fault": fault, **names}
     return Page(
         title=redactor.text(_one_line(" ".join([*map(headline, outages), title]))),
-        severity=_severity(incident),
-        over=over,
+        severity=alert.severity,
+        over=alert.is_over,
+        since=alert.since,
         body=_redacted("\n".join(part for part in parts if part), redactor),
-        labels=alert_labels(incident, site, settings),
+        labels=alert_labels(alert, site, settings),
         links=page_links(settings, known),
-        owner=job_owner(names["job"], settings),
+        owner=settings.owner_of(names["job"]),
     )
 
 
-def is_over(incident: IncidentView) -> bool:
-    """Return whether an incident needs no one any more: a broken node does until its release."""
-    return incident.state in ENDED and not incident.out_of_service
+def _ending(incident: IncidentView, alert: IncidentAlert) -> str:
+    """Return the first words of a title, if its alert has ended."""
+    if not alert.is_over:
+        return ""
+    if incident.is_over:
+        return "Over: "
+    return "No job waits any more: " if alert.standing else "Silenced: "
 
 
 def _still_out_of_service(incident: IncidentView) -> str:
     if incident.state not in ENDED or not incident.out_of_service:
         return ""
-    return f"No job waits for this, but still out of service: {', '.join(incident.out_of_service)}."
+    return f"No job waits for this, but still broken: {', '.join(incident.out_of_service)}."
 
 
 def _redacted(text: str, redactor: Redactor) -> str:
@@ -138,44 +179,31 @@ def _redacted(text: str, redactor: Redactor) -> str:
     return redactor.text(COMMAND_IN_TEXT.sub(whole_or_none, text))
 
 
-def alert_labels(incident: IncidentView, site: str, settings: AlertsConfig) -> dict[str, str]:
+def alert_labels(alert: IncidentAlert, site: str, settings: AlertsConfig) -> dict[str, str]:
     """Return the labels that identify the alert.
 
     `incident` is a label here but of no metric, because Alertmanager drops it with the alert.
     """
-    fault = incident.fault
+    fault = alert.fault
     entry = FAULTS.get(fault)
-    subject = incident.subject.names()
+    subject = alert.subject.names()
     labels = {
         "alertname": alert_name(fault),
         "cluster": site,
-        "incident": incident.incident,
+        "incident": alert.incident,
         "fault": fault,
-        "severity": _severity(incident),
+        "severity": alert.severity,
         "culprit": entry.culprit if entry else "none",
         "level": alert_level(fault),
         "source": "outrider",
     }
-    for key in ("node", "gpu", "nic", "port", "switch", "mount", "job", "witness"):
+    for key in ("node", "gpu", "nic", "port", "switch", "mount", "witness"):
         if key in subject:
             labels[key] = str(subject[key])
-    if fault == "monitor.blind" and incident.subject.server is not None:
-        labels["server"] = incident.subject.server
-    if incident.stood:
-        # Alertmanager notifies of other labels, not of another text; and nothing inhibits these.
-        labels["standing"] = incident.stood
-    jobs = incident.details.jobs or ()
-    if "job" not in labels and len(jobs) == 1:
-        labels["job"] = str(next(iter(jobs)))
-    if owner := job_owner(labels.get("job", ""), settings):
-        labels["owner"] = owner
-    return labels
-
-
-def _severity(incident: IncidentView) -> str:
-    """Return the severity of the fault; that of a job that is down is critical."""
-    entry = FAULTS.get(incident.fault)
-    return "critical" if incident.stood else entry.severity if entry else "warning"
+    if fault == "monitor.blind" and alert.subject.server is not None:
+        labels["server"] = alert.subject.server
+    more = {"standing": alert.standing, "job": alert.job, "owner": settings.owner_of(alert.job)}
+    return labels | {name: value for name, value in more.items() if value}
 
 
 def _refused_restarts(incident: IncidentView) -> list[str]:
@@ -187,7 +215,7 @@ def _refused_restarts(incident: IncidentView) -> list[str]:
     return [
         f"Job {job} is not restarted ({line.refused}). Unless it still makes steps,"
         f" {idle_gpus(line.gpus)} since {line.wall[:19].replace('T', ' ')} UTC."
-        f" To bring it back: {restart_advice(job, incident.incident, line.refused)}."
+        f" To bring it back: {restart_advice(job, incident.incident, line.refusal)}."
         for job, line in newest.items()
         if job and line.refused and line.gpus and job not in {*incident.standstills, *known}
     ]
@@ -208,14 +236,6 @@ def alert_level(fault: str) -> str:
     family = fault.partition(".")[0]
     levels = {"gpu": "gpu", "nic": "gpu", "link": "gpu", "job": "job", "monitor": "monitor"}
     return levels.get(family, "node")
-
-
-def job_owner(job: str, settings: AlertsConfig) -> str:
-    """Return the owner of a job by the first matching pattern; empty if none matches."""
-    for pattern, owner in settings.owners.items():
-        if job and fnmatch.fnmatchcase(job, pattern):
-            return owner
-    return ""
 
 
 def subject_text(subject: Subject) -> str:
@@ -267,9 +287,15 @@ def _actions(incident: IncidentView) -> str:
     deliveries: dict[str, list[DeliveryView]] = {}
     for row in incident.actions:
         deliveries.setdefault(row.decision_id, []).append(row)
+    newest = _newest_answers(incident)
+    codes = {line.decision_id: line.detail.reason_code for line in incident.history if line.detail}
     lines = []
     for line in incident.history:
+        if line.action == "snapshot" and line.detail and line.detail.step is not None:
+            lines.append(f"  step {line.detail.step} is saved")  # not every job has state to save
         if line.action not in _ACTIONS or line.event not in ("action", "refused"):
+            continue
+        if line.refused and line not in newest:
             continue
         target = line.target
         moves = ", ".join(
@@ -282,48 +308,78 @@ def _actions(incident: IncidentView) -> str:
         if line.refused:
             lines.append(f"  {text}: not done ({line.refused})")
         else:
-            outcome = _outcome(deliveries.get(line.decision_id, []))
+            outcome = _outcome(deliveries.get(line.decision_id, []), codes.get(line.decision_id))
             lines.append(f"  {text}: {outcome}")
-    return "\n".join(["Actions:", *map(_one_line, lines)]) if lines else "Actions: none yet."
+    return "\n".join(["Actions:", *map(_one_line, lines)]) if lines else "Actions: none."
 
 
-def _outcome(deliveries: list[DeliveryView]) -> str:
+def _newest_answers(incident: IncidentView) -> list[HistoryLine]:
+    """Return the last order or refusal of each action."""
+    newest = {
+        (line.action, line.target.job, line.target.node): line
+        for line in incident.history
+        if line.event in ("action", "refused")
+    }
+    return list(newest.values())
+
+
+def _outcome(deliveries: list[DeliveryView], reason_code: str | None) -> str:
     """Return how far an action has come; for a failed one, the error and how to retry."""
     if not deliveries:
         return "requested"
     for row in deliveries:
         if row.state == "dead":
             error = f": {row.error}" if row.error else ""
+            if reason_code in _NO_RETRY:
+                return f"not done{error}"
             return f"failed{error} (retry: `{outrider_command('outbox retry', row.id)}`)"
     return "done" if all(row.state == "done" for row in deliveries) else "in progress"
 
 
 def _next_steps(incident: IncidentView, names: dict[str, str]) -> str:
-    step = NEXT_STEPS.get(incident.repair, NEXT_STEPS["investigate"]).format(
+    if incident.is_over:
+        return ""
+    template = _STEPS_BY_FAULT.get(incident.fault) or NEXT_STEPS.get(
+        incident.repair, NEXT_STEPS["investigate"]
+    )
+    step = template.format(
         node=names["node"] or "the node",
-        release=outrider_command("release", names["node"] or "NODE"),
         job=names["job"] or "the job",
         subject=subject_text(incident.subject),
     )
-    needs_approval = incident.state != "resolved" and any(
-        (line.refused or "").startswith(NEEDS_APPROVAL) for line in incident.history
+    if incident.out_of_service:
+        step += f", then `{outrider_command('release', compress(incident.out_of_service))}`"
+    newest = _newest_answers(incident)
+    needs_approval = any(
+        incident.state not in ENDED or line.target.node in incident.out_of_service
+        for line in newest
+        if line.refusal and line.refusal.kind is RefusalKind.ADVISE
     )
+    is_advised = any(outage.advice for outage in incident.standstills.values())
+    if is_advised and not (needs_approval or incident.out_of_service):
+        return ""  # the page begins with its controller's advice
     if needs_approval:
         approve = f"`{outrider_command('approve', incident.incident)}`"
-        return f"Next: approve the actions above with {approve}. After that, {step}"
-    return f"Next: {step}"
+        return f"Next: approve the actions above with {approve}. After that, {step}."
+    restarts = [line for line in newest if line.action == "restart"]
+    if restarts and not any(line.refused for line in restarts) and not incident.out_of_service:
+        return (
+            f"Next: nothing now. If this happens again, {step}."
+            if incident.repair != "none"
+            else ""
+        )
+    return f"Next: {step}."
 
 
 def _warnings(incident: IncidentView) -> str:
     """Return warnings about repeat offenders, crash loops and unanswered approvals."""
-    lines = []
-    for line in incident.history:
-        repeated = re.search(r"(taken out \d+ times) (?:recently|of late)$", line.reason or "")
-        if repeated and line.action in ("quarantine", "drain"):
-            lines.append(
-                f"{line.target.node} was {repeated[1]} recently: "
-                "find the cause before you release it."
-            )
+    repeats = {
+        line.target.node: line.times_removed for line in incident.history if line.times_removed
+    }
+    lines = [
+        f"{node} was taken out {times} times recently: find the cause before you release it."
+        for node, times in repeats.items()
+    ]
     if loop := incident.details.crash_loop:
         lines.append(
             f"{loop.job} failed {loop.failures} times without progress;"

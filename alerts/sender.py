@@ -1,6 +1,7 @@
 """What all delivery targets share: their interface, and HTTP sessions."""
 
 import math
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from email.utils import parsedate_to_datetime
@@ -73,6 +74,20 @@ class Sender(Protocol):
     async def send(self, row: OutboxRow, now_wall: float) -> Attempt: ...
 
     async def close(self) -> None: ...
+
+
+class Pager:
+    """A target that shows alerts to people, and so is told when one begins or ends."""
+
+    #: Why its last message was not accepted; empty: it was. `error_t`: monotonic seconds.
+    error = ""
+    error_t = 0.0
+
+    def note(self, attempt: Attempt) -> Attempt:
+        """Remember the outcome of an attempt, and return it."""
+        self.error = "" if attempt.outcome == "accepted" else attempt.reason
+        self.error_t = time.monotonic()
+        return attempt
 
 
 log = structlog.get_logger()

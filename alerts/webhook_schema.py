@@ -33,6 +33,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     - `node`, `job`: what to act on. `attempt`: the attempt of the job to end. `launch`: the
       submission that it belongs to, such as Slurm's job ID, if it is known. Attempts count from 1
       in each, so an order for another submission must not be carried out.
+    - `job_keys`: of a drain or quarantine, the jobs that its incident has hit, as `NAME@ID`.
     - `user`: number of the user that the job runs as, if it is known. Users choose `job` and
       `launch` themselves, so do not restart a job that belongs to someone else.
     - `replace`: slots that move to another node; ranks keep their slots.
@@ -61,6 +62,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     job: str | None = None
     attempt: int | None = None
     launch: str | None = None
+    job_keys: tuple[str, ...] = ()
     user: int | None = None
     ranks: tuple[int, ...] | None = None
     replace: tuple[Replace, ...] = ()

@@ -12,9 +12,9 @@ import resource
 import time
 from collections.abc import Callable, Iterator
 
-from detectors.core.common_cause import common_causes
-from detectors.core.engine import Engine
-from detectors.core.topology import Part, Topology
+from detectors.core.cluster.topology import Part, Topology
+from detectors.core.rules.analysis.common_cause import common_causes
+from detectors.core.witness.engine import Engine
 from outrider.config.policy import Policy
 from outrider.fleet import Cable, Fleet, Job, Node
 from outrider.signals import Signal

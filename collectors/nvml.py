@@ -627,6 +627,7 @@ def gpu_samples(gpu: InstalledGpu, reading: GpuReading) -> list[MetricSample]:
         for name, value in values.items()
         if value is not None
     ]
+    samples.append(MetricSample("outrider_gpu_info", 1.0, {**labels, "pci": gpu.pci}))
     for (scope, kind, where), count in reading.ecc.items():
         name = (
             "outrider_gpu_ecc_errors_total"

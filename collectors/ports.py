@@ -38,6 +38,7 @@ from collectors.runtime.types import (
     Outcome,
     Readings,
 )
+from outrider.hardware_states import is_interface_up, is_port, is_rdma_up
 from outrider.parsers.scrapes.ports import counter_measure
 from outrider.signals import Signal
 
@@ -73,8 +74,8 @@ _GROUP_LINK = 1
 _IFNAME = 3
 _OPERSTATE = 16
 _CARRIER = 33
-#: IF_OPER_* values of a link that is down. Virtual interfaces that work report 0 (unknown).
-_DOWN = frozenset({1, 2, 3})
+#: IF_OPER_* values -> their names in sysfs; the others are kinds of `down`.
+_OPERSTATES = {0: "unknown", 6: "up"}
 _FLAG_UP = 0x1
 _FLAG_LOWER_UP = 0x10000
 
@@ -107,16 +108,19 @@ def find_ports(context: CollectorContext) -> dict[tuple[str, str], PortLocation]
             folder = _path(f"{rdma}/{nic}/ports/{port}")
             ports[nic, port] = PortLocation(folder, interface, _path(f"{rdma}/{nic}/device"))
     for interface in list_folder(net):
-        device = f"{net}/{interface}/device"
-        configured = interface in context.section.interfaces or interface in context.nics
-        if interface not in rdma_interfaces and (configured or os.path.exists(device)):
-            ports[interface, "1"] = PortLocation(None, interface, _path(device))
-    # Virtual functions are handed to pods and machines; their link is the physical function's.
+        if interface not in rdma_interfaces:
+            ports[interface, "1"] = PortLocation(
+                None, interface, _path(f"{net}/{interface}/device")
+            )
     named = {*context.section.interfaces, *context.nics}
     return {
         key: port
         for key, port in ports.items()
-        if key[0] in named or not os.path.exists(f"{port.device}/physfn")
+        if is_port(
+            is_named=key[0] in named,
+            is_on_bus=port.folder is not None or os.path.exists(port.device),
+            has_physical_function=os.path.exists(f"{port.device}/physfn"),
+        )
     }
 
 
@@ -166,7 +170,7 @@ def _parse_link(body: bytes, *, removed: bool) -> LinkChange | None:
     operstate = (found.get(_OPERSTATE) or b"\0")[0]
     carrier = (found.get(_CARRIER) or b"\1")[0]
     enabled = bool(flags & _FLAG_UP) and bool(flags & _FLAG_LOWER_UP)
-    up = enabled and operstate not in _DOWN and bool(carrier)
+    up = is_interface_up(_OPERSTATES.get(operstate, "down"), has_carrier=enabled and bool(carrier))
     return LinkChange(name, up and not removed, removed)
 
 
@@ -191,7 +195,7 @@ def parse_ib_state(state: str | None, physical: str | None, rate: str | None) ->
     match = _RATE.search(rate or "")
     names = [(text or "").partition(":")[2].strip() for text in (state, physical)]
     rate_gbps = float(match[1]) if match else None
-    return PortState(number == "4", rate_gbps, ", ".join(names), state or "")
+    return PortState(is_rdma_up(int(number)), rate_gbps, ", ".join(names), state or "")
 
 
 def read_state(net: Path, folder: Path | None, interface: str) -> PortState | None:
@@ -210,7 +214,7 @@ def read_state(net: Path, folder: Path | None, interface: str) -> PortState | No
         return None
     carrier = read_int(f"{net}/{interface}/carrier")
     speed = read_int(f"{net}/{interface}/speed")
-    up = text == "up" or (text == "unknown" and carrier != 0)
+    up = is_interface_up(text, has_carrier=None if carrier is None else carrier > 0)
     return PortState(up, speed / 1000 if speed and speed > 0 else None, text, text)
 
 

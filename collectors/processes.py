@@ -36,8 +36,9 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
+from outrider.job_keys import job_key, may_be_same
 from outrider.parsers.text.hostlist import expand
-from outrider.rank_environment import RANK_VARIABLES, WORLD_MAX, world_of
+from outrider.rank_environment import OWNER_VARIABLES, RANK_VARIABLES, WORLD_MAX, owner_of, world_of
 from outrider.signals import Signal
 from outrider.system.linux import pidfd_open
 
@@ -45,6 +46,7 @@ _OUTRIDER_RUN = re.compile(r"(?:^|[/\0])outrider(?:\.cli\.shell)?\0run\0")
 #: Variables that identify a rank and its job.
 _VARIABLES = frozenset(
     {
+        *(name for names in OWNER_VARIABLES.values() for name in names),
         "OUTRIDER_JOB",
         "OUTRIDER_LAUNCH",
         "OUTRIDER_LAUNCHER",
@@ -183,7 +185,7 @@ def of_first_user(
     known: Container[int] = (),
     users: Mapping[str, list[int]] | None = None,
 ) -> list[RankProcess]:
-    """Return the ranks in order, without those that another user started under a job's name.
+    """Return the ranks in order, without those that another user started under a job's key.
 
     Every user can start a process with the environment of a rank, and end it. An old process can
     get that environment by `exec`, so the `users` that the agent has for a job come first, and then
@@ -191,13 +193,19 @@ def of_first_user(
     """
 
     def precedence(rank: RankProcess) -> tuple[bool, bool, int]:
-        is_owner = rank.user in (users or {}).get(rank.job, ())
+        is_owner = any(
+            rank.user in own and may_be_same(key, rank.job_key)
+            for key, own in (users or {}).items()
+        )
         return not is_owner, rank.root not in known, rank.start_ticks
 
     owners: dict[str, int] = {}
     for rank in sorted(ranks, key=precedence):
-        owners.setdefault(rank.job, rank.user)
-    own = (rank for rank in ranks if rank.user == owners[rank.job])
+        if not any(
+            user != rank.user and may_be_same(key, rank.job_key) for key, user in owners.items()
+        ):
+            owners[rank.job_key] = rank.user
+    own = (rank for rank in ranks if rank.user == owners.get(rank.job_key))
     return sorted(own, key=lambda rank: (rank.job, rank.rank, rank.pid))[:RANKS_MAX]
 
 
@@ -320,11 +328,11 @@ class Processes(Collector):
     def _note_sdk_ranks(self) -> None:
         """Note the ranks that use the SDK themselves, or in a process below them."""
         pids = {rank.pid for rank in self._update.ranks}
-        numbers = {(rank.job, rank.rank) for rank in self._update.ranks}
+        numbers = {(job_key(rank.job, rank.launch), rank.rank) for rank in self._update.ranks}
         self._sdk_pids.update(
             root
             for root, rank in self._ranks.items()
-            if (rank.job, rank.rank) in numbers or self._tree.is_related(root, pids)
+            if (rank.job_key, rank.rank) in numbers or self._tree.is_related(root, pids)
         )
 
     def close(self) -> None:
@@ -355,8 +363,8 @@ class Processes(Collector):
         for root, rank in self._ranks.items():
             launcher = self._tree.launcher_of(root)
             if launcher is not None and launcher.user != rank.user:
-                yield FoundRank(rank.job, launcher.user, root)  # the job's owner has started it
-            yield FoundRank(rank.job, rank.user, root)
+                yield FoundRank(rank.job_key, launcher.user, root)  # the job's owner has started it
+            yield FoundRank(rank.job_key, rank.user, root)
 
     def _may_have_new_ranks(self) -> bool:
         """Return whether a rank may have started since the last call."""
@@ -463,7 +471,7 @@ class Processes(Collector):
     def _is_left_behind(self, process: ProcessInfo) -> bool:
         """Return whether a process is older than the exit of its rank, and is not a new start."""
         rank = identify_rank(process) if self._exits else None
-        ended = self._exits.get((rank.job, rank.attempt, rank.rank)) if rank else None
+        ended = self._exits.get((rank.job_key, rank.attempt, rank.rank)) if rank else None
         if ended is None or process.pid in self._ranks or process.start_ticks > ended.ticks:
             return False
         if process.pid in self._tree.rivals:
@@ -535,13 +543,15 @@ class Processes(Collector):
         The agent reports jobs that use the SDK. The environment does not show whether a job is
         synchronous, so its steps do not prove that other nodes are alive.
         """
-        sdk_jobs = {rank.job for rank in self._update.ranks}
+        sdk_jobs = {job_key(rank.job, rank.launch) for rank in self._update.ranks}
         sdk_pids = {rank.pid for rank in self._update.ranks}
         jobs: dict[str, list[RankProcess]] = {}
         for rank in self._ranks.values():
-            uses_sdk = rank.job in sdk_jobs or rank.pid in sdk_pids
+            uses_sdk = (
+                any(may_be_same(rank.job_key, key) for key in sdk_jobs) or rank.pid in sdk_pids
+            )
             if not uses_sdk and rank.pid in self._known and self._known[rank.pid].environment:
-                jobs.setdefault(rank.job, []).append(rank)
+                jobs.setdefault(rank.job_key, []).append(rank)
         self._changes.retain(set(jobs))
         signals = []
         for job, ranks in sorted(jobs.items()):
@@ -558,9 +568,13 @@ class Processes(Collector):
                 data["base"] = ranks[0].base
             if ranks[0].launch:
                 data["launch"] = ranks[0].launch
+            if owner := owner_of(environment):
+                data["owner"] = owner
             placements = _rank_placement(self.context.node, environment, sorted(current.items()))
             if placements and self._changes.is_due(job, (attempt, placements), now):
-                signals.append(self.signal(now, "job", attempt, job=job, data=data | placements))
+                signals.append(
+                    self.signal(now, "job", attempt, job=ranks[0].job, data=data | placements)
+                )
         return signals
 
     def _watch(self, rank: RankProcess) -> None:
@@ -633,7 +647,7 @@ class Processes(Collector):
                 self._known[root] = replace(process, environment={}, reads=ENVIRONMENT_READS_MAX)
             ticks = int(time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK"))
             ended = _Exit(now, ticks, process.parent if process else 0)
-            self._exits[rank.job, rank.attempt, rank.rank] = ended
+            self._exits[rank.job_key, rank.attempt, rank.rank] = ended
             if not uses_sdk:  # else the agent reports its exit
                 signals.append(self._exit_signal(rank, code, now))
         return signals

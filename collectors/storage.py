@@ -35,6 +35,7 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.config.collectors import CollectorsSection, MountEntry
+from outrider.hardware_states import TIMED_OUT, mount_outcome
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal
 
@@ -90,7 +91,7 @@ class Storage(Collector):
         for mount in self.context.section.mounts:
             if self._inherited_hangs(mount.path):
                 seconds = mount.deadline_seconds
-                found.append(self._signal(now, mount, "probe", seconds, error="hang"))
+                found.append(self._signal(now, mount, "probe", seconds, error=TIMED_OUT))
             elif mount.path not in self._hung:
                 running.append(self._start(mount))
         for probe in running:
@@ -150,7 +151,7 @@ class Storage(Collector):
             self._write_state()
             with contextlib.suppress(ProcessLookupError):
                 os.kill(probe.pid, signals.SIGKILL)  # takes effect when the kernel call returns
-        return [self._signal(now, probe.mount, "probe", seconds, error="hang")]
+        return [self._signal(now, probe.mount, "probe", seconds, error=TIMED_OUT)]
 
     def _on_finished(self, probe: _MountProbe, answer: bytes) -> list[Signal]:
         os.close(probe.pipe)
@@ -178,12 +179,7 @@ class Storage(Collector):
     ) -> Signal:
         """Create the signal of a probe. An empty `error` means success."""
         rounded = round(seconds, 4)
-        data = {
-            "operation": operation,
-            "seconds": rounded,
-            "ok": not error,
-            "error": error or None,
-        }
+        data = mount_outcome(operation, error) | {"seconds": rounded}
         if error:
             self._changes.is_due(mount.path, error, now)  # so that the recovery counts as a change
         server = mount.server or None

@@ -15,6 +15,7 @@ import click
 import msgspec
 
 from detectors.ledger.views import IncidentView, JobLine, StatusView
+from detectors.operators.terminal_output import health_texts, windows_text
 from outrider.cli.options import config_option
 from outrider.cli.plurals import counted
 from outrider.config.site import read_config
@@ -120,7 +121,13 @@ def read_cluster(client: "Client") -> ClusterView:
         jobs = msgspec.convert(client.get("/console/api/jobs"), tuple[JobLine, ...])
     except RefusedError:
         jobs = tuple(
-            JobLine(job=name, attempt=job.attempt, ranks=job.ranks, phase=job.state)
+            JobLine(
+                job=name,
+                attempt=job.attempt,
+                ranks=job.ranks,
+                phase=job.state,
+                lifecycle=job.lifecycle,
+            )
             for name, job in status.jobs.items()
         )
     return ClusterView(status=status, jobs=jobs, json=answer)
@@ -143,20 +150,22 @@ def screen(
     from rich.console import Group
     from rich.text import Text
 
-    from detectors.operators.terminal_output import coverage_texts, plain
+    from detectors.operators.terminal_output import coverage_texts, node_texts, plain
 
     warnings = status.warnings
+    nodes = node_texts(status)
     outages = [
         job.standstill for job in status.jobs.values() if job.standstill is not msgspec.UNSET
     ]
     lines = 1_000_000
     if height is not None:
-        lines = max(4, height - HEAD_LINES - len(warnings) - 2 * len(outages) - 7)
+        lines = max(4, height - HEAD_LINES - len(warnings) - 2 * (len(outages) + len(nodes)) - 7)
     job_lines = min(len(jobs), max(2, lines // 3))
     parts: list[Any] = [_head(status, stale)]
     parts += coverage_texts(status.coverage)[:1]
     for outage in outages[: max(1, lines // 3)]:
         parts.append(Text(plain(full_text(outage)), style="bold red"))
+    parts += nodes[: max(1, lines // 3)]
     for warning in warnings[: max(1, lines // 3)]:
         parts.append(Text(plain(f"warning: {warning}"), style="yellow"))
     if jobs:
@@ -179,6 +188,8 @@ def _head(status: StatusView, stale: str | None) -> "Text":
     head.append("  mode ")
     mode_style = "bold green" if status.mode == "act" else "bold yellow"
     head.append(plain(status.mode), style=mode_style)
+    for verdict in health_texts(status.health)[:1]:
+        head.append("  ").append(verdict)
     head.append("  PAUSED" if status.paused else "", style="bold red")
     spares = plain(", ".join(status.spares)) or "none"
     head.append(f"  {counted(status.nodes, 'node')}, free spares {spares}\nwitnesses ")
@@ -195,7 +206,7 @@ def _head(status: StatusView, stale: str | None) -> "Text":
     else:
         head.append("deliverer down", style="bold red")
     if status.maintenance:
-        head.append(f"\nmaintenance {plain(', '.join(status.maintenance))}", style="cyan")
+        head.append(f"\nmaintenance {plain(windows_text(status.maintenance))}", style="cyan")
     if stale:
         head.append(f"\n{plain(stale)}", style="bold red")
     return head
@@ -208,7 +219,7 @@ def _jobs_table(jobs: Sequence[JobLine], rates: StepRates, limit: int) -> "Table
 
     from detectors.operators.terminal_output import plain
 
-    titles = ("job", "attempt", "ranks", "phase", "step", "steps/min", "loss")
+    titles = ("job", "attempt", "ranks", "state", "step", "steps/min", "loss")
     table = Table(*titles, box=SIMPLE, padding=(0, 1, 0, 0))
     table.columns[0].overflow = "fold"  # show long names in full
     for column in table.columns[1:]:
@@ -220,7 +231,7 @@ def _jobs_table(jobs: Sequence[JobLine], rates: StepRates, limit: int) -> "Table
             Text(plain(job.job)),
             str(job.attempt),
             str(job.ranks or "?"),
-            Text(plain(job.phase or "?")),
+            Text(plain(_state_text(job))),
             "?" if job.step is None else str(job.step),
             Text("?" if rate is None else f"{rate:.1f}", style="red" if rate == 0 else ""),
             "?"
@@ -230,6 +241,13 @@ def _jobs_table(jobs: Sequence[JobLine], rates: StepRates, limit: int) -> "Table
     if len(jobs) > limit:
         table.add_row(Text(f".. and {len(jobs) - limit} more", style="dim"))
     return table
+
+
+def _state_text(job: JobLine) -> str:
+    """Return a job's state, with its phase where that says more."""
+    if job.lifecycle and job.state == "running" and job.phase not in (None, "train"):
+        return f"{job.lifecycle} ({job.phase})"
+    return job.lifecycle or job.phase or "?"
 
 
 def _incident_texts(incidents: Sequence[IncidentView], limit: int, *, wrap: bool) -> list["Text"]:

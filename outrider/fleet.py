@@ -4,6 +4,7 @@ from typing import Final
 
 import msgspec
 
+from outrider.job_keys import job_key
 from outrider.protocol.wire import JsonObject
 
 #: Accepted keys for the two ends of a cable in files.
@@ -64,6 +65,11 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     spares: tuple[str, ...] = ()
     #: Submission that the attempt belongs to, such as Slurm's job ID. Empty: unknown.
     launch: str = ""
+
+    @property
+    def key(self) -> str:
+        """The job's key in a witness's tables."""
+        return job_key(self.job, self.launch)
 
 
 class Auto(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

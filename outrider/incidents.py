@@ -16,7 +16,10 @@ from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 
+from outrider.job_keys import id_of, job_key, name_of
+from outrider.node_conditions import NodeChange
 from outrider.protocol.wire import Placement, RerunPlan
+from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.signals import KINDS, Subject
 
 Effect = Literal["confirm", "veto", "neutral"]
@@ -30,13 +33,16 @@ StopKind = Literal["quiet", "hang", "failed", "dead", "stopped", "cancelled", "f
 RESTARTING = "restarting"
 #: `JobOutage.reason_code` of a job that waits for a file system that hangs.
 STORAGE_HANGS = "storage"
+#: `JobOutage.reason_code` of a job that its own error has ended: that is its owner's matter.
+PROGRAM_FAILED = "program_failed"
+#: `JobCondition.reason_code` of a job whose steps cannot be seen.
+UNSEEN = "unseen"
+#: The fault of a job that is down while no other incident is open for it.
+OUTAGE_FAULT = "job.standing"
 #: Evidence layers in the order in which they are listed.
 LAYERS = ("hardware", "communication", "application", "operator")
 #: Evidence kept with an incident.
 EVIDENCE_MAX = 40
-#: How refusals begin that depend on the mode.
-OBSERVED = "mode observe"
-NEEDS_APPROVAL = "mode advise"
 #: Actions by which nothing is done about the fault.
 WITHOUT_EFFECT = ("page", "release")
 #: Culprits that are a part of a machine: the whole machine is drained or quarantined.
@@ -181,6 +187,7 @@ class VoteDetails(FaultDetails, kw_only=True, omit_defaults=True):
             vetoes.
         silence_group: the same for a group of nodes.
         replaces: keys of earlier votes that this one replaces.
+        job_keys: in the ledger, how the vote names a job -> the job's key.
     """
 
     sure: bool = False
@@ -188,6 +195,7 @@ class VoteDetails(FaultDetails, kw_only=True, omit_defaults=True):
     silence: bool = False
     silence_group: bool = False
     replaces: tuple[str, ...] | str = ()
+    job_keys: dict[str, str] = {}
 
 
 class CrashLoop(msgspec.Struct, frozen=True, kw_only=True):
@@ -210,8 +218,10 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
         released: those of its nodes that were returned to service since it began.
         outage: the incident with which its job's outage began; that one has the alert.
         unconfirmed: why the last count of its votes did not confirm it.
-        explained_by: the rule of `detectors.core.causality` by which it was merged into its cause.
+        explained_by: the rule of causality by which it was merged into its cause.
         explains: fault class that was merged into it -> by which rule.
+        left_to_owner: it is the error of a program that has not asked to be restarted.
+        has_faulty_part: a fault that was merged into it needs a new part, so that is its repair.
     """
 
     short_of_spares: str | None = None
@@ -225,16 +235,24 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
     unconfirmed: str | None = None
     explained_by: str | None = None
     explains: dict[str, str] | None = None
+    left_to_owner: bool | None = None
+    has_faulty_part: bool | None = None
 
 
 class ChangeDetails(IncidentDetails, kw_only=True, omit_defaults=True):
-    """Details of an incident when it changed. `merged_into`: the incident that explains it."""
+    """Details of an incident when it changed.
+
+    Attributes:
+        merged_into: the incident that explains it.
+        job_keys: `jobs` with their ids, as `NAME@ID`; None: they have none.
+    """
 
     incarnation: str
     state: State
     since: float
     decisive: bool
     merged_into: str | None = None
+    job_keys: list[str] | None = None
 
 
 class Vote(msgspec.Struct, frozen=True, kw_only=True):
@@ -295,6 +313,7 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
         seconds: for how long.
         step_seconds: its usual step; 0: unknown.
         ranks_left: of a job that ends, how many ranks have not exited yet; None: unknown.
+        is_unseen: all of its agents are silent, so it may be making steps.
     """
 
     kind: StopKind
@@ -302,6 +321,7 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     step_seconds: float = 0.0
     ranks_left: int | None = None
+    is_unseen: bool = False
 
 
 class Lifecycle(StrEnum):
@@ -329,6 +349,7 @@ class JobCondition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         advice: the command that helps; empty: none is needed.
         since: when it last trained, or started; `until`: the end of this state's time limit, None:
             it has none. Seconds; on the leader's clock in the council, since 1970 in answers.
+        needs_person: it is down, and will not come back by itself.
     """
 
     state: Lifecycle
@@ -339,6 +360,7 @@ class JobCondition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     advice: str = ""
     since: float = 0.0
     until: float | None = None
+    needs_person: bool = False
 
 
 class JobOutage(msgspec.Struct, frozen=True, kw_only=True):
@@ -349,7 +371,7 @@ class JobOutage(msgspec.Struct, frozen=True, kw_only=True):
         reason_code: why it is not back, in one word; `why`: the same as a sentence.
         advice: the command that helps; empty: none is needed.
         incident: the confirmed incident that carries it; empty: none yet.
-        state, until: as in `JobCondition`; empty and None from an earlier release.
+        state, until, launch: as in `JobCondition`; empty and None from an earlier release.
     """
 
     job: str
@@ -362,6 +384,7 @@ class JobOutage(msgspec.Struct, frozen=True, kw_only=True):
     incident: str = ""
     state: str = ""
     until: float | None = None
+    launch: str = ""
 
 
 _Timed = TypeVar("_Timed", JobCondition, JobOutage)
@@ -377,7 +400,7 @@ def shifted(state: _Timed, seconds: float) -> _Timed:
 class OutageChange:
     """A job's outage has changed in an incident. `standstill` None: the job is no longer down.
 
-    `pages`: operators must learn of it, also if they were notified of the incident before.
+    `job` is its key. `pages`: operators must learn of it, also if they know of the incident.
     """
 
     t: float
@@ -404,6 +427,7 @@ class WitnessView(msgspec.Struct, frozen=True, kw_only=True):
         abstains: the witness itself was stalled, so its view proves nothing.
         jobs: running job -> its attempt and newest step.
         moving: jobs that make progress; `stops`: those that do not. Of others nothing is known.
+        job_keys: as in `VoteDetails`.
     """
 
     witness: str
@@ -419,6 +443,7 @@ class WitnessView(msgspec.Struct, frozen=True, kw_only=True):
     jobs: dict[str, tuple[int, int]] = {}
     moving: tuple[str, ...] = ()
     stops: dict[str, JobStop] = {}
+    job_keys: dict[str, str] = {}
 
     @property
     def key(self) -> str:
@@ -503,6 +528,7 @@ class SnapshotTarget(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int
     ranks: tuple[int, ...]
     step: int | None = None
+    launch: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
@@ -584,11 +610,12 @@ class ResultDetail(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Action:
-    """An action that the council ordered, or the recorded refusal of one (`refused` is set).
+    """An action that the council ordered, or the recorded refusal of one (`refusal` is set).
 
     Attributes:
         fence: fencing number; it only grows over the life of the cluster.
         after: decision ids that must be done, failed or past their deadline first.
+        times_removed: how often its node was taken out of service recently, this time included.
     """
 
     t: float
@@ -600,12 +627,26 @@ class Action:
     deadline_seconds: float
     after: tuple[str, ...] = ()
     reason: str = ""
-    refused: str | None = None
+    refusal: ActionRefusal | None = None
     dry_run: bool = False
+    times_removed: int = 0
+
+    @property
+    def refused(self) -> str | None:
+        """The sentence of its refusal."""
+        return self.refusal.text if self.refusal else None
+
+    @property
+    def job_key(self) -> str | None:
+        """The key of the job that it is about."""
+        target = self.target
+        if isinstance(target, SnapshotTarget | RestartTarget):
+            return job_key(target.job, target.launch)
+        return None
 
     @property
     def job(self) -> str | None:
-        """The job that it is about."""
+        """The name of the job that it is about."""
         target = self.target
         return target.job if isinstance(target, SnapshotTarget | RestartTarget) else None
 
@@ -622,21 +663,21 @@ class Action:
     @property
     def is_carried_out(self) -> bool:
         """Whether something is done about the fault: a page or a release is not."""
-        return not (self.refused or self.dry_run or self.action in WITHOUT_EFFECT)
+        return not (self.refusal or self.dry_run or self.action in WITHOUT_EFFECT)
 
     @property
     def is_observed(self) -> bool:
         """Whether it was refused because the mode is `observe`."""
-        return (self.refused or "").startswith(OBSERVED)
+        return self.refusal is not None and self.refusal.kind is RefusalKind.OBSERVE
 
     @property
     def needs_approval(self) -> bool:
         """Whether it was refused until an operator approves it."""
-        return (self.refused or "").startswith(NEEDS_APPROVAL)
+        return self.refusal is not None and self.refusal.kind is RefusalKind.ADVISE
 
 
 class Incident(msgspec.Struct, kw_only=True):
-    """One incident. Times are the leader's clock, seconds.
+    """One incident. It names jobs by their keys. Times are the leader's clock, seconds.
 
     Attributes:
         since: when the first witness began to suspect it, seconds on the witness's clock.
@@ -645,7 +686,6 @@ class Incident(msgspec.Struct, kw_only=True):
         asked: response that the witnesses asked for, before the site's policy changed it.
         actions: decision ids of what was ordered.
         restarted: job whose restart was ordered -> the attempt that the restart ends.
-        held_back: something that it asks for was refused or not yet considered.
         merged_into: the incident that explains this one.
     """
 
@@ -674,7 +714,6 @@ class Incident(msgspec.Struct, kw_only=True):
     fence: int = 0
     actions: list[str] = []
     restarted: dict[str, int] = {}
-    held_back: bool = True
     merged_into: str | None = None
     details: IncidentDetails = msgspec.field(name="extra", default_factory=IncidentDetails)
 
@@ -692,7 +731,8 @@ class Incident(msgspec.Struct, kw_only=True):
         self.layers = confirming_layers(self.evidence)
 
     def change(self, now: float, event: str, response: str | None = None) -> IncidentChange:
-        """Return the change to publish."""
+        """Return the change to publish, in which jobs have their names."""
+        dead_ranks = self.details.dead_ranks
         details = {name: getattr(self.details, name) for name in IncidentDetails.__struct_fields__}
         return IncidentChange(
             t=now,
@@ -700,7 +740,7 @@ class Incident(msgspec.Struct, kw_only=True):
             incident=self.id,
             fault=self.fault,
             culprit=self.culprit,
-            subject=self.subject,
+            subject=with_job_name(self.subject),
             response=response or self.response,
             repair=self.repair,
             layers=self.layers,
@@ -714,7 +754,10 @@ class Incident(msgspec.Struct, kw_only=True):
                     "state": self.state,
                     "since": self.since,
                     "decisive": self.decisive,
-                    "jobs": sorted(self.jobs),
+                    "jobs": sorted(set(map(name_of, self.jobs))),
+                    "job_keys": sorted(self.jobs) if any(map(id_of, self.jobs)) else None,
+                    "dead_ranks": dead_ranks
+                    and {name_of(job): ranks for job, ranks in dead_ranks.items()},
                     "merged_into": self.merged_into,
                 }
             ),
@@ -735,8 +778,20 @@ def confirming_layers(evidence: list[Evidence]) -> tuple[str, ...]:
     return tuple(layer for layer in LAYERS if layer in found)
 
 
+def with_job_name(subject: Subject) -> Subject:
+    """Return a subject with the name of its job in place of the key."""
+    if subject.job is None or (name := name_of(subject.job)) == subject.job:
+        return subject
+    return msgspec.structs.replace(subject, job=name)
+
+
 def vote_key(fault: str, subject: Subject, incarnation: str) -> str:
-    """Return the key under which votes on one suspected fault are counted together."""
+    """Return the key under which votes on one suspected fault are counted together.
+
+    It has a job's id once, so it is the same at witnesses of earlier releases.
+    """
+    if subject.job is not None and id_of(subject.job) == incarnation.rpartition("/")[0]:
+        subject = with_job_name(subject)
     return f"{fault}|{subject}|{incarnation}"
 
 
@@ -809,12 +864,13 @@ def still_faulty(incident: Incident) -> list[str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeRequest:
-    """Ask the agents of `probers` to probe `node` over UDP."""
+    """Ask the agents of `probers` to probe `node` over UDP, and with `by_witness` the witness."""
 
     decision_id: str
     node: str
     probers: tuple[str, ...]
     reason: str
+    by_witness: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -881,5 +937,6 @@ Decision = (
     | IncidentChange
     | Progress
     | OutageChange
+    | NodeChange
     | Action
 )

@@ -37,6 +37,8 @@ SECONDS: Final = (
 )
 #: Labels of an open incident. Those that do not apply are empty.
 INCIDENT_LABELS: Final = ("fault", "culprit", "response", "node", "gpu", "nic", "switch", "job")
+#: Labels of an alert, beside its fault.
+ALERT_LABELS: Final = ("severity", "standing", "node", "gpu", "nic", "switch", "job", "owner")
 
 
 def _rows(labels: tuple[str, ...], helps: dict[str, str]) -> tuple[Row, ...]:
@@ -294,6 +296,10 @@ _GPUS: Final = (
         },
     ),
     *_rows(
+        (*_GPU, "pci"),
+        {"outrider_gpu_info": "Always 1. Joins the label pci of Xids with gpu and uuid."},
+    ),
+    *_rows(
         (*_GPU, "reason"),
         {"outrider_gpu_throttled": "1 while the GPU's clock is throttled for this reason."},
     ),
@@ -506,7 +512,10 @@ _ALL: Final[tuple[Metric, ...]] = (
         type="counter",
         component="witness",
         labels=("result",),
-        help="Heartbeats by result: good, late, replayed, forged.",
+        help=(
+            "Heartbeats by result: good, late (after a newer one), replayed (of an earlier boot or"
+            " agent), forged."
+        ),
     ),
     Metric(
         name="outrider_nodes",
@@ -516,6 +525,16 @@ _ALL: Final[tuple[Metric, ...]] = (
         help=(
             "Nodes by state, as the console shows them: lost, quarantined, fault, recovering, "
             "maintenance, suspect, unstable, silent, unknown, agentless, spare, healthy."
+        ),
+    ),
+    Metric(
+        name="outrider_node_state",
+        type="gauge",
+        component="witness",
+        labels=("node", "state", "fault", "removal"),
+        help=(
+            "1 for each node that is broken, suspect or takes no_new_jobs. `removal`: how far a "
+            "broken one is taken out of service."
         ),
     ),
     Metric(
@@ -560,6 +579,13 @@ _ALL: Final[tuple[Metric, ...]] = (
         component="witness",
         labels=("state",),
         help="GPUs of running jobs (running), and of jobs that are down or restarting (idle).",
+    ),
+    Metric(
+        name="outrider_training_state",
+        type="gauge",
+        component="witness",
+        labels=("job", "state"),
+        help="1 for the state of each job, as `outrider status` shows it.",
     ),
     Metric(
         name="outrider_training_goodput_ratio",
@@ -611,6 +637,26 @@ _ALL: Final[tuple[Metric, ...]] = (
             "Step reports and readings dropped in favour of newer ones because this witness was "
             "overloaded."
         ),
+    ),
+    Metric(
+        name="outrider_alert_undelivered",
+        type="gauge",
+        component="witness",
+        labels=("fault", *ALERT_LABELS),
+        help="1 for each alert that no pager gets from the deliverer. The alerting rules send it.",
+    ),
+    Metric(
+        name="outrider_site_health",
+        type="gauge",
+        component="witness",
+        labels=("check",),
+        help="The leader's verdict by check: 0 healthy, 1 degraded, 2 failing. The highest counts.",
+    ),
+    Metric(
+        name="outrider_spares",
+        type="gauge",
+        component="witness",
+        help="Spare nodes in the configuration.",
     ),
     Metric(
         name="outrider_brake",

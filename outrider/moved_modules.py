@@ -26,6 +26,24 @@ _MOVES: Final = {
     ("detectors.witness", "detectors.witness.local_state"): (
         "engine_memory_files journal kept_commands"
     ),
+    ("detectors.core", "detectors.core.cluster"): (
+        "engine_memory exit_keys job_starts job_stops state table_quotas thresholds topology window"
+    ),
+    ("detectors.core", "detectors.core.leader"): (
+        "council crash_loops node_checks operator_commands scheduler_view"
+    ),
+    ("detectors.core", "detectors.core.leader.incidents"): ("causality incident_store quorum"),
+    ("detectors.core", "detectors.core.leader.jobs"): (
+        "job_controller job_states node_suspects outages restart_plans"
+    ),
+    ("detectors.core", "detectors.core.leader.nodes"): ("repairs"),
+    ("detectors.core", "detectors.core.leader.orders"): ("action_limits"),
+    ("detectors.core", "detectors.core.rules.analysis"): (
+        "collective_waits common_cause device_positions ended_ranks job_step_time loss_flatness"
+        " loss_trend rank_positions rerun_comparison"
+    ),
+    ("detectors.core", "detectors.core.rules"): ("suspicions"),
+    ("detectors.core", "detectors.core.witness"): ("engine rule_list rulebook witness_views"),
     ("detectors.core.rules", "detectors.core.rules.gpus"): (
         "gpu_driver_hangs gpu_health gpu_program_errors gpu_xid_cases gpu_xids"
     ),
@@ -64,7 +82,7 @@ MOVED: Final = {
     for (old, new), names in _MOVES.items()
     for name in names.split()
 } | {
-    "detectors.core.consequences": "detectors.core.causality",
+    "detectors.core.consequences": "detectors.core.leader.incidents.causality",
     "outrider.integrations.lightning_callbacks": "outrider.integrations.lightning_checkpoints",
     "outrider.parsers.train_log_rule": "outrider.parsers.text.rules",
     "outrider.parsers.train_log": "outrider.parsers.training.scanner",
@@ -88,15 +106,15 @@ MOVED: Final = {
     "detectors.inspect.report_machines": "detectors.inspect.reports.machines",
     "detectors.inspect.train_log.last_words": "detectors.inspect.train_log.trailing_errors",
     "detectors.inspect.train_log.setbacks": "detectors.inspect.train_log.loss_regressions",
-    "detectors.core.standstills": "detectors.core.outages",
+    "detectors.core.standstills": "detectors.core.leader.jobs.outages",
     "collectors.agent.rank_places": "collectors.agent.rank_locations",
     "dashboards.console.pages": "dashboards.console.routes",
     "dashboards.report.page": "dashboards.report.html_document",
-    "detectors.core.job_pace": "detectors.core.job_step_time",
-    "detectors.core.loss_course": "detectors.core.loss_trend",
-    "detectors.core.replay_comparison": "detectors.core.rerun_comparison",
+    "detectors.core.job_pace": "detectors.core.rules.analysis.job_step_time",
+    "detectors.core.loss_course": "detectors.core.rules.analysis.loss_trend",
+    "detectors.core.replay_comparison": "detectors.core.rules.analysis.rerun_comparison",
     "detectors.core.rules.jobs.replays": "detectors.core.rules.jobs.reruns",
-    "detectors.core.table_shares": "detectors.core.table_quotas",
+    "detectors.core.table_shares": "detectors.core.cluster.table_quotas",
     "detectors.inspect.captures": "detectors.inspect.reports.nvidia_smi_sections",
     "detectors.inspect.history.pieces": "detectors.inspect.history.query_chunks",
     "detectors.inspect.history.trial": "detectors.inspect.history.command",

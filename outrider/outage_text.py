@@ -2,31 +2,34 @@
 
 from datetime import UTC, datetime
 
-from outrider.incidents import NEEDS_APPROVAL, OBSERVED, JobCondition, JobOutage
+from outrider.incidents import PROGRAM_FAILED, UNSEEN, JobCondition, JobOutage
+from outrider.job_keys import name_of
+from outrider.maintenance import split_key
+from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.shell_commands import outrider_command
 
 
-def refusal_kind(refused: str) -> str:
-    """Return the kind of a refusal in one word: `observe`, `advise`, `limit`, `paused`, .."""
-    return refused.removeprefix("mode ").split()[0].rstrip(":")
-
-
-def restart_advice(job: str, incident: str, refused: str = "") -> str:
-    """Return the command that brings a job back whose restart was refused so."""
+def restart_advice(job: str, incident: str, refusal: ActionRefusal | None = None) -> str:
+    """Return the command that brings a job back. `job`: as a command must name it."""
     restart = f"`{outrider_command('restart', job)}`"
-    if refused.startswith(OBSERVED):
-        return "restart it with its scheduler; Outrider restarts jobs in the modes advise and act"
-    if refused.startswith(NEEDS_APPROVAL):
-        return f"`{outrider_command('approve', incident[:8])}`"
-    if refused.startswith("paused"):
-        return f"`outrider resume`, and {restart} if no restart follows"
-    if refused.startswith("maintenance of "):
-        names = refused.removeprefix("maintenance of ")
-        if f", {job}, " in f", {names}, ":
-            end = outrider_command("maintenance --off --job", job)
+    match refusal:
+        case ActionRefusal(kind=RefusalKind.OBSERVE):
+            return (
+                "restart it with its scheduler; Outrider restarts jobs in the modes advise and act"
+            )
+        case ActionRefusal(kind=RefusalKind.ADVISE):
+            return f"`{outrider_command('approve', incident[:8])}`"
+        case ActionRefusal(kind=RefusalKind.PAUSED):
+            return f"`outrider resume`, and {restart} if no restart follows"
+        case ActionRefusal(names=(first, *_)) if name_of(first) == name_of(job):
+            end = outrider_command("maintenance --off --job", first)
             return f"`{end}`, and {restart} if no restart follows"
-        return f"`{outrider_command('maintenance --off', names.split(', ')[0])}`, or {restart}"
-    return restart
+        case ActionRefusal(names=(first, *_)):
+            node, fault = split_key(first)
+            end = f"maintenance --off --fault {fault}" if fault else "maintenance --off"
+            return f"`{outrider_command(end, node)}`, or {restart}"
+        case _:
+            return restart
 
 
 def idle_gpus(count: int) -> str:
@@ -42,6 +45,8 @@ def utc_text(wall: float) -> str:
 def headline(outage: JobOutage) -> str:
     """Return which job is down, how many GPUs are idle, and since when."""
     since = utc_text(outage.since)
+    if outage.reason_code == PROGRAM_FAILED:
+        return f"Job {outage.job} has failed at {since}."
     return f"Job {outage.job} is down: {idle_gpus(outage.gpus)} since {since}."
 
 
@@ -49,12 +54,16 @@ def full_text(outage: JobOutage) -> str:
     """Return the headline, why nothing happens, and what helps."""
     advice = f" To bring it back: {outage.advice}." if outage.advice else ""
     state = f" {_state_text(outage.state, outage.until)}" if outage.state else ""
-    return f"{headline(outage)} {outage.why}.{advice}{state}"
+    job_id = f" Job id: {outage.launch}." if outage.launch else ""
+    return f"{headline(outage)} {outage.why}.{advice}{state}{job_id}"
 
 
 def condition_text(condition: JobCondition) -> str:
     """Return why a job that is not down does not simply train, and for how long that may last."""
-    return f"{condition.why}. {_state_text(condition.state, condition.until)}"
+    if condition.reason_code == UNSEEN:
+        return f"{condition.why}."
+    advice = f" To bring it back: {condition.advice}." if condition.advice else ""
+    return f"{condition.why}.{advice} {_state_text(condition.state, condition.until)}"
 
 
 def _state_text(state: str, until: float | None) -> str:

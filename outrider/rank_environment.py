@@ -30,9 +30,16 @@ RANK_VARIABLES = frozenset({"RANK", "SLURM_PROCID", "SLURM_LOCALID", "JOB_COMPLE
 WORLD_MAX = 200_000
 #: torchrun's run id for a job without a name (static rendezvous).
 _NAMELESS = "none"
-#: Slurm numbers its jobs upwards, and starts over after some ten million: a number that is lower by
-#: less than this belongs to an earlier submission.
-_LAUNCH_NUMBERS = 1_000_000
+#: Attribute of a job's owner -> the variables that may have it, the first one first.
+OWNER_VARIABLES = {
+    "user": ("SLURM_JOB_USER", "USER"),
+    "account": ("SLURM_JOB_ACCOUNT",),
+    "partition": ("SLURM_JOB_PARTITION",),
+    "namespace": ("POD_NAMESPACE",),
+    "job_name": ("SLURM_JOB_NAME",),
+}
+#: Longest value of such an attribute.
+OWNER_CHARS_MAX = 64
 
 
 def number_of(environment: Mapping[str, str], name: str) -> int | None:
@@ -127,29 +134,15 @@ def launch_of(environment: Mapping[str, str]) -> str:
     return environment.get("OUTRIDER_LAUNCH") or environment.get("SLURM_JOB_ID", "")
 
 
-def is_earlier_launch(launch: str, than: str) -> bool:
-    """Return whether a submission was certainly made before another one.
-
-    Only numbers show the order; of other identifiers, the one that is seen first is the earlier
-    one.
-    """
-    if not (launch.isdecimal() and than.isdecimal()):
-        return False
-    return 0 < int(than) - int(launch) < _LAUNCH_NUMBERS
-
-
-def is_earlier_start(start: tuple[str, int], than: tuple[str, int]) -> bool:
-    """Return whether one start of a job, as (launch, attempt), was made before another one."""
-    (launch, attempt), (other_launch, other_attempt) = start, than
-    if launch and other_launch and launch != other_launch:
-        return is_earlier_launch(launch, other_launch)
-    return attempt < other_attempt
-
-
-def is_later_start(start: tuple[str, int], than: tuple[str, int]) -> bool:
-    """Return whether one start of a job is later than another one."""
-    other_launch = bool(start[0] and than[0]) and start[0] != than[0]
-    return is_earlier_start(than, start) or (other_launch and not is_earlier_start(start, than))
+def owner_of(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the user, account, partition and namespace of a job, as far as they are known."""
+    found = {
+        attribute: next(filter(None, map(environment.get, names)), "")
+        for attribute, names in OWNER_VARIABLES.items()
+    }
+    return {
+        key: text[:OWNER_CHARS_MAX] for key, text in found.items() if text and text.isprintable()
+    }
 
 
 #: `outrider run` restarts ranks within one start of the job, fewer times than this.

@@ -11,6 +11,9 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from outrider.job_keys import job_key
+from outrider.rank_environment import OWNER_CHARS_MAX
+
 Layer = Literal["hardware", "communication", "application", "operator"]
 
 #: kind -> evidence layer. Signals of other kinds are counted as unknown and ignored.
@@ -304,8 +307,16 @@ class HeartbeatPayload(Payload):
     start: Number | None = None
 
 
+#: `by` of a witness's own probe; no node has this name.
+BY_WITNESS: Final = "the witness"
+
+
 class ProbePayload(Payload):
-    """`answer` of a node to a probe that the agent `by` sent."""
+    """`answer` of a node to a probe that the agent `by` sent, or the witness.
+
+    The witness also reports `unsent` if it has no address to probe, and `stopping` for the last
+    heartbeat of an agent that is being stopped.
+    """
 
     answer: str | None = None
     by: str = "?"
@@ -576,6 +587,7 @@ class KernelPayload(GpuPayload):
         killed: process that ended because of a memory error.
         count: number of memory errors in the report.
         place: memory module that gave them.
+        where: whose memory ran out: `host`, or `cgroup` for a limit of the process's own.
     """
 
     event: str | None = None
@@ -591,6 +603,7 @@ class KernelPayload(GpuPayload):
     command: str | int | None = None
     status: str | int | None = None
     interface: str | None = None
+    where: str | int | None = None
 
 
 class StoragePayload(Payload):
@@ -777,6 +790,20 @@ class SuspensionPayload(Payload):
     ran_s: Number | None = None
 
 
+_OwnerName = Annotated[str, msgspec.Meta(max_length=OWNER_CHARS_MAX)]
+
+
+class JobOwner(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """Whose job it is, as its own environment has it. Empty: unknown."""
+
+    user: _OwnerName = ""
+    account: _OwnerName = ""
+    partition: _OwnerName = ""
+    namespace: _OwnerName = ""
+    #: What its owner has called it in the scheduler.
+    job_name: _OwnerName = ""
+
+
 class JobPayload(Payload):
     """Members and limits of a job; keys that are absent stay as they were.
 
@@ -792,6 +819,7 @@ class JobPayload(Payload):
         epoch: how often the submission has begun to count its attempts again. A witness adds it.
         over: whether the job has ended.
         user: number of the user that it runs as; the agent has it from the kernel.
+        nodes_min: with how few nodes its launchers can continue; 0: it needs all.
     """
 
     slots: tuple[tuple[str, int], ...] | None = None
@@ -805,6 +833,8 @@ class JobPayload(Payload):
     epoch: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] | None = None
     over: Flag = None
     user: int | None = None
+    owner: JobOwner | None = None
+    nodes_min: int = 0
 
 
 class RankErrorPayload(Payload):
@@ -976,3 +1006,8 @@ def _is_valid(record: type[msgspec.Struct], key: str, value: Any) -> bool:
 
 def _is_number(value: Any) -> bool:
     return type(value) in (int, float) and -LARGEST < value < LARGEST
+
+
+def reported_key(signal: Signal) -> str:
+    """Return the key of the job whose name and id a signal has; empty: it names no job."""
+    return job_key(signal.job, signal.data.get("launch")) if signal.job else ""

@@ -39,7 +39,9 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection
 from outrider.config.witness import Member, WitnessSection
 from outrider.fleet import Fleet, Job, Node
+from outrider.refusals import parse_refusal
 from outrider.signals import Signal
+from outrider.site_health import SiteHealth
 from outrider.system.clock import SystemClock
 from testbed.stored_incidents import incident_write
 
@@ -148,6 +150,7 @@ def make_history(incident: dict[str, Any], refused: str | None = None) -> list[d
             "t": 100.1,
             "action": "restart",
             "refused": refused,
+            "refusal_kind": refused and parse_refusal(refused).kind,
             "fence": 7,
             "target": {"job": "llama"},
             "dry_run": False,
@@ -187,6 +190,7 @@ class ConsoleSite:
         self.urls = [member.url for member in members]
         self.recent_states = [RecentState(fleet, SystemClock()) for _ in members]
         self.mode: Literal["observe", "advise", "act"] = "advise"
+        self.health = SiteHealth()
         self._runners: list[web.AppRunner] = []
         self.pages: list[HttpRoutes] = []
         self._loop = asyncio.new_event_loop()
@@ -233,7 +237,7 @@ class ConsoleSite:
         async def status() -> SiteStatus:
             controls: list[Control] = await self.ledger.controls()
             council = read_leader_state((await self.ledger.leader_state()).council)
-            jobs = routes.history.job_states(council.down_jobs(time.monotonic(), time.time()))
+            jobs = await routes.leader_history.job_statuses(council)
             return SiteStatus(
                 site="site-a",
                 mode=self.mode,
@@ -259,12 +263,14 @@ class ConsoleSite:
                     node: OutOfService(incident=incident)
                     for node, incident in council.recovery.quarantined.items()
                 },
+                node_states=council.node_statuses(),
                 maintenance=[control.key for control in controls if control.kind == "maintenance"],
                 heartbeats=12345,
                 refused={},
                 signals={"step": 10, "xid": 1},
                 lag_seconds=0.001,
                 stalls=0,
+                health=self.health,
             )
 
         routes = HttpRoutes(access, config, self.ledger, status, self.recent_states[index])

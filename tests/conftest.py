@@ -32,6 +32,7 @@ structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.p
 
 #: What a container may be denied, and no package can give. Any other skip is a missing program.
 EXPECTED_SKIPS = {
+    "the kernel has no Landlock",
     "no mount namespaces",
     "no right to make a namespace",
     "no right to make network interfaces",

@@ -39,11 +39,11 @@ class Area(NamedTuple):
 
 AREAS = {
     "quorum": Area(
-        ("detectors.core.quorum",),
+        ("detectors.core.leader.incidents.quorum",),
         ("core/test_quorum.py", "core/test_decision_reasons.py"),
     ),
     "limits": Area(
-        ("detectors.core.action_limits",),
+        ("detectors.core.leader.orders.action_limits",),
         ("core/test_action_limits.py",),
     ),
     "fences": Area(
@@ -71,10 +71,19 @@ AREAS = {
             "sdk/test_late_copies.py",
         ),
     ),
-    "states": Area(("detectors.core.job_states",), ("core/test_job_states.py",)),
-    "recovery": Area(("detectors.core.recovery",), ("core/test_recovery.py",)),
-    "plans": Area(("detectors.core.restart_plans",), ("core/test_restart_plans.py",)),
-    "controller": Area(("detectors.core.job_controller",), ("core/test_job_controller.py",)),
+    "states": Area(("detectors.core.leader.jobs.job_states",), ("core/test_job_states.py",)),
+    "recovery": Area(
+        (
+            "detectors.core.leader.orders.gate",
+            "detectors.core.leader.jobs.job_orders",
+            "detectors.core.leader.nodes.node_controller",
+        ),
+        ("core/test_orders.py", "core/test_node_controller.py"),
+    ),
+    "plans": Area(("detectors.core.leader.jobs.restart_plans",), ("core/test_restart_plans.py",)),
+    "controller": Area(
+        ("detectors.core.leader.jobs.job_controller",), ("core/test_job_controller.py",)
+    ),
 }
 
 

@@ -12,6 +12,7 @@ from typing import Final
 from alerts.rules.prometheus import WATCHDOG, rule_file, unit_tests
 from alerts.rules.yaml import dump
 from outrider import __version__
+from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig, Receiver
 from outrider.config.site import SiteSection, read_config
 from outrider.errors import InputError
@@ -111,6 +112,10 @@ def missing_settings(settings: AlertsConfig) -> list[str]:
     for receiver in settings.receivers:
         if len(_receiver(receiver)) == 1:
             found.append(f"Receiver {receiver.name!r} has no address: give it {address}.")
+    if settings.receivers and all(
+        "warning" not in target.severities for target in settings.receivers
+    ):
+        found.append("No receiver takes warnings, so no one learns of a broken node: add one.")
     if _mails(settings) and "smtp_smarthost" not in settings.alertmanager_global:
         found.append(
             "Mail goes through localhost:25. If that is wrong, set smtp_smarthost and smtp_from in"
@@ -152,11 +157,14 @@ def _route(settings: AlertsConfig) -> JsonObject:
             matchers.append(_matches("owner", "|".join(map(re.escape, receiver.owners))))
         routes.append({"matchers": matchers, "receiver": receiver.name, "continue": True})
     # Last, so that receivers may still subscribe to severity "info".
-    routes.append({"matchers": ['severity=~"info|none"'], "receiver": NOBODY})
+    # What matches no route goes to the first receiver, which may be the one that wakes a person.
+    takes_warnings = all("warning" in first.severities for first in settings.receivers[:1])
+    unwanted = "info|none" if takes_warnings else "warning|info|none"
+    routes.append({"matchers": [f'severity=~"{unwanted}"'], "receiver": NOBODY})
     return {
         # Alerts that Outrider posts have the label `incident`: one notification each. Alerts from
-        # rules have none and are grouped by fault.
-        "group_by": ["cluster", "incident", "fault"],
+        # rules have none and are grouped by name.
+        "group_by": ["cluster", "incident", "fault", "alertname", "severity"],
         "group_wait": "5s",
         "group_interval": "1m",
         "repeat_interval": "4h",
@@ -187,11 +195,12 @@ def _causes() -> list[JsonObject]:
     that is compared.
     """
     lower_levels = 'level=~"node|gpu|job"'
+    lost_host = [re.escape(entry.key) for entry in FAULTS.values() if entry.loses_host]
     # The cause does not show that a job is down.
     not_outage = ['standing=""', 'fault!="job.standing"']
     return [
-        # An alert that Outrider posted inhibits the rule's alert about the same incident. Without
-        # the condition on `fault`, a test alert would inhibit every alert about Outrider itself.
+        # The alerts of a deliverer that is down last a while, and the rules take over after that.
+        # Without the condition on `fault`, a test alert would inhibit those about Outrider itself.
         {
             "source_matchers": ['source="outrider"', 'level!="switch"', 'fault=~".+"'],
             "target_matchers": ['source="rules"', 'level!="switch"'],
@@ -202,21 +211,22 @@ def _causes() -> list[JsonObject]:
             "target_matchers": ['source="rules"', 'level="switch"'],
             "equal": ["cluster", "fault", "switch"],
         },
-        # Switch > node > GPU and port > job.
+        {
+            "source_matchers": ['alertname="OutriderNoQuorum"'],
+            "target_matchers": ['fault="monitor.witness_lost"'],
+            "equal": ["cluster"],
+        },
+        # Switch > lost host > GPU and port. A broken node's alert lasts for days, so it must not
+        # hide what happens to its job afterwards.
         {
             "source_matchers": ['level="switch"', 'switch=~".+"'],
             "target_matchers": [lower_levels, *not_outage],
             "equal": ["cluster", "switch"],
         },
         {
-            "source_matchers": ['level="node"', 'node=~".+"'],
+            "source_matchers": [_matches("fault", "|".join(lost_host)), 'node=~".+"'],
             "target_matchers": ['level="gpu"', *not_outage],
             "equal": ["cluster", "node"],
-        },
-        {
-            "source_matchers": ['level=~"switch|node|gpu"', 'job=~".+"'],
-            "target_matchers": ['level="job"', *not_outage],
-            "equal": ["cluster", "job"],
         },
         # `monitor.blind` includes the other alerts about monitoring, unless it is about a store.
         {
@@ -248,13 +258,19 @@ def _annotation(name: str, escape: str) -> str:
 
 def _title(escape: str = "") -> str:
     """Return the template of a title: Alertmanager's default is a list of labels."""
+    summary = "(index .Alerts 0).Annotations.summary"
     return (
-        '{{ if eq .Status "resolved" }}Over: {{ end }}'
-        + _annotation("(index .Alerts 0).Annotations.summary", escape)
+        '{{ if eq .Status "resolved" }}Over: '
+        + _annotation(f"{summary} | reReplaceAll `^Over: ` ``", escape)
+        + "{{ else }}"
+        + _annotation(summary, escape)
+        + "{{ end }}"
         + "{{ if gt (len .Alerts) 1 }} ({{ len .Alerts }} alerts){{ end }}"
     )
 
 
+#: PagerDuty can set an incident's urgency by this.
+_SEVERITY: Final = "{{ .GroupLabels.severity }}"
 #: Alertmanager's default text for Slack is empty.
 _SLACK_TEXT: Final = (
     "{{ range $at, $alert := .Alerts }}{{ if lt $at 5 }}{{ with $alert.Annotations }}{{ if $at }}"
@@ -272,7 +288,7 @@ def _receiver(receiver: Receiver) -> JsonObject:
         made["webhook_configs"] = [{"url": receiver.webhook_url, "send_resolved": True}]
     if receiver.pagerduty_key_file:
         key = {"routing_key_file": receiver.pagerduty_key_file, "send_resolved": True}
-        made["pagerduty_configs"] = [key | {"description": _title()}]
+        made["pagerduty_configs"] = [key | {"description": _title(), "severity": _SEVERITY}]
     if receiver.slack_url_file:
         slack = {
             "api_url_file": receiver.slack_url_file,

@@ -1,11 +1,10 @@
 """`outrider.rules.yml`: an alert for each fault class, alerts about Outrider, recording rules.
 
-The alerts for fault classes are a backup. Confirmed incidents are posted to Alertmanager directly
-(`alerts.targets.alertmanager`), which inhibits the rule's alert. If the deliverer is down, the rule
-still fires.
+The alerts for fault classes are the fallback. The leader exports the alerts that no pager gets from
+the deliverer, with their severity, and a rule passes them on under the name of their class.
 
-The rules' unit tests are in promtool's format. For each fault class: its alert fires, does not fire
-on jitter or for an incident that is only shown, and resolves.
+The rules' unit tests are in promtool's format. For each fault class: its alert fires, outlasts a
+change of the leader, resolves, and does not fire for an incident that is delivered or only shown.
 """
 
 import re
@@ -15,8 +14,10 @@ from alerts.page_text import alert_level, alert_name
 from alerts.rules.recording import RECORDING, SLOW_INTERVAL, SLOW_RECORDING
 from detectors.prometheus.labels import one_of
 from outrider.catalogue import FAULTS, FaultClass
+from outrider.catalogue.own_alerts import OWN_ALERTS
 from outrider.config.alerts import AlertsConfig
 from outrider.config.site import SiteSection
+from outrider.metrics import ALERT_LABELS
 from outrider.protocol.wire import JsonObject
 from outrider.shell_commands import outrider_command
 from outrider.system.tls import (
@@ -26,18 +27,16 @@ from outrider.system.tls import (
     EXPIRY_WARNING_SHARE,
 )
 
-#: How long an incident must be open before its rule fires: longer than a direct alert takes, and
-#: longer than one scrape, so that a single bad sample never fires.
-FOR: Final = {"critical": "1m", "warning": "2m", "info": "5m"}
-#: Labels that identify an alert. `response` is not one, as it may change during the incident.
+#: How long an incident of severity `info` must be open. No one is notified of it directly.
+INFO_FOR: Final = "5m"
+#: Labels that name what an alert is about.
 SUBJECT_LABELS: Final = ("node", "gpu", "nic", "switch", "job")
-#: Responses of incidents that are only counted or shown.
-QUIET: Final = ("ignore", "watch")
 #: Label `source` of the alerts from these rules.
 SOURCE: Final = "rules"
 #: Always fires. If an external service stops receiving it, alerting is broken.
 WATCHDOG: Final = "OutriderWatchdog"
 WATCHDOG_SUMMARY: Final = "Always fires. If it stops arriving, alerts no longer reach operators."
+_IF_DOWN: Final = "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}"
 #: The name of a metric, and the brace of its matchers.
 _METRIC: Final = re.compile(r"\b(outrider_\w+)(\{)?")
 #: Interval of samples and evaluations in the unit tests.
@@ -63,13 +62,11 @@ _LABELS: Final = {
 
 
 def fault_expression(key: str) -> str:
-    """Return an expression that is true while any witness reports an open incident.
-
-    One that is only shown does not count, unless its class is `info`, which wakes nobody.
-    """
-    labels = ", ".join(SUBJECT_LABELS)
-    not_quiet = "" if FAULTS[key].severity == "info" else f',response!~"{"|".join(QUIET)}"'
-    return f'max by ({labels}) (outrider_incident_open{{fault="{key}"{not_quiet}}}) > 0'
+    """Return the expression of a fault class. Its range bridges a change of the leader."""
+    if FAULTS[key].severity == "info":
+        return f'max by ({", ".join(SUBJECT_LABELS)}) (outrider_incident_open{{fault="{key}"}}) > 0'
+    series = f'outrider_alert_undelivered{{fault="{key}"}}'
+    return f"max by ({', '.join(ALERT_LABELS)}) (max_over_time({series}[90s])) > 0"
 
 
 def of_site(expression: str, site: str) -> str:
@@ -95,8 +92,9 @@ def _runbook(fault: str, settings: AlertsConfig) -> dict[str, str]:
 
 def fault_rule(entry: FaultClass, site: str, settings: AlertsConfig) -> JsonObject:
     """Return the alert for one fault class."""
+    is_info = entry.severity == "info"
     labels = {
-        "severity": entry.severity,
+        **({"severity": "info"} if is_info else {}),
         "fault": entry.key,
         "culprit": entry.culprit,
         "level": alert_level(entry.key),
@@ -114,10 +112,10 @@ def fault_rule(entry: FaultClass, site: str, settings: AlertsConfig) -> JsonObje
     return {
         "alert": alert_name(entry.key),
         "expr": of_site(fault_expression(entry.key), site),
-        "for": FOR[entry.severity],
+        "for": INFO_FOR if is_info else "0s",
         "labels": labels,
         "annotations": {
-            "summary": f"{entry.summary}{where}",
+            "summary": f"{_IF_DOWN}{entry.summary}{where}",
             "description": f"Outrider confirmed {entry.key}. Repair: {entry.repair}."
             " Response, evidence and actions: `outrider incidents`.",
             **_runbook(entry.key, settings),
@@ -149,131 +147,51 @@ def expires_within(seconds: int, share: float) -> str:
 
 _EXPIRING_NOW: Final = expires_within(EXPIRY_CRITICAL_SECONDS, EXPIRY_CRITICAL_SHARE)
 
-#: Alerts about Outrider: name, expression, for, severity, summary.
-SELF: Final[tuple[tuple[str, str, str, str, str], ...]] = (
-    (
-        "OutriderAbsent",
-        'absent(outrider_build_info{component="witness"})',
-        "2m",
-        "critical",
-        "No witness answers Prometheus: faults in the cluster are not detected.",
-    ),
-    (
-        "OutriderNoLeader",
-        "sum(outrider_witness_leader) == 0",
-        "1m",
-        "critical",
-        "Witnesses run, but none is the leader: no incident is confirmed and no action is taken.",
-    ),
-    (
-        "OutriderTwoLeaders",
-        "sum(outrider_witness_leader) > 1",
-        "2m",
-        "critical",
-        "More than one witness reports itself as leader.",
-    ),
-    (
-        "OutriderWitnessStalls",
-        "max_over_time(outrider_witness_lag_seconds[5m]) > 0.5",
-        "5m",
-        "warning",
-        "A witness stalls repeatedly and abstains from votes meanwhile. Give it more CPU time.",
-    ),
-    (
-        "OutriderBrake",
-        "max by (brake) (outrider_brake) > 0",
-        "0s",
-        "critical",
-        "All actions are on hold: a mass failure, too little data, or an operator's pause."
-        " `outrider status` shows which; `outrider resume --reset-brake` ends it.",
-    ),
-    (
-        "OutriderDeadLetters",
-        'max(outrider_outbox_rows{state="dead"}) > 0',
-        "1m",
-        "warning",
-        "Messages could not be delivered and were given up: `outrider outbox --state dead`."
-        " Send them again: `outrider outbox retry`.",
-    ),
-    (
-        "OutriderTargetDown",
-        "max by (target) (outrider_target_breaker_open) > 0",
-        "5m",
-        "warning",
-        "A target accepts no messages. Answers: `outrider test TARGET`.",
-    ),
-    (
-        "OutriderOutboxGrows",
-        'sum(outrider_outbox_rows{state=~"pending|failed"}) > 1000',
-        "5m",
-        "warning",
-        "More than 1,000 messages are waiting for delivery.",
-    ),
-    (
-        "OutriderBlindNodes",
-        'max by (kind) (outrider_coverage_nodes{state="blind"}) > 0',
-        "10m",
-        "warning",
-        "A kind of signal is not seen on nodes that should have it, so faults there go unnoticed."
-        " `outrider status` shows where, since when and why.",
-    ),
-    (
-        "OutriderCollectorFails",
-        "max by (node, collector) (outrider_collector_success) == 0",
-        "10m",
-        "warning",
-        "A collector on a node fails: the state of what it reads is unknown.",
-    ),
-    (
-        "OutriderCollectorOld",
+#: Alert about Outrider -> its expression, and how long that must hold.
+SELF: Final = {
+    "OutriderAbsent": ('absent(outrider_build_info{component="witness"})', "2m"),
+    "OutriderNoLeader": ("sum(outrider_witness_leader) == 0", "1m"),
+    "OutriderNoQuorum": ('max(outrider_site_health{check="quorum"}) > 1', "1m"),
+    "OutriderTwoLeaders": ("sum(outrider_witness_leader) > 1", "2m"),
+    "OutriderDelivererDown": ('max(outrider_site_health{check="deliverer"}) > 0', "1m"),
+    "OutriderPagerDown": ('max(outrider_site_health{check="pager"}) > 0', "5m"),
+    "OutriderConfigurationChanged": ('max(outrider_site_health{check="configuration"}) > 0', "30m"),
+    "OutriderWitnessStalls": ("max_over_time(outrider_witness_lag_seconds[5m]) > 0.5", "5m"),
+    "OutriderBrake": ('max by (brake) (outrider_brake{brake="mass"}) > 0', "2m"),
+    "OutriderPaused": ('max(outrider_brake{brake="paused"}) > 0', "120m"),
+    "OutriderDeadLetters": ('max(outrider_outbox_rows{state="dead"}) > 0', "1m"),
+    "OutriderTargetDown": ("max by (target) (outrider_target_breaker_open) > 0", "5m"),
+    "OutriderOutboxGrows": ('sum(outrider_outbox_rows{state=~"pending|failed"}) > 1000', "5m"),
+    "OutriderBlindNodes": ('max by (kind) (outrider_coverage_nodes{state="blind"}) > 0', "10m"),
+    "OutriderCollectorFails": ("max by (node, collector) (outrider_collector_success) == 0", "10m"),
+    "OutriderCollectorOld": (
         "max by (node, collector) (outrider_collector_age_seconds) > 600",
         "10m",
-        "warning",
-        "A collector's last good reading is more than ten minutes old.",
     ),
-    (
-        "OutriderNoSpares",
-        "max(outrider_spares_free) == 0",
-        "10m",
-        "warning",
-        "No spare node is free: after the next node loss, the job waits for a repair.",
-    ),
-    (
-        "OutriderCertificateEndsSoon",
+    "OutriderNoSpares": ("max(outrider_spares_free) == 0 and max(outrider_spares) > 0", "10m"),
+    "OutriderCertificateEndsSoon": (
         f"{expires_within(EXPIRY_WARNING_SECONDS, EXPIRY_WARNING_SHARE)} unless {_EXPIRING_NOW}",
         "15m",
-        "warning",
-        "A TLS certificate expires within 14 days (a short-lived one: in the last quarter of its"
-        " validity). Replace its files; no restart is needed. Dates: `outrider doctor`.",
     ),
-    (
-        "OutriderCertificateEnds",
-        _EXPIRING_NOW,
-        "15m",
-        "critical",
-        "A TLS certificate has expired or expires within two days (a short-lived one: in the last"
-        " tenth of its validity). Agents, commands and Prometheus then refuse the connection."
-        " Replace its files; no restart is needed.",
-    ),
-)
+    "OutriderCertificateEnds": (_EXPIRING_NOW, "15m"),
+}
 
 
-def self_rule(
-    name: str,
-    expression: str,
-    for_: str,
-    severity: str,
-    summary: str,
-    site: str,
-    settings: AlertsConfig,
-) -> JsonObject:
+def self_rule(name: str, site: str, settings: AlertsConfig) -> JsonObject:
     """Return one alert about Outrider itself."""
+    expression, for_ = SELF[name]
+    entry = OWN_ALERTS[name]
     return {
         "alert": name,
         "expr": of_site(expression, site),
         "for": for_,
-        "labels": {"severity": severity, "level": "monitor", "cluster": site, "source": SOURCE},
-        "annotations": {"summary": summary, **_runbook("monitor.blind", settings)},
+        "labels": {
+            "severity": entry.severity,
+            "level": "monitor",
+            "cluster": site,
+            "source": SOURCE,
+        },
+        "annotations": {"summary": entry.summary, **_runbook(name, settings)},
     }
 
 
@@ -304,66 +222,55 @@ def rule_file(site: str, settings: AlertsConfig) -> JsonObject:
             },
             {
                 "name": "outrider-itself",
-                "rules": [*(self_rule(*entry, site, settings) for entry in SELF), watchdog],
+                "rules": [*(self_rule(name, site, settings) for name in SELF), watchdog],
             },
         ]
     }
 
 
 def unit_tests(rule_file: str, site: str, settings: AlertsConfig) -> JsonObject:
-    """Return the contents of the file of unit tests.
-
-    Classes of one severity have the same `for`, so they share a test.
-    """
-    tests = [_fires(severity, site, settings) for severity in FOR if _classes(severity)]
-    tests += [_jitter(), _certificates(site, settings), _modules(), _watchdog(site, settings)]
+    """Return the contents of the file of unit tests."""
+    tests = [
+        _fires(site, settings),
+        _stays_quiet(),
+        _certificates(site, settings),
+        _modules(),
+        _watchdog(site, settings),
+    ]
     return {"rule_files": [rule_file], "evaluation_interval": STEP, "tests": tests}
 
 
-def _classes(severity: str) -> list[FaultClass]:
-    return [entry for entry in FAULTS.values() if entry.severity == severity]
+def _notified_classes() -> list[FaultClass]:
+    return [entry for entry in FAULTS.values() if entry.severity != "info"]
 
 
 def _labels(entry: FaultClass) -> dict[str, str]:
     return {key: _SUBJECTS[key] for key in _LABELS[entry.key.partition(".")[0]]}
 
 
-def _series(entry: FaultClass, response: str = "page") -> str:
-    labels = {
-        "fault": entry.key,
-        "culprit": entry.culprit,
-        "response": response,
-        "instance": "w1",
-        **_labels(entry),
-    }
+def _series(metric: str, entry: FaultClass, **more: str) -> str:
+    labels = {"fault": entry.key, **_labels(entry), **more}
     pairs = ",".join(f'{name}="{value}"' for name, value in labels.items())
-    return f"outrider_incident_open{{{pairs}}}"
+    return f"{metric}{{{pairs}}}"
 
 
-def _fires(severity: str, site: str, settings: AlertsConfig) -> JsonObject:
-    """Open incidents at minute 1, with one scrape missing while the alerts are pending.
-
-    They fire after `for`, keep firing, and end with the series.
-    """
-    wait = int(FOR[severity].removesuffix("m"))
+def _fires(site: str, settings: AlertsConfig) -> JsonObject:
+    """Export each alert from minute 1 to minute 3, with half a minute between two leaders."""
+    series = []
     checks = []
-    for entry in _classes(severity):
-        name = alert_name(entry.key)
-        expected = _expected(entry, site, settings)
+    for entry in _notified_classes():
+        for leader, values in (("w1", "_x4 1x2 stale"), ("w2", "_x9 1x3 stale")):
+            name = _series("outrider_alert_undelivered", entry, severity="warning", instance=leader)
+            series.append({"series": name, "values": values})
+        firing = [_expected(entry, site, settings)]
         checks += [
-            {"eval_time": "1m", "alertname": name, "exp_alerts": []},
-            {"eval_time": f"{1 + wait}m", "alertname": name, "exp_alerts": [expected]},
-            {"eval_time": f"{1 + wait}m15s", "alertname": name, "exp_alerts": [expected]},
-            {"eval_time": f"{2 + wait}m30s", "alertname": name, "exp_alerts": []},
+            {"eval_time": when, "alertname": alert_name(entry.key), "exp_alerts": expected}
+            for when, expected in (("45s", []), ("1m", firing), ("2m", firing), ("5m", []))
         ]
-    # Four samples a minute; `1x1` is two of them.
-    values = f"_x4 1x1 _x1 1x{4 * wait + 1} stale"
     return {
-        "name": f"every {severity} class fires and resolves",
+        "name": "every class fires and resolves",
         "interval": STEP,
-        "input_series": [
-            {"series": _series(entry), "values": values} for entry in _classes(severity)
-        ],
+        "input_series": series,
         "alert_rule_test": checks,
     }
 
@@ -375,32 +282,25 @@ def _expected(entry: FaultClass, site: str, settings: AlertsConfig) -> JsonObjec
         f" {name} {labels[name]}" for name in sorted(SUBJECT_LABELS) if name in labels
     )
     return {
-        "exp_labels": {**rule["labels"], **labels},
+        "exp_labels": {**rule["labels"], **labels, "severity": "warning"},
         "exp_annotations": {**rule["annotations"], "summary": f"{entry.summary}{subject}"},
     }
 
 
-def _jitter() -> JsonObject:
-    """Suspect and refute each class, open it twice for one scrape, and only show it: none fires."""
-    series = []
-    checks = []
-    for entry in FAULTS.values():
-        suspected = f'outrider_incidents_total{{fault="{entry.key}",event="suspected"}}'
-        series += [
-            {"series": suspected, "values": "0+1x20"},
-            {"series": _series(entry), "values": "_x4 1 stale _x8 1 stale"},
-        ]
-        if entry.severity != "info":
-            series.append({"series": _series(entry, "watch"), "values": "1x20"})
-        checks += [
-            {"eval_time": f"{second}s", "alertname": alert_name(entry.key), "exp_alerts": []}
-            for second in (60, 75, 120, 210, 225, 270)
-        ]
+def _stays_quiet() -> JsonObject:
+    """Open an incident of each class that is delivered or only shown: none fires."""
+    entries = _notified_classes()
     return {
-        "name": "no class fires on jitter",
+        "name": "no class fires beside the deliverer",
         "interval": STEP,
-        "input_series": series,
-        "alert_rule_test": checks,
+        "input_series": [
+            {"series": _series("outrider_incident_open", entry, response="page"), "values": "1x12"}
+            for entry in entries
+        ],
+        "alert_rule_test": [
+            {"eval_time": "3m", "alertname": alert_name(entry.key), "exp_alerts": []}
+            for entry in entries
+        ],
     }
 
 
@@ -459,7 +359,7 @@ def _certificates(site: str, settings: AlertsConfig) -> JsonObject:
 
 
 def _certificate_alert(name: str, listener: str, site: str, settings: AlertsConfig) -> JsonObject:
-    rule = self_rule(*next(entry for entry in SELF if entry[0] == name), site, settings)
+    rule = self_rule(name, site, settings)
     listener_labels = {"listener": listener}
     if listener != "agent":  # agents are aggregated
         listener_labels["instance"] = "i"
@@ -475,7 +375,7 @@ def _watchdog(site: str, settings: AlertsConfig) -> JsonObject:
         "exp_labels": {"severity": "none", "cluster": site, "source": "rules"},
         "exp_annotations": {"summary": WATCHDOG_SUMMARY},
     }
-    rule = self_rule(*SELF[0], site, settings)
+    rule = self_rule("OutriderAbsent", site, settings)
     absent = {
         "exp_labels": {**rule["labels"], "component": "witness"},
         "exp_annotations": rule["annotations"],

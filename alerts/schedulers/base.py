@@ -16,7 +16,7 @@ import msgspec
 from alerts.schedulers.spare_check import refuse_unfit_spares
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, Message, read_message
-from detectors.core.scheduler_view import ScheduledJob
+from detectors.core.leader.scheduler_view import ScheduledJob
 from detectors.ledger.protocol import OutboxRow
 from outrider.config.alerts import SpareCheck
 from outrider.errors import InputError
@@ -139,7 +139,7 @@ class JobReader(Protocol):
     """A scheduler that can also report what has become of a job. This is optional."""
 
     async def job(self, name: str, launch: str) -> ScheduledJob | None:
-        """Return the state of a submission; None: the job is not one of this scheduler's."""
+        """Return the state of a submission; None: it is unknown, or of another scheduler."""
         ...
 
 

@@ -20,7 +20,7 @@ from alerts.schedulers.kube_owners import (
     why_not_admitted,
     why_waiting,
 )
-from detectors.core.scheduler_view import ScheduledJob
+from detectors.core.leader.scheduler_view import ScheduledJob
 from outrider.protocol.wire import JsonObject
 
 #: How long pods may take to end, seconds; then the call fails and the next attempt continues.

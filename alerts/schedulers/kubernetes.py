@@ -47,7 +47,7 @@ from alerts.schedulers.kube_pods import SUSPENDED, JobPods, scheduled_job
 from alerts.schedulers.kueue import Kueue, workload_state
 from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
-from detectors.core.scheduler_view import ScheduledJob
+from detectors.core.leader.scheduler_view import ScheduledJob
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import JsonObject
@@ -573,14 +573,17 @@ def _node_state(node: JsonObject) -> NodeState:
     annotations = node["metadata"].get("annotations") or {}
     conditions = (node.get("status") or {}).get("conditions") or ()
     ready = [condition for condition in conditions if condition.get("type") == "Ready"]
+    # Other controllers uncordon nodes too, as the GPU operator does after a driver's upgrade.
+    is_tainted = len(_other_taints(node)) < len(node["spec"].get("taints") or ())
+    is_out = is_tainted or bool(node["spec"].get("unschedulable"))
     return NodeState(
         node=node["metadata"]["name"],
-        in_service=not node["spec"].get("unschedulable", False),
+        in_service=not is_out,
         alive=bool(ready) and ready[0].get("status") == "True",
         busy=False,
         ours=FENCE in annotations,
         reason=str(annotations.get(REASON, "")),
-        drained=bool(node["spec"].get("unschedulable")),
+        drained=is_out,
     )
 
 

@@ -1,9 +1,9 @@
 """Restart a job inside its allocation, through the launchers of `outrider run`.
 
 This is faster than any scheduler: the allocation stays, and ranks start from warm processes. So it
-comes first. The schedulers get the order where a job has no launcher, no node is left in its
-allocation, the node of its batch script is lost, or the launchers do not start the next attempt in
-time. If no scheduler has a node either, the launchers end the attempt and wait for one.
+comes first wherever the job's controller has planned it. The schedulers get all other orders, and
+those for which the launchers start no attempt in time. If no scheduler has a node either, the
+launchers end the attempt and wait for one.
 """
 
 import time
@@ -18,6 +18,7 @@ from alerts.webhook_schema import Data, read_message
 from detectors.ledger.protocol import Ledger, OrderTo, OutboxRow
 from outrider.config.alerts import SpareCheck
 from outrider.incidents import ResultDetail
+from outrider.job_keys import job_key
 from outrider.protocol.wire import UNREADABLE, Order, Placement
 from outrider.rank_environment import start_of_attempt
 from outrider.signals import JobPayload, validate
@@ -63,7 +64,7 @@ class LauncherRestarts:
         data = msgspec.structs.replace(order, attempt=start_of_attempt(order.attempt))
         body = msgspec.json.encode(msgspec.structs.replace(message, data=data)).decode()
         for_scheduler = msgspec.structs.replace(row, body=body)
-        if order.launch not in (None, known.launch) or not known.can_replace(order):
+        if not known.is_addressed(order):
             return for_scheduler
         if not known.is_after(order):
             if refusal := await refuse_unfit_spares(self._check, order):
@@ -92,15 +93,18 @@ class LauncherRestarts:
         order = read_message(row.body).data
         known = await self._next_attempt(order, None)
         is_failed = order.placement is not None and not order.placement.graceful
-        if is_failed and known and known.launcher and order.launch in (None, known.launch):
+        if is_failed and known and known.launcher:
             await self._ledger.put_orders(_orders(row, order, known))
 
     async def _next_attempt(self, order: Data, known: "LedgerJob | None") -> "LedgerJob | None":
         """Return what the ledger has on the order's job since `known`."""
-        for control in await self._ledger.controls(known.number if known else 0):
-            if control.kind != "job" or control.key != order.job:
+        entries = (order.job, job_key(order.job or "", order.launch))
+        for control in reversed(await self._ledger.controls(known.number if known else 0)):
+            if control.kind != "job" or control.key not in entries:
                 continue
             signal, payload, _ = validate(control.job)
+            if signal.job != order.job or order.launch not in (None, signal.data.get("launch")):
+                continue
             if isinstance(payload, JobPayload) and isinstance(signal.value, int):
                 nodes = tuple(dict.fromkeys(node for node, _ in payload.slots or ()))
                 return LedgerJob(
@@ -108,9 +112,7 @@ class LauncherRestarts:
                     attempt=signal.value,
                     nodes=nodes,
                     spares=payload.spares,
-                    batch_host=payload.batch_host,
                     launcher=payload.launcher,
-                    launch=payload.launch,
                     fence=payload.fence,
                 )
         return None
@@ -124,17 +126,15 @@ class LedgerJob:
     attempt: int
     nodes: tuple[str, ...]
     spares: tuple[str, ...]
-    batch_host: str
     launcher: bool
-    launch: str | None
     fence: int = 0
 
-    def can_replace(self, order: Data) -> bool:
-        """Return whether the allocation outlives an order's faulty nodes, and has their spares."""
-        left = set(_left_nodes(order))
+    def is_addressed(self, order: Data) -> bool:
+        """Return whether an order is for the launchers. That of a leader up to 0.3 does not say."""
         placement = order.placement or Placement()
-        if self.batch_host in order.faulty_nodes():
-            return False
+        if placement.in_allocation is not None:
+            return placement.in_allocation
+        left = set(_left_nodes(order))
         spares = set(self.spares).difference(left, placement.avoided)
         return len(left & set(self.nodes)) <= len(spares)
 
@@ -159,6 +159,7 @@ def _orders(row: OutboxRow, order: Data, job: LedgerJob) -> list[OrderTo]:
         id=f"{row.decision_id}.launcher",
         order="restart",
         job=order.job,
+        launch=order.launch,
         attempt=order.attempt,
         fence=order.fence,
         incident=order.incident,

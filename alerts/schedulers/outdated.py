@@ -12,6 +12,8 @@ from alerts.webhook_schema import read_message
 from detectors.ledger.protocol import Ledger, OutboxRow
 from detectors.ledger.views import CouncilView, read_leader_state
 from outrider.incidents import ResultDetail
+from outrider.job_keys import job_key
+from outrider.node_conditions import IN_SERVICE
 from outrider.protocol.wire import UNREADABLE
 
 #: An order is checked if it is older than this, seconds.
@@ -46,10 +48,13 @@ def outcome_if_outdated(row: OutboxRow, council: CouncilView) -> Attempt | None:
         order = read_message(row.body).data
     except UNREADABLE:
         return None  # the sender reports it
-    recovery = council.recovery
-    if row.action == "restart" and order.job is not None and council.is_training(order.job):
+    if (
+        row.action == "restart"
+        and order.job is not None
+        and council.is_training(job_key(order.job, order.launch))
+    ):
         return _dropped("old_attempt", f"{order.job} trains again")
-    is_out = order.node in recovery.quarantined or order.node in recovery.drained
+    is_out = council.nodes.get(order.node or "", IN_SERVICE).is_removed
     if row.action in ("quarantine", "drain") and not is_out:
         return _dropped("old_fence", f"{order.node} was released")
     return None

@@ -39,10 +39,6 @@ from alerts.schedulers.ranks import (
     write_map,
 )
 from alerts.schedulers.slurm_api import (
-    ENDED,
-    FAILED,
-    RUNNING,
-    SUSPENDED,
     SlurmApi,
     SlurmJob,
     SlurmNode,
@@ -50,15 +46,25 @@ from alerts.schedulers.slurm_api import (
     job_id_of,
     make_api,
 )
+from alerts.schedulers.slurm_states import (
+    ENDED,
+    FAILED,
+    FAILED_PROLOG,
+    RUNNING,
+    SUSPENDED,
+    UNFIT_NODES,
+    job_state,
+)
 from alerts.webhook_schema import Data
-from detectors.core.scheduler_view import ScheduledJob, SchedulerState
+from detectors.core.leader.scheduler_view import ScheduledJob
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import ResultDetail
+from outrider.job_keys import id_of, name_of
 
 #: How long steps on healthy nodes may take to end, seconds. After that the faulty nodes are set
 #: DOWN, so that the job can leave them.
 STEPS_END_SECONDS: Final = 3.0
-#: How long a list of all jobs is reused, seconds: when all nodes of a switch are drained.
+#: How long a job's placement is not saved again, seconds: when all nodes of a switch are drained.
 JOBS_SECONDS: Final = 2.0
 #: How often a job is checked while it ends or starts, seconds.
 POLL_SECONDS: Final = 0.2
@@ -96,8 +102,8 @@ class SlurmScheduler:
         self._sleep = sleep
         self._clock = clock
         self._folder = Path(target.rank_map_dir)
-        self._jobs: tuple[float, list[SlurmJob]] | None = None
-        self._jobs_lock = asyncio.Lock()
+        #: Job -> when its placement was last saved.
+        self._saved_t: dict[str, float] = {}
         #: Job and fence of each restart that is being carried out.
         self._under_way: list[tuple[int, int]] = []
         #: Held from the last look for a later order until a job is released.
@@ -121,16 +127,19 @@ class SlurmScheduler:
             return None
 
     async def job(self, name: str, launch: str) -> ScheduledJob | None:
-        number = job_id_of(launch) or str(self._target.jobs.get(name, name))
-        if not number.isdecimal():
+        if (number := self._number(name, launch)) is None:
             return None
         try:
-            job = await self._api.job(int(number))
+            job = await self._api.job(number)
         except SchedulerError as error:
             if error.code != "no_such_job":
                 raise
             return ScheduledJob(state="gone")
         return _scheduled(job)
+
+    def _number(self, name: str, launch: str) -> int | None:
+        number = job_id_of(launch) or str(self._target.jobs.get(name, name))
+        return int(number) if number.isdecimal() else None
 
     async def unpin(self, launch: str) -> None:
         number = job_id_of(launch)
@@ -138,17 +147,19 @@ class SlurmScheduler:
             return
         job = await self._api.job(int(number))
         is_ordered = any(job.job_id == ordered for ordered, _ in self._under_way)
+        if is_ordered or not ("PENDING" in job.states and job.required and _is_released(job)):
+            return
         # Until its begin time it waits anyway, and its former nodes may still have its copies.
-        is_blocked = "PENDING" in job.states and not job.held and job.reason != "BeginTime"
-        if is_blocked and job.required and _is_released(job) and not is_ordered:
+        if _is_held_by_slurm(job) or not (job.held or job.reason == "BeginTime"):
             await self._api.update(f"JobId={job.reference}", "ReqNodeList=")
+            if job.held:
+                await self._release(job)
 
     async def quarantine(self, order: Data) -> Done:
         return await self.drain(order)
 
     async def drain(self, order: Data) -> Done:
         node = await self._api.node(order_node(order))
-        problem = await self._save_rank_maps(node.name)
         if "DRAIN" in node.states:
             before = read_fence(node.reason)
             if before is None:
@@ -160,6 +171,7 @@ class SlurmScheduler:
                 return Done(status="already", note=node.reason)
         reason = f"Reason={reason_text(order)}"
         await self._api.update(f"NodeName={node.name}", "State=DRAIN", reason)
+        problem = await self._save_rank_maps(order)
         return Done(status="done", note=f"{node.name} is drained{problem}")
 
     async def release(self, order: Data) -> Done:
@@ -218,9 +230,7 @@ class SlurmScheduler:
         return saved.fence > 0 or not set(saved.nodes).isdisjoint(nodes_before(order))
 
     async def _requeue(self, job: SlurmJob, order: Data) -> Done:
-        if job.states & SUSPENDED:
-            reason = f"job {job.job_id} is suspended in Slurm, and a requeue would undo that"
-            raise SchedulerError(reason, "suspended", again=False)
+        _check_can_be_requeued(job)
         nodes, problem = await self._next_nodes(job, order)
         if job.states & RUNNING:
             job = await self._hold(job)  # has no effect if the job has ended since it was read
@@ -255,44 +265,41 @@ class SlurmScheduler:
         fences = [fence for number, fence in self._under_way if number == job.job_id]
         return max([read_fence(job.comment) or 0, *fences]) > order.fence
 
-    async def _save_rank_maps(self, node: str) -> str:
-        """Save the placement of the jobs on a node before Slurm requeues them.
+    async def _save_rank_maps(self, order: Data) -> str:
+        """Save the placement of the jobs that a drain concerns, before Slurm requeues them.
 
         Returns:
-            What could not be saved, for operators. It does not stop the drain: a faulty node must
-            leave service, and the order of a restart contains the placement as well.
+            What could not be saved, for operators. The order of a restart has the placement too.
         """
-        names = {number: name for name, number in self._target.jobs.items()}
+        now = self._clock()
+        self._saved_t = {key: t for key, t in self._saved_t.items() if now <= t + JOBS_SECONDS}
+        keys = [key for key in order.job_keys if key not in self._saved_t]
+        self._saved_t |= dict.fromkeys(keys, now)
         problem = ""
-        for job in await self._all_jobs():
-            if node not in _allocation(job):
-                continue
-            for name in {names.get(job.job_id, job.name), str(job.job_id)}:
-                try:
-                    saved = self._read_map(name, job)
-                    outdated = saved is None or (
-                        saved.attempt <= job.restarts and set(saved.nodes) != set(job.nodes)
-                    )
-                    if outdated:
-                        slots = _block_distribution(job)
-                        ranks = make_map(name, job.restarts + 1, 0, slots, str(job.job_id))
-                        write_map(self._folder, ranks)
-                except SchedulerError as error:
-                    problem = f"; {error}"
+        for key in keys:
+            try:
+                await self._save_rank_map(name_of(key), id_of(key))
+            except SchedulerError as error:
+                problem = f"; {error}"
+                if error.code == "unreachable":
+                    break
         return problem
+
+    async def _save_rank_map(self, name: str, launch: str) -> None:
+        if (number := self._number(name, launch)) is None:
+            return
+        job = await self._api.job(number)
+        if not _allocation(job):
+            return
+        saved = self._read_map(name, job)
+        if saved is None or (saved.attempt <= job.restarts and set(saved.nodes) != set(job.nodes)):
+            slots = _block_distribution(job)
+            write_map(self._folder, make_map(name, job.restarts + 1, 0, slots, str(job.job_id)))
 
     def _read_map(self, name: str, job: SlurmJob) -> RankMap | None:
         """Return the rank map of a job; None if there is none, or only that of an earlier job."""
         saved = read_map(self._folder, name)
         return saved if saved is None or saved.launch in ("", str(job.job_id)) else None
-
-    async def _all_jobs(self) -> list[SlurmJob]:
-        """Return all jobs, read once for nodes that are drained together."""
-        async with self._jobs_lock:
-            now = self._clock()
-            if self._jobs is None or now - self._jobs[0] > JOBS_SECONDS:
-                self._jobs = (now, await self._api.jobs())
-            return self._jobs[1]
 
     async def _find_job(self, name: str, order: Data) -> SlurmJob | None:
         """Return the job by its number in the order or the configuration, or by its name.
@@ -460,16 +467,17 @@ class SlurmScheduler:
             await self._release(job, f"Comment={_comment(job, order, 'released', ours)}")
         return True
 
-    async def _release(self, job: SlurmJob, released: str) -> None:
+    async def _release(self, job: SlurmJob, *changes: str) -> None:
         name = f"JobId={job.reference}"
         await self._api.command("release", job.reference)
         try:
             # By default a requeued job waits two minutes (BeginTime).
-            await self._api.update(name, "StartTime=now", released)
+            await self._api.update(name, "StartTime=now", *changes)
         except SchedulerError as error:
             if error.code != "not_pending":
                 raise
-            await self._api.update(name, released)  # it has started already
+            if changes:
+                await self._api.update(name, *changes)  # it has started already
 
     async def _watch_start(self, job: SlurmJob, order: Data, nodes: list[str]) -> tuple[str, ...]:
         """Watch the job until it runs; return its nodes if Slurm has chosen some of them.
@@ -500,8 +508,7 @@ class SlurmScheduler:
             seen_running += "RUNNING" in job.states
             if seen_running > 1:  # nodes refuse a job within milliseconds
                 return job.nodes if len(required) < 2 else ()
-            # Slurm holds a job whose nodes do not fit; any other hold is a person's or an order's.
-            may_go = not job.held or job.reason == "BadConstraints"
+            may_go = not job.held or _is_held_by_slurm(job)
             if "PENDING" in job.states and may_go and required and poll % (polls // 3) == 0:
                 await self._require(job, order, required.pop(0))
         if "PENDING" not in job.states:
@@ -527,10 +534,32 @@ class SlurmScheduler:
         try:
             await self._api.update(f"JobId={job.reference}", *changes)
             if job.held:
-                await self._api.command("release", job.reference)
+                await self._release(job)
         except SchedulerError as error:
             if error.code != "not_pending":
                 raise
+
+
+def _check_can_be_requeued(job: SlurmJob) -> None:
+    """Raise SchedulerError if a requeue would do harm, or if it is not known what it would do."""
+    if job.states & SUSPENDED:
+        reason = f"job {job.job_id} is suspended in Slurm, and a requeue would undo that"
+        raise SchedulerError(reason, "suspended", again=False)
+    if job.is_heterogeneous:  # an update by the leader's id would pin every component alike
+        reason = f"job {job.job_id} is heterogeneous: requeue it with `scontrol requeue`"
+        raise SchedulerError(reason, "not_supported", again=False)
+    if job_state(job.states) is None:
+        reason = f"job {job.job_id} has the unknown state {'+'.join(sorted(job.states))}"
+        raise SchedulerError(reason, "strange_answer", again=True)
+
+
+def _is_held_by_slurm(job: SlurmJob) -> bool:
+    """Return whether a job is held for the nodes that it requires.
+
+    Each failed Prolog drains a node, so a job that fails on nodes of Slurm's choice stays held.
+    """
+    is_pinned = bool(job.required) and _is_released(job)
+    return job.held and (job.reason == UNFIT_NODES or (job.reason == FAILED_PROLOG and is_pinned))
 
 
 def _placed_on(slots: list[str], allocation: tuple[str, ...]) -> list[str]:
@@ -633,20 +662,13 @@ def _excluded_by_user(job: SlurmJob) -> set[str]:
     return set(job.excluded) - set(((found and found["without"]) or "").split(","))
 
 
-def _scheduled(job: SlurmJob) -> ScheduledJob:
-    state: SchedulerState = "running"
-    if "COMPLETING" in job.states:
-        state = "ending"
-    elif "PENDING" in job.states:
-        # Slurm itself holds a job whose required nodes do not fit.
-        state = "held" if job.held and job.reason != "BadConstraints" else "pending"
-    elif job.states & SUSPENDED:
-        state = "suspended"
-    elif job.states & ENDED:
-        state = "completed" if "COMPLETED" in job.states else "cancelled"
-    elif job.states & FAILED:
-        state = "failed"
-    return ScheduledJob(state=state, reason=job.reason if state == "pending" else "")
+def _scheduled(job: SlurmJob) -> ScheduledJob | None:
+    state = job_state(job.states)
+    if state == "pending" and job.held and not _is_held_by_slurm(job):
+        state = "held"
+    if state is None:
+        return None
+    return ScheduledJob(state=state, reason=job.reason if state in ("pending", "held") else "")
 
 
 def _node_state(node: SlurmNode) -> NodeState:

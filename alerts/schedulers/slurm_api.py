@@ -17,6 +17,7 @@ import aiohttp
 
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.drain_reason import read_fence
+from alerts.schedulers.slurm_states import ENDED, FAILED_PROLOG, RUNNING
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
 from outrider.config.targets import SlurmTarget
@@ -24,15 +25,6 @@ from outrider.parsers.text.hostlist import expand
 from outrider.protocol.wire import JsonObject
 
 T = TypeVar("T")
-#: States of a job that has ended for good, and not because of a failing node.
-ENDED: Final = frozenset({"COMPLETED", "CANCELLED", "TIMEOUT", "DEADLINE"})
-#: States of a job that ended by a fault and can be requeued.
-FAILED: Final = frozenset({"FAILED", "NODE_FAIL", "BOOT_FAIL"})
-#: States in which a job holds its nodes.
-RUNNING: Final = frozenset({"RUNNING", "CONFIGURING", "SUSPENDED", "STAGE_OUT"})
-#: States of a job whose processes Slurm has stopped: by `scontrol suspend`, by a pre-emption or
-#: gang scheduling, or by `scancel --signal=STOP`.
-SUSPENDED: Final = frozenset({"SUSPENDED", "STOPPED"})
 #: Text in scontrol's errors -> (code, a later attempt may succeed).
 _ERRORS: Final = (
     ("munge encode failed", "unauthorised", True),
@@ -100,6 +92,7 @@ class SlurmJob:
         restarts: how often it was requeued.
         requeue: False if it was submitted with `--no-requeue`.
         array_task: `ARRAY_INDEX` of a task of a job array; empty for other jobs.
+        is_heterogeneous: it is a component of a heterogeneous job.
         user: number of the user who submitted it; None: Slurm does not report it.
         excluded: nodes on which it must not run; `required`: those that it must get.
         reason: why it waits in the queue.
@@ -119,6 +112,7 @@ class SlurmJob:
     held: bool
     requeue: bool = True
     array_task: str = ""
+    is_heterogeneous: bool = False
     user: int | None = None
     excluded: tuple[str, ...] = ()
     reason: str = ""
@@ -395,13 +389,21 @@ def parse_job(record: JsonObject) -> SlurmJob:
         held=priority is not None and _number(priority) == 0,
         requeue=bool(_number(record.get("requeue", 1))),
         array_task=f"{array}_{task}" if array and str(task).isdecimal() else "",
+        is_heterogeneous=bool(_number(record.get("het_job_id"))),
         user=int(user) if user.isdecimal() else None,
         excluded=_node_list(record.get("excluded_nodes")),
         required=_node_list(record.get("required_nodes")),
-        reason=str(record.get("state_reason") or record.get("reason") or ""),
+        reason=_job_reason(record),
         suspend_wall=_wall_time(record.get("suspend_time")),
         seconds_before_suspend=_number(record.get("pre_sus_time")),
     )
+
+
+def _job_reason(record: JsonObject) -> str:
+    """Return why a job waits. JSON has a failed Prolog only in the description."""
+    reason = str(record.get("state_reason") or record.get("reason") or "")
+    texts = (record.get("state_description"), reason.replace("_", " "))
+    return FAILED_PROLOG if FAILED_PROLOG in texts else reason
 
 
 def _wall_time(value: Any) -> float:
@@ -433,6 +435,8 @@ def parse_lines(text: str) -> list[JsonObject]:
             continue
         if numbers := re.match(r"JobId=(\d+)(?: ArrayJobId=(\d+) ArrayTaskId=(\S+))?", line):
             record.update(job_id=numbers[1], array_job_id=numbers[2], array_task_id=numbers[3])
+        if leader := re.match(r"JobId=\d+ HetJobId=(\d+)", line):
+            record["het_job_id"] = leader[1]
         if "partitions" in record:
             record["partitions"] = record["partitions"].split(",")
         if "reason" in record:  # without `[user@time]` at its end

@@ -12,7 +12,8 @@ from typing import Final
 import structlog
 
 from alerts.schedulers.base import SchedulerError
-from alerts.schedulers.slurm_api import SUSPENDED, SlurmApi, SlurmJob, job_id_of, make_api
+from alerts.schedulers.slurm_api import SlurmApi, SlurmJob, job_id_of, make_api
+from alerts.schedulers.slurm_states import SUSPENDED
 from alerts.schedulers.witness_client import Report
 from detectors.ledger.protocol import SCHEDULERS, Ledger, LedgerError
 from outrider.config.targets import SlurmTarget

@@ -8,6 +8,7 @@ from alerts.webhook_schema import Data
 from outrider.config.alerts import SpareCheck
 from outrider.incidents import ResultDetail
 from outrider.parsers.text.hostlist import compress
+from outrider.protocol.check_output import CHECK_OUTPUT_MAX
 from outrider.system.site_commands import fill, run_command, unsafe_value
 
 
@@ -30,7 +31,12 @@ async def refuse_unfit_spares(check: SpareCheck, order: Data) -> Attempt | None:
         return _refusal(reason, "unsafe_name")  # the spare is not at fault
     spares = sorted({move.to for move in order.replace if move.to}.difference(order.checked))
     commands = (check_command(check, node, job=job) for node in spares)
-    runs = await asyncio.gather(*(run_command(words, check.timeout_seconds) for words in commands))
+    runs = await asyncio.gather(
+        *(
+            run_command(words, check.timeout_seconds, output_max=CHECK_OUTPUT_MAX)
+            for words in commands
+        )
+    )
     unfit = {node: run.failure for node, run in zip(spares, runs, strict=True) if run.failure}
     if not unfit:
         return None

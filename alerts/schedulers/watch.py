@@ -1,6 +1,6 @@
 """Poll a scheduler for the state of its nodes and of non-training jobs; store it in the ledger.
 
-The jobs' controller reads that (`detectors.core.scheduler_view`). While all jobs train, the
+The jobs' controller reads that (`detectors.core.leader.scheduler_view`). While all jobs train, the
 scheduler only gets a request for its nodes now and then.
 """
 
@@ -12,11 +12,12 @@ import msgspec
 import structlog
 
 from alerts.schedulers.base import JobReader, NodeState, PinningScheduler, Scheduler, SchedulerError
-from detectors.core.scheduler_view import ScheduledJob, SchedulerView
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW, Control, Ledger, LedgerError
 from detectors.ledger.views import CouncilView, read_leader_state
 from outrider.errors import InputError
-from outrider.incidents import JobCondition, Lifecycle
+from outrider.incidents import PROGRAM_FAILED, JobCondition, Lifecycle
+from outrider.job_keys import by_name, name_of
 
 #: Interval of the questions about jobs, seconds.
 POLL_SECONDS: Final = 5.0
@@ -24,7 +25,7 @@ POLL_SECONDS: Final = 5.0
 WAITING_SECONDS: Final = 15.0
 #: How long an answer counts if no deliverer renews it, seconds.
 KEPT_SECONDS: Final = 300.0
-#: Jobs that are asked about in one turn, those that stopped last first; idle nodes that are named.
+#: Jobs asked about in one turn, those with most idle GPUs first; idle nodes that are named.
 JOBS_MAX: Final = 32
 IDLE_MAX: Final = 64
 #: A job that was stopped is asked about for this long: it may be queued again, seconds.
@@ -80,6 +81,11 @@ class SchedulerWatch:
                 for name, confirmed_t in council.recovery.confirmed_t.items()
                 if confirmed_t < self._nodes_t and name in nodes and nodes[name].in_service
             },
+            down=tuple(
+                name
+                for name, row in council.nodes.items()
+                if row.incident and name in nodes and not nodes[name].in_service
+            ),
             idle=tuple(idle)[:IDLE_MAX],
             jobs=await self._read_jobs(council, now),
         )
@@ -103,23 +109,32 @@ class SchedulerWatch:
         scheduler = self._scheduler
         if not isinstance(scheduler, JobReader):
             return {}
+        down = council.down_jobs(now, now)
         asked = [
-            item for item in council.conditions.items() if _needs_scheduler_state(item[1], now)
+            (key, condition)
+            for key, condition in council.conditions.items()
+            if _needs_scheduler_state(condition, now)
+            and (key in down or condition.reason_code != PROGRAM_FAILED)
         ]
+
+        def urgency(item: tuple[str, JobCondition]) -> tuple[int, float]:
+            key, condition = item
+            return -down[key].gpus if key in down else 0, -condition.since
+
         found = {}
-        for name, condition in sorted(asked, key=lambda item: -item[1].since)[:JOBS_MAX]:
+        for key, condition in sorted(asked, key=urgency)[:JOBS_MAX]:
             try:
-                job = await scheduler.job(name, condition.launch)
+                job = await scheduler.job(name_of(key), condition.launch)
                 if job and job.state == "pending" and isinstance(scheduler, PinningScheduler):
                     await scheduler.unpin(condition.launch)
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
                 return self._written[0].jobs
             if job is not None:
-                found[name] = msgspec.structs.replace(
+                found[key] = msgspec.structs.replace(
                     job, launch=condition.launch, attempt=condition.attempt
                 )
-        return found
+        return by_name(found)
 
 
 def _needs_scheduler_state(condition: JobCondition, now: float) -> bool:

@@ -8,8 +8,9 @@ Source of the format: prometheus/alertmanager `api/v2/openapi.yaml`, `postableAl
 import asyncio
 import contextlib
 import json
+import math
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from typing import Final
 
@@ -17,11 +18,12 @@ import aiohttp
 import msgspec
 import structlog
 
-from alerts.page_text import Page, incident_page, is_over
+from alerts.page_text import Page, incident_pages
 from alerts.redact import Redactor
 from alerts.secret_files import read_token
 from alerts.sender import (
     Attempt,
+    Pager,
     SenderContext,
     classify_answer,
     make_session,
@@ -31,7 +33,7 @@ from alerts.sender import (
     unreachable,
 )
 from detectors.ledger.protocol import Ledger, LedgerError, OutboxRow
-from detectors.ledger.views import IncidentView
+from detectors.ledger.views import IncidentView, read_leader_state
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import AlertmanagerTarget
 from outrider.incidents import ResultDetail
@@ -45,6 +47,10 @@ OPEN_MAX: Final = 2000
 #: An incident is confirmed by its first reports, and the others follow. If it has grown after so
 #: many seconds it is posted again, within the `group_wait` of the generated configuration.
 FOLLOW_UP_SECONDS: Final = 3.0
+#: An alert lasts at least this long: nothing is sent of one that ends within that `group_wait`.
+SHORTEST_SECONDS: Final = 8.0
+#: How often an Alertmanager that has failed is tried, seconds.
+RETRY_SECONDS: Final = 5.0
 
 
 class _ActiveAlert(msgspec.Struct, frozen=True):
@@ -57,7 +63,7 @@ class _ActiveAlert(msgspec.Struct, frozen=True):
 _active_decoder = msgspec.json.Decoder(list[_ActiveAlert])
 
 
-class AlertmanagerSender:
+class AlertmanagerSender(Pager):
     """One Alertmanager, single or clustered."""
 
     def __init__(
@@ -81,8 +87,8 @@ class AlertmanagerSender:
         self._session: aiohttp.ClientSession | None = None
         self._repeater: asyncio.Task[None] | None = None
         self._follow_ups: set[asyncio.Task[None]] = set()
-        #: Open incidents that were posted, oldest first -> the labels of their alert.
-        self._open: dict[str, dict[str, str]] = {}
+        #: Open incidents that were posted, oldest first.
+        self._open: dict[str, None] = {}
 
     async def open(self) -> None:
         self._session = make_session()
@@ -105,11 +111,24 @@ class AlertmanagerSender:
             return Attempt(outcome="refused", reason=reason, reason_code="unknown_incident")
         view = incident.view()
         attempt = await self._post_incident(view, now_wall)
-        if view.incident in self._open and len(self._follow_ups) < OPEN_MAX:
-            task = asyncio.create_task(self._follow_up(view))
+        if view.incident in self._open:
+            self._start(self._follow_up, view)
+        return attempt
+
+    def _start(
+        self, post: Callable[[IncidentView], Coroutine[None, None, None]], posted: IncidentView
+    ) -> None:
+        if len(self._follow_ups) < OPEN_MAX:
+            task = asyncio.create_task(post(posted))
             self._follow_ups.add(task)
             task.add_done_callback(self._follow_ups.discard)
-        return attempt
+
+    async def _end_later(self, posted: IncidentView) -> None:
+        """End the alerts that were too young for that. `_repeat` covers a failure."""
+        await asyncio.sleep(SHORTEST_SECONDS)
+        with contextlib.suppress(LedgerError):
+            if stored := await self._ledger.incident(posted.incident):
+                await self._post_incident(stored.view(), time.time())
 
     async def _follow_up(self, posted: IncidentView) -> None:
         """Post an incident again if its explanation changes soon; `_repeat` covers a failure."""
@@ -122,39 +141,39 @@ class AlertmanagerSender:
 
     async def _post_incident(self, incident: IncidentView, now_wall: float) -> Attempt:
         alerts = self._alerts(incident, now_wall)
-        attempt = await self._post(alerts, now_wall)
+        attempt = Attempt(
+            outcome="accepted", reason="another incident has its alerts", reason_code="not_wanted"
+        )
+        if alerts:
+            attempt = self.note(await self._post(alerts, now_wall))
         if attempt.outcome == "accepted":
             name = incident.incident
             self._open.pop(name, None)
-            if not is_over(incident):
-                self._open[name] = alerts[0]["labels"]
+            young = (alert for alert in incident.all_alerts() if _is_young(alert.since, now_wall))
+            if is_ending := any(alert.is_over for alert in young):
+                self._start(self._end_later, incident)
+            if is_ending or _is_firing(incident):
+                self._open[name] = None
                 while len(self._open) > OPEN_MAX:
                     del self._open[next(iter(self._open))]
         return attempt
 
     def _alerts(self, incident: IncidentView, now_wall: float) -> list[JsonObject]:
-        """Return the incident's alert.
-
-        If its labels have changed since the last post (the subject became more precise), the
-        alert with the old labels is ended as well.
-        """
-        page = incident_page(incident, self._settings, self._site, self._redactor)
-        if "switch" not in page.labels:
-            switch = self._switches.get(page.labels.get("node", ""))
-            if switch:
-                page.labels["switch"] = switch
         # The clock may have stepped back, and Alertmanager refuses an end before the start.
         since = min(incident.opened or _rfc3339(now_wall), _rfc3339(now_wall))
-        alerts = [make_alert(page, since, now_wall, self._target.hold_seconds)]
-        before = self._open.get(incident.incident)
-        if before is not None and before != page.labels:
-            alerts.append({**alerts[0], "labels": before, "endsAt": _rfc3339(now_wall)})
-        return alerts
+        pages = incident_pages(incident, self._settings, self._site, self._redactor)
+        for page in pages:
+            if switch := self._switches.get(page.labels.get("node", "")):
+                page.labels.setdefault("switch", switch)
+        return [make_alert(page, since, now_wall, self._target.hold_seconds) for page in pages]
 
     async def _repeat_forever(self) -> None:
         """Post the open incidents at intervals, with the actions taken since."""
+        await self._active_alerts()  # shows whether it can be reached
         while True:
-            await asyncio.sleep(self._target.repeat_seconds)
+            await asyncio.sleep(
+                min(self._target.repeat_seconds, RETRY_SECONDS if self.error else math.inf)
+            )
             try:
                 await self._repeat(time.time())
                 await self._end_unknown(time.time())
@@ -164,26 +183,28 @@ class AlertmanagerSender:
                 log.exception("repeat_bug", target=self.name)
 
     async def _repeat(self, now_wall: float) -> None:
-        """Post every open incident that this or another deliverer has posted before."""
-        rows = await self._ledger.list_rows(state="done", limit=OPEN_MAX)
-        posted = {
-            row.incident
-            for row in rows
-            if row.target == self.name and row.type == "incident.confirmed"
-        }
-        for listed in await self._ledger.incidents(OPEN_MAX):
-            name = listed.incident
-            is_open = name in posted and not is_over(listed.view())
-            if name not in self._open and not is_open:
-                continue
+        """Post every open alert. That of a broken node may be older than all listed incidents."""
+        if "incident.confirmed" not in self.types:
+            return
+        listed = await self._ledger.incidents(OPEN_MAX)
+        nodes = read_leader_state((await self._ledger.leader_state()).council).nodes
+        names = {stored.incident for stored in listed if _is_firing(stored.view())}
+        names.update(self._open, (row.incident for row in nodes.values() if row.incident))
+        for name in sorted(names):
             incident = await self._ledger.incident(name)
             if incident is None:
+                self._open.pop(name, None)
                 continue
-            attempt = await self._post_incident(incident.view(), now_wall)
+            view = incident.view()
+            if name not in self._open and "page" not in view.times:
+                continue
+            attempt = await self._post_incident(view, now_wall)
             if attempt.outcome != "accepted":
                 log.warning(
                     "alert_not_repeated", target=self.name, incident=name, reason=attempt.reason
                 )
+            if attempt.outcome == "retry":
+                return
 
     async def _end_unknown(self, now_wall: float) -> None:
         """End alerts about incidents that the ledger does not have.
@@ -206,6 +227,7 @@ class AlertmanagerSender:
         assert self._session is not None
         headers = {"Authorization": f"Bearer {self._token}"} if self._token else {}
         matchers = ['source="outrider"', f"cluster={json.dumps(self._site)}"]
+        failures = []
         for url in self._target.urls:
             try:
                 async with self._session.get(
@@ -216,9 +238,19 @@ class AlertmanagerSender:
                     timeout=aiohttp.ClientTimeout(total=self._target.timeout_seconds),
                 ) as answer:
                     if answer.status == 200:
-                        return _active_decoder.decode(await read_text(answer))
-            except (aiohttp.ClientError, TimeoutError, OSError, *UNREADABLE):
+                        active = _active_decoder.decode(await read_text(answer))
+                        # A post of this round that has failed counts for more.
+                        if time.monotonic() >= self.error_t + RETRY_SECONDS / 2:
+                            self.error = ""
+                        return active
+            except TimeoutError:
+                failures.append(no_answer(self._target.timeout_seconds))
+            except (aiohttp.ClientError, OSError) as error:
+                failures.append(unreachable(error))
+            except UNREADABLE:
                 continue
+        if len(failures) == len(self._target.urls):
+            self.note(failures[0])
         return []
 
     async def _post(self, alerts: list[JsonObject], now_wall: float) -> Attempt:
@@ -263,6 +295,14 @@ class AlertmanagerSender:
             return unreachable(error)
 
 
+def _is_young(since: float, now_wall: float) -> bool:
+    return 0 <= now_wall - since < SHORTEST_SECONDS
+
+
+def _is_firing(incident: IncidentView) -> bool:
+    return not all(alert.is_over for alert in incident.all_alerts())
+
+
 def make_alert(page: Page, since: str, now_wall: float, hold_seconds: float) -> JsonObject:
     """Return one `postableAlert` (pure).
 
@@ -270,7 +310,9 @@ def make_alert(page: Page, since: str, now_wall: float, hold_seconds: float) -> 
         since: start of the incident, RFC 3339.
         hold_seconds: an open alert that is not posted again expires after this time.
     """
-    ends = now_wall if page.over else now_wall + hold_seconds
+    # Alertmanager keeps the later of two ends, unless the new one has passed (`Alert.Merge`).
+    has_ended = page.over and not _is_young(page.since, now_wall)
+    ends = now_wall if has_ended else now_wall + hold_seconds
     annotations = {"summary": page.title, "description": page.body}
     annotations |= {f"{name.lower()}_url": url for name, url in page.links.items()}
     return {

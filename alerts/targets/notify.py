@@ -4,16 +4,15 @@ Needs the extra `notify`.
 """
 
 import asyncio
-import fnmatch
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol, cast
 
-from alerts.page_text import Page, incident_page
+from alerts.page_text import Page, incident_pages
 from alerts.redact import Redactor
 from alerts.secret_files import read_lines
-from alerts.sender import Attempt, SenderContext, no_answer
+from alerts.sender import Attempt, Pager, SenderContext, no_answer
 from alerts.targets.chat_text import chat_format
-from alerts.targets.notify_services import fitted_text, is_robot, post_to_robot, prepare
+from alerts.targets.notify_services import alert_key, fitted_text, is_robot, post_to_robot, prepare
 from detectors.ledger.protocol import Ledger, OutboxRow
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import NotifyTarget
@@ -35,7 +34,7 @@ class Notifier(Protocol):
     ) -> bool | None: ...
 
 
-class NotifySender:
+class NotifySender(Pager):
     """One group of addresses: notified when an incident is confirmed, and when it has ended.
 
     Args:
@@ -60,8 +59,10 @@ class NotifySender:
         self._redactor = Redactor(settings.redact)
         self._make: Callable[[], Notifier] = make or _apprise
         self._addresses = read_lines(target.url_file)
-        #: Row -> the addresses that have accepted it, while others have not.
+        #: Message -> the addresses that have accepted it, while others have not.
         self._accepted: dict[str, set[str]] = {}
+        #: Alert -> whether its last message was about its end.
+        self._sent: dict[str, bool] = {}
         for number, address in enumerate(self._addresses, 1):
             if not self._make().add(address):
                 message = "is not an address that apprise supports"
@@ -82,17 +83,22 @@ class NotifySender:
         if incident is None:
             reason = "the ledger has no such incident any more"
             return Attempt(outcome="refused", reason=reason, reason_code="unknown_incident")
-        page = incident_page(incident.view(), self._settings, self._site, self._redactor)
-        job = page.labels.get("job", "")
-        patterns = self._target.jobs
-        if patterns and not any(fnmatch.fnmatchcase(job, pattern) for pattern in patterns):
-            return _filtered(f"job {job or 'none'} is not among the target's jobs")
-        if page.severity not in self._target.severities:
-            return _filtered(f"severity {page.severity} is not among the target's severities")
-        return await self._notify(page, row.id)
+        attempt = _filtered("it has no alert that has begun or ended")
+        for page in incident_pages(incident.view(), self._settings, self._site, self._redactor):
+            name = alert_key(page)
+            if why := self._target.why_unwanted(page.severity, page.labels.get("job", "")):
+                attempt = attempt if attempt.reason_code == "accepted" else _filtered(why)
+            elif self._sent.get(name) != page.over:
+                attempt = self.note(await self._notify(page, f"{name} {page.over}"))
+                if attempt.outcome != "accepted":
+                    break
+                self._sent[name] = page.over
+                if len(self._sent) > _ROWS_MAX:
+                    del self._sent[next(iter(self._sent))]
+        return attempt
 
-    async def _notify(self, page: Page, row: str) -> Attempt:
-        accepted = self._accepted.setdefault(row, set())
+    async def _notify(self, page: Page, message: str) -> Attempt:
+        accepted = self._accepted.setdefault(message, set())
         if len(self._accepted) > _ROWS_MAX:
             del self._accepted[next(iter(self._accepted))]
 
@@ -110,7 +116,7 @@ class NotifySender:
             return no_answer(self._target.timeout_seconds)
         if refusals:
             return Attempt(outcome="retry", reason="; ".join(refusals), reason_code="unreachable")
-        self._accepted.pop(row, None)
+        self._accepted.pop(message, None)
         return Attempt(outcome="accepted", reason="notified", reason_code="accepted")
 
     async def _notify_one(self, page: Page, address: str) -> str:

@@ -61,13 +61,18 @@ def fitted_text(page: Page, service: Any, form: ChatFormat) -> tuple[str, str]:
     return title, body(length)
 
 
+def alert_key(page: Page) -> str:
+    """Return what tells a page's alert from all others. One of a release up to 0.3 has no start."""
+    name = f"{page.labels['cluster']}/{page.labels['incident']}"
+    return f"{name}/{page.severity}" if "standing" in page.labels and page.since else name
+
+
 def prepare(service: Any, page: Page) -> None:
     """Set up apprise's object for one page. PagerDuty gets one alert, which the end resolves."""
     if service is not None and service.overflow_mode == "upstream":
         service.overflow_mode = "truncate"  # for a title that is too long by itself
     if type(service).__name__ == _PAGERDUTY and "incident" in page.labels:
-        name = f"{page.labels['cluster']}/{page.labels['incident']}"
-        service.dedup = f"outrider-{hashlib.sha256(name.encode()).hexdigest()[:32]}"
+        service.dedup = f"outrider-{hashlib.sha256(alert_key(page).encode()).hexdigest()[:32]}"
         service.action = "resolve" if page.over else "trigger"
         service.details = {**service.details, "page": page.body, **page.links}
         service.click = service.click or page.links.get("Incident")

@@ -23,6 +23,7 @@ from detectors.ledger.protocol import CommandOrigin, Control, Ledger, OutboxRow,
 from detectors.witness.operator_input import put_command
 from outrider.config.alerts import SpareCheck
 from outrider.config.targets import NodeRepairTarget
+from outrider.protocol.check_output import CHECK_OUTPUT_MAX
 from outrider.shell_commands import outrider_command
 from outrider.system.site_commands import fill, run_command, unsafe_value
 
@@ -140,7 +141,9 @@ class RepairSender:
         end = time.monotonic() + self._target.timeout_seconds
         while True:
             await asyncio.sleep(self._target.poll_seconds)
-            result = await run_command(words, self._target.timeout_seconds)
+            result = await run_command(
+                words, self._target.timeout_seconds, output_max=CHECK_OUTPUT_MAX
+            )
             if result.status not in NOT_YET or time.monotonic() >= end:
                 break
         if self._report is not None:

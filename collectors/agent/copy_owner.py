@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from collectors.agent.partner import PartnerCopies
 from collectors.agent.slots import ConnectedRank, NodeSlots, Slot
+from outrider.job_keys import job_key, may_be_same
 from outrider.protocol.area import WhyGone
 
 #: Jobs of which it is remembered why their copies are gone.
@@ -70,10 +71,15 @@ class _Attempt(NamedTuple):
     job: str
     launch: str
     number: int
+    uid: int
+
+    @property
+    def key(self) -> str:
+        return job_key(self.job, self.launch)
 
     @classmethod
     def of(cls, rank: ConnectedRank) -> "_Attempt":
-        return cls(rank.job, rank.launch, rank.base or rank.attempt)
+        return cls(rank.job, rank.launch, rank.base or rank.attempt, rank.uid)
 
 
 @dataclass(slots=True)
@@ -147,9 +153,12 @@ class CopyOwner:
 
     def discard(self, job: str, launch: str | None, attempt: int) -> None:
         """Keep a job's copies up to this attempt from its later ones, by the site's order."""
-        self._table.disown(job, attempt)
+        self._table.disown(job, attempt, launch)
         for held_attempt, copies in self._held().items():
-            if held_attempt.job == job and held_attempt.number <= attempt:
+            if (
+                may_be_same(held_attempt.key, job_key(job, launch))
+                and held_attempt.number <= attempt
+            ):
                 self._free(_Copies(for_partner=copies.for_partner))
                 if copies.slots and launch in (None, held_attempt.launch):
                     self._remember(held_attempt, "discarded")
@@ -192,20 +201,20 @@ class CopyOwner:
         ranks = [slot.rank for slot in running]
         active = set(map(_Attempt.of, [*ranks, *self._being_written()]))
         training = {_Attempt.of(slot.rank) for slot in running if slot.has_trained}
-        submissions = {(rank.job, rank.launch) for rank in filter(None, [*ranks, starting])}
-        names = {job for job, _ in submissions}
+        submissions = {rank.job_key for rank in filter(None, [*ranks, starting])}
         self._active_t = {
             attempt: now if attempt in active else self._active_t.get(attempt, now)
             for attempt in held
         }
         states = {}
         for attempt, copies in held.items():
-            job, launch, _ = attempt
+            is_present = attempt.key in submissions or self._has_process(attempt.key)
             facts = AttemptFacts(
                 is_active=attempt in active,
-                is_superseded=any(_supersedes(later, attempt) for later in training),
-                # Other processes are known by their job's name only.
-                is_present=(job, launch) in submissions if job in names else self._has_process(job),
+                is_superseded=any(
+                    _supersedes(later, attempt, is_present=is_present) for later in training
+                ),
+                is_present=is_present,
                 has_finished=bool(copies.slots)
                 and all(slot.finished and not slot.has_unsaved_step for slot in copies.slots),
                 idle_seconds=now - self._active_t[attempt],
@@ -235,6 +244,8 @@ class CopyOwner:
             self._table.removed.add_partner_area(path)
 
 
-def _supersedes(later: _Attempt, earlier: _Attempt) -> bool:
-    is_other_submission = later.launch != earlier.launch
-    return later.job == earlier.job and (is_other_submission or later.number > earlier.number)
+def _supersedes(later: _Attempt, earlier: _Attempt, *, is_present: bool) -> bool:
+    """Return whether an attempt continues another: of its job, or of one that has left the node."""
+    if later.key == earlier.key:
+        return later.number > earlier.number
+    return (later.job, later.uid) == (earlier.job, earlier.uid) and not is_present

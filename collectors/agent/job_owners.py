@@ -1,8 +1,8 @@
-"""Track which user owns each job name on this node.
+"""Track which user owns each job on this node, by its key; one without an id takes its whole name.
 
-The first user whose process is known under a name owns it: a launcher on the socket, or a rank that
+The first user whose process is known under a key owns it: a launcher on the socket, or a rank that
 the collector `processes` has found. Another user takes part only from within such a rank, as where
-a container's entry point gives up root before it starts the trainer. The name is free again when
+a container's entry point gives up root before it starts the trainer. The key is free again when
 all its processes have ended: at once if the job was over, else after the time that a restart takes.
 """
 
@@ -16,10 +16,11 @@ import msgspec
 
 from collectors.runtime.files import replace_file
 from collectors.runtime.pidfd import process_parent, process_start_ticks, process_state
+from outrider.job_keys import id_of, job_key, may_be_same, name_of
 from outrider.protocol.wire import UNREADABLE
 
-#: Of the file that the next agent of this boot reads.
-FORMAT: Final = 1
+#: Of the file that the next agent of this boot reads. Format 1 had no ids.
+FORMAT: Final = 2
 #: How long a job that has failed keeps its name without a process, seconds.
 RESTART_SECONDS: Final = 600.0
 #: Beyond so many names, the user who has most loses the oldest.
@@ -72,37 +73,39 @@ class JobOwners:
         if path is not None:
             with contextlib.suppress(OSError, *UNREADABLE):
                 stored = msgspec.json.decode(path.read_bytes(), type=_Stored)
-                if (stored.format, stored.boot) == (FORMAT, boot):
-                    self._jobs = stored.jobs
+                if stored.format <= FORMAT and stored.boot == boot:
+                    self._jobs = {
+                        job_key(job) if stored.format == 1 else job: owner
+                        for job, owner in stored.jobs.items()
+                    }
         for owner in self._jobs.values():  # they may have run until a moment ago
             if owner.processes:
                 owner.seen_t = monotonic()
 
     def users(self, job: str) -> list[int]:
         """Return the users of a job; none: its name is free."""
-        owner = self._owner(job)
-        return owner.users if owner is not None else []
+        owners = filter(None, map(self._owner, self._matching(job)))
+        return list(dict.fromkeys(user for owner in owners for user in owner.users))
 
     def has_process(self, job: str) -> bool:
         """Return whether a known launcher or rank of a job runs."""
-        owner = self._jobs.get(job[:NAME_LENGTH_MAX])
-        return owner is not None and any(_is_alive(*known) for known in owner.processes.items())
+        return any(_has_process(self._jobs[key]) for key in self._matching(job))
 
     def is_within_rank(self, job: str, pid: int) -> bool:
         """Return whether a process is a known rank of a job, or descends from one."""
-        if (owner := self._jobs.get(job[:NAME_LENGTH_MAX])) is None:
-            return False
+        owners = [self._jobs[key] for key in self._matching(job)]
+        ranks = {rank: owner.processes[rank] for owner in owners for rank in owner.ranks}
         for _ in range(ANCESTORS_MAX):
             if pid <= 1:  # process 1 adopts the orphans of all users
                 break
-            if pid in owner.ranks:
-                return _is_alive(pid, owner.processes[pid])
+            if pid in ranks:
+                return _is_alive(pid, ranks[pid])
             pid = process_parent(pid)
         return False
 
     def add(self, job: str, uid: int, pid: int, *, is_rank: bool) -> None:
         """Note a process that acts for a job, and whose user may do so."""
-        name = job[:NAME_LENGTH_MAX]
+        name = _bounded(job)
         if (owner := self._jobs.get(name)) is None:
             self._make_room()
             owner = self._jobs[name] = _Owner([], self._monotonic())
@@ -121,21 +124,24 @@ class JobOwners:
 
     def set_over(self, job: str, *, is_over: bool) -> None:
         """Note whether a job has no restart to expect, should its processes end now."""
-        owner = self._jobs.get(job[:NAME_LENGTH_MAX])
-        if owner is not None and owner.is_over != is_over:
-            owner.is_over = is_over
-            self._save()
+        for owner in (self._jobs[key] for key in self._matching(job)):
+            if owner.is_over != is_over:
+                owner.is_over = is_over
+                self._save()
 
     def refresh(self) -> dict[str, list[int]]:
         """Free the names whose time is over; return job -> users of the others."""
-        return {name: [*users] for name in list(self._jobs) if (users := self.users(name))}
+        return {key: [*owner.users] for key in list(self._jobs) if (owner := self._owner(key))}
 
-    def _owner(self, job: str) -> _Owner | None:
-        name = job[:NAME_LENGTH_MAX]
+    def _matching(self, job: str) -> list[str]:
+        job = _bounded(job)
+        return [key for key in self._jobs if may_be_same(key, job)]
+
+    def _owner(self, name: str) -> _Owner | None:
         if (owner := self._jobs.get(name)) is None:
             return None
         now = self._monotonic()
-        if self.has_process(job):
+        if _has_process(owner):
             owner.seen_t = now
             return owner
         if owner.is_over or now - owner.seen_t >= RESTART_SECONDS:
@@ -159,6 +165,14 @@ class JobOwners:
             body = msgspec.json.encode(_Stored(FORMAT, self._boot, self._jobs))
             with contextlib.suppress(OSError):  # the next agent learns the owners again
                 replace_file(self._path, body, private=True)
+
+
+def _bounded(key: str) -> str:
+    return job_key(name_of(key)[:NAME_LENGTH_MAX], id_of(key)[:NAME_LENGTH_MAX])
+
+
+def _has_process(owner: _Owner) -> bool:
+    return any(_is_alive(*known) for known in owner.processes.items())
 
 
 def _is_alive(pid: int, start_ticks: int) -> bool:

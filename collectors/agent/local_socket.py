@@ -21,8 +21,9 @@ from collectors.agent.loop import EventLoop
 from collectors.agent.slots import ConnectedRank
 from collectors.runtime.pidfd import process_start_ticks
 from outrider.errors import InputError
+from outrider.job_keys import job_key, may_be_same
 from outrider.protocol.wire import UNREADABLE, Order
-from outrider.signals import KINDS, NodeCheckResult, SignalData
+from outrider.signals import KINDS, JobOwner, NodeCheckResult, SignalData
 from outrider.timeout_order import SiteTimeouts
 
 #: A flight record of thousands of groups fits.
@@ -83,6 +84,7 @@ class ClientHello(msgspec.Struct, kw_only=True):
     gpu: _Count | None = None
     gpu_uuid: Annotated[str, msgspec.Meta(max_length=80)] = ""
     launch: _Launch = ""
+    owner: JobOwner | None = None
     base: _Count | None = None
     snapshots: str = ""
     partner: str = ""
@@ -139,6 +141,8 @@ class JobDescription(msgspec.Struct, kw_only=True):
     launcher: bool = False
     spares: list[str] = []
     batch_host: str = ""
+    owner: JobOwner | msgspec.UnsetType = msgspec.UNSET
+    nodes_min: _Count | msgspec.UnsetType = msgspec.UNSET
     fence: _Bytes = 0
 
     def __post_init__(self) -> None:
@@ -292,7 +296,7 @@ class Connection:
         self.pid, self.uid, self.gid = peer
         self.rank: ConnectedRank | None = None
         self.role = ""
-        self.job = ""  # of a launcher
+        self.job = ""  # the key of a launcher's
         #: What a connection for stacks has sent since the last request.
         self.stack_lines: list[str] = []
         self._buffer = bytearray()
@@ -378,7 +382,7 @@ class Connection:
                 raise ValueError(
                     "a rank's hello needs job (up to 100 characters), slot, rank and copy_bytes"
                 )
-            self._check_job(hello.job)
+            self._check_job(hello.job, hello.launch)
             self.role = "rank"
             self.rank = ConnectedRank(
                 job=hello.job,
@@ -392,6 +396,7 @@ class Connection:
                 gpu=hello.gpu,
                 gpu_uuid=hello.gpu_uuid,
                 launch=hello.launch,
+                owner=hello.owner,
                 base=hello.base,
                 snapshots=hello.snapshots,
                 shared_folders=self._shared_folders,
@@ -410,7 +415,7 @@ class Connection:
 
     def _on_stack_hello(self, hello: ClientHello) -> None:
         if hello.job and hello.rank >= 0:
-            self._check_job(hello.job)
+            self._check_job(hello.job, hello.launch)
             self.rank = ConnectedRank(
                 job=hello.job,
                 slot=hello.rank,
@@ -430,12 +435,15 @@ class Connection:
         answer = {"ok": True, "node": server.node, "acts": server.acts, "parts": True}
         if server.is_quarantined:
             answer["quarantined"] = True
+        if server.is_broken:
+            answer["broken"] = True
         if hello.job:
             # From now on, and on a spare too. If the name is taken, each later line is refused.
             with contextlib.suppress(ValueError):
-                self._check_job(hello.job)
+                self._check_job(hello.job, hello.launch)
         if hello.job and server.timeouts is not None:
-            answer["timeouts"] = msgspec.to_builtins(server.timeouts(hello.job))
+            timeouts = server.timeouts(hello.job, self.uid, hello.owner)
+            answer |= {"timeouts": msgspec.to_builtins(timeouts), "acts": timeouts.acts}
         if hello.job and (rank := server.handler.former_rank(hello.job)) is not None:
             answer["former_rank"] = rank
         if hello.secrets and server.secrets is not None:
@@ -450,34 +458,37 @@ class Connection:
             case ("rank", _Line(event=RankEvent() as event)) if self.rank is not None:
                 if event.kind not in RANK_KINDS:
                     raise ValueError(f"a rank cannot send {event.kind!r}")
-                self._check_job(self.rank.job)  # it may have started since the `hello`
+                self._check_job(
+                    self.rank.job, self.rank.launch
+                )  # it may have started since the `hello`
                 if self._within_rate(self._rate, self._limits.ranks):
                     handler.on_rank_event(self.rank, event)
             case ("launcher", _Line(exit=ExitReport() as report)):
-                self._check_job(report.job)
+                self._check_job(report.job, report.launch)
                 if self._within_rate(self._limits.launchers):
                     handler.on_exit_report(report, self.uid)
             case ("launcher", _Line(preflight=PreflightReport() as preflight)):
                 if self._within_rate(self._limits.launchers):
                     handler.on_preflight(preflight, self.uid)
             case ("launcher", _Line(job=JobDescription() as job)):
-                self._check_job(job.job)
-                self.job = job.job
+                self._check_job(job.job, job.launch)
+                self.job = job_key(job.job, job.launch)
                 if self._within_rate(self._limits.launchers):
                     handler.on_job_description(job, self.uid)
             case _:
                 return False
         return True
 
-    def _check_job(self, job: str) -> None:
+    def _check_job(self, job: str, launch: str | None) -> None:
         """Raise ValueError unless this client may send messages about a job."""
-        self._limits.use_name(job, self._server.loop.clock.monotonic())
+        key = job_key(job, launch)
+        self._limits.use_name(key, self._server.loop.clock.monotonic())
         # Root in a container is a user like any other.
         owns_node = self.uid in (0, os.getuid()) and "/" in self._shared_folders
         handler = self._server.handler
         # A rank keeps its job by its slot, which it may not get.
         check = handler.claim_job if self.role == "launcher" else handler.may_use_job
-        if not check(job, self.uid, self.pid) and not owns_node:
+        if not check(key, self.uid, self.pid) and not owns_node:
             raise ValueError(f"ranks of another user run as job {job!r} on this node")
 
     def _within_rate(self, *rates: _LineRate) -> bool:
@@ -497,7 +508,7 @@ class LocalSocketServer:
         path: of the socket; an old one is replaced (the agent holds the lock of its folder).
         node: name of the node.
         acts: whether the site restarts jobs by itself (mode `act`).
-        timeouts: returns the site's time-outs for a job.
+        timeouts: returns the site's time-outs for a job of a user, and whether it acts for that.
         secrets: returns the launchers' secrets for a user and job; None: not known yet.
         users: names or numbers of users that may connect, besides root and the agent's own.
         handler: receives the messages.
@@ -515,13 +526,15 @@ class LocalSocketServer:
         handler: ConnectionHandler,
         *,
         acts: bool = False,
-        timeouts: Callable[[str], SiteTimeouts] | None = None,
+        timeouts: Callable[[str, int, JobOwner | None], SiteTimeouts] | None = None,
         secrets: Callable[[int, str], list[bytes] | None] | None = None,
     ) -> None:
         self.loop = loop
         self.node = node
         self.acts = acts
         self.is_quarantined = False
+        self.is_broken = False
+        self._broken_number = 0
         self.timeouts = timeouts
         self.secrets = secrets
         self.handler = handler
@@ -562,16 +575,28 @@ class LocalSocketServer:
         }
         if order.placement is not None:
             body["placement"] = msgspec.to_builtins(order.placement)
-        return self._notify_launchers({"restart": body}, order.job)
+        return self._notify_launchers(
+            {"restart": body}, order.job and job_key(order.job, order.launch)
+        )
 
     def order_hold(self, order: Order) -> int:
         """Have the launchers of a job wait with a restart of their own; return their number."""
         body = {"attempt": order.attempt or 0, "seconds": order.deadline_s or 0.0}
-        return self._notify_launchers({"hold": body}, order.job)
+        return self._notify_launchers(
+            {"hold": body}, order.job and job_key(order.job, order.launch)
+        )
+
+    def notify_broken(self, order: Order) -> None:
+        """Tell all launchers whether this node is broken. Each witness sends each such order."""
+        if order.number >= self._broken_number:
+            self._broken_number = order.number
+            self.is_broken = bool(order.broken)
+            self._notify_launchers({"broken": self.is_broken})
 
     def notify_released(self) -> int:
         """Notify all launchers that this node is in service again; return their number."""
-        self.is_quarantined = False
+        self.is_quarantined = self.is_broken = False
+        self._broken_number = 0  # a new ledger counts from 1
         return self._notify_launchers({"released": True})
 
     def notify_out_of_service(self) -> None:
@@ -583,7 +608,7 @@ class LocalSocketServer:
         launchers = [
             connection
             for connection in self._connections
-            if connection.role == "launcher" and job in (None, connection.job)
+            if connection.role == "launcher" and (job is None or may_be_same(job, connection.job))
         ]
         for launcher in launchers:
             launcher.reply(message)

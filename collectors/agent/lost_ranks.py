@@ -26,6 +26,7 @@ import msgspec
 from collectors.agent.loop import EventLoop
 from collectors.agent.partner import PartnerCopies
 from collectors.agent.slots import ConnectedRank, Slot
+from outrider.job_keys import job_key, may_be_same
 from outrider.protocol.area import EACH_STEP
 from outrider.protocol.wire import Order
 from outrider.sdk.save.lost_rank import LostRank
@@ -94,7 +95,7 @@ class LostRankWriter:
         self._on_written = on_written
         self._log = log
         self._running: dict[int, tuple[subprocess.Popen[bytes], ConnectedRank, Order]] = {}
-        self._open: dict[str | None, _OpenOrder] = {}
+        self._open: dict[str, _OpenOrder] = {}
 
     def write(self, slots: list[Slot], order: Order) -> int:
         """Write the copies of lost ranks for a snapshot; return the number of processes.
@@ -103,7 +104,7 @@ class LostRankWriter:
             slots: of this node, in the attempt that the order names.
             order: to publish a snapshot.
         """
-        opened = self._open[order.job] = _OpenOrder(order, slots)
+        opened = self._open[job_key(order.job or "", order.launch)] = _OpenOrder(order, slots)
         opened.extend(self._loop.clock.monotonic())
         tasks = []
         for rank, copy in self._partner.kept(order.job or ""):
@@ -126,7 +127,7 @@ class LostRankWriter:
 
     def on_snapshot(self, job: str, fence: object, state: object) -> None:
         """Note what a rank reports of a snapshot."""
-        opened = self._open.get(job)
+        opened = next((known for key, known in self._open.items() if may_be_same(key, job)), None)
         if opened is not None and opened.order.fence == fence:
             if state == "committed":
                 self.forget(job)
@@ -135,7 +136,9 @@ class LostRankWriter:
 
     def forget(self, job: str | None) -> None:
         """Write no more for a job's last order: its ranks may end now."""
-        self._open.pop(job, None)
+        self._open = {
+            key: known for key, known in self._open.items() if not may_be_same(key, job or "")
+        }
 
     def _write_lost(self, opened: _OpenOrder) -> int:
         lost = list(filter(is_lost, opened.slots))

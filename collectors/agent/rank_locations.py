@@ -78,7 +78,7 @@ class RankLocations:
             content: object = (signal.job, data.get("launch"), data.get("world"), _ranks(signal))
             may_repeat = signal.source == "launcher" and bool(data.get("members"))
         else:
-            content = (signal.job, data.get("uuids"))
+            content = (signal.job, data.get("launch"), data.get("uuids"))
             may_repeat = True
         known, sent_t = self._sent.get(signal.kind, (None, 0.0))
         if may_repeat and content == known and signal.t - sent_t < KNOWN_SECONDS:

@@ -31,10 +31,12 @@ from collectors.agent.slots import ConnectedRank, NodeSlots, Slot, of_newest_sta
 from collectors.agent.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
 from collectors.runtime.types import ChangeFilter, LocalRank
+from outrider.job_keys import job_key, may_be_same
 from outrider.protocol.cells import METRICS, SAVING_COSTS, Command, SideCell, TrainerCell
+from outrider.protocol.check_output import CHECK_OUTPUT_MAX
 from outrider.protocol.progress_page import can_name
 from outrider.protocol.wire import Order
-from outrider.signals import Signal, SignalData, is_writing
+from outrider.signals import Signal, SignalData, is_writing, reported_key
 
 #: Shortest time between reports of progress within one phase; they only show that it advances.
 PROGRESS_SECONDS = 1.0
@@ -263,6 +265,8 @@ class MembershipReporter:
             data["base"] = base
         if launch:
             data["launch"] = launch
+        if owner := next(iter(ranks.values())).owner:
+            data["owner"] = msgspec.to_builtins(owner)
         self._emit(
             Signal(
                 t=now,
@@ -275,7 +279,7 @@ class MembershipReporter:
             )
         )
         if uuids:
-            gpus: SignalData = {"uuids": uuids}
+            gpus: SignalData = {"uuids": uuids, **({"launch": launch} if launch else {})}
             self._emit(
                 Signal(t=now, kind="rank_gpus", node=self._node, job=job, source="agent", data=gpus)
             )
@@ -349,9 +353,11 @@ class RankManager:
         """Continue with the ranks of an earlier agent; report those that have exited since."""
         slots = self.table.adopt()
         ranks = [slot.rank for slot in slots]
-        running = {rank.job for rank in ranks if process_start_ticks(rank.pid) == rank.start_ticks}
+        running = {
+            rank.job_key for rank in ranks if process_start_ticks(rank.pid) == rank.start_ticks
+        }
         for slot in slots:  # what a finished job has left behind must not announce it again
-            slot.ended |= slot.rank.job not in running
+            slot.ended |= slot.rank.job_key not in running
         # Ranks take seconds to connect again, and one on another node may be waiting for a copy.
         if any(slot.rank.partner and not slot.ended for slot in slots) or self._partner.kept():
             self._partner.start()
@@ -391,6 +397,7 @@ class RankManager:
                 uid=rank.uid,
                 world=rank.world,
                 gpu_uuid=rank.gpu_uuid,
+                launch=rank.launch,
             )
             for rank in (slot.rank for slot in self.table if not slot.ended)
         ]
@@ -425,7 +432,7 @@ class RankManager:
     def execute(self, order: Order) -> int:
         """Write an order to the progress pages of the ranks it addresses; return their number."""
         if order.order == "drop":
-            self.end_snapshot(order.job)
+            self.end_snapshot(job_key(order.job or "", order.launch))
         if order.order == "drop" and order.attempt is not None:
             self.copies.discard(order.job or "", order.launch, order.attempt)
             if order.replay is not None and order.job is not None:
@@ -436,7 +443,9 @@ class RankManager:
             deadline_ns = time.monotonic_ns() + int(order.deadline_s * 1e9)
         if order.order == "stop":
             self._stops = [*self._stops, order][-STOPS_REMEMBERED:]
-        slots = self.table.matching(order.job, order.ranks, order.attempt, order.fence)
+        slots = self.table.matching(
+            order.job, order.ranks, order.attempt, order.fence, order.launch
+        )
         for slot in slots:
             slot.writer.write(
                 _COMMANDS[order.order],
@@ -454,7 +463,7 @@ class RankManager:
                     "snapshot first waits for the lost ones too",
                     flush=True,
                 )
-            written = self.table.of_attempt(order.job, order.attempt, order.fence)
+            written = self.table.of_attempt(order.job, order.attempt, order.fence, order.launch)
             self.lost_ranks_written += self._lost_ranks.write(written, order)
             if written and not any(slot.rank.copy_bytes or slot.rank.saves for slot in written):
                 # Ranks that save nothing may end before they report that, and the restart would
@@ -495,7 +504,7 @@ class RankManager:
     # Messages on the local socket (see local_socket.ConnectionHandler).
 
     def may_use_job(self, job: str, uid: int, pid: int = 0) -> bool:
-        """Return whether a user's process may send messages about a job.
+        """Return whether a user's process may send messages about the job with a key.
 
         The job must be that user's or nobody's. Ranks with the SDK count while they run, and for
         the time of a restart after they have failed.
@@ -504,7 +513,8 @@ class RankManager:
         users = {
             slot.rank.uid
             for slot in self.table
-            if slot.rank.job == job and not (slot.finished or (slot.ended and slot.ended_t < since))
+            if may_be_same(slot.rank.job_key, job)
+            and not (slot.finished or (slot.ended and slot.ended_t < since))
         }
         if uid in users:
             return True
@@ -527,10 +537,10 @@ class RankManager:
         user = signal.data.get("user")
         if signal.job is None or not isinstance(user, int):
             return True
-        if not self.may_use_job(signal.job, user):
+        if not self.may_use_job(reported_key(signal), user):
             return False
         if signal.kind == "process_exit":
-            self._owners.set_over(signal.job, is_over=signal.value == 0)
+            self._owners.set_over(reported_key(signal), is_over=signal.value == 0)
         return True
 
     def on_rank_hello(self, rank: ConnectedRank, connection: Connection) -> None:
@@ -603,7 +613,7 @@ class RankManager:
             **self._subject(rank.job, rank.rank),
         )
         if event.kind == "snapshot":
-            self._lost_ranks.on_snapshot(rank.job, data.get("fence"), data.get("state"))
+            self._lost_ranks.on_snapshot(rank.job_key, data.get("fence"), data.get("state"))
             self.copies.note_snapshot(rank, data.get("state"), data.get("cause"))
         if is_writing(signal):
             self._snapshot_progress.add(signal)
@@ -625,7 +635,10 @@ class RankManager:
             data["reason"] = report.reason
         if report.error:
             data["error"] = report.error[:ERROR_CHARS_MAX]
-        self._owners.set_over(report.job, is_over=report.code == 0 or report.reason == "cancelled")
+        self._owners.set_over(
+            job_key(report.job, report.launch),
+            is_over=report.code == 0 or report.reason == "cancelled",
+        )
         self._report_exit(report.job, report.attempt, report.rank, report.pid, report.code, data)
 
     def on_preflight(self, report: PreflightReport, uid: int) -> None:
@@ -638,7 +651,7 @@ class RankManager:
                 node=self._node,
                 source="launcher",
                 data={"occasion": "preflight", "user": uid},
-                text=report.reason[:ERROR_CHARS_MAX] or None,
+                text=report.reason[:CHECK_OUTPUT_MAX] or None,
             )
         )
 
@@ -646,7 +659,7 @@ class RankManager:
         """Forward a launcher's description of a job that starts."""
         data = {key: value for key, value in msgspec.to_builtins(job).items() if key != "job"}
         data["user"] = uid
-        self._owners.set_over(job.job, is_over=False)
+        self._owners.set_over(job_key(job.job, job.launch), is_over=False)
         self._emit(
             Signal(
                 t=self._loop.clock.monotonic(),
@@ -712,7 +725,7 @@ class RankManager:
         side = slot.side()
         slot.finished = side is not None and side.farewell == "end"
         if slot.finished:
-            self._owners.set_over(slot.rank.job, is_over=True)
+            self._owners.set_over(slot.rank.job_key, is_over=True)
         self._loop.call_later(
             wait_seconds, lambda: self._report_kernel_exit(slot.rank, side, descriptor)
         )
@@ -749,7 +762,10 @@ class RankManager:
             return
         known[key] = code
         for slot in self.table if code else ():  # the SDK also ends its run at `sys.exit(1)`
-            slot.finished &= (slot.rank.job, slot.rank.attempt, slot.rank.rank) != key[:3]
+            slot.finished &= not slot.rank.is_of(job, data.get("launch")) or (
+                slot.rank.attempt,
+                slot.rank.rank,
+            ) != (attempt, rank)
         while len(known) > EXITS_REMEMBERED:
             del known[next(iter(known))]
         self._emit(
@@ -783,7 +799,7 @@ def _follows(rank: ConnectedRank, order: Order) -> bool:
 
 def _is_stopped_by(order: Order, rank: ConnectedRank) -> bool:
     """Return whether a stop order addresses a rank of an older attempt."""
-    if order.job not in (None, rank.job) or (order.ranks and rank.rank not in order.ranks):
+    if not rank.is_of(order.job, order.launch) or (order.ranks and rank.rank not in order.ranks):
         return False
     if order.attempt is not None:
         return rank.attempt <= order.attempt

@@ -16,8 +16,6 @@ from collectors.agent.collector_reports import CollectorReports
 from collectors.agent.heartbeats import (
     HeartbeatSender,
     HeartbeatSocket,
-    Prober,
-    address_family,
     heartbeat_addresses,
 )
 from collectors.agent.job_metrics import JobMetrics
@@ -47,8 +45,10 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy, site_timeouts
 from outrider.config.witness import WitnessSection
 from outrider.errors import InputError
+from outrider.job_keys import job_key
 from outrider.metrics import METRICS
 from outrider.protocol.credentials import AgentCredential
+from outrider.protocol.probes import Prober, address_family
 from outrider.protocol.wire import UNREADABLE, Order
 from outrider.signals import Signal
 
@@ -95,10 +95,11 @@ class OrderFilter:
             self.repeated += 1
             return False
         self._remember(self._executed, order.id, None)
-        highest = self._fences.get(order.job or "", 0)
+        job = job_key(order.job or "", order.launch)
+        highest = self._fences.get(job, 0)
         fresh = order.fence == 0 or order.fence >= highest
         if order.fence > highest:
-            self._remember(self._fences, order.job or "", order.fence)
+            self._remember(self._fences, job, order.fence)
         self.stale += not fresh
         stored = _StoredOrders(list(self._executed), dict(self._fences))
         try:
@@ -287,7 +288,7 @@ class Agent:
             section.users,
             self.ranks,
             acts=config.get(SiteSection).mode == "act",
-            timeouts=lambda job: site_timeouts(config, job),
+            timeouts=lambda job, uid, owner: site_timeouts(config, job, uid, owner),
             secrets=self.launcher_keys.secrets,
         )
         self.stacks = StackSampler(self.loop, self.node, self._on_rank_signal)
@@ -327,6 +328,7 @@ class Agent:
         self._close()
 
     def _close(self) -> None:
+        self.heartbeats.send(is_last=True)
         self.log.info("agent ends")
         self.outgoing.close(self.loop.clock.monotonic())
         self.spool.wake_senders()
@@ -388,6 +390,8 @@ class Agent:
         for order in orders:
             if order.order == "unknown":
                 self.log.warning("order of a newer witness skipped", witness=witness, id=order.id)
+            elif order.broken is not None:  # a state, which a restarted agent needs again
+                self.server.notify_broken(order)
             elif self.order_filter.accept(order):
                 self._execute(witness, order.with_listed_ranks())
 
@@ -396,7 +400,7 @@ class Agent:
             self._execute_probe(witness, order)
             return
         if order.order == "restart":
-            self.ranks.end_snapshot(order.job)
+            self.ranks.end_snapshot(job_key(order.job or "", order.launch))
             count = self.server.order_restart(order)
         elif order.order == "hold":
             count = self.server.order_hold(order)
@@ -404,12 +408,12 @@ class Agent:
             self.ranks.forget_quarantine()
             count = self.server.notify_released()
         elif order.order == "copy" and order.stalled:
-            slots = self.ranks.table.matching(order.job, (), None, 0)
+            slots = self.ranks.table.matching(order.job, (), None, 0, order.launch)
             connections = self.server.stack_connections()
             starting = (
                 connection.rank
                 for connection in connections
-                if connection.rank and connection.rank.job == order.job
+                if connection.rank and connection.rank.is_of(order.job, order.launch)
             )
             # By process: the slot of a rank that has attached comes last, and counts.
             ranks = {rank.pid: rank for rank in (*starting, *(slot.rank for slot in slots))}

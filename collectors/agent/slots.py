@@ -22,8 +22,10 @@ import msgspec
 
 from collectors.agent.removed_areas import RemovedAreas, open_rank_file
 from collectors.runtime.files import list_folder, replace_file
+from outrider.job_keys import job_key
 from outrider.protocol import area, cells, progress_page
 from outrider.protocol.wire import UNREADABLE
+from outrider.signals import JobOwner
 from outrider.system.host_memory import free_bytes
 from outrider.system.linux import fix_size, has_fixed_size, memory_file
 
@@ -120,6 +122,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     gpu: int | None = None
     gpu_uuid: str = ""
     launch: str = ""
+    owner: JobOwner | None = None
     base: int | None = None
     snapshots: str = ""
     shared_folders: tuple[str, ...] = ("/",)
@@ -137,6 +140,14 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     def key(self) -> tuple[str, str, int]:
         return (self.job, self.launch, self.slot)
 
+    @property
+    def job_key(self) -> str:
+        return job_key(self.job, self.launch)
+
+    def is_of(self, job: str | None, launch: str | None) -> bool:
+        """Return whether an order for a job's name and id means this rank; None: any."""
+        return job in (None, self.job) and (not launch or self.launch in ("", launch))
+
 
 def of_newest_start(ranks: Collection[ConnectedRank]) -> set[ConnectedRank]:
     """Return those of a node's ranks that belong to the last start of their job there.
@@ -145,8 +156,8 @@ def of_newest_start(ranks: Collection[ConnectedRank]) -> set[ConnectedRank]:
     identify it: each submission counts from 1.
     """
     in_order = sorted(ranks, key=lambda rank: (rank.start_ticks, rank.attempt))
-    newest = {rank.job: (rank.launch, rank.attempt) for rank in in_order}
-    return {rank for rank in ranks if (rank.launch, rank.attempt) == newest[rank.job]}
+    newest = {(rank.job, rank.uid): (rank.launch, rank.attempt) for rank in in_order}
+    return {rank for rank in ranks if (rank.launch, rank.attempt) == newest[rank.job, rank.uid]}
 
 
 class Slot:
@@ -454,9 +465,9 @@ class NodeSlots:
             del self._slots[slot.rank.key]
             slot.remove(wait=wait)  # only once: a later slot may have files of the same names
 
-    def disown(self, job: str | None, attempt: int) -> None:
+    def disown(self, job: str | None, attempt: int, launch: str | None = None) -> None:
         """Pass the copies of this attempt of a job on neither to a partner nor to the next one."""
-        for slot in (slot for slot in self if slot.rank.job == job):
+        for slot in (slot for slot in self if job and slot.rank.is_of(job, launch)):
             slot.release_previous()
             if (slot.rank.base or slot.rank.attempt) <= attempt:
                 slot.rank = msgspec.structs.replace(
@@ -466,7 +477,12 @@ class NodeSlots:
                     replace_file(slot.meta, msgspec.json.encode(slot.rank), private=True)
 
     def matching(
-        self, job: str | None, ranks: tuple[int, ...], attempt: int | None, fence: int
+        self,
+        job: str | None,
+        ranks: tuple[int, ...],
+        attempt: int | None,
+        fence: int,
+        launch: str | None = None,
     ) -> list[Slot]:
         """Return the running ranks that an order addresses.
 
@@ -476,15 +492,19 @@ class NodeSlots:
             slot
             for slot in self._slots.values()
             if not slot.ended
-            and job in (None, slot.rank.job)
+            and slot.rank.is_of(job, launch)
             and (not ranks or slot.rank.rank in ranks)
             and (attempt is None or slot.rank.attempt <= attempt)
             and (fence == 0 or slot.rank.fence <= fence)
         ]
 
-    def of_attempt(self, job: str | None, attempt: int | None, fence: int) -> list[Slot]:
+    def of_attempt(
+        self, job: str | None, attempt: int | None, fence: int, launch: str | None = None
+    ) -> list[Slot]:
         """Return the slots of a job's last start, also ended ones, if it is this attempt."""
-        newest = of_newest_start([slot.rank for slot in self if slot.rank.job == job])
+        newest = of_newest_start(
+            [slot.rank for slot in self if job and slot.rank.is_of(job, launch)]
+        )
         return [
             slot
             for slot in self._slots.values()
@@ -510,7 +530,12 @@ class NodeSlots:
         """
         for slot in self:
             same_slot = (slot.rank.job, slot.rank.slot) == (rank.job, rank.slot)
-            if slot.ended and same_slot and slot.rank.launch != rank.launch:
+            if (
+                slot.ended
+                and same_slot
+                and slot.rank.launch != rank.launch
+                and slot.rank.uid == rank.uid
+            ):
                 self.drop(slot)  # of a submission before this one
         known = self._slots.get(rank.key)
         if known is None or known.is_of_process(rank):

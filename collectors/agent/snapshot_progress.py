@@ -6,7 +6,7 @@ without the summary the witnesses would get, and record, one signal for each GPU
 
 from collections.abc import Callable
 
-from outrider.signals import Signal, needs_disk
+from outrider.signals import Signal, needs_disk, reported_key
 
 #: Shortest time between two signals about one job.
 REPORT_SECONDS = 1.0
@@ -23,9 +23,9 @@ class SnapshotProgress:
 
     def add(self, signal: Signal) -> None:
         """Note that a rank was writing at the signal's time; one that needs the disk goes first."""
-        unsent = self._unsent.get(signal.job)
+        unsent = self._unsent.get(reported_key(signal))
         if unsent is None or needs_disk(signal) or not needs_disk(unsent):
-            self._unsent[signal.job] = signal
+            self._unsent[reported_key(signal)] = signal
         self.flush(signal.t)
 
     def flush(self, now: float) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from outrider.job_keys import job_key
 from outrider.rank_environment import (
     RANK_VARIABLES,
     job_name,
@@ -113,6 +114,10 @@ class RankProcess:
     wrapper: int = 0
 
     @property
+    def job_key(self) -> str:
+        return job_key(self.job, self.launch)
+
+    @property
     def root(self) -> int:
         """The pid whose end is the rank's exit."""
         return self.wrapper or self.pid
@@ -191,7 +196,7 @@ class ProcessTree:
         wrapper = self._processes.get(rank.wrapper)
         if wrapper is None or wrapper.pid in self.excluded or wrapper.pid in self._below:
             return False
-        return all((other.job, other.rank) != (rank.job, rank.rank) for other in self.ranks)
+        return all((other.job_key, other.rank) != (rank.job_key, rank.rank) for other in self.ranks)
 
     def is_related(self, pid: int, others: Collection[int]) -> bool:
         """Return whether a process is one of `others`, or above one of them."""
@@ -308,20 +313,28 @@ class ProcessTree:
         Slurm steps, the one with most tasks counts, then the busiest; the batch script comes last.
         """
         launchers = [process for process in self._processes.values() if process.is_launcher]
-        launched = {(launcher.user, job_name(launcher.environment)) for launcher in launchers}
+        launched = {
+            (
+                launcher.user,
+                job_key(job_name(launcher.environment), launch_of(launcher.environment)),
+            )
+            for launcher in launchers
+        }
         workers = [rank for rank in ranks if self._has(rank.pid, "TORCHELASTIC_RUN_ID")]
-        launched.update((rank.user, rank.job) for rank in workers)
+        launched.update((rank.user, rank.job_key) for rank in workers)
         tasks = []
         for rank in ranks:
-            if (rank.user, rank.job) not in launched:
+            if (rank.user, rank.job_key) not in launched:
                 tasks.append(rank)
             elif not self._has(rank.pid, "TORCHELASTIC_RUN_ID"):
                 self.excluded.add(rank.pid)
         main = {
-            (task.user, task.job): self._step(task)
+            (task.user, task.job_key): self._step(task)
             for task in sorted(tasks, key=self._main_step_priority)
         }
-        return workers + [task for task in tasks if self._step(task) == main[task.user, task.job]]
+        return workers + [
+            task for task in tasks if self._step(task) == main[task.user, task.job_key]
+        ]
 
     def _step(self, rank: RankProcess) -> str | None:
         return self._processes[rank.pid].environment.get("SLURM_STEP_ID")

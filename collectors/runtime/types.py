@@ -37,7 +37,7 @@ class MetricSample(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FoundRank(msgspec.Struct, frozen=True, array_like=True):
-    """A process that a collector takes for a rank of a job, and its user."""
+    """A process that a collector takes for a rank of the job with a key, and its user."""
 
     job: str
     uid: int
@@ -87,6 +87,7 @@ class LocalRank(msgspec.Struct, frozen=True, kw_only=True):
     uid: int = -1
     world: int = 0
     gpu_uuid: str = ""
+    launch: str = ""
 
 
 class RankUpdate(msgspec.Struct, frozen=True, kw_only=True):

@@ -26,10 +26,12 @@ from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer, numb
 from detectors.witness.recent_state import JobEvent, JobHistory
 from outrider.catalogue import FAULTS
 from outrider.catalogue.codes import CodeBook
+from outrider.catalogue.own_alerts import OWN_ALERTS
 from outrider.config.console import ConsoleSection
 from outrider.config.witness import WitnessSection
 from outrider.explain.entries import runbook
 from outrider.fleet import Fleet
+from outrider.job_keys import name_of
 from outrider.outage_text import condition_text, full_text
 from outrider.protocol.wire import UNREADABLE
 from outrider.signals import Signal, SignalData, Subject, json_number
@@ -75,6 +77,8 @@ def add_console(routes: HttpRoutes) -> None:
         return answer({"person": routes.caller(request).person})
 
     async def runbook_page(request: web.Request) -> web.StreamResponse:
+        if (own := OWN_ALERTS.get(request.match_info["fault"])) is not None:
+            return web.Response(text=own.runbook(), content_type="text/plain")
         if (entry := FAULTS.get(request.match_info["fault"])) is None:
             raise Refusal(404, "not_found", "there is no such fault class")
         return web.Response(text=runbook(entry, CodeBook()), content_type="text/plain")
@@ -267,15 +271,15 @@ def _add_jobs_and_nodes(routes: HttpRoutes) -> None:
         states = await job_states()
         return answer(
             [
-                _job_line(recent.jobs[job], state)
-                for job, state in states.items()
-                if scope.has_job(job) and job in recent.jobs
+                _job_line(recent.jobs[state.key], state)
+                for state in states.values()
+                if scope.has_job(state.name) and state.key in recent.jobs
             ]
         )
 
     async def job(request: web.Request) -> web.StreamResponse:
-        history = recent.jobs.get(request.query.get("name", ""))
-        if history is None or not routes.scope(request).has_job(history.job):
+        history = recent.find(request.query.get("name", ""))
+        if history is None or not routes.scope(request).has_job(name_of(history.key)):
             raise Refusal(404, "unknown", "this witness has no such job")
         after = int(number(request, "after", 0, 0, 2**53))
         status = (await job_states()).get(history.job, JobStatus(state=history.state))
@@ -368,6 +372,8 @@ def _job_line(history: JobHistory, status: JobStatus) -> JobLine:
         condition=condition_text(status.condition) if status.condition and not outage else None,
         wall=last.wall if last else None,
         state=state,
+        lifecycle=status.lifecycle or "unknown",
+        key=history.key,
         began=status.began,
         goodput=status.goodput,
         saving=status.saving or None,

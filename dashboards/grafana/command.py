@@ -13,6 +13,7 @@ import hashlib
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
 from urllib.parse import urlsplit
@@ -36,6 +37,8 @@ TIMEOUT_SECONDS: Final = 15.0
 _NOT_FOUND: Final = (403, 404)
 #: Answers for a folder that another client created in the meantime.
 _EXISTS: Final = (409, 412)
+#: Answers for a new rule whose uid another group has.
+_RULE_EXISTS: Final = (400, 409)
 #: Fields of a dashboard that Grafana sets itself.
 _SET_BY_GRAFANA: Final = ("id", "version")
 #: `status` of an answer 412 -> what to do about it.
@@ -131,7 +134,8 @@ def dashboards(
 
     rules = api_groups(name, settings, store, FOLDER_UID) if alert_rules else []
     boards = site_dashboards(settings).values()
-    results = push(url, token, boards, rules, overwrite=overwrite, dry_run=dry_run)
+    needed = store if alert_rules else None
+    results = push(url, token, boards, rules, store=needed, overwrite=overwrite, dry_run=dry_run)
     for result in results:
         if as_json:
             fields = {"uid": result.uid, "outcome": result.outcome, "detail": result.detail}
@@ -188,6 +192,7 @@ def push(
     dashboards: Iterable[JsonObject],
     groups: Iterable[JsonObject] = (),
     *,
+    store: str | None = None,
     overwrite: bool = False,
     dry_run: bool = False,
 ) -> list[Pushed]:
@@ -195,13 +200,16 @@ def push(
 
     Args:
         groups: as `alert_rules.api_groups` returns them.
+        store: uid of a data source without which nothing is sent.
 
     Raises:
-        InputError: the address or the token is wrong, or the client is not installed.
+        InputError: the address, the token or `store` is wrong, or the client is not installed.
         OutriderError: Grafana does not answer, or refuses the request.
     """
     grafana = _Grafana(api=_make_client(url, token), overwrite=overwrite, dry_run=dry_run)
     try:
+        if store is not None:
+            _check_store(grafana, store)
         _create_folder(grafana)
         results = [_push_dashboard(grafana, dashboard) for dashboard in dashboards]
         return results + [_push_group(grafana, group) for group in groups]
@@ -262,6 +270,25 @@ def _reason(error: Any) -> str:
     response = error.response
     message = response.get("message", response) if isinstance(response, dict) else response
     return " ".join(str(message).split())[:200]
+
+
+def _check_store(grafana: _Grafana, uid: str) -> None:
+    """Check that the rules' data source exists: Grafana accepts rules without it.
+
+    The settings list the data sources that the token may query; their own API may need more rights.
+    """
+    settings = grafana.get(grafana.api.client.GET, "/frontend/settings") or {}
+    sources = settings.get("datasources")
+    if sources is None or any(source.get("uid") == uid for source in sources.values()):
+        return
+    others = [
+        f"{source.get('uid')} ({name})"
+        for name, source in sorted(sources.items())
+        if "prometheus" in source.get("type", "")
+    ]
+    advice = f"choose one of {', '.join(others)}" if others else "add a Prometheus data source"
+    message = f"Grafana has no data source with the uid {uid!r}: {advice}, or use --no-alert-rules"
+    raise InputError(message, key="--store")
 
 
 def _create_folder(grafana: _Grafana) -> None:
@@ -361,9 +388,29 @@ def _push_group(grafana: _Grafana, group: JsonObject) -> Pushed:
         detail = f"{changed[0]}{more} changed or created in Grafana; --overwrite replaces the group"
         return Pushed(uid=name, outcome="conflict", detail=detail)
     if not grafana.dry_run:
-        body = {**group, "rules": rules}
-        api.update_rule_group(group["folderUid"], group["title"], body, disable_provenance=True)
+        new = [rule for rule in rules if rule["uid"] not in present_rules]
+        _replace_group(api, {**group, "rules": rules}, new)
     return Pushed(uid=name, outcome="changed" if present_rules else "made")
+
+
+def _replace_group(api: Any, group: JsonObject, new: list[JsonObject]) -> None:
+    """Replace a group. Before 11.5.2, Grafana answers 500 unless its `new` rules are made first."""
+    replace = partial(
+        api.update_rule_group, group["folderUid"], group["title"], group, disable_provenance=True
+    )
+    try:
+        replace()
+        return
+    except _client_error() as error:
+        if error.status_code != 500 or not new:
+            raise
+    for rule in new:
+        try:
+            api.create_alertrule(rule, disable_provenance=True)
+        except _client_error() as error:
+            if error.status_code not in _RULE_EXISTS:
+                raise
+    replace()
 
 
 def rule_hash(rule: JsonObject) -> str:

@@ -15,12 +15,13 @@ from outrider.protocol.wire import JsonObject
 TAG: Final = "outrider"
 
 _ACTIONS: Final = 'outrider_actions_total{site=~"$cluster",outcome!="dry_run"}'
+_INCIDENTS: Final = 'outrider_incident_open{site=~"$cluster"}'
 #: Name, expression, colour, title, text. Each period in which the expression returns a series is
 #: one annotation.
 ANNOTATIONS: Final[tuple[tuple[str, str, str, str, str], ...]] = (
     (
         "Incidents",
-        'max without (instance, witness) (outrider_incident_open{site=~"$cluster"}) > 0',
+        f"max without (instance, witness) ({_INCIDENTS}) > 0",
         "red",
         "{{fault}}",
         "{{response}}: {{culprit}} {{node}} {{gpu}} {{nic}} {{switch}} {{job}}",
@@ -101,7 +102,7 @@ def render(board: Board, *, since: str = "now-3h", refresh: str = "30s") -> Json
         .timezone("browser")
         .variables(list(board.variables))
         .links([_siblings()])
-        .annotations([_annotation(*entry) for entry in ANNOTATIONS])
+        .annotations([_annotation(board, *entry) for entry in ANNOTATIONS])
     )
     for panel, is_row in board.panels:
         made = made.with_row(panel) if is_row else made.with_panel(panel)
@@ -113,15 +114,16 @@ def render(board: Board, *, since: str = "now-3h", refresh: str = "30s") -> Json
     return result
 
 
-def _annotation(name: str, expr: str, colour: str, *_: str) -> Any:
+def _annotation(board: Board, name: str, expr: str, colour: str, *_: str) -> Any:
     return (
         dashboard.AnnotationQuery()
         .name(name)
         .datasource(STORE)
-        .enable(True)
+        # Actions have no label of a job or node, so the dashboard of one starts without them.
+        .enable(not (board.own_incidents and _ACTIONS in expr))
         .hide(False)
         .icon_color(colour)
-        .expr(expr)
+        .expr(expr.replace(_INCIDENTS, board.own_incidents or _INCIDENTS))
     )
 
 

@@ -71,12 +71,17 @@ class Chart:
 
 @dataclass(kw_only=True)
 class Board:
-    """A dashboard under construction. Its `uid` never changes, because links contain it."""
+    """A dashboard under construction. Its `uid` never changes, because links contain it.
+
+    Attributes:
+        own_incidents: the selector of the incidents that its annotations mark; empty: all.
+    """
 
     uid: str
     title: str
     description: str
     variables: tuple[Any, ...]
+    own_incidents: str = ""
     panels: list[Any] = field(default_factory=list)
     _x: int = 0
     _y: int = 0

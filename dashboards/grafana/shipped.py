@@ -87,8 +87,8 @@ def write_site_files(
     provider = {
         "name": "outrider",
         "orgId": 1,
+        # No `folderUid`: the file of rules cannot have one, and Grafana would make two folders.
         "folder": FOLDER_TITLE,
-        "folderUid": "outrider",
         "type": "file",
         "disableDeletion": False,
         "allowUiUpdates": False,

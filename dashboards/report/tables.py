@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.history.report import Durations, NodeDowntime, NodeReport, Share, SiteReport
 from outrider.cli.plurals import counted
-from outrider.explain.entries import REPAIRS
+from outrider.node_conditions import REPAIRS
 
 
 @dataclass(frozen=True, slots=True)

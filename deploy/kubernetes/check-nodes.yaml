@@ -30,7 +30,7 @@ spec:
       automountServiceAccountToken: false
       containers:
         - name: check
-          image: registry.example/llm:1 # the job's, with its NCCL settings and network devices
+          image: registry.example/llm:1 # the job's, with its NCCL settings and RDMA libraries
           command: ["outrider", "check-nodes"]
           args:
             - --nnodes=8
@@ -42,6 +42,11 @@ spec:
           resources:
             limits:
               nvidia.com/gpu: "8"
+              # Add the RDMA devices here, under the name that `kubectl describe node` shows, and
+              # copy your job's network annotations. Without them NCCL falls back to sockets.
+              # rdma/rdma_shared_device_a: "1"
+          # RDMA pins memory. Add this unless the container runtime sets no limit on that:
+          # securityContext: { capabilities: { add: [IPC_LOCK] } }
           env:
             - name: NODE_NAME
               valueFrom:

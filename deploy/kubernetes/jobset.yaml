@@ -44,6 +44,7 @@ spec:
                   resources:
                     limits:
                       nvidia.com/gpu: "8" # all of a node's, so that it has one pod
+                      # Add the RDMA devices here, as check-nodes.yaml describes.
                   env:
                     - name: OUTRIDER_JOB
                       value: llm

@@ -48,6 +48,7 @@ spec:
                       resources:
                         limits:
                           nvidia.com/gpu: "8"
+                          # Add the RDMA devices here, as check-nodes.yaml describes.
                       env:
                         - name: OUTRIDER_JOB
                           value: llm
@@ -88,3 +89,5 @@ spec:
   runtimeRef:
     kind: TrainingRuntime
     name: llm
+  trainer: # without this section, Trainer sets none of the PET_ variables
+    numNodes: 16

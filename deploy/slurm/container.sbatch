@@ -6,6 +6,7 @@
 # With --ntasks-per-node here, Slurm would allocate no more than 16.
 #SBATCH --nodes=16-17
 #SBATCH --gpus-per-node=8 --exclusive --mem=0
+# If gres.conf lists the RDMA devices, request them here too, for example with --gres=nic:8.
 #SBATCH --no-kill
 #SBATCH --requeue
 # By default a requeue empties the log, which shows why the job was requeued.
@@ -17,7 +18,7 @@
 # the step with its number. So skip some numbers.
 for _ in $(seq $((SLURM_RESTART_COUNT % 4))); do srun --nodes=1 --ntasks=1 sh -c true; done
 # The tasks of a job array are jobs of their own, unless they run one at a time (--array=1-N%1) to
-# continue one run. Their IDs do not grow: the last task has the lowest.
+# continue one run. Witnesses up to 0.3 need the suffix of the ID.
 export OUTRIDER_JOB=$SLURM_JOB_NAME${SLURM_ARRAY_TASK_ID:+-$SLURM_ARRAY_TASK_ID}
 if [ -n "$SLURM_ARRAY_TASK_ID" ] && scontrol show job "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" |
     grep -qw ArrayTaskThrottle=1; then
@@ -25,6 +26,8 @@ if [ -n "$SLURM_ARRAY_TASK_ID" ] && scontrol show job "${SLURM_ARRAY_JOB_ID}_$SL
 fi
 export OUTRIDER_SNAPSHOTS=/shared/snapshots
 status=$(mktemp "$PWD/.status-$SLURM_JOB_ID-XXXXXX")
+# If enroot restricts /dev, NCCL falls back to sockets. Then add the RDMA devices with:
+# export MELLANOX_VISIBLE_DEVICES=all
 # enroot does not mount the host's /run, where the agent's socket is. It shares the host's /dev/shm.
 srun --ntasks-per-node=1 --kill-on-bad-exit=0 --no-kill \
     --container-image=/shared/images/train.sqsh \

@@ -5,4 +5,6 @@ votes, views, probe requests and copy requests. A `Council` runs on the leading 
 the votes and views of all witnesses, action results and operator commands, and returns incidents
 and actions. Both have the methods `observe(event, now)`, `advance(now)` and `next_deadline()`,
 which use no clock, thread, I/O or randomness. `now` is monotonic seconds.
+
+`witness` and `rules` are the first side, `leader` is the second, and both build on `cluster`.
 """

@@ -13,6 +13,7 @@ import msgspec
 import structlog
 
 from detectors.ledger.protocol import StoredIncident
+from outrider.incident_alerts import IncidentAlert
 from outrider.incidents import (
     CONFIRMED,
     Action,
@@ -22,7 +23,7 @@ from outrider.incidents import (
     JobOutage,
     State,
 )
-from outrider.signals import Signal, Subject
+from outrider.signals import Signal, Subject, reported_key
 
 log = structlog.get_logger()
 
@@ -53,8 +54,8 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         restarts: job -> the attempt that its restart ends.
         standstills: job that is down -> since when, why, and what helps.
         stood: `reason_code` of the outage of which operators were notified last.
-        out_of_service: nodes that it has removed from service, until their release. Its alert lasts
-            as long.
+        out_of_service: the nodes that are broken by it, in any mode. Its alert lasts as long.
+        alerts: also those that have ended; None: it has had none, or a release up to 0.3 wrote it.
         detection, recovery: seconds by part.
         acknowledged, approved, false_alarm: who did so.
     """
@@ -81,6 +82,7 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     standstills: dict[str, JobOutage] = {}
     stood: str | None = None
     out_of_service: tuple[str, ...] = ()
+    alerts: tuple[IncidentAlert, ...] | None = None
     detection: dict[str, float] | None = None
     recovery: dict[str, float] | None = None
     acknowledged: str | None = None
@@ -214,6 +216,9 @@ def recovery_milestone(record: IncidentRecord, signal: Signal) -> str | None:
     ended_attempt = record.restarts.get(signal.job or "")
     attempt = signal.data.get("attempt")
     if ended_attempt is None or not isinstance(attempt, int) or attempt <= ended_attempt:
+        return None
+    keys = record.details.job_keys
+    if keys and signal.data.get("launch") and reported_key(signal) not in keys:
         return None
     if signal.kind == "snapshot" and signal.data.get("state") == "restored":
         return "restored"

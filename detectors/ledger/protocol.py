@@ -313,8 +313,8 @@ class CommandOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """Body of a command: who gave it, and why.
 
     Attributes:
-        what: of maintenance: `node` or `job`.
-        wall: ISO time, of a disabled target or a pause.
+        what: of maintenance: `node`, `job`, or `fault` for one fault class on a node.
+        wall: ISO time, of a disabled target, a pause, or the start of a planned maintenance.
         generation: of a revocation: the newest credential that is refused.
         nodes: of a job that is being moved: the spares that take its slots; of the command `move`:
             the node to leave.

@@ -10,10 +10,14 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from detectors.core.node_service import NodeCheck
-from detectors.core.recovery import NewestRestart
+from detectors.core.leader.council_state import NewestRestart, NodeCheck
+from outrider.catalogue import FAULTS
 from outrider.coverage import Coverage
+from outrider.incident_alerts import IncidentAlert
 from outrider.incidents import (
+    PROGRAM_FAILED,
+    RESTARTING,
+    UNSEEN,
     CrashLoop,
     JobCondition,
     JobOutage,
@@ -23,8 +27,13 @@ from outrider.incidents import (
     ResultDetail,
     shifted,
 )
+from outrider.job_keys import by_key, job_key, may_be_same, name_of
+from outrider.node_conditions import NodeCondition, Removal, ServiceState, node_advice
 from outrider.protocol.wire import UNREADABLE
-from outrider.signals import Subject, valid_part
+from outrider.refusals import ActionRefusal, parse_refusal
+from outrider.signals import JobOwner, Subject, valid_part
+from outrider.site_health import SiteHealth
+from outrider.site_warnings import SiteWarning
 
 
 class EvidenceView(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,6 +50,7 @@ class TargetView(msgspec.Struct, frozen=True, kw_only=True):
     """What an action was about."""
 
     job: str | None = None
+    launch: str | None = None
     node: str | None = None
     replace: tuple[Replace, ...] = ()
 
@@ -50,6 +60,7 @@ class HistoryLine(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         refused: why an action was not done; `gpus`: those of the job, if it was a restart.
+        times_removed: how often its node was taken out of service recently, if more than once.
     """
 
     event: str = ""
@@ -61,10 +72,16 @@ class HistoryLine(msgspec.Struct, frozen=True, kw_only=True):
     fence: int = 0
     refused: str | None = None
     gpus: int | None = None
+    times_removed: int = 0
     outcome: str | None = None
     detail: ResultDetail | None = None
     reason: str | None = None
     explanation: str | None = None
+
+    @property
+    def refusal(self) -> ActionRefusal | None:
+        """Why its action was not done."""
+        return parse_refusal(self.refused) if self.refused else None
 
 
 class DeliveryView(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,6 +114,8 @@ class DetailsView(msgspec.Struct, frozen=True, kw_only=True):
     false_alarm: str | None = None
     merged_into: str | None = None
     verdict: RerunVerdict | None = None
+    job_keys: tuple[str, ...] | None = None
+    left_to_owner: bool | None = None
 
 
 class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details": "extra"}):
@@ -121,6 +140,7 @@ class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details":
     standstills: dict[str, JobOutage] = {}
     stood: str | None = None
     out_of_service: tuple[str, ...] = ()
+    alerts: tuple[IncidentAlert, ...] | None = None
     acknowledged: str | None = None
     false_alarm: str | None = None
     history: tuple[HistoryLine, ...] = ()
@@ -130,6 +150,28 @@ class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details":
     def needs_attention(self) -> bool:
         """Whether it is confirmed and its response is page, drain or restart."""
         return self.state != "suspected" and self.response in ("page", "drain", "restart")
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it needs no one any more: a broken node does until its release."""
+        return self.state in ("resolved", "refuted") and not self.out_of_service
+
+    def all_alerts(self) -> tuple[IncidentAlert, ...]:
+        """Return its alerts; of a record without any, the one that releases up to 0.3 post."""
+        if self.alerts is not None:
+            return self.alerts
+        entry = FAULTS.get(self.fault)
+        jobs = list(self.details.jobs or ())
+        alert = IncidentAlert(
+            incident=self.incident,
+            fault=self.fault,
+            severity="critical" if self.stood else entry.severity if entry else "warning",
+            subject=self.subject,
+            job=self.subject.job or (jobs[0] if len(jobs) == 1 else ""),
+            standing=self.stood or "",
+            is_over=self.is_over,
+        )
+        return (alert,)
 
 
 class WitnessStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -153,9 +195,12 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
         ended: `ended` or `failed`; None: it runs, or that is unknown.
         heard_s: seconds since a running rank was heard; None: never.
         spares: nodes that wait in its allocation.
-        state: `running`, `standing`, `restarting`, `ended`, `failed`, `queued`, `suspended` or
-            `unknown`.
-        condition: its state as its controller derives it; absent: it simply trains.
+        id: its scheduler's; empty: it has none. `user`: the number of its user.
+        lifecycle: its state, or `unknown` if its ranks are not heard; `advice`: what helps.
+        mode: its own, where that is not the site's.
+        state: its state in the words of releases up to 0.3: `running`, `standing`, `restarting`,
+            `ended`, `failed`, `queued`, `suspended` or `unknown`.
+        condition: its state with the reason and the time limit; absent: it simply trains.
         standstill: since when it is down, why, and what helps; absent: it is not.
         began: when its run was first seen, seconds since 1970.
         goodput: share of its GPU time since then that was training; None: it reports no steps.
@@ -173,6 +218,24 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     began: float | None = None
     goodput: float | None = None
     saving: SavingCosts | UnsetType = UNSET
+    name: str = ""
+    id: str = ""
+    user: int | None = None
+    owner: JobOwner = JobOwner()
+    lifecycle: str = ""
+    advice: str = ""
+    mode: str = ""
+
+    @property
+    def key(self) -> str:
+        """Its key in the leader's state."""
+        return job_key(self.name, self.id)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it has stopped, and is not expected back."""
+        is_awaited = self.standstill is not UNSET and self.standstill.reason_code != PROGRAM_FAILED
+        return self.state in ("ended", "failed") and not is_awaited
 
 
 class TrainingTotals(msgspec.Struct, frozen=True, kw_only=True):
@@ -191,7 +254,7 @@ class TrainingTotals(msgspec.Struct, frozen=True, kw_only=True):
         for job in jobs:
             if job.state == "running":
                 running.append(job.ranks or 0)
-            elif job.standstill is not UNSET and job.state != "ended":
+            elif job.standstill is not UNSET and job.state != "ended" and not job.is_over:
                 idle.append(job.ranks or 0)
             else:
                 unknown += job.state == "unknown"
@@ -213,7 +276,7 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
         phase: of a job that does not run, its state as in `JobStatus`; it has no `step_s` then.
         standing: since when it is down, why, and what helps, as text; None: it is not.
         condition: the same of a job that is not down, and does not simply train.
-        state, began, goodput, saving: as in `JobStatus`.
+        state, lifecycle, key, began, goodput, saving: as in `JobStatus`.
     """
 
     job: str
@@ -231,6 +294,14 @@ class JobLine(msgspec.Struct, frozen=True, kw_only=True):
     began: float | None = None
     goodput: float | None = None
     saving: SavingCosts | None = None
+    lifecycle: str = ""
+    key: str = ""
+
+
+class NodeStatus(NodeCondition, frozen=True, omit_defaults=True):
+    """A node that is not simply in service, with what brings it back."""
+
+    advice: str = ""
 
 
 class OutOfService(msgspec.Struct, frozen=True, kw_only=True):
@@ -250,7 +321,7 @@ class PauseView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StatusView(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer of `/v1/status`. `coverage` None: the witness is older, and does not report it."""
+    """The answer of `/v1/status`. `coverage` or `health` None: the witness is too old for it."""
 
     site: str = ""
     mode: str = ""
@@ -264,8 +335,11 @@ class StatusView(msgspec.Struct, frozen=True, kw_only=True):
     jobs: dict[str, JobStatus] = {}
     maintenance: tuple[str, ...] = ()
     out_of_service: dict[str, OutOfService] = {}
+    node_states: dict[str, NodeStatus] = {}
     open: tuple[IncidentView, ...] = ()
     warnings: tuple[str, ...] = ()
+    health: SiteHealth | None = None
+    planned_maintenance: dict[str, str] = {}
     coverage: Coverage | None = None
 
     @property
@@ -279,11 +353,14 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         leader: name of the leading witness, `term` its term.
+        warnings: the sentences of `warning_details`.
         spares: those that are free.
+        node_states: the node controller's table; `out_of_service`: those that were taken out.
         incidents: state -> number of incidents.
         open: JSON of the open incidents; the console has its own list.
         heartbeats, refused, signals: received by this witness since its start.
         lag_seconds: longest delay of its event loop; `stalls`: how often it was too long.
+        planned_maintenance: the ISO time at which each window begins.
     """
 
     site: str = ""
@@ -295,6 +372,7 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
     deliverer: bool = False
     witnesses: dict[str, WitnessStatus] = {}
     warnings: list[str] = []
+    warning_details: list[SiteWarning] = []
     nodes: int = 0
     coverage: Coverage | None = None
     spares: list[str] = []
@@ -306,11 +384,14 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
     pause: PauseView | None = None
     maintenance: list[str] = []
     out_of_service: dict[str, OutOfService] = {}
+    node_states: dict[str, NodeStatus] = {}
     heartbeats: int = 0
     refused: dict[str, int] = {}
     signals: dict[str, int] = {}
     lag_seconds: float = 0.0
     stalls: int = 0
+    health: SiteHealth | None = None
+    planned_maintenance: dict[str, str] = {}
 
 
 class AuditView(msgspec.Struct, frozen=True, kw_only=True):
@@ -338,13 +419,17 @@ class _Safety(msgspec.Struct):
     unfit_spares: list[str] = []
 
 
+class _OldRestart(NewestRestart, kw_only=True):
+    refused: str | None = None
+
+
 class _Recovery(msgspec.Struct):
     quarantined: dict[str, str] = {}
     drained: dict[str, str] = {}
     confirmed_t: dict[str, float] = {}
     claimed: dict[str, str] = {}
     refilled: dict[str, str] = {}
-    restarts: dict[str, NewestRestart] = {}
+    restarts: dict[str, _OldRestart] = {}
     guard: _Guard = msgspec.field(default_factory=_Guard)
     safety: _Safety = msgspec.field(default_factory=_Safety)
 
@@ -352,6 +437,11 @@ class _Recovery(msgspec.Struct):
 class _JobOutage(msgspec.Struct):
     shown: JobOutage | None = None
     quiet_until: float = 0.0
+    incarnation: str = ""
+
+
+class _JobRecord(msgspec.Struct):
+    restart: NewestRestart | None = None
 
 
 #: `JobStatus.state` of a job without an outage, where its ranks alone would suggest another.
@@ -363,14 +453,78 @@ _PLANNED_STATES: Final = {
 }
 
 
+#: The state of a job in which its controller has found nothing to do, by what its ranks show.
+_UNTROUBLED_STATES: Final = {"running": Lifecycle.TRAINING, "ended": Lifecycle.FINISHED}
+
+
+def _with_state(
+    job: JobStatus, condition: JobCondition | None, outage: JobOutage | None
+) -> JobStatus:
+    """Return a job with its controller's state, and the older field that follows from it."""
+    lifecycle: str = _UNTROUBLED_STATES.get(job.state, job.state)
+    state = job.state
+    if outage is not None:
+        is_restarting = outage.reason_code == RESTARTING
+        lifecycle = outage.state or (Lifecycle.RECOVERING if is_restarting else Lifecycle.FAILED)
+        state = job.ended or ("restarting" if is_restarting else "standing")
+    elif condition is not None and condition.reason_code == UNSEEN:
+        lifecycle = state = "unknown"
+    elif condition is not None and condition.state is not Lifecycle.TRAINING:
+        lifecycle = condition.state
+        has_failed = condition.reason_code == PROGRAM_FAILED
+        state = "failed" if has_failed else _PLANNED_STATES.get(condition.state, state)
+    return msgspec.structs.replace(
+        job,
+        lifecycle=str(lifecycle),
+        advice=found.advice if (found := outage or condition) else "",
+        state=state,
+        condition=condition or UNSET,
+        standstill=outage or UNSET,
+    )
+
+
 class CouncilView(msgspec.Struct):
     """The fields of the leader's state that status and console show."""
 
     recovery: _Recovery = msgspec.field(default_factory=_Recovery)
+    node_faults: dict[str, list[str]] = {}
     standstills: dict[str, _JobOutage] = {}
     conditions: dict[str, JobCondition] = {}
     node_checks: dict[str, NodeCheck] = {}
+    nodes: dict[str, NodeCondition] = {}
+    jobs: dict[str, _JobRecord] = {}
     version: int = 1
+
+    def __post_init__(self) -> None:
+        self.conditions = by_key(self.conditions, lambda condition: condition.launch)
+        self.standstills = by_key(
+            self.standstills, lambda outage: outage.incarnation.rpartition("/")[0]
+        )
+        # A leader up to 0.3 has no table of nodes.
+        for node in self.recovery.safety.unfit_spares:
+            self.nodes.setdefault(node, NodeCondition(ServiceState.NO_NEW_JOBS, "failed its check"))
+        for node, incident in (self.recovery.drained | self.recovery.quarantined).items():
+            row = NodeCondition(ServiceState.BROKEN, incident=incident, removal=Removal.DONE)
+            self.nodes.setdefault(node, row)
+
+    @property
+    def has_job_keys(self) -> bool:
+        """Whether the leader takes the key of a job in a command; one up to 0.3 takes its name."""
+        return self.version >= 5
+
+    def ordered_restart(self, job: str) -> NewestRestart | None:
+        """Return the newest restart of a job, unless it was refused."""
+        if (old := self.recovery.restarts.get(name_of(job))) is not None:
+            return None if old.refused else old
+        restart = self.jobs[job].restart if job in self.jobs else None
+        return restart if restart is not None and restart.refusal is None else None
+
+    def node_statuses(self) -> dict[str, NodeStatus]:
+        """Return the table of nodes as `status` has it."""
+        return {
+            node: NodeStatus(**msgspec.structs.asdict(row), advice=node_advice(node, row))
+            for node, row in sorted(self.nodes.items())
+        }
 
     @property
     def has_job_controller(self) -> bool:
@@ -379,8 +533,11 @@ class CouncilView(msgspec.Struct):
 
     def is_training(self, job: str) -> bool:
         """Return whether a job makes steps, and needs nothing from its controller."""
-        condition = self.conditions.get(job)
-        return condition is None or condition.state is Lifecycle.TRAINING
+        return all(
+            condition.state is Lifecycle.TRAINING
+            for key, condition in self.conditions.items()
+            if may_be_same(key, job)
+        )
 
     def down_jobs(self, now: float, wall: float) -> dict[str, JobOutage]:
         """Return the jobs that are down. `now`: the ledger's clock; `wall`: seconds since 1970."""
@@ -394,15 +551,26 @@ class CouncilView(msgspec.Struct):
         self, jobs: Mapping[str, JobStatus], now: float, wall: float
     ) -> dict[str, JobStatus]:
         """Return what a witness has seen of its jobs, with what their controller has derived."""
-        found = dict(jobs)
-        for name in self.conditions.keys() & jobs.keys():
-            job, condition = jobs[name], self.conditions[name]
-            if condition.attempt == job.attempt:
-                state = _PLANNED_STATES.get(condition.state) if job.standstill is UNSET else None
-                found[name] = msgspec.structs.replace(
-                    job, condition=shifted(condition, wall - now), state=state or job.state
-                )
+        down = self.down_jobs(now, wall)
+        found = {}
+        for label, job in jobs.items():
+            condition, outage = self.conditions.get(job.key), down.get(job.key)
+            found[label] = _with_state(
+                job,
+                shifted(condition, wall - now)
+                if condition and condition.attempt == job.attempt
+                else None,
+                outage if outage and outage.attempt == job.attempt else None,
+            )
         return found
+
+    def finished_jobs(self) -> set[str]:
+        """Return the jobs that have ended, or that no one wants back."""
+        return {
+            job
+            for job, condition in self.conditions.items()
+            if condition.state is Lifecycle.FINISHED or condition.reason_code == PROGRAM_FAILED
+        }
 
     def awaited(self, now: float) -> set[str]:
         """Return the jobs that are expected back: down and not dismissed, or in a queue."""

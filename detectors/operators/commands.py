@@ -251,11 +251,11 @@ def journal(
     "and the deliverer. Exit 1 if one of them is still missing then, and 2 if no witness answers.",
 )
 def status(config: Path | None, as_json: bool, wait: float) -> int:
-    """Show witnesses, jobs, open incidents and coverage. Exit 1 if something needs attention.
+    """Show the site's health, its jobs and open incidents. Exit 1 unless it is healthy.
 
-    Attention is needed for a confirmed incident whose response is page, drain or restart, and for a
-    node with a blind spot (a gap in its monitoring). With --wait, which runs before the agents have
-    started, blind spots are shown but do not affect the exit status.
+    It is healthy if all services run the configuration in their file, the pagers answer, no node
+    is blind, no job is stalled, and no incident needs attention. With --wait, which runs before
+    the agents have started, only missing services and incidents affect the exit status.
     """
     from detectors.ledger.views import StatusView, read_view
 
@@ -273,6 +273,8 @@ def status(config: Path | None, as_json: bool, wait: float) -> int:
     if wait and (missing := _missing_services(shown)):
         click.echo(f"outrider: not ready after {wait:g} s: {', '.join(missing)}", err=True)
         return 1
+    if shown.health is not None and not wait:
+        return int(shown.health.state != "healthy")
     needs_attention = any(incident.needs_attention for incident in shown.open)
     return int(needs_attention or (shown.is_blind and not wait))
 
@@ -448,9 +450,24 @@ def false_alarm(incident: str, config: Path | None, reason: str) -> None:
 @click.argument("node")
 @config_option
 @reason_option
-def release(node: str, config: Path | None, reason: str) -> None:
-    """Return NODE to service after its repair, so that jobs can run on it again."""
-    _send(config, "release", {"node": node}, reason, "released: node {target}")
+@click.option("--rack", "is_rack", is_flag=True, help="NODE is a rack, or a list of racks.")
+def release(node: str, config: Path | None, reason: str, is_rack: bool = False) -> None:
+    """Return NODE to service after its repair, so that jobs can run on it again.
+
+    NODE may be a host list, such as 'gpu[01-16]'. Of several nodes, those in service are skipped.
+    """
+    from detectors.ledger.views import StatusView, read_view
+    from detectors.operators.node_lists import chosen_nodes, nodes_text, send_for_each
+
+    client = _client(config)
+    nodes = given = chosen_nodes(read_config(config), node, is_rack=is_rack)
+    if len(given) > 1:
+        site = read_view(StatusView, client.get("/v1/status"))
+        nodes = [name for name in given if name in site.node_states or name in site.out_of_service]
+    send_for_each(client, "release", nodes, {"who": user_name(), "reason": reason})
+    click.echo(
+        f"released: {nodes_text(nodes)}" if nodes else f"in service already: {nodes_text(given)}"
+    )
 
 
 @click.command()
@@ -501,7 +518,7 @@ def save(job: str, config: Path | None, reason: str) -> None:
 @config_option
 @reason_option
 @click.option("--job", "is_job", is_flag=True, help="NAME is a job, not a node.")
-@click.option("--off", is_flag=True, help="End the window now.")
+@click.option("--off", is_flag=True, help="End the window now, and cancel a planned one.")
 @click.option(
     "--minutes",
     type=click.FloatRange(0.1, 1440),
@@ -509,14 +526,55 @@ def save(job: str, config: Path | None, reason: str) -> None:
     show_default=True,
     help="Length of the window.",
 )
+@click.option("--rack", "is_rack", is_flag=True, help="NAME is a rack, or a list of racks.")
+@click.option(
+    "--start",
+    type=_TIME,
+    metavar="TIME",
+    help="Start of the window, such as 2026-03-01T02:30. Default: now.",
+)
+@click.option("--fault", metavar="CLASS", help="Cover only this fault class, and end its alert.")
 def maintenance(
-    name: str, config: Path | None, reason: str, is_job: bool, off: bool, minutes: float
+    name: str,
+    config: Path | None,
+    reason: str,
+    is_job: bool,
+    off: bool,
+    minutes: float,
+    is_rack: bool = False,
+    start: datetime | None = None,
+    fault: str | None = None,
 ) -> None:
-    """Start or end a maintenance window of a node or job, in which its faults are only recorded."""
-    what = "job" if is_job else "node"
-    body = {what: name, "on": not off, "seconds": minutes * 60}
-    text = f"maintenance of {what} {name} " + ("is over" if off else f"for {minutes:g} minutes")
-    _send(config, "maintenance", body, reason, text)
+    """Start or end a maintenance window of nodes or a job, in which Outrider leaves them alone.
+
+    NAME may be a host list, such as 'gpu[01-16]'. Operators are notified only of their Xids, and of
+    jobs that are down. Times are local unless they end with a zone, such as `Z`.
+    """
+    from detectors.operators.node_lists import chosen_nodes, nodes_text, send_for_each
+
+    if is_job and (is_rack or fault is not None):
+        raise click.UsageError("--rack and --fault are for nodes, and do not go with --job")
+    body: dict[str, object] = {"on": not off, "seconds": minutes * 60}
+    period = "is over" if off else f"for {minutes:g} minutes"
+    if start is not None and not off:
+        body["start"] = start.timestamp()
+        period += f" from {start.astimezone():%Y-%m-%d %H:%M %Z}"
+    if fault is not None:
+        body["fault"] = fault
+        period = f"({fault} only) {period}"
+    if is_job:
+        _send(
+            config,
+            "maintenance",
+            {"job": name, **body},
+            reason,
+            f"maintenance of job {name} {period}",
+        )
+        return
+    client = _client(config)
+    nodes = chosen_nodes(read_config(config), name, is_rack=is_rack)
+    send_for_each(client, "maintenance", nodes, {**body, "who": user_name(), "reason": reason})
+    click.echo(f"maintenance of {nodes_text(nodes)} {period}")
 
 
 @click.command()
@@ -557,3 +615,5 @@ def _send(
     body = {**body, "who": user_name(), "reason": reason}
     answer = _client(config).post(f"/v1/{kind}", body)
     click.echo(text.replace("{target}", str(answer.get("target", ""))))
+    if answer.get("paused"):
+        click.echo("all actions are paused: nothing is done before `outrider resume`")

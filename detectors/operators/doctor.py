@@ -31,6 +31,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from detectors.ledger.views import StatusView, read_view
 from detectors.witness.api.client import Client, open_directly, refusal_reason
 from outrider import timeout_order
 from outrider.cli.plurals import counted
@@ -39,7 +40,7 @@ from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
-from outrider.config.site import Config, SiteSection, site_timeouts
+from outrider.config.site import Config, site_policy, site_timeouts
 from outrider.config.snapshots import SnapshotsSection
 from outrider.config.witness import Member, WitnessSection
 from outrider.coverage import (
@@ -54,6 +55,7 @@ from outrider.errors import InputError, OutriderError
 from outrider.fleet import Node
 from outrider.own_packages import module_command
 from outrider.protocol.credentials import AgentCredential
+from outrider.protocol.probes import address_family
 from outrider.protocol.wire import (
     HEARTBEAT_VERSION,
     NODE_HEADER,
@@ -68,6 +70,7 @@ from outrider.protocol.wire import (
     trial_id,
 )
 from outrider.shell_commands import outrider_command
+from outrider.site_health import HealthCheck
 from outrider.system.safe_paths import check_folder
 from outrider.system.service_start import bind_error, write_error
 from outrider.system.site_commands import scontrol
@@ -148,6 +151,16 @@ class CheckedNode:
             for member in self.local_witnesses
         )
 
+    @cached_property
+    def site(self) -> StatusView | None:
+        """What the witnesses report; None: none runs, or this machine may not ask."""
+        if self.is_before_first_start:
+            return None
+        try:
+            return read_view(StatusView, Client(self.config, HANDSHAKE_SECONDS).get("/v1/status"))
+        except OutriderError:
+            return None
+
 
 def run_checks(config: Config, name: str | None) -> Iterator[CheckResult]:
     """Run every check; the first failure often explains the later ones.
@@ -181,6 +194,7 @@ def run_checks(config: Config, name: str | None) -> Iterator[CheckResult]:
         check_gpus,
         check_collectors,
         check_coverage,
+        check_health,
         check_lag,
         check_receive_buffer,
     ):
@@ -221,18 +235,24 @@ def run_burn_in(
 
 def check_mode(checked: CheckedNode) -> Iterator[CheckResult]:
     """Report what Outrider may do by itself."""
-    mode = checked.config.get(SiteSection).mode
+    mode = site_policy(checked.config).mode or "observe"
     meaning = {
         "observe": "actions are only recorded",
         "advise": "actions need an operator's approval",
         "act": "actions are carried out within the policy's limits",
     }
-    yield CheckResult("mode", "ok", f"{mode}: {meaning[mode]}")
+    if checked.site is not None and checked.site.mode not in ("", mode):
+        text = f"the site runs in mode {checked.site.mode}, but this file has {mode}"
+        yield CheckResult(
+            "mode", "warn", text, "give all machines the same file, and restart the witnesses"
+        )
+    else:
+        yield CheckResult("mode", "ok", f"{mode}: {meaning[mode]}")
 
 
 def check_targets(checked: CheckedNode) -> Iterator[CheckResult]:
     """Check that restarts are delivered to something, unless the mode is `observe`."""
-    mode = checked.config.get(SiteSection).mode
+    mode = site_policy(checked.config).mode or "observe"
     if mode == "observe":
         return
     alerts = checked.config.get(AlertsConfig)
@@ -256,9 +276,13 @@ def check_targets(checked: CheckedNode) -> Iterator[CheckResult]:
 
 
 def check_paging(checked: CheckedNode) -> Iterator[CheckResult]:
-    """Check that confirmed incidents are sent somewhere, unless the mode is `observe`."""
-    mode = checked.config.get(SiteSection).mode
-    if mode == "observe":
+    """Check that confirmed incidents are sent somewhere."""
+    policy = site_policy(checked.config)
+    mode = policy.mode
+    if mode == "observe" and not policy.notify:
+        yield CheckResult(
+            "pages", "warn", "mode observe sends no incident", "set [site] notify = true"
+        )
         return
     alerts = checked.config.get(AlertsConfig)
     names = [
@@ -356,6 +380,7 @@ def check_secrets(checked: CheckedNode) -> Iterator[CheckResult]:
     files: list[tuple[str, Callable[[], object]]] = []
     copy = "copy it from a witness's machine; its owner must be this user, and its mode 600"
     enroll = _enroll_fix(checked)
+    fixes = {"node's credential": enroll}
     if security.node_credential_file:
         if checked.name is not None:
             node = checked.name
@@ -376,6 +401,8 @@ def check_secrets(checked: CheckedNode) -> Iterator[CheckResult]:
     ):
         if path and os.path.exists(path):
             files.append((what, read_all))
+            if checked.is_gpu_node and not checked.local_witnesses and what != "viewers' token":
+                fixes[what] = f"remove {path}: a GPU node does not need it"
     for what, read in files:
         try:
             read()
@@ -384,7 +411,7 @@ def check_secrets(checked: CheckedNode) -> Iterator[CheckResult]:
                 "secrets",
                 "fail",
                 f"{what}: {error}",
-                enroll if what == "node's credential" else copy,
+                fixes.get(what, copy),
             )
         else:
             yield CheckResult("secrets", "ok", f"{what} exists and only its owner can read it")
@@ -392,8 +419,10 @@ def check_secrets(checked: CheckedNode) -> Iterator[CheckResult]:
 
 def _enroll_fix(checked: CheckedNode) -> str:
     security = checked.config.get(SecuritySection)
-    if checked.name is None or not (security.node_credential_file or security.node_key_file):
-        return "copy the secrets of [security] from a witness's machine"
+    if checked.name is None:
+        return "name this node with --node; on a witness's machine, use the witnesses' own file"
+    if not (security.node_credential_file or security.node_key_file):
+        return "copy the files of agent_token_file and heartbeat_key_file, and no other secret"
     return (
         f"run `{outrider_command('enroll', checked.name)}` on a witness's machine, and save its"
         f" output here as {security.node_credential_file or 'that file'} with mode 600"
@@ -454,7 +483,7 @@ def check_connections(checked: CheckedNode) -> Iterator[CheckResult]:
         token = ""
     reached = 0
     for member in members:
-        result = request_orders(member, token, checked.name or NO_NODE)
+        result = request_orders(member, token, checked.name or NO_NODE, _enroll_fix(checked))
         yield result
         if result.state != "fail" and checked.node is not None and credential is not None:
             result = try_heartbeat(member, credential, checked.node)
@@ -533,7 +562,7 @@ def try_heartbeat(member: Member, credential: AgentCredential, node: Node) -> Ch
     try:
         outcome = ask()  # first, because an older witness would count the datagram as forged
         deadline = time.monotonic() + ARRIVAL_SECONDS
-        with socket.socket(_family(source or member.address), socket.SOCK_DGRAM) as sender:
+        with socket.socket(address_family(source or member.address), socket.SOCK_DGRAM) as sender:
             sender.bind((source, 0))
             for number in itertools.count():
                 try:
@@ -553,13 +582,15 @@ def try_heartbeat(member: Member, credential: AgentCredential, node: Node) -> Ch
     if outcome == TRIAL_ACCEPTED:
         return CheckResult(check, "ok", f"a trial heartbeat arrived at {endpoint}")
     if outcome is not None:
-        fix = "copy the heartbeat key from a witness's machine, or enroll this node again"
+        fix = "enroll this node again" if credential.generation else "copy the nodes' heartbeat key"
         return CheckResult(check, "fail", f"{endpoint} refuses heartbeats: wrong {outcome}", fix)
     fix = f"let UDP from this node through to {endpoint}, and use the witness's configuration file"
     return CheckResult(check, "fail", f"trial heartbeats to {endpoint}: {reason}", fix)
 
 
-def request_orders(member: Member, token: str, node: str) -> CheckResult:
+def request_orders(
+    member: Member, token: str, node: str, credential_fix: str = "enroll this node again"
+) -> CheckResult:
     """Ask one witness for orders, as an agent does."""
     check = f"witness {member.name}"
     began = time.monotonic()
@@ -574,7 +605,7 @@ def request_orders(member: Member, token: str, node: str) -> CheckResult:
             }.get(error.code, f"HTTP {error.code}, {refusal_reason(error)}")
         fix = "use the witness's configuration file, and see its log"
         if error.code in (401, 403):
-            fix = "enroll this node again, or copy the secrets of [security] from a witness"
+            fix = credential_fix
         return CheckResult(check, "fail", f"{member.url} answers, but {why}", fix)
     except InputError as error:
         return CheckResult(check, "fail", str(error), RENEW)
@@ -585,6 +616,10 @@ def request_orders(member: Member, token: str, node: str) -> CheckResult:
             f"start it on {member.address} (`systemctl start outrider-witness@{member.name}`, or"
             f" `outrider up`), and let TCP through to its port {member.http_port}"
         )
+        if isinstance(reason, socket.gaierror):
+            fix = (
+                f"make the name {member.address} resolve here, or correct this witness's `address`"
+            )
         return CheckResult(check, "fail", text, fix)
     state: CheckState = "ok" if seconds <= WITNESS_SECONDS_MAX else "warn"
     return CheckResult(check, state, f"{member.url} answers in {seconds * 1000:.0f} ms")
@@ -813,8 +848,8 @@ def _size(count: float) -> str:
 
 def check_ports(checked: CheckedNode) -> Iterator[CheckResult]:
     """Check that an agent has its ports or could have them, and that the closed port is closed."""
-    if checked.node is None or not checked.node.address:
-        return
+    if checked.node is None or not checked.node.address or _address_error(checked.node.address):
+        return  # `check_node` reports that
     agent = checked.config.get(AgentSection)
     address = checked.node.address
     yield from _check_agent_ports(agent, address)
@@ -861,7 +896,7 @@ def _check_agent_ports(agent: AgentSection, address: str) -> Iterator[CheckResul
 def _probe(address: str, port: int) -> Literal["reply", "refused", "none"]:
     """Probe a port as agents do. Half a second is a hundred times what a local answer takes."""
     question = probe_question(secrets.token_bytes(NONCE_BYTES))
-    with socket.socket(_family(address), socket.SOCK_DGRAM) as connection:
+    with socket.socket(address_family(address), socket.SOCK_DGRAM) as connection:
         connection.settimeout(0.5)
         try:
             connection.connect((address, port))
@@ -880,8 +915,9 @@ def check_gpus(checked: CheckedNode) -> Iterator[CheckResult]:
     expected = checked.node.gpus
     folder = Path("/proc/driver/nvidia/gpus")
     if not folder.is_dir():
-        text = f"{expected} expected; there is no driver to count them"
-        yield CheckResult("cards", "unknown", text)
+        text = f"{expected} expected; no NVIDIA driver is loaded"
+        fix = "install the driver for the running kernel, or correct this node's `gpus` in [fleet]"
+        yield CheckResult("cards", "fail", text, fix)
         return
     found = sum(1 for _ in folder.iterdir())
     text = f"{found} found, {expected} expected"
@@ -957,6 +993,22 @@ def check_coverage(checked: CheckedNode) -> Iterator[CheckResult]:
             yield CheckResult("coverage", "warn", text)
 
 
+def check_health(checked: CheckedNode) -> Iterator[CheckResult]:
+    """Report the leader's verdict. A job that is down does not fail the check of a GPU node."""
+    health = checked.site.health if checked.site else None
+    if health is None:
+        yield CheckResult("health", "unknown", "no witness reports it")
+    elif not health.problems:
+        yield CheckResult("health", "ok", "the site is healthy")
+    for found in health.problems if health else ():
+        is_of_jobs = checked.is_gpu_node and found.check in (
+            HealthCheck.JOBS,
+            HealthCheck.INCIDENTS,
+        )
+        state: CheckState = "fail" if found.state == "failing" and not is_of_jobs else "warn"
+        yield CheckResult("health", state, found.text, found.fix)
+
+
 def check_lag(_checked: CheckedNode) -> Iterator[CheckResult]:
     """Check how late this process wakes up."""
     late = 0.0
@@ -987,7 +1039,3 @@ def _address_error(address: str) -> str | None:
     """Return why this machine cannot use an address; None: it can."""
     error = bind_error(address, 0, socket.SOCK_DGRAM)
     return None if error is None else error.strerror or str(error)
-
-
-def _family(address: str) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in address else socket.AF_INET

@@ -7,6 +7,7 @@ from typing import Any, Final, Protocol
 from detectors.ledger.views import IncidentView, read_view, read_views
 from detectors.witness.operator_input import RESTART_SECONDS
 from outrider.errors import OutriderError
+from outrider.job_keys import id_of
 from outrider.shell_commands import outrider_command
 
 POLL_SECONDS: Final = 0.5
@@ -105,8 +106,13 @@ def _commanded(client: OperatorClient, job: str) -> set[str]:
     return {
         incident.incident
         for incident in read_views(IncidentView, client.get("/v1/incidents"))
-        if incident.fault == "job.planned_stop" and incident.subject.job == job
+        if incident.fault == "job.planned_stop" and job in _names_of_job(incident)
     }
+
+
+def _names_of_job(incident: IncidentView) -> set[str | None]:
+    keys = incident.details.job_keys or ()
+    return {incident.subject.job, *keys, *map(id_of, keys)}
 
 
 def _is_carried_out(incident: IncidentView, job: str) -> bool:

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from msgspec import UNSET
+from msgspec.structs import replace
 from rich.box import SIMPLE
 from rich.table import Table
 from rich.text import Text
@@ -14,7 +15,7 @@ from detectors.ledger.views import (
     HistoryLine,
     IncidentView,
     JobStatus,
-    OutOfService,
+    NodeStatus,
     SavingCosts,
     StatusView,
     TrainingTotals,
@@ -22,11 +23,19 @@ from detectors.ledger.views import (
 from outrider.cli.plurals import counted
 from outrider.cli.terminal import Terminal
 from outrider.coverage import Coverage
-from outrider.explain.entries import REPAIRS
 from outrider.incidents import ResultDetail
+from outrider.maintenance import split_key
+from outrider.node_conditions import (
+    REPAIRS,
+    Removal,
+    ServiceState,
+    node_advice,
+    state_word,
+)
 from outrider.outage_text import condition_text, full_text
 from outrider.parsers.text.hostlist import compress
 from outrider.shell_commands import outrider_command
+from outrider.site_health import SiteHealth
 
 #: Style of each state of an incident.
 STATE_STYLES = {
@@ -37,9 +46,11 @@ STATE_STYLES = {
     "resolved": "green",
     "refuted": "dim",
 }
+_HEALTH_COLOURS = {"healthy": "green", "degraded": "yellow", "failing": "red"}
 #: Clearer words for events of an incident's history.
 EVENTS = {
     "told": "notification queued",
+    "alerts": "open alerts",
     "action_result": "finished:",
     "action": "ordered:",
     "ack": "acknowledged",
@@ -47,6 +58,7 @@ EVENTS = {
     "false_alarm": "reported as a false alarm",
     "standstill": "a job is down",
     "standstill_over": "no longer down",
+    "not_broken": "not broken by this any more",
     "first_step": "first step finished",
 }
 
@@ -57,6 +69,8 @@ def print_status(status: StatusView) -> None:
     mode = Text(status.mode, style="bold green" if status.mode == "act" else "bold yellow")
     paused = "- PAUSED" if status.paused else ""
     console.print("site", Text(status.site, style="bold"), "in mode", mode, paused)
+    for finding in health_texts(status.health):
+        _print_whole(finding)
     if (pause := status.pause) is not None:
         since = f" since {_short_time(pause.wall)} UTC" if pause.wall else ""
         why = f": {pause.reason}" if pause.reason else ""
@@ -71,7 +85,7 @@ def print_status(status: StatusView) -> None:
     console.print(witnesses)
     deliverer = "up" if status.deliverer else "down"
     waiting = (name for job in status.jobs.values() if not job.ended for name in job.spares)
-    own = sorted(set(waiting).difference(status.spares, status.out_of_service))
+    own = sorted(set(waiting).difference(status.spares, status.out_of_service, status.node_states))
     spares = ", ".join([*status.spares, *(f"{name} (in a job)" for name in own)]) or "none"
     console.print(
         Text(f"{counted(status.nodes, 'node')}, free spares {spares}, deliverer {deliverer}")
@@ -82,7 +96,15 @@ def print_status(status: StatusView) -> None:
         )
         if line.goodput is not None:
             text += f", goodput {100 * line.goodput:.1f} %"
-        console.print(Text(plain(text)))
+        whose = (
+            f"id {line.id}" if line.id else "",
+            line.owner.job_name if line.owner.job_name != line.name else "",
+            line.owner.namespace or line.owner.user,
+            line.mode and f"mode {line.mode}",
+        )
+        if any(whose):
+            text += f" ({', '.join(filter(None, whose))})"
+        _print_whole(Text(plain(text)))
         if line.saving is not UNSET:
             _print_whole(Text(f"    {_saving_text(line.saving)}"))
         if line.standstill is not UNSET:
@@ -90,19 +112,44 @@ def print_status(status: StatusView) -> None:
         elif line.condition is not UNSET:
             _print_whole(Text(f"    {plain(condition_text(line.condition))}"))
     if status.maintenance:
-        console.print(Text(plain(f"maintenance: {', '.join(status.maintenance)}")))
-    by_cause: dict[OutOfService, list[str]] = {}
-    for node, cause in status.out_of_service.items():
-        by_cause.setdefault(cause, []).append(node)
-    for cause, nodes in by_cause.items():
-        _print_whole(Text(plain(_quarantine_text(nodes, cause)), style="yellow"))
+        console.print(Text(plain(f"maintenance: {windows_text(status.maintenance)}")))
+    for start in sorted(set(status.planned_maintenance.values())):
+        keys = [key for key, wall in status.planned_maintenance.items() if wall == start]
+        console.print(
+            Text(plain(f"maintenance from {_short_time(start)} UTC: {windows_text(keys)}"))
+        )
+    for node_line in node_texts(status):
+        _print_whole(node_line)
     if status.open:
         print_incidents(status.open)
     else:
-        console.print("no open incident", style="" if status.is_blind else "green")
+        console.print("no open incident")
     print_coverage(status.coverage)
     for warning in status.warnings:
         _print_whole(Text(f"warning: {plain(warning)}", style="yellow"))
+
+
+def health_texts(health: SiteHealth | None) -> list[Text]:
+    """Return the verdict, and a line for each finding; nothing for a witness up to 0.3."""
+    if health is None:
+        return []
+    return [
+        Text(f"health: {health.state}", style=f"bold {_HEALTH_COLOURS[health.state]}"),
+        *(
+            Text(plain(f"    {found.text}; {found.fix}"), style=_HEALTH_COLOURS[found.state])
+            for found in health.problems
+        ),
+    ]
+
+
+def windows_text(keys: Sequence[str]) -> str:
+    """Return maintenance windows as host lists."""
+    names: dict[str, list[str]] = {}
+    for name, fault in map(split_key, keys):
+        names.setdefault(fault, []).append(name)
+    return ", ".join(
+        compress(names[fault]) + (fault and f" ({fault} only)") for fault in sorted(names)
+    )
 
 
 def print_coverage(coverage: Coverage | None) -> None:
@@ -145,13 +192,27 @@ def _training_text(training: TrainingTotals) -> Text:
     return Text(text, style="bold red" if training.jobs_idle else "bold")
 
 
-def _quarantine_text(nodes: list[str], cause: OutOfService) -> str:
-    """Return why nodes are out of service, and how they come back."""
-    name = cause.incident[:8]
-    repair = REPAIRS.get(cause.repair, f"see `{outrider_command('incidents', name)}`")
-    release = f"`{outrider_command('release', nodes[0])}`" + (" and so on" if nodes[1:] else "")
-    why = f"{cause.fault or 'incident'} {name}"
-    return f"quarantined: {compress(nodes)} ({why}): {repair}, then {release}"
+def node_texts(status: StatusView) -> list[Text]:
+    """Return the nodes that are not simply in service, a line for each state and cause."""
+    rows = {  # all that a witness up to 0.3 reports
+        node: NodeStatus(
+            ServiceState.BROKEN, cause.fault, cause.incident, cause.repair, Removal.DONE
+        )
+        for node, cause in status.out_of_service.items()
+    }
+    alike: dict[NodeStatus, list[str]] = {}
+    for node, row in (rows | status.node_states).items():
+        if row.incident or node not in status.maintenance:
+            alike.setdefault(replace(row, advice=""), []).append(node)
+    lines = []
+    for row, nodes in alike.items():
+        state = state_word(row) + (", quarantined" if row.is_removed else "")
+        why = f"{row.reason or 'incident'} {row.incident[:8]}".strip()
+        text = f"{state}: {compress(nodes)} ({why})"
+        if advice := node_advice(nodes[0], row):
+            text += f": {advice}{' and so on' if nodes[1:] else ''}"
+        lines.append(Text(plain(text), style="yellow"))
+    return lines
 
 
 def _saving_text(costs: SavingCosts) -> str:
@@ -168,10 +229,8 @@ def _saving_text(costs: SavingCosts) -> str:
 
 def _job_state(line: JobStatus) -> str:
     """Return a job's state; if unknown, since when. Witnesses of older versions omit it."""
-    if line.state == "standing":
-        return "down"
-    if line.state != "unknown":
-        return line.state
+    if (state := line.lifecycle or line.state) != "unknown":
+        return "down" if state == "standing" else state
     if line.heard_s is None:
         return "unknown (no rank was heard)"
     return f"unknown (no rank was heard for {line.heard_s / 60:.0f} min)"

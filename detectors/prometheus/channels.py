@@ -5,12 +5,15 @@ from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
 from detectors.prometheus.measures import GPU_COUNTERS, GPU_STATE, PORT_COUNTERS, REASON_SERIES
-from detectors.prometheus.network_devices import PROPERTIES
+from detectors.prometheus.network_devices import PROPERTIES, RDMA_INFO
 from outrider.config.targets import FAILURE_CONDITIONS
 from outrider.parsers.scrapes import dcgm, ports
 
 #: Of kube-state-metrics. `Ready` is not read: a node that does not answer is silence, no report.
 CONDITION: Final = "kube_node_status_condition"
+#: Whether a collector of node_exporter has read its source. It is also 0 where there is none.
+COLLECTOR: Final = "node_scrape_collector_success"
+COLLECTORS: Final = ("infiniband", "netclass", "filesystem")
 #: States of ipmi_exporter's sensors: 0 nominal, 1 warning, 2 critical, NaN unknown. The second has
 #: those without a unit, redundancy among them, by their IPMI sensor `type`.
 IPMI_FAN: Final = "ipmi_fan_speed_state"
@@ -34,6 +37,7 @@ class Form(Enum):
     SENSOR = auto()
     #: These describe a device or machine, and become no signals.
     PORT_PROPERTY = auto()
+    HOST_PROPERTY = auto()
     NAME = auto()
 
 
@@ -52,13 +56,14 @@ _GPU_FORMS: Final = {
 }
 _PORT_FORMS: Final = {
     **dict.fromkeys(PORT_COUNTERS, Form.PORT_COUNTER),
-    **dict.fromkeys(("state", "up", "carrier", "rate_bytes"), Form.PORT_STATE),
+    **dict.fromkeys(("state", "up", "carrier", "operational", "rate_bytes"), Form.PORT_STATE),
     **dict.fromkeys(PROPERTIES.values(), Form.PORT_PROPERTY),
 }
 _HOST_FORMS: Final = {
     **dict.fromkeys(("memory_corrected", "memory_uncorrected", "oom_kills"), Form.HOST_COUNTER),
     **dict.fromkeys(("disk_free", "disk_size", "inodes_free", "inodes"), Form.MOUNT),
-    **dict.fromkeys(("disk_free_ratio", "disk_readonly", "storage_ok"), Form.MOUNT),
+    **dict.fromkeys(("disk_free_ratio", "disk_readonly", "storage_ok", "statfs_error"), Form.MOUNT),
+    **dict.fromkeys(("memory_available", "memory_total"), Form.HOST_PROPERTY),
     "boot_time": Form.BOOT,
 }
 
@@ -120,10 +125,18 @@ def channel_of(name: str, labels: dict[str, str]) -> MeasureChannel | None:
     if name == "node_uname_info":
         return MeasureChannel(Form.NAME, (), "name")
     device = (labels.get("device") or labels.get("nic") or "?", labels.get("port") or "1")
+    if name == RDMA_INFO:
+        return MeasureChannel(Form.PORT_PROPERTY, device, "model", labels.get("hca_type", ""))
+    if name == COLLECTOR:
+        collector = labels.get("collector", "")
+        return MeasureChannel(Form.HOST_PROPERTY, (), "collector", collector)
     if port := PROPERTIES.get(name) or ports.port_measure(name, labels):
         return port_channel(device, port, ports.port_part(name, labels))
     if host := ports.host_measure(name, labels):
-        return host_channel(name, *host)
+        channel = host_channel(name, *host)
+        if channel is not None and channel.measure == "statfs_error":
+            return channel._replace(part=ports.statfs_error(labels))
+        return channel
     if name in (IPMI_FAN, IPMI_SENSOR):
         kind = "fan" if name == IPMI_FAN else _IPMI_PARTS.get(labels.get("type", "").lower())
         sensor = (labels.get("name", ""), labels.get("id", ""))

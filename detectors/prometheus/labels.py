@@ -22,6 +22,8 @@ NODE_LABELS: Final = (
 )
 #: Those that an exporter sets to its own host name, which in a container is not the machine's.
 EXPORTER_LABELS: Final = frozenset({"hostname", "host"})
+#: The address that is scraped. Federation without `honor_labels` moves it to the first of these.
+INSTANCE_LABELS: Final = ("exported_instance", "instance")
 UUID_LABELS: Final = ("uuid", "gpu_uuid")
 #: Labels that name the workload on a GPU: with each job its series start from scratch.
 WORKLOAD_LABELS: Final = (
@@ -71,7 +73,7 @@ def label_value(labels: Mapping[str, str], *names: str) -> str:
 @lru_cache(maxsize=4096)
 def _is_of_target(label: str, node_label: str) -> bool:
     name = label.lower()
-    return name in ("instance", node_label.lower(), *NODE_LABELS) or "cluster" in name
+    return name in (*INSTANCE_LABELS, node_label.lower(), *NODE_LABELS) or "cluster" in name
 
 
 class ScrapeTarget(NamedTuple):
@@ -97,8 +99,8 @@ class ScrapeTarget(NamedTuple):
 
     @property
     def instance(self) -> str:
-        """The address and port that are scraped."""
-        return self.get("instance")
+        """The address and port of the exporter."""
+        return next(filter(None, map(self.get, INSTANCE_LABELS)), "")
 
     @property
     def address(self) -> str:
@@ -167,7 +169,8 @@ class StoreLabels:
         """Return the clause that groups by target, and by more labels."""
         clusters = sorted(label for label in self.spellings if "cluster" in label)
         chosen = [self.node_label.lower()] if self.node_label else []
-        return f"by ({self.names('instance', *NODE_LABELS, 'cluster', *clusters, *chosen, *more)})"
+        names = self.names(*INSTANCE_LABELS, *NODE_LABELS, "cluster", *clusters, *chosen, *more)
+        return f"by ({names})"
 
     def selector(self, metric: str, more: Iterable[str] = ()) -> str:
         """Return the selector of a metric's series at this site."""

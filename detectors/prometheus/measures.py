@@ -17,14 +17,13 @@ PORT_COUNTERS: Final = frozenset(
         "uncorrectable_lane",
     }
 )
-#: Port states of InfiniBand (sysfs `state`): 1 down, 2 init, 3 armed, 4 active, 5 active deferred.
-PORT_ACTIVE: Final = (4, 5)
-PORT_DOWN: Final = 1
 #: A port that runs below this share of its peers' rate came up at a lower speed.
 RATE_SHARE: Final = 0.9
 #: Free share of a file system below which the next snapshot will not fit, as for the collector
 #: `disks`.
 FULL_SHARE: Final = 0.01
+#: With this share of its memory available, a machine kills only what exceeds a limit of its own.
+SPARE_MEMORY_SHARE: Final = 0.1
 #: A boot time that moved by more is a boot; less is the clock being set.
 BOOT_SECONDS: Final = 60.0
 #: Measures of a GPU's state -> keys of `gpu_state`.

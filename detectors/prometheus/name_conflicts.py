@@ -10,7 +10,13 @@ from itertools import pairwise
 from typing import Final
 
 from detectors.prometheus.answers import ResultSeries
-from detectors.prometheus.labels import UUID_LABELS, ScrapeTarget, label_value, quoted
+from detectors.prometheus.labels import (
+    INSTANCE_LABELS,
+    UUID_LABELS,
+    ScrapeTarget,
+    label_value,
+    quoted,
+)
 from detectors.prometheus.measures import BOOT_SECONDS
 
 #: Values take turns if they change so often in a row, with at most so many seconds between.
@@ -19,7 +25,9 @@ ALTERNATION_SECONDS: Final = 600.0
 #: A range query repeats the last sample of a series for so long, beside those of its successor.
 LOOKBACK_SECONDS: Final = 300.0
 #: Labels that differ between machines, but cannot select a group of them.
-_PER_MACHINE_LABELS: Final = frozenset({"__name__", "instance", "pod", "pci_bus_id", *UUID_LABELS})
+_PER_MACHINE_LABELS: Final = frozenset(
+    {"__name__", "pod", "pci_bus_id", *INSTANCE_LABELS, *UUID_LABELS}
+)
 
 
 def is_interleaved(samples: Sequence[tuple[float, Hashable]], seconds_min: float = 0.0) -> bool:
@@ -71,7 +79,7 @@ def _identities(series: ResultSeries) -> Iterator[tuple[Hashable, Hashable]]:
     if uuid and "gpu" in labels and "gpu_i_id" not in labels:
         yield (name.partition("_")[0], labels["gpu"]), uuid
     elif name == "node_uname_info":
-        yield (name, labels.get("instance")), labels.get("nodename")
+        yield (name, label_value(labels, *INSTANCE_LABELS)), labels.get("nodename")
     if (
         name == "node_uname_info"
         or (uuid and "gpu" not in labels)
@@ -106,7 +114,7 @@ def _explained(groups: list[list[ResultSeries]]) -> str:
     )
     text = "several machines have this name or address"
     if not scopes:
-        label = next((name for name in differing if name.lower() == "instance"), None)
+        label = next((name for name in sorted(differing) if name.lower() in INSTANCE_LABELS), None)
         if label is None:
             return f"{text}, and no label tells them apart"
         return f"{text}: name them by the label {label}, with --node-label {label} or node_label"

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.labels import (
     EXPORTER_LABELS,
+    INSTANCE_LABELS,
     NODE_LABELS,
     UUID_LABELS,
     ScrapeTarget,
@@ -61,6 +62,11 @@ class _Source:
         found = [own[label] for label in NODE_LABELS if label in own]
         found += [("nodename", self.nodename), ("instance", address)]
         return ((label, name) for label, name in found if name and not is_numeric(name))
+
+    def labelled_addresses(self) -> Iterator[tuple[str, str]]:
+        """Yield the labels that have an address in place of a name, with their values."""
+        found = ((label, self.target.get(label)) for label in NODE_LABELS)
+        return ((label, value) for label, value in found if is_numeric(value))
 
     def is_in_cluster_of(self, other: "_Source") -> bool:
         """Return whether no label puts both into different clusters."""
@@ -200,7 +206,7 @@ class _Resolution:
         self._fleet = HostNames(fleet)
         self._spellings = HostNames(fleet)
         self._fleet_addresses = _unique(
-            (node.address, node.node) for node in fleet.values() if node.address
+            (node.address.lower(), node.node) for node in fleet.values() if node.address
         )
         self._fleet_uuids = {
             _plain_uuid(uuid): node.node for node in fleet.values() for uuid in node.uuids if uuid
@@ -214,8 +220,8 @@ class _Resolution:
         )
         self._at_address: dict[str, list[_Source]] = defaultdict(list)
         for source in everything:
-            if source.target.address and not is_loopback(source.target.address):
-                self._at_address[source.target.address.lower()].append(source)
+            for address in self._addresses(source):
+                self._at_address[address].append(source)
         self.caveats: dict[str, set[str]] = defaultdict(set)
         self.evidence: dict[str, str] = {}
         self.named_after_exporter: set[str] = set()
@@ -241,11 +247,18 @@ class _Resolution:
     def _is_shared(self, label: str, name: str) -> bool:
         return (label.lower(), name.lower()) in self._shared
 
+    def _addresses(self, source: _Source) -> list[str]:
+        """Return the addresses of a source's machine. That of its instance may be a pod's."""
+        own = [x for label, x in source.labelled_addresses() if not self._is_shared(label, x)]
+        found = dict.fromkeys(address.lower() for address in (*own, source.target.address))
+        return [address for address in found if address and not is_loopback(address)]
+
     def _neighbours(self, source: _Source) -> list[_Source]:
-        """Return the other sources at its address in its cluster."""
+        """Return the other sources at its addresses in its cluster."""
         return [
             other
-            for other in self._at_address.get(source.target.address.lower(), ())
+            for address in self._addresses(source)
+            for other in self._at_address.get(address, ())
             if other is not source and other.is_in_cluster_of(source)
         ]
 
@@ -253,7 +266,8 @@ class _Resolution:
         """Yield the names that a source's own labels and the site's fleet offer."""
         target = source.target
         label = self._chosen.lower()
-        chosen = {"instance": target.address, "nodename": source.nodename}.get(label)
+        chosen = target.address if label in INSTANCE_LABELS else ""
+        chosen = source.nodename if label == "nodename" else chosen
         if label and (chosen := chosen or target.get(label)):
             yield _Name(False, False, False, False, -1, chosen, f"the label {self._chosen}")
         claims = list(source.claims())
@@ -281,9 +295,10 @@ class _Resolution:
             yield _Name(
                 False, False, False, False, len(claims), min(by_uuid), "its GPUs in [fleet]"
             )
-        address = target.address
-        if not is_loopback(address) and (node := self._fleet_addresses.get(address)):
+        addresses = self._addresses(source)
+        for node in filter(None, map(self._fleet_addresses.get, addresses)):
             yield _Name(False, False, False, False, len(claims), node, "its address in [fleet]")
+        address = next(iter(addresses), target.address)
         yield _Name(True, False, False, True, 0, address or "unknown", "its address")
 
     def _name_gpu_sources(self, sources: list[_Source]) -> None:
@@ -404,7 +419,7 @@ def _shared_claims(sources: Iterable[_Source]) -> set[tuple[str, str]]:
     """Return the labels and values, in lower case, that different machines have at one time."""
     claimants: dict[tuple[str, str], list[_Source]] = defaultdict(list)
     for source in _long_running(sources):
-        for label, name in source.claims():
+        for label, name in (*source.claims(), *source.labelled_addresses()):
             claimants[label.lower(), name.lower()].append(source)
     return {
         claim

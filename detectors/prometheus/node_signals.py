@@ -20,15 +20,17 @@ from detectors.prometheus.gpu_signals import SOURCE, ExporterGpu, GpuSignals
 from detectors.prometheus.labels import normalized
 from detectors.prometheus.measures import (
     BOOT_SECONDS,
-    FULL_SHARE,
-    PORT_ACTIVE,
-    PORT_DOWN,
     RATE_SHARE,
+    SPARE_MEMORY_SHARE,
     counter_name,
 )
-from detectors.prometheus.network_devices import is_hardware, is_ipoib
+from detectors.prometheus.mount_signals import Mount
+from detectors.prometheus.network_devices import has_physical_function, is_ipoib, is_on_bus
+from detectors.prometheus.part_gaps import PartGaps
+from detectors.prometheus.shutdowns import Shutdowns
 from detectors.prometheus.tracks import GAP_SECONDS, SampledSignal, Track, last_before, series_text
 from outrider.fleet import Node
+from outrider.hardware_states import is_interface_up, is_port, is_rdma_up
 from outrider.parsers.scrapes.dcgm import XIDS_IN_WINDOW, GpuLabels, gpu_labels
 from outrider.signals import Signal, SignalData
 
@@ -36,10 +38,14 @@ from outrider.signals import Signal, SignalData
 BOOTS_MAX: Final = 16
 #: Both names of one port show a change within this time: replicas may scrape it apart, seconds.
 SAME_CHANGE_SECONDS: Final = 30.0
-#: File systems that cannot be written, for exporters without `node_filesystem_readonly`.
-_IMAGE_TYPES: Final = frozenset({"erofs", "cramfs", "romfs", "udf"})
-_DISK_SPACE_MEASURES: Final = frozenset({"disk_free", "disk_free_ratio", "inodes_free"})
-_FULL: Final = {"operation": "space", "ok": False, "error": "ENOSPC"}
+#: Collector of node_exporter -> what it reads, and the kind of signal.
+_COLLECTED: Final = {
+    "infiniband": ("RDMA ports", "network"),
+    "netclass": ("network interfaces", "network"),
+    "filesystem": ("file systems", "disks"),
+}
+#: Device -> measure -> its track.
+_ByDevice = dict[tuple[str, ...], dict[str, Track]]
 
 
 @dataclass(slots=True)
@@ -70,6 +76,7 @@ class NodeSignals:
         scrapes: exporter -> the times of its samples in the last piece.
         virtual_interfaces: devices in the last piece that are no ports of their own.
         unknown_interfaces: names of those for which nothing shows whether they are.
+        parts: the ports and mounts that have had no values.
     """
 
     node: str
@@ -79,15 +86,17 @@ class NodeSignals:
     virtual_interfaces: set[tuple[str, ...]] = field(default_factory=set)
     scrapes: dict[str, set[float]] = field(default_factory=dict)
     unknown_interfaces: set[str] = field(default_factory=set)
+    parts: PartGaps = field(default_factory=PartGaps)
     _tracks: dict[MeasureChannel, Track] = field(default_factory=dict)
     _exporters: dict[str, GpuSignals] = field(default_factory=dict)
     _ports: dict[tuple[str, ...], _Port] = field(default_factory=dict)
     #: Interfaces that have turned out to be another name of an RDMA port.
     _aliases: set[tuple[str, ...]] = field(default_factory=set)
-    _images: set[tuple[str, ...]] = field(default_factory=set)
+    #: Interfaces whose `operstate` has been `up`.
+    _operational: set[tuple[str, ...]] = field(default_factory=set)
     _boots: list[float] = field(default_factory=list)
-    #: Mount and measure -> whether it is bad; for `disk_readonly` only once it was writable.
-    _mounts: dict[MeasureChannel, bool] = field(default_factory=dict)
+    _shutdowns: Shutdowns = field(default_factory=Shutdowns)
+    _mounts: dict[str, Mount] = field(default_factory=dict)
 
     @property
     def gpus(self) -> int:
@@ -118,7 +127,13 @@ class NodeSignals:
         """Whether more samples may give a signal even if they are like the last ones."""
         newest = max((track.read_t for track in self._tracks.values()), default=0.0)
         is_starting = newest - last_before(self._boots, newest) < LINKS_UP_SECONDS + BOOT_SECONDS
-        return is_starting or any(exporter.is_unsettled for exporter in self._exporters.values())
+        has_blank_port = any(
+            track.channel.form is Form.PORT_STATE and track.earlier[1] is None
+            for track in self._tracks.values()
+        )
+        if is_starting or has_blank_port or self._shutdowns.is_suspected or self.parts.is_unsettled:
+            return True
+        return any(exporter.is_unsettled for exporter in self._exporters.values())
 
     def old_xids(self) -> list[tuple[GpuLabels, int]]:
         """Return the GPUs that showed an Xid from their first sample on: its age is unknown."""
@@ -157,11 +172,22 @@ class NodeSignals:
         found = [reading for track in by_form[Form.BOOT] for reading in self._booted(track)]
         for exporter in self._exporters.values():
             found += exporter.read(self._boots, with_gauges=with_gauges, is_partial=is_partial)
-        found += self._all_ports(by_form)
+        states = _by_device(by_form[Form.PORT_STATE])
+        self.virtual_interfaces = self._not_ports(by_form, states)
+        ports = {key: own for key, own in states.items() if key not in self.virtual_interfaces}
+        listed = _times(by_form[Form.MOUNT])
+        if not self.is_excerpt:
+            if not is_partial:
+                self._note_missing_parts(by_form, ports, listed)
+            self._shutdowns.drop_samples(
+                [own["state"] for own in ports.values() if "state" in own],
+                (*by_form[Form.PORT_STATE], *by_form[Form.PORT_COUNTER], *by_form[Form.MOUNT]),
+            )
+        found += self._all_ports(ports, by_form[Form.PORT_COUNTER])
         for track in by_form[Form.HOST_COUNTER]:
-            found += self._host_counter(track)
-        for tracks in _by_device(by_form[Form.MOUNT]).values():
-            found += self._mount(tracks, is_partial=is_partial)
+            found += self._host_counter(track, by_form[Form.HOST_PROPERTY])
+        for mount in self._mounts.values():
+            found += mount.read(listed, self.parts, is_partial=is_partial)
         found += self._conditions(by_form[Form.CONDITION])
         for track in by_form[Form.SENSOR]:
             found += self._sensor(track)
@@ -192,8 +218,10 @@ class NodeSignals:
         gap_seconds = math.inf if self.is_excerpt else GAP_SECONDS
         track = Track(channel, series_text(labels), _is_recent(labels), gap_seconds)
         self._tracks[channel] = track
-        if channel.form is Form.MOUNT and labels.get("fstype") in _IMAGE_TYPES:
-            self._images.add(channel.device)
+        if channel.form is Form.MOUNT:
+            (path,) = channel.device
+            mount = self._mounts.setdefault(path, Mount(self.node, path, labels.get("fstype", "")))
+            mount.tracks.append(track)
         if channel.form in GPU_FORMS:
             exporter, name = channel.device
             expected = self.site.gpus if self.site else 0
@@ -201,12 +229,8 @@ class NodeSignals:
             gpus.setdefault(name, ExporterGpu(gpu_labels(labels))).tracks.append(track)
         return track
 
-    def _signal(
-        self, t: float, kind: str, data: SignalData, text: str | None, mount: str | None = None
-    ) -> Signal:
-        return Signal(
-            t=t, kind=kind, node=self.node, mount=mount, data=data, text=text, source=SOURCE
-        )
+    def _signal(self, t: float, kind: str, data: SignalData, text: str) -> Signal:
+        return Signal(t=t, kind=kind, node=self.node, data=data, text=text, source=SOURCE)
 
     def _port_signal(
         self, device: tuple[str, ...], t: float, kind: str, data: SignalData
@@ -214,36 +238,111 @@ class NodeSignals:
         nic, port = device
         return Signal(t=t, kind=kind, node=self.node, nic=nic, port=port, data=data, source=SOURCE)
 
+    # --- coverage ---
+
+    def _note_missing_parts(
+        self, by_form: dict[Form, list[Track]], ports: _ByDevice, listed: list[float]
+    ) -> None:
+        """Note the collectors without values, and the ports that the other collectors lack.
+
+        Args:
+            listed: the times at which the exporter has values of file systems.
+        """
+        states = {
+            device: state
+            for device, own in ports.items()
+            if (state := self._state_track(device, own))
+        }
+        rdma = [state for state in states.values() if state.channel.measure == "state"]
+        collected = {
+            "infiniband": _times(rdma),
+            "netclass": _times([x for x in states.values() if x.channel.measure != "state"]),
+            "filesystem": listed,
+        }
+        failing = {
+            track.channel.part
+            for track in by_form[Form.HOST_PROPERTY]
+            if track.channel.measure == "collector" and any(x == 0 for _, x in track.points)
+        }
+        named = set(self.site.nics) if self.site else set()
+        unseen = named - {nic for nic, _ in ports}
+        has_ipoib = any(is_ipoib(nic, {}) for nic, _ in self.virtual_interfaces | ports.keys())
+        # The collector `infiniband` also fails on a machine without such devices.
+        broken = failing if unseen or has_ipoib else failing - {"infiniband"}
+        scrapes = sorted(self.scrapes.get("host", ()))
+        for name, (part, kind) in _COLLECTED.items():
+            cause = f"its collector {name} fails" if name in failing else ""
+            self.parts.add(part, kind, collected[name], scrapes, cause, is_required=name in broken)
+        for device, state in states.items():
+            others = collected["infiniband" if state.channel.measure == "state" else "netclass"]
+            self._note_port(device, state, others, is_named=device[0] in named and device[1] == "1")
+        for nic in sorted(unseen):
+            part = _port_text((nic, "1"))
+            self.parts.add(part, "network", [], collected["infiniband"], is_required=True)
+
+    def _note_port(
+        self, device: tuple[str, ...], state: Track, scrapes: list[float], *, is_named: bool
+    ) -> None:
+        """Note the scrapes that lack a port with a cable. A boot may rename one."""
+        part = _port_text(device)
+        was_up = any(is_up(state.channel.measure, value) for _, value in state.points)
+        if not (is_named or was_up or part in self.parts):
+            return
+        gone_t = (
+            math.inf if is_named else next((t for t in self._boots if t > state.read_t), math.inf)
+        )
+        scrapes = [t for t in scrapes if t < gone_t]
+        self.parts.add(part, "network", _times([state]), scrapes, is_required=is_named)
+        if gone_t < math.inf:
+            self.parts.forget(part, gone_t)
+
     # --- ports ---
 
-    def _all_ports(self, by_form: dict[Form, list[Track]]) -> list[SampledSignal]:
-        """Return the signals of the ports that have a cable, each under one name."""
-        states = _by_device(by_form[Form.PORT_STATE])
+    def _not_ports(
+        self, by_form: dict[Form, list[Track]], states: _ByDevice
+    ) -> set[tuple[str, ...]]:
+        """Return the network devices that have no link of their own."""
         rdma = {device for device, tracks in states.items() if "state" in tracks}
         properties = _by_device(by_form[Form.PORT_PROPERTY])
+        models = {
+            track.channel.device[0]: track.channel.part
+            for track in by_form[Form.PORT_PROPERTY]
+            if track.channel.measure == "model"
+        }
         tracks = (*by_form[Form.PORT_STATE], *by_form[Form.PORT_COUNTER])
         interfaces = {track.channel.device for track in tracks if _is_of_interface(track)} - rdma
-        virtual = self.virtual_interfaces = {
-            device
-            for device in interfaces
-            if not self._is_port(device, properties.get(device, {}), states.get(device, {}), rdma)
-        }
+        found = set()
+        for device in {track.channel.device for track in tracks}:
+            is_named = self.site is not None and device[0] in self.site.nics
+            is_hardware = (
+                is_named
+                or device not in interfaces
+                or self._is_on_bus(device, properties.get(device, {}), states.get(device, {}), rdma)
+            )
+            is_virtual = has_physical_function(device[0], models)
+            if not is_port(
+                is_named=is_named, is_on_bus=is_hardware, has_physical_function=is_virtual
+            ):
+                found.add(device)
+        return found
+
+    def _all_ports(self, ports: _ByDevice, counters: list[Track]) -> list[SampledSignal]:
+        """Return the signals of the ports that have a cable, each under one name."""
+        rdma = {device for device, tracks in ports.items() if "state" in tracks}
+        tracks = (*(track for own in ports.values() for track in own.values()), *counters)
+        interfaces = {track.channel.device for track in tracks if _is_of_interface(track)} - rdma
         # States before counters: the rules then see that both report the same drop of a link.
-        found = [
-            reading
-            for device, own in states.items()
-            if device not in virtual
-            for reading in self._links(device, own)
-        ]
+        found = [reading for device, own in ports.items() for reading in self._links(device, own)]
         drops = [
             (report.signal.t, _device_of(report))
             for report in found
             if report.signal.data["state"] != "up"
         ]
-        for track in by_form[Form.PORT_COUNTER]:
+        for track in counters:
             channel = track.channel
-            if channel.device in virtual and (
-                _is_of_interface(track) or channel.measure == "downed"
+            # A driver's errors are the card's, under whichever name they are reported.
+            if channel.device in self.virtual_interfaces and (
+                _is_of_interface(track) or channel.measure in ("downed", "carrier_changes")
             ):
                 continue
             name = counter_name(channel.measure, channel.part)
@@ -258,17 +357,15 @@ class NodeSignals:
             if not (_device_of(report) in self._aliases and _is_drop(report))
         ]
 
-    def _is_port(
+    def _is_on_bus(
         self,
         device: tuple[str, ...],
         properties: dict[str, Track],
         states: dict[str, Track],
         rdma: set[tuple[str, ...]],
     ) -> bool:
-        """Return whether a network interface is a port with a cable of its own."""
+        """Return whether a network interface is hardware, and no other name of an RDMA port."""
         name = device[0]
-        if self.site is not None and name in self.site.nics:
-            return True
         for track in properties.values():
             track.value = next((x for _, x in reversed(track.points) if x is not None), track.value)
         known = {
@@ -282,7 +379,7 @@ class NodeSignals:
             else []
         )
         fastest = self._ports[device].fastest if device in self._ports else 0.0
-        verdict = is_hardware(name, known, max([fastest, *rates]))
+        verdict = is_on_bus(name, known, max([fastest, *rates]))
         if verdict is None:
             self.unknown_interfaces.add(name)
         else:
@@ -301,12 +398,24 @@ class NodeSignals:
             unpaired = len(together & rdma) - len(together & self._aliases)
             self._aliases.update(sorted(together & interfaces - self._aliases)[: max(unpaired, 0)])
 
+    def _state_track(self, device: tuple[str, ...], tracks: dict[str, Track]) -> Track | None:
+        """Return the track that shows whether a port is up.
+
+        `operational` is always 0 if the driver leaves `operstate` at `unknown`, and `carrier` has
+        no samples while an interface is switched off.
+        """
+        operational = tracks.get("operational")
+        if operational is not None and any(value for _, value in operational.points):
+            self._operational.add(device)
+        of_interface = operational if device in self._operational else tracks.get("carrier")
+        return tracks.get("state") or tracks.get("up") or of_interface
+
     def _links(self, device: tuple[str, ...], tracks: dict[str, Track]) -> Iterator[SampledSignal]:
         """Yield each change of a port's state or rate.
 
         One that was never up has no cable, unless the fleet states that it has.
         """
-        state = tracks.get("state") or tracks.get("up") or tracks.get("carrier")
+        state = self._state_track(device, tracks)
         if state is None and self.is_excerpt:
             state = tracks.get("rate_bytes")  # it may be all that was saved
         if state is None:
@@ -365,56 +474,24 @@ class NodeSignals:
                 # The other series of this scrape may have an earlier time.
                 seen_t = min(t, max(value, t - BOOT_SECONDS, track.t + 1))
                 self._boots = [*self._boots[-BOOTS_MAX:], seen_t]
+                self._shutdowns.booted(track.t, seen_t)
                 data = {"event": "boot", "boot": f"{value:.0f}"}
                 signal = self._signal(t, "kernel", data, "the boot time moved")
                 yield SampledSignal(signal, track.quote(value, track.value), channel=track.channel)
             track.value = value
             track.t = t
 
-    def _host_counter(self, track: Track) -> Iterator[SampledSignal]:
+    def _host_counter(self, track: Track, properties: list[Track]) -> Iterator[SampledSignal]:
         measure = track.channel.measure
         event = "oom" if measure == "oom_kills" else measure
         what = "processes killed" if event == "oom" else measure.replace("_", " errors ")
         for t, grown, text in track.growth(self._boots):
             if grown:
                 data = {"event": event, "count": math.ceil(grown), "controller": track.channel.part}
+                if event == "oom":
+                    data["where"] = "cgroup" if _had_spare_memory(properties, t) else "host"
                 signal = self._signal(t, "kernel", data, f"{grown:.0f} {what}")
                 yield SampledSignal(signal, text, channel=track.channel)
-
-    def _mount(self, tracks: dict[str, Track], *, is_partial: bool) -> Iterator[SampledSignal]:
-        """Yield when a file system becomes full, read-only or silent, and when that ends."""
-        flag = tracks.get("disk_readonly")
-        if flag is not None:
-            # An image has no free space by design, and what was never writable cannot fill up.
-            was_writable = flag.channel in self._mounts or any(x == 0 for _, x in flag.points)
-        else:
-            was_writable = not is_partial
-        for measure, track in tracks.items():
-            channel = track.channel
-            if measure in _DISK_SPACE_MEASURES and (
-                not was_writable or channel.device in self._images
-            ):
-                continue
-            (mount,) = channel.device
-            size = tracks.get({"disk_free": "disk_size", "inodes_free": "inodes"}.get(measure, ""))
-            for t, value in track.points:
-                total = size.sample_at(t)[1] if size else None
-                report = None if value is None else _mount_state(measure, value, total)
-                if report is None or value is None:
-                    continue
-                is_bad, words, data = report
-                was_bad = self._mounts.get(channel)
-                if was_bad is None and is_bad and measure == "disk_readonly":
-                    continue  # it was mounted so
-                self._mounts[channel] = is_bad
-                if is_bad != bool(was_bad):
-                    data = data | ({"disk": mount} if measure == "disk_readonly" else {})
-                    data = data if is_bad else data | {"ok": True, "error": None, "gone": None}
-                    text = f"{mount} {words}" if is_bad else None
-                    signal = self._signal(t, "storage", data, text, mount)
-                    yield SampledSignal(
-                        signal, track.quote(value), channel, lasts=is_bad, channel=channel
-                    )
 
     def _sensor(self, track: Track) -> Iterator[SampledSignal]:
         """Yield when a fan or a power supply fails, and when it is nominal again."""
@@ -457,8 +534,8 @@ class NodeSignals:
             yield SampledSignal(signal, track.quote(value), Form.CONDITION, lasts=bool(failed))
 
 
-def _by_device(tracks: list[Track]) -> dict[tuple[str, ...], dict[str, Track]]:
-    found: dict[tuple[str, ...], dict[str, Track]] = {}
+def _by_device(tracks: list[Track]) -> _ByDevice:
+    found: _ByDevice = {}
     for track in tracks:
         found.setdefault(track.channel.device, {}).setdefault(track.channel.measure, track)
     return found
@@ -485,25 +562,37 @@ def _is_slow_scrape(track: Track, seconds: float) -> bool:
 
 
 def is_up(measure: str, value: float | None) -> bool | None:
-    """Return whether a state means up; None: it is unknown, or the port is on its way up."""
+    """Return whether a sample of a port's state means up; None: it is unknown."""
     if measure == "rate_bytes":
         return True
-    if value is None or measure != "state":
-        return None if value is None else value > 0
-    return True if value in PORT_ACTIVE else False if value == PORT_DOWN else None
+    if value is None:
+        return None
+    if measure == "state":
+        return is_rdma_up(value)
+    if measure == "carrier":
+        return is_interface_up("unknown", has_carrier=value > 0)
+    return value > 0
 
 
-def _mount_state(
-    measure: str, value: float, size: float | None
-) -> tuple[bool, str, SignalData] | None:
-    """Return whether a sample of a file system is bad, and the words and data for that case."""
-    if measure == "disk_free_ratio" or size:
-        return value < FULL_SHARE * (size or 1.0), "is full", _FULL
-    if measure == "disk_readonly":
-        return value > 0, "went read-only", {"ok": False, "error": "read_only", "gone": True}
-    if measure == "storage_ok":
-        return value == 0, "does not answer", {"operation": "probe", "ok": False, "error": "hang"}
-    return None
+def _port_text(device: tuple[str, ...]) -> str:
+    return f"port {device[1]} of {device[0]}"
+
+
+def _times(tracks: list[Track]) -> list[float]:
+    """Return the times at which any of some tracks has a value, in order."""
+    return sorted({t for track in tracks for t, value in track.points if value is not None})
+
+
+def _had_spare_memory(properties: list[Track], t: float) -> bool:
+    """Return whether the machine had memory to spare at the scrape `t`, and at the one before."""
+    tracks = {track.channel.measure: track for track in properties}
+    available, total = tracks.get("memory_available"), tracks.get("memory_total")
+    if available is None or total is None:
+        return False
+    sampled_t, after = available.sample_at(t)
+    before = available.sample_at(sampled_t - 0.001)[1]
+    size = total.sample_at(t)[1]
+    return bool(size and after and before and min(before, after) >= SPARE_MEMORY_SHARE * size)
 
 
 def _is_recent(labels: dict[str, str]) -> bool:

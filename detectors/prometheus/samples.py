@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 
 from detectors.prometheus.answers import ResultSeries
+from detectors.prometheus.channels import COLLECTOR, COLLECTORS
 from detectors.prometheus.client import Store, StoreError
 from detectors.prometheus.labels import ScrapeTarget, StoreLabels, one_of
 from detectors.prometheus.screening_queries import StoreMetric, device_matchers
@@ -33,8 +34,10 @@ class SampleReader:
         """Return the samples as they were scraped. Series of other targets may be among them."""
         span = f"[{math.ceil(end - start)}s]"
         names = sorted({metric.name for metric in metrics})
+        collectors = f"{labels.name('collector')}=~{one_of([*COLLECTORS, ''])}"
+        has_collectors = COLLECTOR in map(str.lower, names)
         selectors = [
-            [*device_matchers(labels), *target_matchers]
+            [*device_matchers(labels), *[collectors] * has_collectors, *target_matchers]
             for target_matchers in _target_matchers(targets)
         ]
         if self._takes_patterns is not False:

@@ -10,11 +10,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
+from detectors.core.cluster.thresholds import LIVE
 from detectors.core.rules.gpus import gpu_health
 from detectors.core.rules.network import port_counters
-from detectors.core.thresholds import LIVE
 from detectors.prometheus.channels import CONDITION, Form, MeasureChannel
 from detectors.prometheus.labels import (
+    INSTANCE_LABELS,
     UUID_LABELS,
     WORKLOAD_LABELS,
     StoreLabels,
@@ -61,8 +62,17 @@ _SCRAPED: Final = {
     "gpus": (*PRESENCE, "remap_failed", "ecc_uncorrected", "xid_last", "xid_count"),
     "host": ("boot_time", "name", "state", "up", "carrier", "disk_free", "disk_free_ratio"),
 }
+#: Measures with one series for each part -> how they are counted. Mounts come and go, so only the
+#: loss of all is a blind spot.
+_PART_AGGREGATIONS: Final = {
+    **dict.fromkeys(("state", "up", "carrier"), "sum"),
+    **dict.fromkeys(("disk_free", "disk_free_ratio"), "max"),
+}
+#: The mean number of parts in an hour moves by more if one is missing for five minutes.
+PARTS_TOLERANCE: Final = 0.06
 #: Limits that other measures are compared with.
 _CONTEXT: Final = frozenset({"pcie_width_max", "disk_size", "inodes"})
+_DESCRIBING: Final = frozenset({Form.PORT_PROPERTY, Form.HOST_PROPERTY, Form.NAME})
 
 
 class GpuLimits(NamedTuple):
@@ -142,9 +152,10 @@ def presence_metrics(metrics: Sequence[StoreMetric], exporter: str) -> list[Stor
 
 def without_gauges(metrics: Sequence[StoreMetric]) -> list[StoreMetric]:
     """Return the metrics without the gauges of GPUs, but for those that show which are there."""
-    kept = presence_metrics(metrics, "gpus")
     return [
-        metric for metric in metrics if metric.channel.form is not Form.GPU_GAUGE or metric in kept
+        metric
+        for metric in metrics
+        if metric.channel.form is not Form.GPU_GAUGE or metric.channel.measure in PRESENCE
     ]
 
 
@@ -159,7 +170,7 @@ def screens(
 
     Args:
         seconds: the time that one number stands for.
-        instances: the only ones to ask for; empty: all.
+        instances: the only values of `INSTANCE_LABELS` to ask for; empty: all.
     """
     queries = _Queries(metrics, labels, seconds, instances)
     found = [
@@ -172,6 +183,8 @@ def screens(
         is_gauge = metric.channel.form is Form.GPU_GAUGE
         if screen := (is_gauge and queries.of_load(metric, limits)) or queries.of_metric(metric):
             found.append(replace(screen, is_of_gauges=is_gauge))
+        if metric.channel.measure in _PART_AGGREGATIONS:
+            found += queries.of_parts(metric)
     return found
 
 
@@ -189,7 +202,9 @@ class _Queries:
         self._labels = labels
         self._seconds = seconds
         self._by = labels.by_target()
-        self._among = [f"{labels.name('instance')}=~{one_of(instances)}"] if instances else []
+        self._among = [
+            f"{labels.name(label)}=~{one_of(instances)}" for label in INSTANCE_LABELS if instances
+        ]
 
     def _select(self, metric: StoreMetric) -> str:
         labels = self._labels
@@ -225,6 +240,27 @@ class _Queries:
             gpus = f"sum {by} ({per_gpu}) / max {by} ({per_gpu})"
             yield ScreeningQuery("GPUs", metric, gpus, counts_samples=True, outline=outline)
 
+    def of_parts(self, metric: StoreMetric) -> Iterator[ScreeningQuery]:
+        """Yield the screen for the number of ports with values, or for whether any mount has."""
+        by, selector = self._by, self._select(metric)
+        total = _PART_AGGREGATIONS[metric.channel.measure]
+
+        def per_scrape(presence: StoreMetric, span: str) -> str:
+            scrapes = f"max {by} (count_over_time({self._select(presence)}[{span}]))"
+            # A NaN makes the sum NaN, which the comparison drops.
+            valued = f"count_over_time({selector}[{span}]) + 0 * sum_over_time({selector}[{span}])"
+            return f"({total} {by} ({valued} > 0) or 0 * {scrapes}) / {scrapes}"
+
+        for presence in presence_metrics(self._metrics, "host"):
+            if presence.family == metric.family:
+                yield ScreeningQuery(
+                    f"parts of {metric.name}",
+                    presence,
+                    per_scrape(presence, f"{self._seconds}s"),
+                    tolerance=PARTS_TOLERANCE,
+                    outline=per_scrape(presence, f"{OUTLINE_HOURS}h"),
+                )
+
     def of_load(self, metric: StoreMetric, limits: GpuLimits) -> ScreeningQuery | None:
         """Return the screen for a low clock, for heat, or for power that does not move."""
         by, selector, measure = self._by, self._select(metric), metric.channel.measure
@@ -235,7 +271,7 @@ class _Queries:
         if not utils:
             return None
         if measure == "sm_mhz":
-            on = self._labels.names("instance", "node", "gpu", *UUID_LABELS)
+            on = self._labels.names(*INSTANCE_LABELS, "node", "gpu", *UUID_LABELS)
             # Most GPUs work, so it is cheaper to match the idle ones.
             idle = "".join(f" unless on ({on}) ({util} < {busy})" for util, busy in utils)
             slow = f"min {by} ({selector}{idle}) < {limits.slow_ratio} * max {by} ({selector})"
@@ -273,7 +309,7 @@ class _Queries:
             full = f"sum {by} (min_over_time({span}) < bool {FULL_SHARE} * ({total}))"
             return screen(full) if sizes else None
         is_gauge = form is Form.GPU_GAUGE and measure != "recovery_action"
-        if is_gauge or measure in _CONTEXT or form in (Form.PORT_PROPERTY, Form.NAME):
+        if is_gauge or measure in _CONTEXT or form in _DESCRIBING:
             return None
         # The mean of a constant is exact, and any other sample within the range moves it.
         has_workload = metric.family == "dcgm" or metric.name.lower() == CONDITION

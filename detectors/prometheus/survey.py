@@ -26,6 +26,7 @@ _MEASURE_LABELS: Final = {
     "outrider_gpu_nvlink_errors_total": "kind",
     "outrider_gpu_throttled": "reason",
     "outrider_host_edac_errors_total": "kind",
+    "outrider_host_memory_bytes": "kind",
     "outrider_port_events_total": "counter",
     "outrider_port_fec_events_total": "kind",
     CONDITION: "condition",

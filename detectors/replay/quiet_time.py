@@ -10,11 +10,13 @@ from collections.abc import Iterator, Sequence
 from math import ceil, inf
 from typing import Final
 
-from detectors.core.action_limits import HOUR
-from detectors.core.council import UNVOTED_SECONDS, Council
-from detectors.core.engine import Engine
+from detectors.core.leader.council import Council
+from detectors.core.leader.incidents.lifecycle import UNVOTED_SECONDS
+from detectors.core.leader.orders.action_limits import HOUR
 from detectors.core.rules.base import Rule
-from detectors.core.suspicions import RENEW_PART
+from detectors.core.rules.suspicions import RENEW_PART
+from detectors.core.witness.engine import Engine
+from outrider.node_conditions import Removal
 
 #: How often a quiet replay is examined. A rule that is always due within this time only repeats
 #: itself, as it does for a silent node or a hung job.
@@ -78,17 +80,18 @@ class QuietTime:
         for engine in self._engines:
             suspicions = engine.suspicions.by_key.values()
             yield from (known.ends for known in suspicions if known.ends is not None)
-        recovery = self._council.recovery
-        yield recovery.safety.approvals.next_deadline()
-        yield recovery.limiter.hold_until
+        recovery = self._council.state.recovery
+        yield from recovery.safety.approvals.values()
+        yield recovery.guard.hold_until or inf
         conditions = self._council.jobs.conditions.values()
         yield from (condition.until for condition in conditions if condition.until is not None)
 
     def _settle_seconds(self) -> float:
         """Return how long after an event a limit may pass that has no deadline."""
         council = self._council
-        jobs = council.jobs
-        if not (self._repeating or jobs.conditions or jobs.outages.jobs or council.repairs.wanted):
+        known = council.state
+        is_held = any(row.removal is Removal.HELD for row in known.nodes.values())
+        if not (self._repeating or known.conditions or known.outages or known.repairs or is_held):
             return _SETTLE_SECONDS
         policy = council.policy
         limits = [HOUR, policy.job_window_seconds, policy.wait_seconds, policy.checkpoint_seconds]

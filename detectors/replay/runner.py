@@ -8,9 +8,10 @@ from typing import Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from detectors.core.council import Council
-from detectors.core.engine import Engine
-from detectors.core.thresholds import Thresholds
+from detectors.core.cluster.thresholds import Thresholds
+from detectors.core.leader.council import Council
+from detectors.core.leader.incidents.incident_store import PAST_MAX
+from detectors.core.witness.engine import Engine
 from detectors.replay.quiet_time import QuietTime
 from detectors.replay.trace import TraceSignal
 from outrider.catalogue.codes import CodeBook
@@ -292,7 +293,9 @@ class Replay:
             )
             for name in fleet.witnesses
         }
-        self.council = Council(fleet, policy, fleet.witnesses, hindsight=hindsight)
+        self.council = Council(
+            fleet, policy, fleet.witnesses, hindsight=hindsight, closed_max=PAST_MAX
+        )
         self.count = Count()
         self._automatic = AutomaticSignals(fleet)
         self._begun = fleet.auto.heartbeat_s is not None or bool(fleet.auto.step_s)

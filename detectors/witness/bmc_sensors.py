@@ -1,85 +1,52 @@
-"""Read the health of fans and power supplies from the nodes' BMCs, as signals `sensor`.
+"""Turn the health of fans and power supplies in the nodes' BMCs into signals `sensor`.
 
-Source: DMTF's Redfish schemas Chassis 1.28, Thermal 1.7, Power 1.7, ThermalSubsystem 1.5,
-PowerSubsystem 1.1, Fan 1.6, PowerSupply 1.6, Redundancy 1.7, and Status in Resource.
+The witnesses divide the BMCs among themselves. Each one votes, so each passes what it has read to
+the others through the ledger. A witness has a share as long as it renews its entry there.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from typing import Final, NamedTuple
+import contextlib
+import hashlib
+import math
+import sys
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
-from detectors.witness.redfish import BMC_ERRORS, Collection, Link, RedfishClient, Resource
+from detectors.ledger.protocol import Control, Ledger, LedgerError
+from detectors.witness.bmc_parts import BmcParts, BmcReading
+from detectors.witness.redfish import RedfishClient
 from outrider.cli.plurals import counted
 from outrider.config.power import PowerSection
+from outrider.coverage import Gap
 from outrider.fleet import Fleet
 from outrider.signals import SensorPart, Signal
 from outrider.system.clock import Clock
 
-#: BMCs that are read at the same time.
+#: BMCs that one witness reads at the same time.
 PARALLEL: Final = 32
-#: Members of one collection that are read. A GPU server lists each GPU and switch as a chassis.
-MEMBERS_MAX: Final = 64
-#: A BMC takes longer for its sensors than for its power state, seconds for one answer.
-ANSWER_SECONDS: Final = 20.0
+CONTROL_KIND: Final = "bmc_readings"
+#: Well below the shortest `sensors_seconds`, so that the other witnesses see each reading.
+EXCHANGE_SECONDS: Final = 3.0
+#: After this time without a renewal, the other witnesses take over a witness's BMCs.
+ENTRY_SECONDS: Final = 60.0
+_KINDS: Final = ("sensors",)
 
 
-class _Status(msgspec.Struct, frozen=True, rename="pascal"):
-    state: str | None = None
-    health: str | None = None
+class _Entry(msgspec.Struct, frozen=True):
+    """What a witness shares. Healthy nodes and parts are left out, unless they have recovered."""
 
-
-class _Component(msgspec.Struct, frozen=True, rename="pascal"):
-    """A fan, a power supply, or a redundant group of either."""
-
-    id: str | None = None
-    member_id: str | None = None
-    name: str | None = None
-    #: A text is against the schema. It makes this part's health unknown, and not that of all parts.
-    status: _Status | str | None = None
-    line_input_status: str | None = None
-
-    def problem(self) -> str | None:
-        """Return what is wrong; empty: nothing; None: it is not known, or the bay is empty."""
-        status = self.status if isinstance(self.status, _Status) else _Status()
-        if status.state == "Absent":
-            return None
-        if self.line_input_status in ("LossOfInput", "OutOfRange"):
-            return f"line input {self.line_input_status}"
-        if status.health in ("Warning", "Critical"):
-            return f"health {status.health}"
-        return "" if status.health == "OK" else None
-
-
-class _Chassis(msgspec.Struct, frozen=True, rename="pascal"):
-    thermal: Link | None = None
-    power: Link | None = None
-    thermal_subsystem: Link | None = None
-    power_subsystem: Link | None = None
-
-
-class _Parts(msgspec.Struct, frozen=True, rename="pascal"):
-    """Thermal and Power, which contain their parts, or a subsystem, which links to them."""
-
-    fans: tuple[_Component | None, ...] | Link = ()
-    power_supplies: tuple[_Component | None, ...] | Link = ()
-    redundancy: tuple[_Component | None, ...] = ()
-    fan_redundancy: tuple[_Component | None, ...] = ()
-    power_supply_redundancy: tuple[_Component | None, ...] = ()
-
-
-class _Sensor(NamedTuple):
-    part: SensorPart
-    name: str
+    readings: dict[str, BmcReading]
 
 
 class BmcSensors:
-    """Reads all BMCs again and again. Each witness does, because each one votes.
+    """Reads this witness's share of the BMCs again and again.
 
     Args:
         fleet: returns the one in force.
         observe: gives a signal to the engine.
+        ledger: None: this reader is alone.
     """
 
     def __init__(
@@ -88,118 +55,157 @@ class BmcSensors:
         fleet: Callable[[], Fleet],
         clock: Clock,
         observe: Callable[[Signal], None],
+        ledger: Ledger | None = None,
+        witness: str = "",
     ) -> None:
         self._seconds = section.sensors_seconds
         self._client = RedfishClient(section)
         self._fleet = fleet
         self._clock = clock
         self._observe = observe
-        self._failed: dict[str, set[_Sensor]] = {}
-        #: Node -> why its sensors are not known.
-        self._unknown: dict[str, str] = {}
+        self._ledger = ledger
+        self._witness = witness
+        self._bmcs: dict[str, BmcParts] = {}
+        self._failed: dict[str, set[tuple[SensorPart, str]]] = {}
+        self._own: dict[str, BmcReading] = {}
+        self._others: dict[str, dict[str, BmcReading]] = {}
+        self._published = b""
+        self._renewal_due = -math.inf
 
     async def run(self) -> None:
         """Read until cancelled; return at once if `[power]` does not ask for it."""
-        while self._seconds:
-            began = self._clock.monotonic()
-            await self.read_all()
-            await asyncio.sleep(began + self._seconds - self._clock.monotonic())
+        if not self._seconds:
+            return
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._keep_reading())
+            while True:
+                with contextlib.suppress(LedgerError):  # the witness reports the ledger's state
+                    await self.exchange()
+                await asyncio.sleep(EXCHANGE_SECONDS)
 
     async def close(self) -> None:
         """Close the connections."""
         await self._client.close()
 
+    def gaps(self, node: str) -> tuple[Gap, ...]:
+        """Return what is not known of a node's fans and power supplies."""
+        if not self._own and not any(self._others.values()):
+            return ()
+        reading = self._best_reading(node)
+        if reading.error:
+            return (Gap(kinds=_KINDS, reason=f"BMC: {reading.error}"),)
+        return tuple(
+            Gap(
+                kinds=_KINDS,
+                reason=f"BMC: it shows the health of no {part.replace('_', ' ')}",
+                is_blind=False,
+            )
+            for part in reading.missing
+        )
+
     def warnings(self) -> list[str]:
         """Return which nodes' sensors are not known."""
-        if not self._unknown:
+        listed = set(self._own).union(*self._others.values())
+        errors = {node: error for node in listed if (error := self._best_reading(node).error)}
+        if not errors:
             return []
-        node, why = min(self._unknown.items())
-        nodes = counted(len(self._unknown), "node")
+        node, why = min(errors.items())
+        nodes = counted(len(errors), "node")
         return [f"fans and power supplies of {nodes} are not read; the BMC of {node}: {why}"]
 
     async def read_all(self) -> None:
-        """Read each BMC once."""
+        """Read each BMC of this witness once."""
         nodes = {entry.node for entry in self._fleet().nodes}
         self._failed = {node: self._failed[node] for node in self._failed.keys() & nodes}
-        self._unknown = {node: self._unknown[node] for node in self._unknown.keys() & nodes}
-        waiting = iter(sorted(nodes))
+        self._bmcs = {
+            node: self._bmcs.get(node) or BmcParts(self._client, node, self._clock)
+            for node in sorted(filter(self._is_own, nodes))
+        }
+        self._own = {node: own for node, own in self._own.items() if node in self._bmcs}
+        waiting = iter(self._bmcs.items())
 
         async def work() -> None:
-            for node in waiting:
-                await self._read(node)
+            for node, bmc in waiting:
+                self._add_own(node, await bmc.read())
 
         await asyncio.gather(*(work() for _ in range(PARALLEL)))
 
-    async def _read(self, node: str) -> None:
-        why = "it shows the health of none"
-        try:
-            async for sensor, problem in self._sensors(node):
-                why = ""
-                self._report(node, sensor, problem)
-        except BMC_ERRORS as error:
-            why = str(error)[:120] or "no answer in time"
-        if why:
-            self._unknown[node] = why
-        else:
-            self._unknown.pop(node, None)
-
-    def _report(self, node: str, sensor: _Sensor, problem: str) -> None:
-        """Report each reading of a failure, and the first one after it."""
-        failed = self._failed.setdefault(node, set())
-        if problem:
-            failed.add(sensor)
-        elif sensor in failed:
-            failed.remove(sensor)
-        else:
+    async def exchange(self) -> None:
+        """Publish this witness's readings, and report the new ones of the others."""
+        if self._ledger is None:
             return
-        self._observe(
-            Signal(
-                t=self._clock.monotonic(),
-                kind="sensor",
-                node=node,
-                source="redfish",
-                value="failed" if problem else "ok",
-                data=sensor._asdict(),
-                text=problem or None,
+        body = msgspec.json.encode(_Entry(self._own))
+        if body != self._published or self._clock.monotonic() >= self._renewal_due:
+            await self._ledger.put_control(
+                Control(
+                    kind=CONTROL_KIND,
+                    key=self._witness,
+                    body=msgspec.Raw(body),
+                    seconds_left=ENTRY_SECONDS,
+                )
             )
+            self._published = body
+            self._renewal_due = self._clock.monotonic() + ENTRY_SECONDS / 3
+        others = {}
+        for control in await self._ledger.controls(jobs_after=sys.maxsize):
+            if control.kind == CONTROL_KIND and control.key != self._witness:
+                with contextlib.suppress(msgspec.DecodeError):  # its BMCs are then read here too
+                    others[control.key] = msgspec.json.decode(control.body, type=_Entry).readings
+        for witness, readings in others.items():
+            for node, reading in readings.items():
+                if reading != self._others.get(witness, {}).get(node):
+                    self._report(node, reading)
+        self._others = others
+
+    async def _keep_reading(self) -> None:
+        await asyncio.sleep(1.5 * EXCHANGE_SECONDS)  # witnesses that start together meet first
+        while True:
+            began = self._clock.monotonic()
+            await self.read_all()
+            await asyncio.sleep(began + self._seconds - self._clock.monotonic())
+
+    def _is_own(self, node: str) -> bool:
+        """Return whether no witness before this one reaches the BMC (rendezvous hashing)."""
+
+        def rank(witness: str) -> bytes:
+            return hashlib.blake2s(f"{witness}/{node}".encode()).digest()
+
+        return all(
+            node in readings and readings[node].is_unreachable
+            for witness, readings in self._others.items()
+            if rank(witness) < rank(self._witness)
         )
 
-    async def _sensors(self, node: str) -> AsyncIterator[tuple[_Sensor, str]]:
-        listed = await self._get(node, "/redfish/v1/Chassis", Collection)
-        for member in listed.members[:MEMBERS_MAX]:
-            chassis = await self._get(node, member.path, _Chassis)
-            member_name = member.path.rstrip("/").rpartition("/")[2]
-            # The deprecated resources come first, because each takes one request.
-            links: dict[SensorPart, Link | None] = {
-                "fan": chassis.thermal or chassis.thermal_subsystem,
-                "power_supply": chassis.power or chassis.power_subsystem,
-            }
-            for part, link in links.items():
-                if link is None:
-                    continue
-                parts = await self._get(node, link.path, _Parts)
-                units = await self._members(node, parts.fans or parts.power_supplies)
-                groups = (*parts.redundancy, *parts.fan_redundancy, *parts.power_supply_redundancy)
-                for name, problem in (*_problems(units, ""), *_problems(groups, "redundancy ")):
-                    yield _Sensor(part, f"{member_name[:30]} {name}"), problem
+    def _best_reading(self, node: str) -> BmcReading:
+        readings = (known[node] for known in (self._own, *self._others.values()) if node in known)
+        return min(readings, key=lambda reading: bool(reading.error), default=BmcReading())
 
-    async def _members(
-        self, node: str, parts: tuple[_Component | None, ...] | Link
-    ) -> Iterable[_Component | None]:
-        if not isinstance(parts, Link):
-            return parts[:MEMBERS_MAX]
-        members = (await self._get(node, parts.path, Collection)).members[:MEMBERS_MAX]
-        return [await self._get(node, member.path, _Component) for member in members]
+    def _add_own(self, node: str, reading: BmcReading) -> None:
+        """Report and share each reading of a failure, and the first one after it."""
+        failed = self._failed.get(node, ())
+        parts = tuple(own for own in reading.parts if own.problem or (own.part, own.name) in failed)
+        reading = msgspec.structs.replace(reading, parts=parts, t=reading.t if parts else 0.0)
+        self._report(node, reading)
+        if reading != BmcReading() or any(node in known for known in self._others.values()):
+            self._own[node] = reading
+        else:
+            self._own.pop(node, None)
 
-    async def _get(self, node: str, path: str, kind: type[Resource]) -> Resource:
-        async with asyncio.timeout(ANSWER_SECONDS):
-            return await self._client.get(node, path, kind)
-
-
-def _problems(components: Iterable[_Component | None], prefix: str) -> Iterator[tuple[str, str]]:
-    """Yield name and problem of those whose health is known. Only their ids are unique."""
-    for index, component in enumerate(components):
-        if component is not None and (problem := component.problem()) is not None:
-            key = (component.member_id or component.id or str(index))[-24:]
-            name = f"{component.name[:30]} [{key}]" if component.name else key
-            yield prefix + name, problem
+    def _report(self, node: str, reading: BmcReading) -> None:
+        for part, name, problem in reading.parts:
+            failed = self._failed.setdefault(node, set())
+            if problem:
+                failed.add((part, name))
+            else:
+                failed.discard((part, name))
+            self._observe(
+                Signal(
+                    t=self._clock.monotonic(),
+                    kind="sensor",
+                    node=node,
+                    source="redfish",
+                    value="failed" if problem else "ok",
+                    data={"part": part, "name": name},
+                    text=problem or None,
+                )
+            )

@@ -13,7 +13,7 @@ from typing import Protocol
 import msgspec
 import structlog
 
-from detectors.core.table_quotas import eviction_candidates
+from detectors.core.cluster.stored_votes import to_stored
 from detectors.ledger.protocol import (
     Control,
     Ledger,
@@ -23,6 +23,7 @@ from detectors.ledger.protocol import (
     encode_body,
 )
 from detectors.witness.job_descriptions import Slots
+from detectors.witness.job_entries import JobEntries
 from detectors.witness.job_membership import (
     JobAssembler,
     LauncherPrecedence,
@@ -36,20 +37,20 @@ from outrider.catalogue import RESPONSES
 from outrider.fleet import Fleet, Job
 from outrider.fleet_change import FleetChange
 from outrider.incidents import CopyRequest, Decision, ProbeRequest, Vote, WitnessView
+from outrider.job_keys import id_of, name_of
 from outrider.protocol.heartbeat_signals import as_signal
 from outrider.protocol.restart_summaries import NodeRanks, as_node_ranks
 from outrider.protocol.step_summaries import NodeSteps, as_node_steps
 from outrider.protocol.wire import Heartbeat
-from outrider.rank_environment import is_earlier_start, is_later_start
-from outrider.signals import KINDS, Signal
+from outrider.signals import KINDS, Signal, reported_key
 from outrider.system.clock import Clock
 
 log = structlog.get_logger()
 
 #: Votes and orders kept while the ledger cannot be reached; one vote for each suspicion.
 WAITING_MAX = 50_000
-#: Jobs remembered; a site has hundreds.
-JOBS_MAX = 10_000
+#: How long the ledger records that a job is over, seconds.
+OVER_SECONDS = 3600.0
 #: How long an acknowledgement waits for a disk that hangs, seconds; agents wait for 5 s.
 STORED_SECONDS = 2.0
 #: Votes in one transaction: leases and commits wait for it.
@@ -63,6 +64,8 @@ class EngineLike(Protocol):
 
     def observe(self, signal: Signal, now: float) -> list[Decision]: ...
 
+    def key_of(self, signal: Signal) -> str: ...
+    def has_job(self, key: str) -> bool: ...
     def epoch_of(self, report: Signal) -> int: ...
 
     def unusual_heartbeats(self, beats: list[Heartbeat], now: float) -> Iterator[Heartbeat]: ...
@@ -87,11 +90,13 @@ class EngineRunner:
         ports: the agents' UDP port and the port on which nothing listens, for probes.
 
     Attributes:
-        jobs: where the ranks of each job are.
+        jobs: where the ranks of each job are, by its key.
+        on_dropped: called with each job that has made way for another.
         listeners: called with each signal other than heartbeats, after the engine. Of a summary
             that `observe_ranks` takes they get the first rank's, of `record_steps_fast_path`
             nothing.
         on_silent: called with each node that the engine wants to be probed.
+        on_unprobed: the same, where no agent does that.
         signals: number of signals by kind.
         verdicts: number of votes by verdict, views included.
         errors: number of bugs and unusable records; each is logged, and the witness continues.
@@ -108,9 +113,13 @@ class EngineRunner:
         clock: Clock,
         ports: tuple[int, int],
     ) -> None:
-        self.jobs: dict[str, Job] = {job.job: job for job in fleet.jobs}
+        self.jobs: dict[str, Job] = {job.key: job for job in fleet.jobs}
+        self.key_of = engine.key_of
+        self.on_dropped: Callable[[str], None] = lambda job: None
+        self._entries = JobEntries(self.jobs)
         self.listeners: list[Callable[[Signal], None]] = []
         self.on_silent: Callable[[str], None] = lambda node: None
+        self.on_unprobed: Callable[[str], None] = lambda node: None
         self.signals: Counter[str] = Counter()
         self.verdicts: Counter[str] = Counter()
         self.errors = 0
@@ -125,7 +134,7 @@ class EngineRunner:
         self._assembler = JobAssembler()
         self._precedence = LauncherPrecedence(fleet.jobs)
         self._job_signals: dict[str, Signal] = {}
-        #: Job -> its epoch, unless that is 0; see `detectors.core.job_starts`.
+        #: Job -> its epoch, unless that is 0; see `detectors.core.cluster.job_starts`.
         self._epochs: dict[str, int] = {}
         #: Job -> the nodes that have sent its description in `_job_signals`.
         self._describers: dict[str, set[str | None]] = {}
@@ -156,7 +165,10 @@ class EngineRunner:
     def read_job(self, control: Control) -> Signal | None:
         """Return the signal of a job in the ledger; None if it is malformed."""
         with self.surviving("stored job"):
-            return self._typed(control.job)
+            signal = control.job
+            if signal.data.get("over") and signal.data.get("launch") and signal.job:
+                signal = msgspec.structs.replace(signal, job=name_of(signal.job))
+            return self._typed(signal)
         return None
 
     def _typed(self, signal: Signal) -> Signal | None:
@@ -202,15 +214,14 @@ class EngineRunner:
         if self.store is None:
             return
         kept = self.store.recall()
-        in_ledger = {
-            control.key: self.read_job(control) for control in controls if control.kind == "job"
-        }
+        stored = (self.read_job(control) for control in controls if control.kind == "job")
+        in_ledger = {reported_key(job): job for job in stored if job is not None}
         for job in kept:
-            name = str(job.job)
-            other = in_ledger.get(name)
+            key = reported_key(job)
+            other = in_ledger.get(key) or in_ledger.get(str(job.job))
             if other is not None and other.data.get("over"):
-                self.store.forget_job(name)
-            elif other is None or _is_later(job, other):
+                self.store.forget_job(key)
+            elif other is None or _start_of(job) > _start_of(other):
                 self.observe(msgspec.structs.replace(job, t=self._clock.monotonic()))
 
     # --- input ---
@@ -223,7 +234,7 @@ class EngineRunner:
             with self.surviving("job"):
                 whole = self._typed(signal)
                 if whole is not None:
-                    whole = self._with_epoch(whole)
+                    whole = self._with_epoch(self._with_id(whole))
                 if whole is not None and "members" in whole.data:
                     whole = self._whole_of(whole)
                 if whole is not None and not self._is_echo(whole):
@@ -355,9 +366,15 @@ class EngineRunner:
 
     # --- jobs ---
 
+    def _with_id(self, report: Signal) -> Signal:
+        """Add the id of the job that a report without one is about."""
+        if report.data.get("launch") or not (job_id := id_of(self.key_of(report))):
+            return report
+        return msgspec.structs.replace(report, data={**report.data, "launch": job_id})
+
     def _with_epoch(self, report: Signal) -> Signal:
         """Add the job's epoch to a report. The council and other witnesses cannot always tell."""
-        job = str(report.job)
+        job = reported_key(report)
         if (epoch := self._engine.epoch_of(report)) > self._epochs.get(job, 0):
             self._epochs[job] = epoch
             self._assembler.forget(job)
@@ -371,16 +388,16 @@ class EngineRunner:
         if part.source == "launcher":  # it only agrees to the description that its deputies send
             return None
         if part.data.get("listed"):  # the same, but torchrun may count a restart on this node alone
-            return restarted_in_place(self._job_signals.get(str(part.job)), part)
+            return restarted_in_place(self._job_signals.get(reported_key(part)), part)
         return self._assembler.add(part)
 
     def _is_echo(self, signal: Signal) -> bool:
         """Return whether one more node sends the description of a large job that is known."""
-        name = str(signal.job)
-        known = self._job_signals.get(name)
+        key = reported_key(signal)
+        known = self._job_signals.get(key)
         if known is None or not isinstance(signal.data.get("slots"), Slots):
             return False
-        nodes = self._describers[name]
+        nodes = self._describers[key]
         if signal.node in nodes or _description(known) != _description(signal):
             return False
         nodes.add(signal.node)
@@ -388,39 +405,43 @@ class EngineRunner:
 
     def _observe_job(self, whole: Signal, now: float) -> None:
         signal = self._precedence.filter(whole)
-        if signal is not None and self._observe(signal, now):
-            self._remember_job(signal)
-            self._notify(signal)
+        if signal is None or not self._observe(signal, now):
+            return
+        if not self._engine.has_job(key := reported_key(signal)):
+            return
+        others = [] if key in self.jobs else list(self.jobs)
+        self._remember_job(key, signal)
+        for other in others:
+            if not self._engine.has_job(other):
+                self.forget_job(other)
+                self.on_dropped(other)
+        self._notify(signal)
 
-    def _remember_job(self, signal: Signal) -> None:
+    def _remember_job(self, key: str, signal: Signal) -> None:
         """Remember where a job's ranks are, and write it to the ledger for the other witnesses."""
         slots = signal.data.get("slots")
-        if signal.job is None or not isinstance(slots, list | tuple):
+        if not isinstance(slots, list | tuple) or _start_of(signal) < self._known_start(key):
             return
-        launch, attempt = _start_of(signal)
-        known = self.jobs.get(signal.job)
-        if known is None and len(self._job_signals) >= JOBS_MAX:
-            reporters = {name: signal.node for name, signal in self._job_signals.items()}
-            self.forget_job(eviction_candidates(reporters)[0])
-        before = self._job_signals.get(signal.job)
-        epochs = _epochs_after(signal, before)
-        is_earlier = known and is_earlier_start((launch, attempt), (known.launch, known.attempt))
-        if epochs < 0 or (is_earlier and not epochs):
-            return
+        before = self._job_signals.get(key)
         if before is None or _description(before) != _description(signal):
-            self._new_jobs[signal.job] = signal
+            self._new_jobs[key] = signal
             if self.store is not None:
                 self.store.add_job(signal)
             self._ready.set()
-        self._job_signals[signal.job] = signal
-        self._describers[signal.job] = {signal.node}
-        self._journal.job_known(signal.job, signal)
-        self.jobs[signal.job] = Job(
-            job=signal.job,
+        self._job_signals[key] = signal
+        self._describers[key] = {signal.node}
+        self._journal.job_known(key, signal)
+        self.jobs[key] = Job(
+            job=name_of(key),
             slots=slots if isinstance(slots, Slots) else tuple((node, gpu) for node, gpu in slots),
-            attempt=attempt,
-            launch=launch,
+            attempt=_start_of(signal)[1],
+            launch=id_of(key),
         )
+
+    def _known_start(self, key: str) -> tuple[int, int]:
+        if key in self._job_signals:
+            return _start_of(self._job_signals[key])
+        return 0, self.jobs[key].attempt if key in self.jobs else -1
 
     def user_of(self, job: str) -> int | None:
         """Return the user who runs a job; None: the job is unknown, or its description has none."""
@@ -434,48 +455,59 @@ class EngineRunner:
         spares = description.data.get("spares") if description is not None else None
         return tuple(spares) if isinstance(spares, list | tuple) else ()
 
+    def read_entry(self, control: Control, is_running: Callable[[str], bool]) -> None:
+        """Follow a job's entry in the ledger. A job that still runs here is not over."""
+        if (signal := self.read_job(control)) is None:
+            return
+        key = reported_key(self._with_id(signal))
+        is_over = signal.data.get("over")
+        if not is_over:
+            self.restore_job(signal)
+        elif is_running(key):
+            self._rewrite_job(key)
+        displaced = self._entries.note(control.key, None if is_over else key)
+        if displaced is not None and displaced != key:
+            self._rewrite_job(displaced)
+
     def restore_job(self, job: Signal) -> None:
         """Take over a job from the ledger, unless this attempt or a later one is known."""
-        known = self.jobs.get(job.job or "")
-        if known is not None and isinstance(job.value, int):
-            start = (str(job.data.get("launch") or ""), job.value)
-            epochs = _epochs_after(job, self._job_signals.get(known.job))
-            if epochs < 0 or not (epochs or is_later_start(start, (known.launch, known.attempt))):
-                return
-        self.observe(msgspec.structs.replace(job, t=self._clock.monotonic()))
-        self._new_jobs.pop(job.job or "", None)
+        key = reported_key(self._with_id(job))
+        unwritten = self._new_jobs.get(key)
+        if unwritten is not None and unwritten.data.get("over") and unwritten.value == job.value:
+            return
+        if _start_of(job) > self._known_start(key):
+            self.observe(msgspec.structs.replace(job, t=self._clock.monotonic()))
+            if key in self.jobs:
+                self._new_jobs.pop(key, None)
 
-    def forget_job(self, job: str) -> Signal:
-        """Forget a job that ended, or that has sent no signals for a long time.
-
-        Returns:
-            The signal for the other witnesses.
-        """
+    def forget_job(self, job: str) -> None:
+        """Forget a job that has ended or has long been silent, and tell the other witnesses."""
         now = self._clock.monotonic()
-        known = self.jobs.get(job)
+        known = self.jobs.pop(job, None)
         over = Signal(
             t=now,
             kind="job",
-            job=job,
+            job=name_of(job),
             value=known.attempt if known else 0,
             source="witness",
-            data={"over": True},
+            data={"over": True, "launch": id_of(job)} if id_of(job) else {"over": True},
         )
-        self._observe(over, now)
-        self.jobs.pop(job, None)
+        if known is not None:
+            self._new_jobs.pop(job, None)
+        if known is not None and reported_key(self._with_id(over)) == job:  # not its successor
+            self._observe(over, now)
+            self._new_jobs[job] = over
+            self._ready.set()
         self._job_signals.pop(job, None)
         self._epochs.pop(job, None)
-        self._new_jobs.pop(job, None)
         self._describers.pop(job, None)
         self._journal.job_known(job, None)
         self._assembler.forget(job)
         self._precedence.forget(job)
         if self.store is not None:
             self.store.forget_job(job)
-        return over
 
-    def rewrite_job(self, job: str) -> None:
-        """Write a job again that another witness ended while its ranks still send signals here."""
+    def _rewrite_job(self, job: str) -> None:
         if job in self._job_signals:
             self._new_jobs[job] = self._job_signals[job]
             self._ready.set()
@@ -492,11 +524,9 @@ class EngineRunner:
             jobs, self._new_jobs = self._new_jobs, {}
             try:
                 # Jobs first: the leader must have a job before it reads a vote that concerns it.
-                for name, signal in jobs.items():
+                for key, signal in jobs.items():
                     with self.surviving("job"):
-                        await self._ledger.put_control(
-                            Control(kind="job", key=name, body=encode_body(signal))
-                        )
+                        await self._put_job(key, signal)
                 jobs = {}
                 if orders:
                     with self.surviving("orders"):
@@ -518,6 +548,16 @@ class EngineRunner:
                 self._orders = (orders + self._orders)[-WAITING_MAX:]
                 self._ready.set()
                 await asyncio.sleep(RETRY_SECONDS)
+
+    async def _put_job(self, key: str, signal: Signal) -> None:
+        is_over = signal.data.get("over")
+        seconds = OVER_SECONDS if is_over else None
+        for entry in self._entries.ending(key) if is_over else [self._entries.claim(key)]:
+            if is_over and id_of(key):  # a leader up to 0.3 would end any job with its name
+                signal = msgspec.structs.replace(signal, job=entry)
+            await self._ledger.put_control(
+                Control(kind="job", key=entry, body=encode_body(signal), seconds_left=seconds)
+            )
 
     async def _put_votes(self, votes: list[Vote | WitnessView]) -> None:
         """Write votes; one that cannot be encoded does not take the others with it."""
@@ -547,6 +587,8 @@ class EngineRunner:
                 case ProbeRequest():
                     self._orders += probe_orders(decision, self._fleet, self._ports)
                     self.on_silent(decision.node)
+                    if decision.by_witness:
+                        self.on_unprobed(decision.node)
                 case CopyRequest():
                     self._orders += copy_orders(decision, self.jobs.get(decision.job))
                 case _:
@@ -559,7 +601,7 @@ class EngineRunner:
         if len(self._votes) >= WAITING_MAX:
             self.dropped += 1
             return
-        self._votes[vote.key, vote.witness] = vote
+        self._votes[vote.key, vote.witness] = to_stored(vote)
         if isinstance(vote, WitnessView):
             self.verdicts["clear"] += 1  # as `outrider_votes_total` always counted them
             return
@@ -578,18 +620,6 @@ def _description(job: Signal) -> tuple[object, ...]:
     return job.value, job.source, {**job.data, "observed_s": None}
 
 
-def _epochs_after(job: Signal, other: Signal | None) -> int:
-    """Return by how many epochs one description follows another of the same submission."""
-    if other is None or _start_of(job)[0] != _start_of(other)[0]:
-        return 0
-    return int(job.data.get("epoch") or 0) - int(other.data.get("epoch") or 0)
-
-
-def _is_later(job: Signal, other: Signal) -> bool:
-    epochs = _epochs_after(job, other)
-    return epochs > 0 if epochs else is_later_start(_start_of(job), _start_of(other))
-
-
-def _start_of(job: Signal) -> tuple[str, int]:
-    """Return the submission and attempt that a `job` signal describes."""
-    return str(job.data.get("launch") or ""), job.value if isinstance(job.value, int) else 1
+def _start_of(job: Signal) -> tuple[int, int]:
+    """Return the epoch and attempt that a `job` signal describes."""
+    return int(job.data.get("epoch") or 0), job.value if isinstance(job.value, int) else 1

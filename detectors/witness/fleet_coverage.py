@@ -40,10 +40,12 @@ class FleetCoverage:
 
     Attributes:
         store_gaps: returns the gaps of a node without an agent; None: no store stands in for it.
+        sensor_gaps: returns the gaps of a node's BMC.
     """
 
     def __init__(self, recent: RecentState, clock: Clock) -> None:
         self.store_gaps: Callable[[str], tuple[Gap, ...]] | None = None
+        self.sensor_gaps: Callable[[str], tuple[Gap, ...]] = lambda _node: ()
         self._recent = recent
         self._clock = clock
         self._reported: dict[str, tuple[Gap, ...]] = {}
@@ -80,7 +82,10 @@ class FleetCoverage:
         now = self._clock.monotonic()
         offset = self._clock.wall() - now
         names = self._gpus if node is None else self._gpus.keys() & {node}
-        return summarize((name, self._gaps(name, excused, now, offset)) for name in names)
+        sensors = {name: self.sensor_gaps(name) for name in names if name not in excused}
+        return summarize(
+            (name, self._gaps(name, excused, now, offset) + sensors.get(name, ())) for name in names
+        )
 
     def _gaps(
         self, node: str, excused: Container[str], now: float, wall_offset: float

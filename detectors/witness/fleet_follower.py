@@ -6,8 +6,8 @@ from pathlib import Path
 
 import structlog
 
-from detectors.core.state import ClusterState
-from detectors.core.topology import topology_of
+from detectors.core.cluster.state import ClusterState
+from detectors.core.cluster.topology import topology_of
 from detectors.witness.fleet_file import POLL_SECONDS, FleetFile
 from outrider.fleet import Fleet
 from outrider.fleet_change import FleetChange

@@ -12,14 +12,13 @@ from typing import Annotated, Any
 
 import msgspec
 
-from detectors.core.table_quotas import eviction_candidates
+from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.witness.job_descriptions import MEMBERS_MAX, WORLD_MAX, Slots
 from outrider.fleet import Job
-from outrider.rank_environment import is_earlier_start, is_later_start
-from outrider.signals import JobPayload, Signal, validate
+from outrider.signals import JobPayload, Signal, reported_key, validate
 
 #: Jobs remembered; the one reported least recently is dropped first.
-JOBS_MAX = 256
+JOBS_MAX = 1024
 ATTEMPT_MAX = 1 << 30
 #: How often an unchanged job is published again, seconds; its nodes report as often.
 REFRESH_SECONDS = 300.0
@@ -47,18 +46,17 @@ class _Membership:
 
     Attributes:
         start: the start of the job that its nodes share.
-        launch: the submission that it belongs to; empty: unknown.
         floor: lowest possible attempt: above that of the start before.
         reporter: the node that reported this start first.
         locations: rank -> (node, index among the node's GPUs).
         nodes: node -> its ranks, as in `locations`.
         attempts: node -> restarts counted there since `start`; `total`: their sum.
+        has_sdk: a rank has reported itself, and was not only found among the processes.
         pending: the newest change, published after the pause.
     """
 
     world: int
     start: int = 0
-    launch: str = ""
     floor: int = 0
     reporter: str | None = None
     locations: dict[int, tuple[str, int]] = field(default_factory=dict)
@@ -66,6 +64,7 @@ class _Membership:
     attempts: dict[str, int] = field(default_factory=dict)
     total: int = 0
     changed: bool = True
+    has_sdk: bool = False
     published_t: float = float("-inf")
     pending: Signal | None = None
 
@@ -119,7 +118,8 @@ class _Membership:
         }
         data["slots"] = [list(self.locations[rank]) for rank in range(self.world)]
         data["attempt"] = self.attempt
-        return msgspec.structs.replace(signal, value=self.attempt, data=data)
+        source = "agent" if self.has_sdk else signal.source
+        return msgspec.structs.replace(signal, value=self.attempt, data=data, source=source)
 
 
 class JobAssembler:
@@ -159,24 +159,21 @@ class JobAssembler:
         start = signal.data.get("base", attempt)
         if type(start) is not int or not 0 <= start <= attempt:
             return None
-        launch = str(signal.data.get("launch") or "")
-        job = self._jobs.get(signal.job)
-        again = job is not None and launch != job.launch
-        if (
-            job is not None
-            and (again or job.world == world)
-            and is_earlier_start((launch, start), (job.launch, job.start))
-        ):
+        key = reported_key(signal)
+        job = self._jobs.get(key)
+        if job is not None and job.world == world and start < job.start:
             return None  # a rank of an older start that has not ended yet
-        if job is None or (job.launch, job.world, job.start) != (launch, world, start):
+        if job is None or (job.world, job.start) != (world, start):
             # Another start: nothing is known of its ranks.
-            counts_on = job is not None and job.total and not again and "base" in signal.data
+            counts_on = job is not None and job.total and "base" in signal.data
             floor = job.attempt + 1 if job is not None and counts_on else 0
-            job = self._jobs[signal.job] = _Membership(world, start, launch, floor, signal.node)
+            job = self._jobs[key] = _Membership(world, start, floor, signal.node)
             while len(self._jobs) > JOBS_MAX:
                 reporters = {name: job.reporter for name, job in self._jobs.items()}
                 del self._jobs[eviction_candidates(reporters)[0]]
-        self._jobs.move_to_end(signal.job)
+        self._jobs.move_to_end(key)
+        if signal.source == "agent" and not job.has_sdk:
+            job.has_sdk = job.changed = True
         job.update(signal.node, members, attempt - start)
         is_due = job.changed or signal.t - job.published_t >= REFRESH_SECONDS
         if not job.is_complete or not is_due:
@@ -275,30 +272,28 @@ class LauncherPrecedence:
     """
 
     def __init__(self, jobs: Iterable[Job]) -> None:
-        #: Job -> submission and attempt that were described last.
-        self._starts: OrderedDict[str, tuple[str, int]] = OrderedDict(
-            (job.job, (job.launch, job.attempt)) for job in jobs
-        )
+        #: Job -> the attempt that was described last.
+        self._starts = OrderedDict((job.key, job.attempt) for job in jobs)
         self._reporters: dict[str, str | None] = {}
 
     def filter(self, signal: Signal) -> Signal | None:
         """Return the part of a whole job's signal that counts; None: nothing."""
-        job = signal.job
+        job = reported_key(signal)
         attempt = signal.value
-        if job is None or type(attempt) is not int:
+        if not job or type(attempt) is not int:
             return signal
-        start = (str(signal.data.get("launch") or ""), attempt)
         launched = self._starts.get(job)
         if signal.source in RANK_SOURCES:
+            launched = self._starts.get(job, self._starts.get(str(signal.job)))  # without an id
             if launched is None:
                 return signal
-            if not is_later_start(start, launched):
+            if attempt <= launched:
                 return None
             data = {key: value for key, value in signal.data.items() if key != "synchronous"}
             return msgspec.structs.replace(signal, data=data)
         if signal.source == "launcher":
-            if launched is None or is_later_start(start, launched):
-                self._starts[job] = start
+            if launched is None or attempt > launched:
+                self._starts[job] = attempt
                 self._reporters[job] = signal.node
             self._starts.move_to_end(job)
             while len(self._starts) > JOBS_MAX:

@@ -5,7 +5,7 @@ them. No I/O.
 """
 
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
@@ -101,6 +101,10 @@ class JobReports:
     def __len__(self) -> int:
         """Return the number of nodes that report the job."""
         return len(self._reports)
+
+    def __iter__(self) -> Iterator[str]:
+        """Yield the nodes that report the job."""
+        return iter(self._reports)
 
     def __contains__(self, node: object) -> bool:
         """Return whether a node reports the job."""

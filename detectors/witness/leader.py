@@ -9,16 +9,17 @@ council and starts again from the ledger.
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, NotRequired, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 import structlog
 
-from detectors.core.council import CouncilState
-from detectors.core.incident_store import PAST_MAX
-from detectors.core.recovery import FENCE_LEAD_MAX
-from detectors.core.scheduler_view import SchedulerView, SchedulerViews
-from detectors.core.table_quotas import eviction_candidates
+from detectors.core.cluster.table_quotas import eviction_candidates
+from detectors.core.leader.council_state import CouncilState
+from detectors.core.leader.orders.gate import FENCE_LEAD_MAX
+from detectors.core.leader.orders.pages import Mute
+from detectors.core.leader.scheduler_view import SchedulerView, SchedulerViews
+from detectors.core.leader.stored_state import decode_state, encode_state
 from detectors.ledger.incident_record import IncidentRecord, RecoveryMilestones, read_records
 from detectors.ledger.protocol import (
     SCHEDULER_VIEW,
@@ -51,7 +52,8 @@ from outrider.incidents import (
     Vote,
     WitnessView,
 )
-from outrider.signals import Signal, is_writing
+from outrider.job_keys import name_of
+from outrider.signals import Signal, is_writing, reported_key
 from outrider.system.clock import Clock
 
 log = structlog.get_logger()
@@ -84,8 +86,10 @@ SIGNALS_MAX = 10_000
 FENCE_EPOCH: Final = 1_767_225_600
 #: Closed incidents kept in memory; older ones are only in the ledger.
 RECORDS_MAX = 5_000
-#: Closed incidents that the next leader's council gets, to recognize a fault that returns.
-CLOSED_KEPT = 300
+#: Of those, failures that were left to a job's owner.
+PROGRAM_RECORDS_MAX = 100
+#: The versions of verdicts are read again after so many commits: the ledger drops old ones.
+VERDICTS_COMMITS = 1_000
 #: Events that are not given to the council again because it failed on them.
 POISON_MAX = 1_000
 #: Signals kept for the next leader; a job has one snapshot under each fence.
@@ -97,6 +101,8 @@ COUNCIL_KINDS: Final = frozenset({"snapshot", "phase", "node_check"})
 class CouncilLike(Protocol):
     """What the leader needs of a council."""
 
+    state: CouncilState
+
     def observe(self, event: Any, now: float) -> list[Decision]: ...
 
     def observe_votes(self, votes: list[Vote | WitnessView], now: float) -> list[Decision]: ...
@@ -107,14 +113,9 @@ class CouncilLike(Protocol):
 
     def set_fleet(self, fleet: Fleet) -> None: ...
 
-    @property
-    def unsaved(self) -> bool: ...
+    def note_outlived(self, now: float) -> None: ...
 
-    def snapshot(self, *, encoded: bool = False) -> Any: ...
-
-    def saved(self) -> None: ...
-
-    def restore(self, state: Any) -> None: ...
+    def muted_by(self, incident: str) -> Mute | None: ...
 
 
 class EventFilter:
@@ -164,7 +165,7 @@ class RecentSignals:
             signal.kind == "snapshot" and signal.data.get("state") != "committed"
         ):
             return
-        signal_key = (signal.job, signal.kind, str(signal.data.get("fence")))
+        signal_key = (reported_key(signal), signal.kind, str(signal.data.get("fence")))
         self._newest.pop(signal_key, None)
         self._newest[signal_key] = signal
         if len(self._newest) > RECENT_MAX:
@@ -232,7 +233,7 @@ class Leader:
 
     Args:
         holder: this process's name as holder of the lease.
-        make_council: returns a new council that continues after a fencing number.
+        make_council: returns a new council that continues from a state, after a fencing number.
         policy: defines how long snapshots are waited for; None: the defaults.
 
     Attributes:
@@ -250,7 +251,7 @@ class Leader:
         engine: EngineRunner,
         journal: Journal,
         clock: Clock,
-        make_council: Callable[[int], CouncilLike],
+        make_council: Callable[[CouncilState | None, int], CouncilLike],
         lease_seconds: float,
         fleet: Fleet,
         heartbeat_seconds: float = 1.0,
@@ -274,7 +275,8 @@ class Leader:
         self._heartbeat_seconds = heartbeat_seconds
         self.fleet = self._council_fleet = fleet
         self._council: CouncilLike | None = None
-        self._council_state: StoredState | None = None
+        #: The council's state as the ledger has it.
+        self._stored = b""
         #: Positions in the ledger up to which votes and jobs were read.
         self._votes_read = 0
         self._jobs_read = 0
@@ -325,10 +327,11 @@ class Leader:
 
     def known(self) -> tuple[CouncilView, Mapping[str, IncidentRecord]] | None:
         """Return the committed state and the incidents; None if this witness does not lead."""
-        if self._council_state is None:
-            return None
-        shown = {key: self._council_state.get(key, {}) for key in CouncilView.__struct_fields__}
-        return read_leader_state(msgspec.json.encode(shown)), self._records
+        return (read_leader_state(self._stored), self._records) if self.leading else None
+
+    def forget_job(self, job: str) -> None:
+        """Keep no signals of a job that is over."""
+        self._recent.forget(job)
 
     # --- the lease ---
 
@@ -423,7 +426,6 @@ class Leader:
         if self._council is not None:
             log.info("stepped_down", term=self.term)
         self._council = None
-        self._council_state = None
         self._signals.clear()
 
     async def _take_over(self) -> None:
@@ -432,16 +434,11 @@ class Leader:
         clock_fence = self._clock_fence()
         fence = max(state.fence, clock_fence)
         self._fence_lead_max = max(FENCE_LEAD_MAX, fence - clock_fence)
-        council = self._make_council(fence)
+        council = self._make_council(decode_state(state.council) if state.council else None, fence)
         self._council_fleet = self.fleet
-        if state.council is None:
-            stored = state_to_store(council.snapshot(), {})
-        else:
-            stored = msgspec.json.decode(state.council)
-            council.restore(stored)
-        self._council_state = stored
+        self._stored = encode_state(council.state)
         self._records = read_records(
-            await self._ledger.incidents(RECORDS_MAX + len(stored.get("incidents", ())))
+            await self._ledger.incidents(RECORDS_MAX + len(council.state.incidents))
         )
         self._recovery_times.watch(self._records)
         self._recovery_times.pop_all()  # the leader before this one has written them
@@ -452,7 +449,7 @@ class Leader:
         self._views_read = []
         self.backlog = VoteBacklog()
         self._advanced_t = None
-        self._in_force = stored_commands(stored)
+        self._in_force = stored_commands(council.state)
         self._signals = {f"recent {at}": event for at, event in enumerate(self._recent.all())}
         self._council = council
         self.refusal = ""
@@ -524,12 +521,18 @@ class Leader:
         has_news = (
             this_round.decisions or this_round.results or this_round.commands or this_round.waits
         )
-        if (
-            has_news
-            or council.unsaved
-            or (self._recovery_times and now >= self._recovery_times_due)
-        ):
-            await self._commit(council, this_round)
+        is_due = has_news or (self._recovery_times and now >= self._recovery_times_due)
+        if is_due or now >= self._results_due:
+            state = self._encoded(council)
+            if is_due or state != self._stored:
+                await self._commit(council, state, this_round)
+
+    def _encoded(self, council: CouncilLike) -> bytes:
+        """Return the council's state with the commands in force, whose end it must learn of."""
+        council.note_outlived(self._clock.monotonic())
+        in_force = self._in_force.values()
+        council.state.commands = [(control.kind, control.key, control.body) for control in in_force]
+        return encode_state(council.state)
 
     async def _count_votes(self, council: CouncilLike, this_round: LeaderRound, now: float) -> None:
         """Give waiting votes to the council for one turn; few of them while a job waits."""
@@ -570,7 +573,7 @@ class Leader:
         signals = [msgspec.structs.replace(job, t=now) for job in stored if job is not None]
         for signal in signals:
             if signal.data.get("over"):
-                self._recent.forget(str(signal.job))
+                self._recent.forget(reported_key(signal))
             else:
                 self._engine.restore_job(signal)  # a restart needs the placement of the ranks
         return [self._with_bounded_fence(signal) for signal in signals]
@@ -588,7 +591,7 @@ class Leader:
             for decision, detail in effects.items()
         ]
 
-    async def _commit(self, council: CouncilLike, this_round: LeaderRound) -> None:
+    async def _commit(self, council: CouncilLike, state: bytes, this_round: LeaderRound) -> None:
         """Write a turn in one transaction, then count and log it."""
         now = self._clock.monotonic()
         writes = LedgerWrites(
@@ -608,8 +611,7 @@ class Leader:
             writes.add_command(command.event)
         for decision in this_round.decisions:
             writes.add_decision(decision)
-        writes.notify()
-        council_state = state_to_store(council.snapshot(encoded=True), self._in_force)
+        writes.notify(council.state.conditions, council.muted_by)
         commit = Commit(
             term=self.term,
             fence_before=self._state.fence,
@@ -633,17 +635,19 @@ class Leader:
             effects=tuple(this_round.effects.items()),
             waits_extended=this_round.waits.extended,
             waits_ended=this_round.waits.ended,
-            council=msgspec.json.encode(council_state),
+            council=state,
         )
         await self._ledger.commit(commit, self.holder)
         took = self._clock.monotonic() - now
         self._turn_seconds = min(max(ROUND_SECONDS, 2 * took), self._lease_seconds / 6)
-        if len(commit.council or b"") > LARGE_STATE_BYTES:
+        if len(state) > LARGE_STATE_BYTES:
             self._results_due = now + took + RESULTS_SECONDS
         self.commits += 1
-        council.saved()
-        self._council_state = council_state
+        self._stored = state
         self._after_commit(writes, this_round)
+        if self.commits % VERDICTS_COMMITS == 0:
+            verdicts = (await self._ledger.leader_state()).verdicts
+            self._state = replace(self._state, verdicts=verdicts)
 
     def _after_commit(self, writes: LedgerWrites, this_round: LeaderRound) -> None:
         """Take over what was committed, count it and log it."""
@@ -684,7 +688,8 @@ class Leader:
             for name, record in self._records.items()
             if record.state in (State.RESOLVED, State.REFUTED) and not record.out_of_service
         ]
-        for name in closed[: max(0, len(closed) - RECORDS_MAX)]:
+        of_programs = [name for name in closed if self._records[name].details.left_to_owner]
+        for name in {*closed[:-RECORDS_MAX], *of_programs[:-PROGRAM_RECORDS_MAX]}:
             del self._records[name]
 
 
@@ -697,7 +702,7 @@ def _council_key(signal: Signal) -> str | None:
         return f"node_check {signal.node}" if signal.source == "site" else None
     if data.get("state") not in ("committed", "skipped"):
         return None
-    return f"{signal.job!r} {signal.value} {data['state']} {data.get('fence')}"
+    return f"{reported_key(signal)!r} {signal.value} {data['state']} {data.get('fence')}"
 
 
 def _restarts(decision: Decision) -> bool:
@@ -720,54 +725,15 @@ def snapshot_effects(signal: Signal, actions: Iterable[OutboxRow]) -> dict[str, 
         row.decision_id: seen
         for row in actions
         if row.type == SNAPSHOT_TYPE and row.fence == signal.data.get("fence")
-        if job_of_row(row) == signal.job
+        if name_of(job_of_row(row) or "") == signal.job
     }
 
 
-# --- the council's stored state ---
-
-
-class StoredState(CouncilState):
-    """The council's state and the commands in force: their kind, key and body."""
-
-    standing: NotRequired[list[Any]]
-
-
-def state_to_store(state: CouncilState, in_force: InForce) -> StoredState:
-    """Return the council's state with the commands in force, and without most closed incidents.
-
-    It is written with every commit, so of older incidents only the ids are kept.
-    """
-    commands = [[control.kind, control.key, control.body] for control in in_force.values()]
-    stored: StoredState = {**state, "standing": commands}
-    incidents = state.get("incidents", [])
-    suspected = set(state.get("doubted", ()))
-    closed = [
-        incident["id"]
-        for incident in incidents
-        if isinstance(incident, dict)
-        and incident.get("state") in ("resolved", "refuted")
-        and suspected.isdisjoint(incident.get("keys", ()))
-    ]
-    dropped = dict.fromkeys(closed[: max(0, len(closed) - CLOSED_KEPT)])
-    if dropped:
-        recovery = state["recovery"]
-        actions = [entry for entry in recovery.get("actions", ()) if entry[1] not in dropped]
-        stored["incidents"] = [
-            incident
-            for incident in incidents
-            if not isinstance(incident, dict) or incident["id"] not in dropped
-        ]
-        stored["past"] = [*state.get("past", ()), *dropped][-PAST_MAX:]
-        stored["recovery"] = {**recovery, "actions": actions}
-    return stored
-
-
-def stored_commands(state: StoredState) -> InForce:
-    """Return the commands in force that `state_to_store` added: the council must see them end."""
+def stored_commands(state: CouncilState) -> InForce:
+    """Return the commands that were in force at the last commit."""
     return {
         (kind, key): Control(kind=kind, key=key, body=msgspec.Raw(msgspec.json.encode(body)))
-        for kind, key, body in state.get("standing", ())
+        for kind, key, body in state.commands
     }
 
 

@@ -4,10 +4,11 @@ It has incident updates, audit records, webhooks for the outbox, orders for agen
 spares. This module also decides when operators are paged, and holds launchers while storage hangs.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
+from detectors.core.leader.orders.pages import Mute
 from detectors.ledger.incident_record import (
     IncidentRecord,
     after_action,
@@ -27,10 +28,13 @@ from detectors.ledger.protocol import (
     VerdictWrite,
     encode_body,
 )
+from detectors.ledger.views import IncidentView, read_view
 from detectors.witness import webhook_bodies
+from detectors.witness.alert_states import is_next_diagnosis, is_notable, next_alerts
 from detectors.witness.operator_input import MOVED, MOVED_SECONDS
 from outrider.fleet import Job
 from outrider.incidents import (
+    CONFIRMED,
     OPEN,
     RESTARTING,
     STORAGE_HANGS,
@@ -38,6 +42,7 @@ from outrider.incidents import (
     ActionResult,
     Decision,
     IncidentChange,
+    JobCondition,
     JobOutage,
     OperatorEvent,
     OutageChange,
@@ -45,11 +50,9 @@ from outrider.incidents import (
     RestartTarget,
     shifted,
 )
+from outrider.job_keys import by_key, by_name, name_of
+from outrider.node_conditions import NodeChange
 from outrider.outage_text import full_text
-from outrider.signals import Subject
-
-#: Responses of which operators are notified, also where the actions were refused.
-NOTIFY = ("page", "drain", "restart")
 
 
 class LedgerWrites:
@@ -90,12 +93,18 @@ class LedgerWrites:
         self._versions: dict[tuple[str, str], int] = {}
         #: Spare -> incident that holds it. An amended recovery keeps the spares of the one before.
         self._owners = dict(state.claims)
-        #: Confirmed incidents of which operators have not been notified.
-        self._to_notify: dict[str, IncidentChange] = {}
+        self._before = records
+        #: Incident -> index of its last write in `incidents`.
+        self._last_write: dict[str, int] = {}
         #: Incidents for which a page is due because a job is down.
         self._outage_pages_due: dict[str, None] = {}
         #: Incident -> index in `outbox` of the page that the council ordered in this turn.
         self._paged: dict[str, int] = {}
+        #: Node -> the incidents whose records have it as broken.
+        self._broken_by: dict[str, list[str]] = {}
+        for record in records.values():
+            for node in record.out_of_service:
+                self._broken_by.setdefault(node, []).append(record.incident)
 
     # --- what the turn brought ---
 
@@ -110,6 +119,8 @@ class LedgerWrites:
                 self._progress(decision)
             case OutageChange():
                 self._outage(decision)
+            case NodeChange():
+                self._node(decision)
             case _:
                 raise TypeError(f"a council must not decide {type(decision).__name__}")
 
@@ -160,41 +171,114 @@ class LedgerWrites:
         """Add how far a recovery has come (see `incident_record`)."""
         self._write(self.records[incident].with_time(name, t), name, {}, t=t)
 
-    def notify(self) -> None:
-        """Notify operators once of each confirmed incident for which the council ordered no page.
+    def notify(
+        self, conditions: Mapping[str, JobCondition], muted_by: Callable[[str], Mute | None]
+    ) -> None:
+        """Notify operators of what they do not know yet, and bring all alerts up to date.
 
-        They are notified again when a job turns out to be down, or is down for another reason.
-        Incidents in mode `observe` are only recorded.
+        Args:
+            conditions: the job controller's, by key.
+            muted_by: returns what keeps an incident from operators.
         """
-        for incident, change in self._to_notify.items():
-            record = self.records[incident].with_time("page", self.now)
-            record = msgspec.structs.replace(record, notice=webhook_bodies.notice_id(incident))
-            self._write(record, "told", {})
-            self.outbox.append(webhook_bodies.confirmed_row(change, record, self.fence, self._wall))
-        for incident in self._outage_pages_due:
-            record = self.records[incident]
-            if incident in self._to_notify or not record.standstills:
-                continue
-            if (index := self._paged.get(incident)) is not None:
-                self.outbox[index] = webhook_bodies.with_outages(self.outbox[index], record)
-                continue
-            row = webhook_bodies.outage_row(record, self.now, self.fence, self._wall)
-            record = record.with_time("page", record.times.get("page", self.now))
-            self._write(msgspec.structs.replace(record, notice=row.id), "told", {})
-            self.outbox.append(row)
-        self._to_notify.clear()
+        live = {
+            name: muted_by(name)
+            for name, record in self.records.items()
+            if record.state in CONFIRMED
+            or record.out_of_service
+            or _has_open_alert(record)
+            or record is not self._before.get(name)
+        }
+        for name, mute in live.items():
+            self._notify_of(self.records[name], mute)
         self._outage_pages_due.clear()
+        alerted = {
+            name: mute for name, mute in live.items() if self._gets_alerts(self.records[name], mute)
+        }
+        self._hand_over_alerts(list(alerted))
+        noticed = {row.incident for row in self.outbox if row.action in ("page", "resolved")}
+        for name, mute in alerted.items():
+            has_changed = self._update_alerts(self.records[name], conditions, mute)
+            record = self.records[name]
+            if has_changed and "page" in record.times and name not in noticed:
+                self.outbox.append(
+                    webhook_bodies.alert_row(record, self.now, self.fence, self._wall)
+                )
+
+    # --- notices and alerts ---
+
+    def _notify_of(self, record: IncidentRecord, mute: Mute | None) -> None:
+        """Queue an incident's first notice, or one more if a job is down for a new reason."""
+        name = record.incident
+        if "page" not in record.times and mute is None and is_notable(record):
+            row = webhook_bodies.confirmed_row(record, self.fence, self._wall)
+        elif name not in self._outage_pages_due or not record.standstills:
+            return
+        elif (index := self._paged.get(name)) is not None:
+            self.outbox[index] = webhook_bodies.with_outages(self.outbox[index], record)
+            return
+        else:
+            row = webhook_bodies.outage_row(record, self.now, self.fence, self._wall)
+        record = record.with_time("page", record.times.get("page", self.now))
+        self._write(msgspec.structs.replace(record, notice=row.id), "told", {})
+        self.outbox.append(row)
+
+    def _gets_alerts(self, record: IncidentRecord, mute: Mute | None) -> bool:
+        is_for_rules = mute is Mute.OBSERVED and is_notable(record)
+        return is_for_rules or "page" in record.times or record.alerts is not None
+
+    def _hand_over_alerts(self, names: list[str]) -> None:
+        """Let the alerts of a diagnosis continue with the one that replaces it."""
+        records = self.records
+        ended = [
+            name
+            for name in names
+            if records[name].state not in OPEN
+            and records[name].subject.job
+            and _has_open_alert(records[name])
+        ]
+        for name in names if ended else ():
+            later = records[name]
+            if later.alerts is not None or later.state not in OPEN:
+                continue
+            earlier = next(
+                (records[other] for other in ended if is_next_diagnosis(records[other], later)),
+                None,
+            )
+            if earlier is not None:
+                ended.remove(earlier.incident)
+                self._amend(msgspec.structs.replace(later, alerts=earlier.alerts), "alerts", {})
+                self._amend(msgspec.structs.replace(earlier, alerts=()), "alerts", {})
+
+    def _update_alerts(
+        self, record: IncidentRecord, conditions: Mapping[str, JobCondition], mute: Mute | None
+    ) -> bool:
+        """Write an incident's alerts if they have changed, and return whether they have."""
+        if record.alerts == ():
+            return False  # they were handed over
+        before = self._before.get(record.incident)
+        if record.alerts is None and before is not None and "page" in before.times:
+            posted = read_view(IncidentView, _encode(before)).all_alerts()
+            record = msgspec.structs.replace(record, alerts=posted)
+        cause = self.records.get(record.details.merged_into or "", record)
+        alerts = next_alerts(record, conditions, self._wall, is_ongoing=cause.state in OPEN)
+        if mute is Mute.SILENCED:
+            alerts = tuple(
+                alert if alert.standing else msgspec.structs.replace(alert, is_over=True)
+                for alert in alerts
+            )
+        if alerts == self.records[record.incident].alerts:
+            return False
+        firing = ", ".join(alert.severity for alert in alerts if not alert.is_over)
+        self._amend(
+            msgspec.structs.replace(record, alerts=alerts), "alerts", {"reason": firing or "none"}
+        )
+        return alerts != record.alerts
 
     # --- decisions ---
 
     def _change(self, change: IncidentChange) -> None:
         before = self.records.get(change.incident)
         was_notified = before is not None and "page" in before.times
-        has_alert = was_notified or change.details.outage is not None
-        if change.event == "confirmed" and change.response in NOTIFY and not has_alert:
-            self._to_notify[change.incident] = change
-        elif change.event == "resolved":
-            self._to_notify.pop(change.incident, None)
         record = updated_record(change, self._wall, before)
         if change.event == "confirmed" and record.detection is None:
             seconds = detection_seconds(record, self._heartbeat_seconds)
@@ -214,8 +298,6 @@ class LedgerWrites:
             self.outbox.append(webhook_bodies.resolved_row(change, record, self.fence, self._wall))
 
     def _action(self, action: Action) -> None:
-        if action.action == "page" or action.is_observed:
-            self._to_notify.pop(action.incident, None)
         record = self.records.get(action.incident)
         if record is not None:
             self._write_action(record, action)
@@ -236,7 +318,7 @@ class LedgerWrites:
         if action.refused:
             return
         self.fence = max(self.fence, action.fence)
-        job = self._jobs.get(action.job or "")
+        job = self._jobs.get(action.job_key or "")
         record = self.records.get(action.incident)
         self.outbox.append(webhook_bodies.action_row(action, record, self._wall, job))
         self.orders += webhook_bodies.action_orders(action, self._jobs)
@@ -244,10 +326,11 @@ class LedgerWrites:
             return
         if spares := sorted({item.to for item in action.replace if item.to}):
             body = encode_body(CommandOrigin(who="council", nodes=tuple(spares)))
-            key = f"{action.job}/{action.decision_id}"
-            self.controls.append(
-                Control(kind=MOVED, key=key, body=body, seconds_left=MOVED_SECONDS)
-            )
+            for name in dict.fromkeys((action.job_key, action.job)):  # up to 0.3: by its name
+                key = f"{name}/{action.decision_id}"
+                self.controls.append(
+                    Control(kind=MOVED, key=key, body=body, seconds_left=MOVED_SECONDS)
+                )
         for item in action.replace:
             if item.to and item.to not in self._owners:
                 self._owners[item.to] = action.incident
@@ -268,9 +351,6 @@ class LedgerWrites:
         if isinstance(action.target, RestartTarget) and action.is_carried_out:
             restarts = {**record.restarts, action.target.job: action.target.attempt}
             record = msgspec.structs.replace(record, restarts=restarts)
-        if action.action in ("quarantine", "drain") and action.is_carried_out:
-            nodes = tuple(dict.fromkeys((*record.out_of_service, str(action.node))))
-            record = msgspec.structs.replace(record, out_of_service=nodes)
         line: dict[str, object] = {
             "action": action.action,
             "target": msgspec.to_builtins(action.target),
@@ -280,8 +360,12 @@ class LedgerWrites:
             "dry_run": action.dry_run,
             "reason": action.reason,
         }
-        if action.refused and action.action == "restart" and action.job in self._jobs:
-            line["gpus"] = len(self._jobs[action.job].slots)
+        if action.times_removed > 1:
+            line["times_removed"] = action.times_removed
+        if action.refusal is not None:
+            line["refusal_kind"] = action.refusal.kind
+        if action.refused and action.action == "restart" and action.job_key in self._jobs:
+            line["gpus"] = len(self._jobs[action.job_key].slots)
         self._write(record, "refused" if action.refused else "action", line, t=action.t)
 
     def _outage(self, change: OutageChange) -> None:
@@ -289,18 +373,21 @@ class LedgerWrites:
         record = self.records.get(change.incident)
         if record is None or record.state not in OPEN:
             return
-        outages = dict(record.standstills)
-        before = outages.pop(change.job, None)
+        outages = by_key(record.standstills, lambda outage: outage.launch)
+        # A release up to 0.3 stored no id.
+        before = outages.pop(change.job, None) or outages.pop(name_of(change.job), None)
         found = change.standstill
         self._hold_launchers(change, before)
         if before is None and (found is None or found.reason_code == RESTARTING):
             return
         if found is None:
-            record = msgspec.structs.replace(record, standstills=outages)
-            self._write(record, "standstill_over", {"reason": change.job}, t=change.t)
+            record = msgspec.structs.replace(record, standstills=by_name(outages))
+            self._write(record, "standstill_over", {"reason": name_of(change.job)}, t=change.t)
             return
         found = shifted(found, self._wall - self.now)
-        record = msgspec.structs.replace(record, standstills={**outages, change.job: found})
+        record = msgspec.structs.replace(
+            record, standstills=by_name({**outages, change.job: found})
+        )
         if change.pages and (before is None or before.reason_code != found.reason_code):
             record = msgspec.structs.replace(record, stood=found.reason_code)
             self._outage_pages_due[change.incident] = None
@@ -317,20 +404,40 @@ class LedgerWrites:
             self.orders += webhook_bodies.hold_orders(name, job, max(0.0, seconds))
 
     def _progress(self, progress: Progress) -> None:
-        """Set the incident's state in this turn's last write on it, or in a new one."""
-        known = self.records.get(progress.incident)
-        if known is None:
+        if (known := self.records.get(progress.incident)) is not None:
+            record = msgspec.structs.replace(known, state=progress.state)
+            self._amend(record, progress.state.value, {})
+
+    def _node(self, change: NodeChange) -> None:
+        """Follow the table of nodes in the records, which alerts read, and tell the launchers."""
+        node = change.node
+        self.orders.append(webhook_bodies.broken_order(change))
+        self._mark_well(node, "not_broken", unless=change.incident)
+        if (known := self.records.get(change.incident or "")) is not None:
+            self._broken_by[node] = [known.incident]
+            nodes = tuple(dict.fromkeys((*known.out_of_service, node)))
+            self._amend(
+                msgspec.structs.replace(known, out_of_service=nodes), "broken", {"reason": node}
+            )
+
+    def _mark_well(self, node: str, event: str, unless: str | None = None) -> None:
+        for record in (
+            self.records[name] for name in self._broken_by.pop(node, ()) if name != unless
+        ):
+            others = tuple(name for name in record.out_of_service if name != node)
+            self._write(
+                msgspec.structs.replace(record, out_of_service=others), event, {"reason": node}
+            )
+
+    def _amend(self, record: IncidentRecord, event: str, line: Mapping[str, object]) -> None:
+        """Put a record into this turn's last write on it, or into a new one."""
+        if (index := self._last_write.get(record.incident)) is None:
+            self._write(record, event, line)
             return
-        record = msgspec.structs.replace(known, state=progress.state)
-        for index in range(len(self.incidents) - 1, -1, -1):
-            write = self.incidents[index]
-            if write.incident == progress.incident:
-                self.records[progress.incident] = record
-                self.incidents[index] = msgspec.structs.replace(
-                    write, state=record.state, record=_encode(record)
-                )
-                return
-        self._write(record, progress.state.value, {}, t=progress.t)
+        self.records[record.incident] = record
+        self.incidents[index] = msgspec.structs.replace(
+            self.incidents[index], state=record.state, record=_encode(record)
+        )
 
     def _verdict(self, change: IncidentChange) -> None:
         subject = str(change.subject)
@@ -350,30 +457,15 @@ class LedgerWrites:
 
     def _unused_copies(self, change: IncidentChange) -> list[Job]:
         """Return the jobs of a refuted suspicion that no other open incident touches."""
-        return [job for job in self._jobs_of(change.subject).values() if not self._is_touched(job)]
-
-    def _is_touched(self, job: Job) -> bool:
-        nodes = {node for node, _ in job.slots}
-        return any(
-            record.state in OPEN and (record.subject.job == job.job or record.subject.node in nodes)
-            for record in self.records.values()
-        )
-
-    def _jobs_of(self, subject: Subject) -> dict[str, Job]:
-        return {
-            name: job
-            for name, job in self._jobs.items()
-            if name == subject.job or any(node == subject.node for node, _ in job.slots)
-        }
+        jobs = (job for job in self._jobs.values() if _touches([change], job))
+        still_open = [record for record in self.records.values() if record.state in OPEN]
+        return [job for job in jobs if not _touches(still_open, job)]
 
     def _release(self, node: str) -> None:
         self.releases.append(node)
         self.orders_cleared.append(node)
         self._owners.pop(node, None)
-        for record in [known for known in self.records.values() if node in known.out_of_service]:
-            others = tuple(name for name in record.out_of_service if name != node)
-            released = msgspec.structs.replace(record, out_of_service=others)
-            self._write(released, "released", {"reason": node})
+        self._mark_well(node, "released")
 
     def _write(
         self, record: IncidentRecord, event: str, line: Mapping[str, object], t: float | None = None
@@ -386,6 +478,7 @@ class LedgerWrites:
             "incident": record.incident,
         }
         self.records[record.incident] = record
+        self._last_write[record.incident] = len(self.incidents)
         self.incidents.append(
             IncidentWrite(
                 incident=record.incident,
@@ -394,6 +487,19 @@ class LedgerWrites:
                 line=_encode({**common, **line}),
             )
         )
+
+
+def _has_open_alert(record: IncidentRecord) -> bool:
+    return record.alerts is not None and any(not alert.is_over for alert in record.alerts)
+
+
+def _touches(incidents: Iterable[IncidentChange | IncidentRecord], job: Job) -> bool:
+    nodes = {node for node, _ in job.slots}
+    return any(
+        incident.subject.node in nodes
+        or (incident.subject.job == job.job and job.key in (incident.details.job_keys or [job.key]))
+        for incident in incidents
+    )
 
 
 def _encode(value: object) -> msgspec.Raw:

@@ -18,15 +18,21 @@ from detectors.ledger.views import CouncilView, JobStatus, TrainingTotals
 from detectors.witness.node_states import STATES, NodeStates
 from detectors.witness.recent_state import RecentState
 from outrider import __version__
+from outrider.config.alerts import AlertsConfig
 from outrider.coverage import KINDS, Coverage
 from outrider.fleet import Fleet, leaf_of
-from outrider.incidents import CONFIRMED, Action, Decision, IncidentChange
-from outrider.metrics import INCIDENT_LABELS, METRICS
+from outrider.incident_alerts import IncidentAlert
+from outrider.incidents import CONFIRMED, PROGRAM_FAILED, Action, Decision, IncidentChange
+from outrider.metrics import ALERT_LABELS, INCIDENT_LABELS, METRICS
+from outrider.refusals import ActionRefusal
+from outrider.site_health import HEALTH_STATES, HealthCheck, SiteHealth
 
 #: One reading: metric, label values, value.
 Reading = tuple[str, tuple[str, ...], float]
 #: Most series of a metric by node: a scrape is rendered in the event loop.
 NODES_MAX = 2_000
+#: An alert for the rules is exported at least this long, so that a scrape sees it, seconds.
+SHORTEST_ALERT_SECONDS = 60.0
 #: Incidents by id.
 Records = Mapping[str, IncidentRecord]
 
@@ -118,9 +124,9 @@ class DecisionCounts:
                 # An incident is suspected once, and may be confirmed again.
                 if decision.event == "suspected" and (verdict := decision.details.verdict):
                     self._verdicts[verdict.cause, str(verdict.sure).lower()] += 1
-            case Action(refused=str() as why):
+            case Action(refusal=ActionRefusal() as refusal):
                 self._outcomes[decision.action, "refused"] += 1
-                self._refusals[refusal_code(why)] += 1
+                self._refusals[refusal.label] += 1
             case Action():
                 self._outcomes[decision.action, "dry_run" if decision.dry_run else "asked"] += 1
             case _:
@@ -157,16 +163,11 @@ class DecisionCounts:
                 self.histograms.add("outrider_recovery_seconds", (part,), seconds)
 
 
-def refusal_code(why: str) -> str:
-    """Return the word by which a refusal is counted, like `mode_observe`; it has no names."""
-    words = why.partition(":")[0].split()
-    return "_".join(words[:2]) if words[:1] == ["mode"] else (words or ["unknown"])[0]
-
-
 def open_incidents(records: Records, fleet: Fleet) -> Iterable[Reading]:
     """Yield one series for each subject of confirmed, open incidents, and one for each job.
 
     The series of jobs are separate, so that silencing a job's alerts does not silence its nodes'.
+    Once a job's owner has been warned that its program has failed for good, that is only shown.
     """
     shown: set[tuple[str, tuple[str, ...]]] = set()
     leaves = {node.node: leaf_of(node) for node in fleet.nodes}
@@ -174,11 +175,13 @@ def open_incidents(records: Records, fleet: Fleet) -> Iterable[Reading]:
         if record.state not in CONFIRMED:
             continue
         subject = record.subject
+        carrier = records.get(record.details.outage or "", record)
+        is_quiet = carrier.stood == PROGRAM_FAILED and record.culprit in ("app", "data")
         labels = {
             **subject.names(),
             "fault": record.fault,
             "culprit": record.culprit,
-            "response": record.response,
+            "response": "watch" if is_quiet else record.response,
             "switch": subject.switch or leaves.get(str(subject.node), ""),
         }
         shown.add(("outrider_incident_open", _label_values(labels)))
@@ -192,6 +195,48 @@ def _label_values(labels: Mapping[str, Any]) -> tuple[str, ...]:
     return tuple(str(labels.get(label, "")) for label in INCIDENT_LABELS)
 
 
+def undelivered_alerts(
+    records: Records,
+    fleet: Fleet,
+    settings: AlertsConfig,
+    is_delivered: Callable[[IncidentAlert], bool],
+    wall: float,
+) -> Iterable[Reading]:
+    """Yield the alerts that Prometheus's rules must send, because no pager gets them directly."""
+    due = [
+        alert
+        for record in records.values()
+        for alert in record.alerts or ()
+        if not alert.is_over or wall < alert.since + SHORTEST_ALERT_SECONDS
+        if "page" not in record.times or not is_delivered(alert)
+    ]
+    leaves = {node.node: leaf_of(node) for node in fleet.nodes} if due else {}
+    shown = set()
+    for alert in due:
+        labels = {
+            **alert.subject.names(),
+            "fault": alert.fault,
+            "severity": alert.severity,
+            "standing": alert.standing,
+            "switch": alert.subject.switch or leaves.get(str(alert.subject.node), ""),
+            "job": alert.job,
+            "owner": settings.owner_of(alert.job),
+        }
+        shown.add(tuple(str(labels.get(label, "")) for label in ("fault", *ALERT_LABELS)))
+    for values in sorted(shown):
+        yield "outrider_alert_undelivered", values, 1.0
+
+
+def health_readings(health: SiteHealth) -> Iterable[Reading]:
+    """Yield the result of each check of the site's health."""
+    for check in HealthCheck:
+        yield (
+            "outrider_site_health",
+            (check.value,),
+            float(HEALTH_STATES.index(health.state_of(check))),
+        )
+
+
 def fleet_state(
     fleet: Fleet, states: NodeStates, council: CouncilView, now: float
 ) -> Iterable[Reading]:
@@ -199,6 +244,11 @@ def fleet_state(
     counts = Counter(states.of(node.node) for node in fleet.nodes)
     for state in STATES:
         yield "outrider_nodes", (state,), float(counts[state])
+    broken_first = sorted(council.nodes.items(), key=lambda item: not item[1].incident)
+    for node, row in broken_first[:NODES_MAX]:
+        fault = row.reason if row.incident else ""
+        yield "outrider_node_state", (node, row.state, fault, row.removal or ""), 1.0
+    yield "outrider_spares", (), float(len(fleet.spares))
     yield "outrider_spares_free", (), float(len(states.free_spares()))
     checks = council.node_checks.values()
     results = Counter("running" if check.order else check.result or "due" for check in checks)
@@ -221,6 +271,8 @@ def coverage_readings(coverage: Coverage) -> Iterable[Reading]:
             (kind, "no_source"),
             float(coverage.nodes - watched - blind),
         )
+    for kind in coverage.blind.keys() - KINDS.keys():  # of optional sources, such as BMCs
+        yield "outrider_coverage_nodes", (kind, "blind"), float(coverage.blind[kind])
 
 
 def job_state(
@@ -236,10 +288,11 @@ def job_state(
         if record.fault == "job.dataloader_stall" and "confirmed" in record.times
     )
     for name, job in jobs.items():
+        yield "outrider_training_state", (name, job.lifecycle), 1.0
         if job.goodput is not None:
             yield "outrider_training_goodput_ratio", (name,), job.goodput
         yield "outrider_training_loader_stalls", (name,), float(stalls[name])
-        for node, count in recent.jobs[name].timeouts.most_common(NODES_MAX):
+        for node, count in recent.jobs[job.key].timeouts.most_common(NODES_MAX):
             yield "outrider_training_collective_timeouts_total", (name, node), float(count)
 
 

@@ -11,7 +11,7 @@ other nodes counts only where they agree:
 - A description that places ranks on other nodes waits until those nodes report the job, too.
 
 An honest agent passes on what its users report, and cannot determine who owns a job on other nodes.
-So a node on which another user has a job's name neither joins that job, nor describes one with its
+So a node on which another user has a job's key neither joins that job, nor describes one with its
 nodes. Only this rule also holds for agents with the token that all nodes share.
 
 No I/O; time is an argument.
@@ -28,8 +28,7 @@ from detectors.witness.job_descriptions import Slots
 from detectors.witness.job_membership import typed_job
 from detectors.witness.job_reports import JobReport, JobReports, StartReports
 from outrider.fleet import Job
-from outrider.rank_environment import is_later_start
-from outrider.signals import Signal
+from outrider.signals import Signal, reported_key
 
 #: Kinds that witnesses and operators produce, never agents.
 NOT_FROM_AGENTS: Final = frozenset(
@@ -57,8 +56,7 @@ JOBS_MAX: Final = 10_000
 JOB_COUNTS_SECONDS: Final = 60.0
 #: If more nodes wait for a job, a report that changes nothing leaves them to the next tick.
 RETRIED_AT_ONCE_MAX: Final = 64
-#: Characters of a submission's name that a warning shows.
-LAUNCH_LENGTH_MAX: Final = 128
+
 _NO_REPORTS: Final = JobReports()
 
 
@@ -82,6 +80,7 @@ class NodeRights:
         is_silent: returns whether a node sends no heartbeats, as far as this witness can tell.
         is_over: returns whether a job no longer runs where its members were.
         user_of: returns the user who runs a known job; None: that is not known.
+        key_of: returns the key of a signal's job, by which all of these name it.
 
     Attributes:
         refused: signals that were not let through, by reason.
@@ -95,7 +94,9 @@ class NodeRights:
         is_silent: Callable[[str], bool],
         is_over: Callable[[str], bool],
         user_of: Callable[[str], int | None] = lambda job: None,
+        key_of: Callable[[Signal], str] = reported_key,
     ) -> None:
+        self._key_of = key_of
         self._user_of = user_of
         self._jobs = jobs
         self._is_silent = is_silent
@@ -107,10 +108,8 @@ class NodeRights:
         self._members_of: dict[str, tuple[Job, frozenset[str]]] = {}
         #: Job -> a node whose report was missing at the last check of a description.
         self._awaited: dict[str, str] = {}
-        #: Name of a large job -> the job as it was known, and whether it is over; until the tick.
+        #: Large job -> the job as it was known, and whether it is over; until the tick.
         self._over: dict[str, tuple[Job, bool]] = {}
-        #: Job -> another submission of that name that makes steps, and when it last did.
-        self._duplicates: OrderedDict[str, tuple[str, float]] = OrderedDict()
         self.assigned: Mapping[str, set[str]] = {}
         self.refused: Counter[str] = Counter()
         self.on_wait: Callable[[Signal], None] = lambda signal: None
@@ -123,8 +122,6 @@ class NodeRights:
         Args:
             node: whose credential the sender has; None: one that is not bound to a node.
         """
-        if signal.kind in ("step", "process_exit") and signal.job is not None:
-            self._note_duplicate(signal.job, signal, now)
         if node is None:
             if signal.kind == "job" and signal.node is not None and signal.job is not None:
                 self._note(signal.node, signal, now)
@@ -139,19 +136,20 @@ class NodeRights:
         elif own.job is None:
             yield own
         elif own.kind == "job":
-            yield from self._admit_report(node, own, own.job, now)
+            yield from self._admit_report(node, own, self._key_of(own), now)
         else:
-            yield from self._admit_of_job(node, own, own.job, now)
+            yield from self._admit_of_job(node, own, self._key_of(own), now)
 
     def admits_whole(self, node: str | None, summary: Signal) -> bool:
         """Return whether `admit` would only yield each signal of a summary as it is."""
-        name = summary.job or ""
-        job = self._jobs.get(name)
-        if job is None or summary.data["same"].get("launch") not in (None, job.launch):
+        shared = structs.replace(summary, data=summary.data["same"])
+        key = self._key_of(shared)
+        job = self._jobs.get(key)
+        if job is None:
             return False
         if node is None:
-            return not self._is_of_other_user(summary)
-        if of_node(summary, node) is not summary or node in self._waiting.get(name, ()):
+            return not self._is_of_other_user(shared)
+        if of_node(summary, node) is not summary or node in self._waiting.get(key, ()):
             return False
         slots, ranks = job.slots, summary.data["ranks"]
         if isinstance(slots, Slots) and ranks == slots.ranks_of.get(node):
@@ -193,7 +191,7 @@ class NodeRights:
 
     def hold(self, signal: Signal, now: float) -> None:
         """Let a signal wait until its node is known to have its rank."""
-        self._queue(str(signal.job), str(signal.node)).signals.append((now, signal))
+        self._queue(self._key_of(signal), str(signal.node)).signals.append((now, signal))
 
     def advance(self, now: float) -> Iterator[Signal]:
         """Yield signals that have waited and may be judged now; drop those that are too old."""
@@ -203,66 +201,51 @@ class NodeRights:
             for node in list(self._waiting.get(job, ())):
                 yield from self._retry(job, node, now)
 
+    def forget_job(self, key: str) -> None:
+        """Forget the reports of a job that is over, unless some wait: those are of a new start."""
+        self._members_of.pop(key, None)
+        if key not in self._waiting:
+            for node in self._reports.pop(key, ()):
+                self._reported_by[node].pop(key, None)
+
     def may_copy(self, node: str, partner: str, job: str, rank: int) -> bool:
         """Return whether a node has a rank whose state the partner may keep for it."""
-        known = self._jobs.get(job)
-        if known is None or not 0 <= rank < len(known.slots):
-            return False
-        return known.slots[rank][0] == node and partner in self._members(job)
+        return any(
+            known.slots[rank][0] == node and partner in self._members(key)
+            for key, known in self._jobs.items()
+            if known.job == job and 0 <= rank < len(known.slots)
+        )
 
-    # --- two users with one name ---
+    # --- two users with one key ---
 
     def _is_of_other_user(self, signal: Signal) -> bool:
         """Return whether a signal comes from another user than its job's, on another node."""
-        name, node = signal.job, signal.node
-        if name is None or node is None or signal.source not in USER_SOURCES:
+        key, node = self._key_of(signal), signal.node
+        if not key or node is None or signal.source not in USER_SOURCES:
             return False
-        if not (members := self._members(name)) or node in members:
+        if not (members := self._members(key)) or node in members:
             return False
-        report = self._reports.get(name, _NO_REPORTS).get(node)
+        report = self._reports.get(key, _NO_REPORTS).get(node)
         user = signal.data.get("user", report.user if report is not None else None)
-        if not self._is_foreign_user(name, user):
+        if not self._is_foreign_user(key, user):
             return False
         if signal.kind != "job" or report is None:
             return True
-        return not self._has_left(name) or self._takes_nodes_of_other_user(name, report)
+        return not self._has_left(key) or self._takes_nodes_of_other_user(key, report)
 
-    def _is_foreign_user(self, name: str, user: object) -> bool:
+    def _is_foreign_user(self, key: str, user: object) -> bool:
         """Return whether a user is neither a known job's, nor root."""
-        return user != 0 and self._user_of(name) not in (None, user)
+        return user != 0 and self._user_of(key) not in (None, user)
 
-    def _takes_nodes_of_other_user(self, name: str, report: JobReport) -> bool:
-        """Return whether a report places ranks where the job's name is another user's."""
-        if not self._is_foreign_user(name, report.user):
+    def _takes_nodes_of_other_user(self, key: str, report: JobReport) -> bool:
+        """Return whether a report places ranks where the job's key is another user's."""
+        if not self._is_foreign_user(key, report.user):
             return False
-        reports = self._reports[name]
+        reports = self._reports[key]
         return any(
             (theirs := reports.get(node)) is None or theirs.user != report.user
-            for node in report.nodes & self._members(name)
+            for node in report.nodes & self._members(key)
         )
-
-    # --- two jobs of one name ---
-
-    def name_conflicts(self, now: float) -> list[str]:
-        """Return a warning for each job that runs while another one has its name."""
-        return [
-            f"job {name}: submission {launch} is not protected, because {job.launch} has the same"
-            " name; give each its own OUTRIDER_JOB"
-            for name, (launch, step_t) in self._duplicates.items()
-            if (job := self._jobs.get(name)) and job.launch != launch
-            if now - step_t < REPORT_SECONDS
-        ]
-
-    def _note_duplicate(self, name: str, signal: Signal, now: float) -> None:
-        job = self._jobs.get(name)
-        launch = signal.data.get("launch")
-        if job is None or not job.launch or not launch or launch == job.launch:
-            return
-        self._duplicates.pop(name, None)
-        if signal.kind == "step":
-            self._duplicates[name] = (str(launch)[:LAUNCH_LENGTH_MAX], now)
-            if len(self._duplicates) > WAITING_JOBS_MAX:
-                self._duplicates.popitem(last=False)
 
     # --- what waits ---
 
@@ -320,18 +303,18 @@ class NodeRights:
 
     def _allowed_part(self, node: str, signal: Signal) -> Signal | None:
         """Return what a node may report of its ranks, or of a job that it is a member of."""
-        name = str(signal.job)
-        job = self._jobs.get(name)
+        key = self._key_of(signal)
+        job = self._jobs.get(key)
         if job is None:
             return signal  # nothing is judged of an unknown job
         rank = signal.rank
         if rank is not None and 0 <= rank < len(job.slots) and job.slots[rank][0] == node:
             return signal
-        if node not in self._members(name):
+        if node not in self._members(key):
             return None
         if rank is None:
             return signal
-        report = self._reports.get(name, _NO_REPORTS).get(node)
+        report = self._reports.get(key, _NO_REPORTS).get(node)
         if signal.kind in READ_IN_LOGS and (report is None or rank not in report.ranks):
             return structs.replace(signal, rank=None)
         return None
@@ -343,11 +326,11 @@ class NodeRights:
         own_reports = self._reported_by.get(node)
         if own_reports is None or job in own_reports or len(own_reports) < JOBS_OF_NODE_MAX:
             return True
-        for name, reported_t in own_reports.items():
+        for key, reported_t in own_reports.items():
             if now - reported_t < JOB_COUNTS_SECONDS:
                 break
-            if name not in self._jobs or self._is_over(name):
-                self._forget(node, name)
+            if key not in self._jobs or self._is_over(key):
+                self._forget(node, key)
                 return True
         return False
 
@@ -364,49 +347,51 @@ class NodeRights:
 
     def _note(self, node: str, signal: Signal, now: float) -> JobReport:
         """Keep what a node reports of a job, and return it."""
-        name = str(signal.job)
-        report = self._reports.setdefault(name, JobReports()).add(node, signal)
-        self._reports.move_to_end(name)
+        key = self._key_of(signal)
+        report = self._reports.setdefault(key, JobReports()).add(node, signal)
+        self._reports.move_to_end(key)
         own_reports = self._reported_by.setdefault(node, OrderedDict())
-        own_reports[name] = now
-        own_reports.move_to_end(name)
+        own_reports[key] = now
+        own_reports.move_to_end(key)
         if len(own_reports) > JOBS_OF_NODE_MAX:
             self._forget(node, next(iter(own_reports)))
         if len(self._reports) > JOBS_MAX:
             self._reports.popitem(last=False)
         return report
 
-    def _may_describe(self, name: str, node: str, report: JobReport, waited: float) -> bool:
+    def _may_describe(self, key: str, node: str, report: JobReport, waited: float) -> bool:
         """Return whether a node's report of a job can be taken as it is."""
-        reports = self._reports.get(name, _NO_REPORTS)
+        reports = self._reports.get(key, _NO_REPORTS)
         if node not in reports:
             return False  # the node has reported many other jobs since
-        members = self._members(name)
-        assigned = self.assigned.get(name, ()) if members else ()
-        if node not in members and self._is_foreign_user(name, report.user):
+        members = self._members(key)
+        assigned = self.assigned.get(key, ()) if members else ()
+        if node not in members and self._is_foreign_user(key, report.user):
             assigned = ()  # a spare has its slot for the job's user
         if not members or node in members or node in assigned:
-            return self._is_agreed(name, node, report, waited, members, assigned)
+            return self._is_agreed(key, node, report, waited, members, assigned)
         totals = reports.totals(members, assigned)
-        if self._is_vouched_for(name, node, report, totals.of_start(report.start)):
-            return self._is_agreed(name, node, report, waited, members, assigned)
-        may_replace = totals.outnumbers(report) or self._has_left(name)
-        if not may_replace or self._takes_nodes_of_other_user(name, report):
+        if self._is_vouched_for(key, node, report, totals.of_start(report.start)):
+            return self._is_agreed(key, node, report, waited, members, assigned)
+        if report.nodes and node not in report.nodes:
+            return False  # it would start the job over as soon as that has ended
+        may_replace = totals.outnumbers(report) or self._has_left(key)
+        if not may_replace or self._takes_nodes_of_other_user(key, report):
             return False
-        return self._is_agreed(name, node, report, waited, frozenset(), ())
+        return self._is_agreed(key, node, report, waited, frozenset(), ())
 
-    def _has_left(self, name: str) -> bool:
+    def _has_left(self, key: str) -> bool:
         """Return what `is_over` does, which may look at every node of the job."""
-        known, is_over = self._over.get(name, (None, False))
-        if known is not self._jobs[name]:
-            is_over = self._is_over(name)
-            if len(self._reports[name]) > RETRIED_AT_ONCE_MAX:
-                self._over[name] = (self._jobs[name], is_over)
+        known, is_over = self._over.get(key, (None, False))
+        if known is not self._jobs[key]:
+            is_over = self._is_over(key)
+            if len(self._reports[key]) > RETRIED_AT_ONCE_MAX:
+                self._over[key] = (self._jobs[key], is_over)
         return is_over
 
     def _is_agreed(
         self,
-        name: str,
+        key: str,
         node: str,
         report: JobReport,
         waited: float,
@@ -414,26 +399,26 @@ class NodeRights:
         assigned: Collection[str],
     ) -> bool:
         """Return whether the nodes that a report adds to a job have reported that job, too."""
-        reports = self._reports[name]
+        reports = self._reports[key]
         is_late = waited >= MAJORITY_SECONDS
-        awaited = self._awaited.get(name, "")
+        awaited = self._awaited.get(key, "")
         is_needed = awaited in report.nodes and awaited not in members and awaited not in assigned
         if is_needed and self._is_missing(awaited, reports) and not is_late:
             return False
         others = (report.nodes - members).difference(assigned, (node,))
         missing = [other for other in others if self._is_missing(other, reports)]
         if missing:
-            self._awaited[name] = missing[0]
+            self._awaited[key] = missing[0]
         agreeing = len(others) + 1 - len(missing)
         return not missing or (is_late and agreeing >= 2 and agreeing > len(missing))
 
-    def _is_vouched_for(self, name: str, node: str, report: JobReport, same: StartReports) -> bool:
+    def _is_vouched_for(self, key: str, node: str, report: JobReport, same: StartReports) -> bool:
         """Return whether the members' reports of the `same` start have this node or room for it."""
         if any(node in nodes for nodes in same.named):
             return True
         if not report.ranks or max(report.ranks) >= report.world:
             return False
-        if self._is_foreign_user(name, report.user):
+        if self._is_foreign_user(key, report.user):
             return False
         attempts = [
             attempt
@@ -443,9 +428,8 @@ class NodeRights:
         ]
         if not attempts or any(rank in same.ranks for rank in report.ranks):
             return False
-        job = self._jobs[name]
-        newest = (report.start[0], max(attempts))
-        if report.world != len(job.slots) or is_later_start(newest, (job.launch, job.attempt)):
+        job = self._jobs[key]
+        if report.world != len(job.slots) or max(attempts) > job.attempt:
             return True
         # A witness that has just started lacks the reports of some members.
         return not any(self._is_missing(job.slots[rank][0], same.nodes) for rank in report.ranks)
@@ -454,15 +438,15 @@ class NodeRights:
         """Return whether a node is alive but does not report a job."""
         return node not in reports and not self._is_silent(node)
 
-    def _members(self, name: str) -> frozenset[str]:
+    def _members(self, key: str) -> frozenset[str]:
         """Return the nodes of a known job, spares included."""
-        job = self._jobs.get(name)
+        job = self._jobs.get(key)
         if job is None:
-            self._members_of.pop(name, None)
+            self._members_of.pop(key, None)
             return frozenset()
-        known = self._members_of.get(name)
+        known = self._members_of.get(key)
         if known is None or known[0] is not job:
-            known = self._members_of[name] = job, frozenset({node for node, _ in job.slots})
+            known = self._members_of[key] = job, frozenset({node for node, _ in job.slots})
         return known[1]
 
 

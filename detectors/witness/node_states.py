@@ -1,4 +1,4 @@
-"""The state of each node, which console, status and metrics all show."""
+"""The colour of each node on a map: its state in the table, refined by incidents and heartbeats."""
 
 from collections.abc import Container, Iterable, Mapping
 from typing import Final
@@ -6,6 +6,7 @@ from typing import Final
 from detectors.ledger.incident_record import IncidentRecord
 from detectors.ledger.views import CouncilView, IncidentView
 from outrider.fleet import Fleet
+from outrider.node_conditions import IN_SERVICE, ServiceState
 
 Incident = IncidentView | IncidentRecord
 
@@ -52,9 +53,9 @@ class NodeStates:
     ) -> None:
         recovery = leader.recovery
         self._by_incident = _states_by_incident(incidents)
-        self._quarantined = recovery.quarantined
+        self._table = leader.nodes
         self._maintenance = {name for name, on in recovery.guard.maintenance.items() if on}
-        taken = {*recovery.claimed, *recovery.safety.unfit_spares}
+        taken = recovery.claimed
         pool = (*fleet.spares, *recovery.refilled)
         self._unused = {name: None for name in pool if name not in taken and name not in busy}
         self._heartbeat_times = heard
@@ -66,14 +67,17 @@ class NodeStates:
         reported = self._by_incident.get(node)
         if reported == "lost":
             return "lost"
-        if node in self._quarantined:
-            return "quarantined"
+        row = self._table.get(node, IN_SERVICE)
+        if row.state is ServiceState.BROKEN:
+            return "quarantined" if row.is_removed else "lost"
         if reported in ("fault", "recovering"):
             return reported
-        if node in self._maintenance:
+        if row.state is ServiceState.NO_NEW_JOBS or node in self._maintenance:
             return "maintenance"
         if reported is not None:
             return reported
+        if row.state is ServiceState.SUSPECT:
+            return "suspect"
         if node not in self._heartbeat_times:
             return "agentless" if node in self._agentless else "unknown"
         if self._now - self._heartbeat_times[node] > SILENT_SECONDS:

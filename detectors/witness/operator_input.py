@@ -3,7 +3,9 @@
 from dataclasses import dataclass, replace
 from typing import Any, Final, cast
 
+from detectors.ledger.incident_record import iso
 from detectors.ledger.protocol import CommandOrigin, Control, Ledger, encode_body
+from detectors.ledger.views import IncidentView, read_leader_state
 from outrider.incidents import OperatorEvent
 
 
@@ -37,6 +39,8 @@ RELEASED_SECONDS: Final = 60.0
 #: Entry that names the spares of a job's restart: witnesses believe them that they run the job.
 MOVED: Final = "moved"
 MOVED_SECONDS: Final = 3600.0
+#: A maintenance window that has not begun. Its entry lasts until the end of the window.
+PLANNED: Final = "maintenance_planned"
 #: Who ends a maintenance window that ends by itself.
 EXPIRED: Final = CommandOrigin(who="council", reason="its time is over")
 
@@ -59,6 +63,29 @@ async def put_command(ledger: Ledger, kind: str, target: str, origin: CommandOri
     await ledger.put_control(command)
     if kind == "release":  # the leader deletes the command; every witness must read this
         await ledger.put_control(replace(command, kind=RELEASED, seconds_left=RELEASED_SECONDS))
+
+
+async def begin_if_due(ledger: Ledger, planned: Control) -> None:
+    """Begin a planned maintenance once its time has come. The leader calls this."""
+    if (planned.origin.wall or "") <= iso(ledger.clock.wall()):
+        await ledger.put_control(replace(planned, kind="maintenance"))
+        await ledger.put_control(replace(planned, seconds_left=0))
+
+
+async def forget_xids(ledger: Ledger, dismissed: IncidentView, origin: CommandOrigin) -> None:
+    """After a false alarm, let the witnesses forget the faults of its node, as after a release.
+
+    They would take its next Xid for a repetition. A node with another fault keeps what is known.
+    """
+    node = dismissed.subject.node
+    if node is None or all(piece.kind != "xid" for piece in dismissed.evidence):
+        return
+    council = read_leader_state((await ledger.leader_state()).council)
+    if set(council.node_faults.get(node, ())) <= {dismissed.incident}:
+        body = encode_body(origin)
+        await ledger.put_control(
+            Control(kind=RELEASED, key=node, body=body, seconds_left=RELEASED_SECONDS)
+        )
 
 
 def read_commands(controls: list[Control], before: InForce) -> tuple[list[CouncilCommand], InForce]:

@@ -359,6 +359,7 @@ class PrometheusWatch:
         gaps = exporter_gaps(node.signals.kinds)
         if reason := node.signals.gpu_blind_reason:
             gaps += (Gap(kinds=KINDS_OF["gpus"], reason=reason),)
+        gaps += tuple(Gap(kinds=(x.kind,), reason=x.reason) for x in node.signals.parts.lasting())
         lost = tuple(kind for kind in KINDS_OF["host"] if kind in node.signals.kinds)
         if lost and "host" not in node.expected:
             gaps += (Gap(kinds=lost, reason="the store has no recent series of them"),)

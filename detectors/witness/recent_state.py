@@ -13,24 +13,23 @@ from typing import Any, Final
 
 import msgspec
 
-from detectors.core.table_quotas import eviction_candidates
-from detectors.ledger.views import JobStatus
+from detectors.core.cluster.table_quotas import eviction_candidates
+from detectors.ledger.views import JobStatus, read_view
 from detectors.witness.chart_data import ErrorSeries, GaugeSeries, HighestCosts, RankWork, finite
 from detectors.witness.job_descriptions import Slots
 from detectors.witness.job_membership import RANK_SOURCES
 from outrider.fleet import Fleet
-from outrider.incidents import RESTARTING, JobOutage
+from outrider.job_keys import id_of, name_of
 from outrider.protocol.restart_summaries import NodeRanks
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.protocol.wire import Heartbeat
-from outrider.rank_environment import is_earlier_start, is_later_start
-from outrider.signals import Signal, as_metric_value, is_writing
+from outrider.signals import JobOwner, Signal, as_metric_value, is_writing, reported_key
 from outrider.system.clock import Clock
 
 #: Steps kept of one job: enough for a plot as wide as a screen; older ones are thinned out.
 POINTS_MAX = 2_000
 #: Jobs kept; the one without news for the longest time is dropped first.
-JOBS_MAX = 500
+JOBS_MAX = 1024
 #: Events of all nodes together, about 1 kB each.
 EVENTS_MAX = 20_000
 #: Newest readings of counters and clocks of all nodes together.
@@ -98,6 +97,7 @@ class JobHistory:
     """Steps, starts and state of one job. Times are the witness's clock, seconds.
 
     Attributes:
+        job: how lists and metrics name it: its key if another job had its name when it began.
         source: who described the job: `site` (the configuration), else the signal's source.
         epoch: how often it has begun to count its attempts again.
         timeouts: node -> time-outs of collectives that its ranks reported.
@@ -110,10 +110,12 @@ class JobHistory:
         reporter: the node that described it last, or else named it first.
     """
 
+    key: str
     job: str
     attempt: int = 1
-    launch: str = ""
     slots: tuple[tuple[str, int], ...] = ()
+    user: int | None = None
+    owner: JobOwner = field(default_factory=JobOwner)
     spares: tuple[str, ...] = ()
     source: str = "site"
     epoch: int = 0
@@ -144,24 +146,12 @@ class JobHistory:
         """`running`, `ended`, `failed` or `unknown`: silent without having ended."""
         return self.ended or ("running" if self.unheard_since is None else "unknown")
 
-    def shown_state(self, outage: JobOutage | None) -> str:
-        """Return `state`, or `standing` or `restarting` if the leader has found that it is down."""
-        if outage is None or self.ended is not None:
-            return self.state
-        return "restarting" if outage.reason_code == RESTARTING else "standing"
-
-    def outage(self, standing: Mapping[str, JobOutage]) -> JobOutage | None:
-        """Return the outage of the job's present attempt, if it is among `standing`."""
-        found = standing.get(self.job)
-        return found if found is not None and found.attempt == self.attempt else None
-
     def has_point(self, steps: NodeSteps) -> bool:
         """Return whether steps add only the work of their ranks to the newest point."""
         return (
             bool(self.points)
             and steps.step == self.step
             and steps.shared.attempt == self.attempt
-            and self.launch in ("", steps.shared.launch)
             and not self.exits
             and (not steps.each.loss or self.points[-1].loss is not None)
             and self.work.ends_with(steps.step)
@@ -194,24 +184,29 @@ class RecentState:
     Attributes:
         heard: node -> time of its newest heartbeat, on the clock of `now`.
         agentless: the nodes that are watched through Prometheus, with what it measures of them.
-        jobs: histories by name, the job heard last at the end.
+        jobs: histories by key, the job heard last at the end.
         started_t: since when this witness listens.
         on_step: called once for each finished step of a job.
     """
 
-    def __init__(self, fleet: Fleet, clock: Clock) -> None:
+    def __init__(
+        self, fleet: Fleet, clock: Clock, key_of: Callable[[Signal], str] = reported_key
+    ) -> None:
+        self._key_of = key_of
         self.fleet = fleet
         self.started_t = clock.monotonic()
         self.heard: dict[str, float] = {}
         self.agentless: Mapping[str, Collection[str]] = {}
         self.jobs: OrderedDict[str, JobHistory] = OrderedDict()
         for job in fleet.jobs:
-            self.jobs[job.job] = JobHistory(job.job, job.attempt, job.launch, job.slots)
+            self.jobs[job.key] = JobHistory(job.key, job.job, job.attempt, job.slots)
         self.on_step: Callable[[JobHistory, StepPoint], None] = lambda history, point: None
         self._clock = clock
         #: Dropped for want of room: jobs for `pop_ended`, and when a running one was last.
         self._evicted: deque[str] = deque(maxlen=JOBS_MAX)
         self._running_evicted_t = -math.inf
+        #: The job that was dropped last, until its successor has taken over its charts.
+        self._dropped: JobHistory | None = None
         self._known = frozenset(node.node for node in fleet.nodes)
         #: Node -> its boot, and when it was first heard after another boot (monotonic seconds).
         self._boots: dict[str, tuple[Any, float]] = {}
@@ -261,7 +256,7 @@ class RecentState:
 
     def on_members(self, signal: Signal) -> None:
         """Note a node's report on a job's ranks: they are running."""
-        history = self.jobs.get(signal.job or "")
+        history = self.jobs.get(self._key_of(signal))
         if history is not None:
             history.heard_t = self._clock.monotonic()
 
@@ -293,12 +288,12 @@ class RecentState:
 
     def on_node_steps(self, steps: NodeSteps) -> None:
         """Note the steps of a node's ranks, none of which `on_signal` has got."""
-        history = self.jobs.get(steps.first.job or "")
+        history = self.jobs.get(self._key_of(steps.first))
         if history is not None and history.has_point(steps):
             history.heard_t = self._clock.monotonic()
         else:
             self.on_signal(steps.first)
-            history = self.jobs.get(steps.first.job or "")
+            history = self.jobs.get(self._key_of(steps.first))
             if history is None or not self._check_attempt(history, steps.first):
                 return
             for rank in steps.ranks:
@@ -309,7 +304,7 @@ class RecentState:
     def on_node_ranks(self, ranks: NodeRanks) -> None:
         """Note the other ranks of a report of which `on_signal` has got the first."""
         first, others = ranks.first, ranks.ranks[1:]
-        history = self.jobs.get(first.job or "")
+        history = self.jobs.get(self._key_of(first))
         if history is None or not self._check_attempt(history, first):
             return
         self._note_ranks(history, first, others)
@@ -317,7 +312,7 @@ class RecentState:
             self._add_event(history, first, len(others))
 
     def _count_timeout(self, signal: Signal) -> None:
-        if (history := self.jobs.get(signal.job or "")) is not None:
+        if (history := self.jobs.get(self._key_of(signal))) is not None:
             history.timeouts[str(signal.node)] += 1
 
     # --- jobs ---
@@ -327,9 +322,28 @@ class RecentState:
         self._update_silent_nodes()
         return [history for history in reversed(self.jobs.values()) if history.slots]
 
-    def job_states(self, standing: Mapping[str, JobOutage] | None = None) -> dict[str, JobStatus]:
-        """Return the state of each listed job. `standing`: the jobs that are down."""
-        standing = standing or {}
+    def find(self, job: str) -> JobHistory | None:
+        """Return the job that lists show by this word, or whose key it is."""
+        listed = (history for history in self.jobs.values() if history.job == job and history.slots)
+        return next(listed, self.jobs.get(job))
+
+    def pass_on_names(self, finished: Container[str]) -> None:
+        """List another job by the name of one that its controller has as finished.
+
+        A witness that has started since did not see it end, and takes it for running.
+        """
+        histories = [history for history in self.jobs.values() if history.slots]
+        others = {name_of(job.key): job for job in histories if job.key not in finished}
+        for history in histories:
+            if history.key in finished and (heir := others.get(history.job)) is not None:
+                heir.job, history.job = history.job, history.key
+
+    def drop(self, key: str) -> None:
+        """Stop showing a job that has made way for another."""
+        self._dropped = self.jobs.pop(key, None)
+
+    def job_states(self) -> dict[str, JobStatus]:
+        """Return what the ranks of each listed job show, for `CouncilView.with_conditions`."""
         now = self._clock.monotonic()
         return {
             history.job: JobStatus(
@@ -337,8 +351,11 @@ class RecentState:
                 ranks=len(history.slots),
                 ended=history.ended,
                 spares=history.spares,
-                state=history.shown_state(history.outage(standing)),
-                standstill=history.outage(standing) or msgspec.UNSET,
+                state=history.state,
+                name=name_of(history.key),
+                id=id_of(history.key),
+                user=history.user,
+                owner=history.owner,
                 saving=(history.ended is None and history.costs.maximum()) or msgspec.UNSET,
                 heard_s=(
                     round(now - history.heard_t, 1) if math.isfinite(history.heard_t) else None
@@ -415,7 +432,7 @@ class RecentState:
         if history.source in RANK_SOURCES:
             return False  # agents report running ranks again and again
         if history.source == "site":
-            return True  # the configuration has it until it is changed
+            return bool(history.slots)  # the configuration has it until it is changed
         return any(self._boots[node][1] <= history.heard_t for node in beating & nodes)
 
     def _evict(self) -> None:
@@ -423,22 +440,22 @@ class RecentState:
         names = eviction_candidates({name: job.reporter for name, job in self.jobs.items()})
         histories = (self.jobs[name] for name in names)
         idle = (
-            history.job for history in histories if not history.slots or history.ended_t is not None
+            history.key for history in histories if not history.slots or history.ended_t is not None
         )
         history = self.jobs.pop(next(idle, names[0]))
         if history.ended_t is None:
             self._running_evicted_t = self._clock.monotonic()
         elif not history.forgotten:
-            self._evicted.append(history.job)
+            self._evicted.append(history.key)
 
     def _add_to_history(self, signal: Signal) -> None:
-        name = str(signal.job)
-        history = self.jobs.get(name)
+        key = self._key_of(signal)
+        history = self.jobs.get(key)
         if history is None:
             if len(self.jobs) >= JOBS_MAX:
                 self._evict()
-            history = self.jobs[name] = JobHistory(name, reporter=signal.node)
-        self.jobs.move_to_end(name)
+            history = self.jobs[key] = JobHistory(key, key, reporter=signal.node)
+        self.jobs.move_to_end(key)
         if not self._check_attempt(history, signal):
             return
         self._note_ranks(history, signal, () if signal.rank is None else (signal.rank,))
@@ -446,6 +463,11 @@ class RecentState:
             case "job":
                 history.reporter = signal.node
                 history.source = signal.source or history.source
+                history.user = signal.data.get("user", history.user)
+                if owner := signal.data.get("owner"):
+                    history.owner = read_view(JobOwner, owner)
+                if not history.slots:
+                    self._take_name(history)
                 self._set_slots(history, signal.data.get("slots"))
                 spares = signal.data.get("spares")
                 history.spares = tuple(map(str, spares)) if isinstance(spares, list | tuple) else ()
@@ -457,6 +479,25 @@ class RecentState:
                     history.step = -1
             case _:
                 self._add_event(history, signal)
+
+    def _take_name(self, history: JobHistory) -> None:
+        """List a new job by its name if that is free, and continue the charts of its run."""
+        name = name_of(history.key)
+        before, self._dropped = self._dropped, None
+        holder = self.find(name)
+        if holder is not None and holder.slots:
+            has_stopped = bool(holder.exits) or holder.state != "running"
+            if not (holder.forgotten or (has_stopped and holder.user == history.user)):
+                return
+            before = holder
+            holder.job = holder.key
+            if holder.forgotten:
+                del self.jobs[holder.key]
+        history.job = name
+        if before is not None and (name_of(before.key), before.user) == (name, history.user):
+            history.points[:0], history.shed = before.points, before.shed
+            history.events.extendleft(reversed(before.events))
+            history.events.append(self._add_job_event("attempt", None, str(history.attempt)))
 
     def _note_ranks(self, history: JobHistory, signal: Signal, ranks: Iterable[int]) -> None:
         """Note what a signal shows about whether its ranks run."""
@@ -483,15 +524,10 @@ class RecentState:
         has_ended = history.ended_t is not None and signal.kind == "job"
         started_again = has_ended or epoch > history.epoch
         history.epoch = max(history.epoch, epoch)
-        start = (str(signal.data.get("launch") or ""), attempt)
-        known = (history.launch, history.attempt)
-        if start == known and not started_again:
-            return True
-        if is_earlier_start(start, known) and not started_again:
+        if attempt < history.attempt and not started_again:
             return False
-        if is_later_start(start, known) or started_again:
+        if attempt > history.attempt or started_again:
             history.attempt = attempt
-            history.launch = start[0] or history.launch
             history.step = -1
             history.phase = None
             history.exits = {}

@@ -27,6 +27,7 @@ class Collection(msgspec.Struct, frozen=True):
     """A list of resources."""
 
     members: tuple[Link, ...] = msgspec.field(name="Members")
+    next_page: str | None = msgspec.field(name="Members@odata.nextLink", default=None)
 
 
 class RedfishClient:
@@ -44,6 +45,8 @@ class RedfishClient:
             self._session = self._open()
         url = self._section.redfish.replace("{node}", node) + path
         async with self._session.get(url, allow_redirects=False) as answer:
+            if answer.status == 401:  # further requests could lock the account
+                raise PermissionError(f"{path[:80]}: status 401")
             if answer.status != 200:
                 raise ValueError(f"{path[:80]}: status {answer.status}")
             body = b""

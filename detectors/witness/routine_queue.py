@@ -15,6 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from outrider.job_keys import job_key
 from outrider.protocol.step_summaries import STEPS, is_routine, topics
 from outrider.signals import NUMBER, Signal
 
@@ -124,11 +125,11 @@ class RoutineQueue:
         if signal.job is None or not isinstance(signal.value, NUMBER):
             return False
         data = signal.data["same"] if signal.kind == STEPS else signal.data
-        start = (data.get("launch"), data.get("attempt"))
-        known = self._newest.get(signal.job)
+        job, start = job_key(signal.job, data.get("launch")), data.get("attempt")
+        known = self._newest.get(job)
         if known is not None and known[0] == start and signal.value <= known[1]:
             return False
         if len(self._newest) >= JOBS_MAX:
             self._newest.clear()
-        self._newest[signal.job] = (start, signal.value)
+        self._newest[job] = (start, signal.value)
         return True

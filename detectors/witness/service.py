@@ -20,19 +20,22 @@ import structlog
 from aiohttp import web
 from msgspec.structs import replace
 
-from detectors.core.council import Council
-from detectors.core.engine import Engine
+from detectors.core.leader.council import Council
+from detectors.core.leader.orders.action_limits import mode_of
+from detectors.core.rules.hosts.heartbeats import ignored_heartbeats
+from detectors.core.witness.engine import Engine
 from detectors.ledger import make_ledger
+from detectors.ledger.incident_record import read_records
 from detectors.ledger.protocol import (
     Control,
     Ledger,
     LedgerError,
     LedgerReplacedError,
     StoredIncident,
-    encode_body,
 )
 from detectors.ledger.views import (
     CouncilView,
+    JobStatus,
     OutOfService,
     SiteStatus,
     TrainingTotals,
@@ -40,6 +43,7 @@ from detectors.ledger.views import (
     read_leader_state,
     read_view,
 )
+from detectors.witness.alert_states import NOTIFY
 from detectors.witness.api import (
     agents,
     coverage,
@@ -50,11 +54,13 @@ from detectors.witness.api import (
     trial_heartbeats,
 )
 from detectors.witness.api.agent_protocol import AgentConnections
-from detectors.witness.api.server import Access, HttpRoutes, serve
+from detectors.witness.api.server import Access, HttpRoutes, Role, answer, serve
 from detectors.witness.bmc_sensors import BmcSensors
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.fleet_follower import FleetFollower
+from detectors.witness.health import DirectPath, ServiceFacts, judge_health
 from detectors.witness.heartbeat_receiver import DATAGRAMS_PER_ITERATION, HeartbeatReceiver
+from detectors.witness.history.leader_history import HEALTH_PATH
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.leader import Leader
 from detectors.witness.local_state.acknowledged import AcknowledgedStore
@@ -66,20 +72,25 @@ from detectors.witness.local_state.state_folder import mark_format
 from detectors.witness.metrics import (
     Metrics,
     Reading,
+    Records,
     coverage_readings,
     fleet_state,
+    health_readings,
     heartbeat_ages,
     job_state,
     open_incidents,
+    undelivered_alerts,
 )
+from detectors.witness.node_probes import NodeProbes
 from detectors.witness.node_rights import NodeRights
 from detectors.witness.node_states import Incident, NodeStates
-from detectors.witness.operator_input import MOVED, RELEASED, REVOKED
+from detectors.witness.operator_input import MOVED, PLANNED, RELEASED, REVOKED, begin_if_due
 from detectors.witness.order_board import OrderBoard
 from detectors.witness.power import PowerProbes
 from detectors.witness.prometheus_watch import PrometheusWatch
 from detectors.witness.recent_state import RecentState
 from detectors.witness.routine_queue import RoutineQueue
+from detectors.witness.service_reports import ServiceReport, ServiceReporter, read_reports
 from outrider import __version__
 from outrider.catalogue.codes import CodeBook
 from outrider.config.agent import AgentSection
@@ -93,17 +104,18 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config, SiteSection, site_policy
 from outrider.config.targets import KubernetesTarget
 from outrider.config.witness import Member, WitnessSection
-from outrider.coverage import COLLECTOR_REPORT
+from outrider.coverage import COLLECTOR_REPORT, Coverage
 from outrider.errors import InputError
 from outrider.fleet import Fleet
 from outrider.fleet_change import FleetChange
-from outrider.incidents import OPEN
+from outrider.incidents import CONFIRMED, OPEN
 from outrider.protocol.credentials import GENERATION_MAX, NodeKeys
 from outrider.protocol.restart_summaries import RANKS
 from outrider.protocol.step_summaries import STEPS
 from outrider.protocol.wire import Heartbeat
-from outrider.shell_commands import outrider_command
 from outrider.signals import Signal, SignalData
+from outrider.site_health import SiteHealth
+from outrider.site_warnings import SiteWarning, WarningKind
 from outrider.system.clock import Clock, next_multiple
 from outrider.system.tls import ReloadingContext, certificate_metrics, server_context
 
@@ -119,10 +131,10 @@ RESTART_SECONDS = 15.0
 #: How long a heartbeat with a wrong signature causes a warning, seconds. A node sends one each
 #: second, so the warning of a stray datagram soon disappears.
 FORGED_SECONDS = 60.0
-#: How long the ledger records that a job is over, seconds.
-OVER_SECONDS = 3600.0
 #: How often the jobs that are down are read, seconds; jobs are forgotten after an hour.
 OUTAGE_REFRESH_SECONDS = 20.0
+#: Sections that a witness does not read, or follows while it runs.
+_NEED_NO_RESTART = ("fleet", "collectors", "snapshots")
 #: Open incidents in `status`.
 STATUS_INCIDENTS_MAX = 50
 
@@ -165,6 +177,7 @@ class Witness:
         )
         codes = CodeBook(config.get(CatalogueSection))
         engine = Engine(fleet, policy, name, self.names, codes)
+        self._unused_signals = engine.cluster.counted
         self.engine = EngineRunner(
             engine,
             fleet,
@@ -174,12 +187,19 @@ class Witness:
             (agent.udp_port, agent.closed_port),
         )
         kept = Path(self.section.state_dir) / name / "acknowledged.jsonl"
-        self.store = self.engine.store = AcknowledgedStore(kept, self.clock)
+        self.store = self.engine.store = AcknowledgedStore(kept, self.clock, engine.key_of)
         self.commands = KeptCommands(kept.with_name("commands.json"), name, self.ledger)
         self.power = PowerProbes(config.get(PowerSection), self.clock, self.engine.observe)
         self.engine.on_silent = self.power.ask
+        self.probes = NodeProbes(agent, fleet, self.clock, self.engine.observe)
+        self.engine.on_unprobed = self.probes.ask
         self.sensors = BmcSensors(
-            config.get(PowerSection), lambda: self._fleet, self.clock, self.engine.observe
+            config.get(PowerSection),
+            lambda: self._fleet,
+            self.clock,
+            self.engine.observe,
+            self.ledger,
+            name,
         )
         self.memory = EngineMemoryFiles(Path(self.section.state_dir) / name, engine, self.clock)
         self.leader = Leader(
@@ -188,13 +208,14 @@ class Witness:
             self.engine,
             self.journal,
             self.clock,
-            lambda fence: Council(self._fleet, policy, self.names, fence=fence),
+            lambda state, fence: Council(self._fleet, policy, self.names, state, fence=fence),
             ledger_section.lease_seconds,
             fleet,
             agent.heartbeat_seconds,
             policy,
         )
-        self.recent_state = RecentState(fleet, self.clock)
+        self.recent_state = RecentState(fleet, self.clock, engine.key_of)
+        self.engine.on_dropped = self._drop_job
         self.history = HistoryRecorder(
             self.recent_state, self.clock, kept.with_name("history"), self.section.history_days
         )
@@ -223,6 +244,7 @@ class Witness:
             self.recent_state.is_silent,
             self.recent_state.is_gone,
             self.engine.user_of,
+            engine.key_of,
         )
         self.rights.on_wait = lambda signal: self.store.add_signal(signal, waits=True)
         self.routine = RoutineQueue(self._judge, self.clock.monotonic)
@@ -240,6 +262,7 @@ class Witness:
         )
         self.coverage = self.routes.coverage
         self.coverage.store_gaps = self.prometheus.gaps if self.prometheus else None
+        self.coverage.sensor_gaps = self.sensors.gaps
         self.order_board = OrderBoard(self.ledger)
         self.receiver: HeartbeatReceiver | None = None
         self.tls: ReloadingContext | None = None
@@ -251,6 +274,12 @@ class Witness:
         if config.path is not None:
             self.follower = FleetFollower(config.path, engine.cluster, self._set_fleet)
         self._policy = policy
+        self._services = ServiceFacts()
+        self._reports: dict[str, ServiceReport] = {}
+        self._direct_path = DirectPath(config.get(AlertsConfig), counts_notify=bool(policy.notify))
+        self._reporter = ServiceReporter(
+            f"witness {name}", config, config.sections.keys() - _NEED_NO_RESTART, self.ledger
+        )
         self._maintenance: dict[str, Control] = {}
         self._jobs_read = 0
         self._down_jobs: set[str] = set()
@@ -271,6 +300,7 @@ class Witness:
             stack.push_async_callback(self.ledger.close)
             stack.push_async_callback(self.journal.close)
             stack.push_async_callback(self.power.close)
+            stack.push_async_callback(self.probes.close)
             stack.push_async_callback(self.sensors.close)
             stack.push_async_callback(self.history.close)
             stack.push_async_callback(self.routes.leader_history.close)
@@ -289,6 +319,7 @@ class Witness:
                 self.memory.run,
                 self.history.run,
                 self.sensors.run,
+                self._reporter.run,
             )
             async with asyncio.TaskGroup() as group:
                 for part in parts:
@@ -380,6 +411,7 @@ class Witness:
         )
         self.agent_connections = AgentConnections(self.routes, routes, self.section.batch_bytes_max)
         operators.add_routes(self.routes, metrics, lambda: self._fleet, self._policy)
+        self.routes.add("GET", HEALTH_PATH, self._health_page, Role.VIEWER)
         reports.add_routes(self.routes)
         coverage.add_route(self.routes)
         trial_heartbeats.add_route(self.routes, self._trial_outcome)
@@ -392,6 +424,7 @@ class Witness:
     def _on_heartbeats(self, beats: list[Heartbeat]) -> None:
         self.recent_state.on_heartbeats(beats)
         self.engine.observe_heartbeats(beats)
+        self.probes.on_heartbeats(beats)
 
     def _judge(self, sender: str | None, signal: Signal) -> None:
         """Handle what an agent has sent; a summary as a whole, where that changes nothing."""
@@ -421,6 +454,7 @@ class Witness:
         self.recent_state.set_fleet(fleet)
         self.coverage.follow_fleet()
         self.history.set_fleet(fleet)
+        self.probes.set_fleet(fleet)
         if self.prometheus is not None:
             self.prometheus.set_fleet(fleet)
 
@@ -476,20 +510,22 @@ class Witness:
         if now >= self._down_jobs_due:
             council = read_leader_state((await self.ledger.leader_state()).council)
             self._down_jobs = self.history.down_jobs = council.awaited(now)
+            self.recent_state.pass_on_names(council.finished_jobs())
             self._down_jobs_due = now + OUTAGE_REFRESH_SECONDS
             self.history.coverage.add(self.coverage.summary(council), self.clock.wall())
         for job in self.recent_state.pop_ended(self._down_jobs):
-            over = self.engine.forget_job(job)
-            await self.ledger.put_control(
-                Control(kind="job", key=job, body=encode_body(over), seconds_left=OVER_SECONDS)
-            )
+            self.engine.forget_job(job)
+            self.leader.forget_job(job)
+            self.rights.forget_job(job)
         maintenance = {}
         revoked = {}
         assigned: dict[str, set[str]] = {}
         controls = await self.ledger.controls(self._jobs_read)
         for control in controls:
-            if control.kind == "maintenance":
+            if control.kind == "maintenance" and control.origin.what != "fault":
                 maintenance[control.key] = control
+            elif control.kind == PLANNED and self.leader.leading:
+                await begin_if_due(self.ledger, control)
             elif control.kind == MOVED:
                 job = control.key.rpartition("/")[0]
                 assigned.setdefault(job, set()).update(control.origin.nodes or ())
@@ -497,17 +533,23 @@ class Witness:
                 revoked[control.key] = _generation(control)
             elif control.kind == "job":
                 self._jobs_read = max(self._jobs_read, control.number)
-                self._read_job(control)
+                self.engine.read_entry(control, self.recent_state.is_running)
             elif control.kind == RELEASED and control.number > self._released_read:
                 self._released_read = control.number
                 self._observe_maintenance(control, "off")
-        self.rights.assigned = assigned
+        # A leader up to 0.3 names the job without its id.
+        self.rights.assigned = {
+            key: assigned.get(key, assigned[job.job])
+            for key, job in self.engine.jobs.items()
+            if job.job in assigned
+        }
         if self.node_keys is not None:
             self.node_keys.set_revoked(revoked)
         for key in maintenance.keys() ^ self._maintenance.keys():
             control = maintenance.get(key) or self._maintenance[key]
             self._observe_maintenance(control, "on" if key in maintenance else "off")
         self._maintenance = maintenance
+        self._reports = read_reports(controls)
         await self.commands.save(controls)
 
     def _observe_maintenance(self, control: Control, value: str) -> None:
@@ -524,14 +566,10 @@ class Witness:
             )
         )
 
-    def _read_job(self, control: Control) -> None:
-        signal = self.engine.read_job(control)
-        if signal is None:
-            return
-        if not signal.data.get("over"):
-            self.engine.restore_job(signal)
-        elif self.recent_state.is_running(control.key):
-            self.engine.rewrite_job(control.key)
+    def _drop_job(self, job: str) -> None:
+        self.recent_state.drop(job)
+        self.leader.forget_job(job)
+        self.rights.forget_job(job)
 
     async def _keep_presence(self) -> None:
         """Renew this witness's presence, and report to the engine which witnesses are up."""
@@ -558,11 +596,55 @@ class Witness:
                     self.engine.observe(
                         Signal(t=self.clock.monotonic(), kind="witness", witness=name, data=data)
                     )
+                await self._read_services()
             except LedgerError as error:
                 log.warning("ledger_unreachable", error=str(error))
             await asyncio.sleep(PRESENCE_SECONDS)
 
+    async def _read_services(self) -> None:
+        self._services = ServiceFacts(
+            witnesses={name: self.peers.get(name, name == self.name) for name in self.names},
+            has_leader=await self.ledger.holder("leader") is not None,
+            has_deliverer=await self.ledger.holder("deliverer") is not None,
+            reports=self._reports,
+        )
+        self._direct_path.follow(self._services, self.clock.monotonic())
+
     # --- status ---
+
+    async def _health_page(self, _request: web.Request) -> web.Response:
+        return answer(await self._own_health())
+
+    async def _own_health(self, coverage: Coverage | None = None) -> SiteHealth:
+        """Return this witness's verdict. A follower's stands in while no leader answers."""
+        await self._read_services()
+        council, records = self.leader.known() or (
+            read_leader_state((await self.ledger.leader_state()).council),
+            read_records(await self.ledger.incidents()),
+        )
+        return self._health(
+            coverage or self.coverage.summary(council), self._job_statuses(council), records
+        )
+
+    def _health(
+        self, coverage: Coverage, jobs: dict[str, JobStatus], records: Records
+    ) -> SiteHealth:
+        notable = [
+            record
+            for record in records.values()
+            if record.state in CONFIRMED and record.response in NOTIFY
+        ]
+        alerts = (alert for record in notable for alert in record.alerts or ())
+        return judge_health(self._services, coverage, jobs.values(), len(notable), alerts)
+
+    def _job_statuses(self, council: CouncilView) -> dict[str, JobStatus]:
+        return council.with_conditions(
+            self.history.job_states(), self.clock.monotonic(), self.clock.wall()
+        )
+
+    def _with_mode(self, job: JobStatus) -> JobStatus:
+        mode = mode_of(self._policy, "", [job])
+        return job if mode == self._policy.mode else replace(job, mode=mode)
 
     async def status(self) -> SiteStatus:
         """Return what `outrider status --json` shows."""
@@ -576,6 +658,8 @@ class Witness:
         refused = self.routes.refused
         if self.receiver is not None:
             refused = self.receiver.refused + refused + self.rights.refused
+        warnings = [*self.warnings(leader), *_disabled_targets(controls)]
+        watched = self.coverage.summary(council)
         return SiteStatus(
             site=self.config.get(SiteSection).name,
             mode=self._policy.mode,
@@ -585,11 +669,12 @@ class Witness:
             term=self.leader.term,
             deliverer=await self.ledger.holder("deliverer") is not None,
             witnesses={name: WitnessStatus(up=self.peers.get(name)) for name in self.names},
-            warnings=[*self.warnings(leader), *_disabled_targets(controls)],
+            warnings=[warning.text for warning in warnings],
+            warning_details=warnings,
             nodes=len(self._fleet.nodes),
-            coverage=self.coverage.summary(council),
+            coverage=watched,
             spares=states.free_spares(),
-            jobs=jobs,
+            jobs={label: self._with_mode(job) for label, job in jobs.items()},
             training=TrainingTotals.of(jobs.values()),
             incidents=dict(Counter(incident.state for incident in incidents)),
             open=[
@@ -600,73 +685,55 @@ class Witness:
             pause=operators.pause_of(controls),
             maintenance=[control.key for control in controls if control.kind == "maintenance"],
             out_of_service=_out_of_service(council, incidents),
+            node_states=council.node_statuses(),
             heartbeats=self.receiver.received if self.receiver else 0,
             refused=dict(refused),
             signals=dict(self.engine.signals),
             lag_seconds=round(self.lag_seconds, 4),
             stalls=self.stalls,
+            health=await self.routes.leader_history.leaders_health()
+            or await self._own_health(watched),
+            planned_maintenance={
+                control.key: control.origin.wall or ""
+                for control in controls
+                if control.kind == PLANNED
+            },
         )
 
-    def warnings(self, leader: str | None) -> list[str]:
+    def warnings(self, leader: str | None) -> list[SiteWarning]:
         """Return problems that an operator should know before anything fails."""
-        found = []
-        for vantage, names in self.section.shared_vantages().items():
-            advice = (
-                "accepted by shared_vantage_ok"
-                if self.section.shared_vantage_ok
-                else "set [witness] shared_vantage_ok = true to accept it"
-            )
-            found.append(
-                f"witnesses {', '.join(names)} share one vantage point ({vantage}) and fail"
-                f" together; {advice}"
-            )
-        if leader is None:
-            found.append("no witness leads now: nothing is decided")
-        found += [f"witness {name} is down" for name in self.names if self.peers.get(name) is False]
-        if (
-            self.receiver is not None
-            and self.clock.monotonic() - self.receiver.forged_t < FORGED_SECONDS
-        ):
-            found.append(
-                "heartbeats arrive with a wrong signature: a node's credential is revoked or of"
-                " another key (its agent logs `witness failed`), it has another"
-                " [security] heartbeat_key_file, or the sender is not a node"
-            )
-        if (
-            self.receiver is not None
-            and self.clock.monotonic() - self.receiver.shared_t < FORGED_SECONDS
-        ):
-            found.append(
-                "nodes share one credential, so one that is taken over can speak for all:"
-                " outrider enroll gives each its own"
-            )
-        if self.engine.ledger_error:
-            found.append(
-                f"the ledger takes no votes, nothing is decided: {self.engine.ledger_error}"
-            )
-        if self.store.error:
-            found.append(f"acknowledged signals are not kept on disk: {self.store.error}")
-        if self.commands.error:
-            found.append(f"pause and revocations are not kept on disk: {self.commands.error}")
-        if self.history.error:
-            found.append(f"the history for reports is not written: {self.history.error}")
-        if self.leader.refusal:
-            found.append(f"this witness cannot lead: {self.leader.refusal}")
-        found += self.ledger.warnings()
-        found += self.prometheus.warnings() if self.prometheus else []
-        found += self.follower.warnings() if self.follower else []
-        found += self.routine.warnings()
-        found += self.sensors.warnings()
-        found += self.retention.warnings()
-        found += self.rights.name_conflicts(self.clock.monotonic())
-        errors = self.engine.errors + self.leader.errors
-        if errors:
-            found.append(f"{errors} internal errors; see the log")
-        found += [
-            f"journal: {ring.error}"
-            for ring in (self.journal.signals, self.journal.decisions)
-            if ring.error
+        is_accepted = self.section.shared_vantage_ok
+        shared = WarningKind.ACCEPTED_VANTAGE if is_accepted else WarningKind.SHARED_VANTAGE
+        found = [
+            SiteWarning(shared, ", ".join(names), vantage)
+            for vantage, names in self.section.shared_vantages().items()
         ]
+        if leader is None:
+            found.append(SiteWarning(WarningKind.NO_LEADER))
+        down = (name for name in self.names if self.peers.get(name) is False)
+        found += [SiteWarning(WarningKind.WITNESS_DOWN, name) for name in down]
+        since = self.clock.monotonic() - FORGED_SECONDS
+        if self.receiver is not None and self.receiver.forged_t > since:
+            found.append(SiteWarning(WarningKind.WRONG_SIGNATURE))
+        if self.receiver is not None and self.receiver.shared_t > since:
+            found.append(SiteWarning(WarningKind.SHARED_CREDENTIAL))
+        details: dict[WarningKind, Iterable[object]] = {
+            WarningKind.LEDGER_UNWRITABLE: [self.engine.ledger_error],
+            WarningKind.SIGNALS_UNSAVED: [self.store.error],
+            WarningKind.COMMANDS_UNSAVED: [self.commands.error],
+            WarningKind.HISTORY_UNSAVED: [self.history.error],
+            WarningKind.CANNOT_LEAD: [self.leader.refusal],
+            WarningKind.LEDGER_UNSAFE: self.ledger.warnings(),
+            WarningKind.PROMETHEUS: self.prometheus.warnings() if self.prometheus else [],
+            WarningKind.FLEET_FILE: self.follower.warnings() if self.follower else [],
+            WarningKind.OVERLOAD: self.routine.warnings(),
+            WarningKind.SENSORS: self.sensors.warnings(),
+            WarningKind.JOURNAL_RETENTION: self.retention.warnings(),
+            WarningKind.INTERNAL_ERRORS: [self.engine.errors + self.leader.errors],
+            WarningKind.JOURNAL_UNSAVED: [self.journal.signals.error, self.journal.decisions.error],
+        }
+        for kind, values in details.items():
+            found += [SiteWarning(kind, detail=str(value)) for value in values if value]
         return found
 
     def _readings(self) -> Iterable[Reading]:
@@ -678,9 +745,11 @@ class Witness:
         for kind, count in self.engine.signals.items():
             yield "outrider_signals_total", (kind,), float(count)
         if self.receiver is not None:
-            yield "outrider_heartbeats_total", ("good",), float(self.receiver.received)
-            forged = self.receiver.refused["signature"]
-            yield "outrider_heartbeats_total", ("forged",), float(forged)
+            beats = ignored_heartbeats(self._unused_signals)
+            beats["good"] = self.receiver.received - sum(beats.values())
+            beats["forged"] = self.receiver.refused["signature"]
+            for result, count in beats.items():
+                yield "outrider_heartbeats_total", (result,), float(count)
         for verdict, count in self.engine.verdicts.items():
             yield "outrider_votes_total", (verdict,), float(count)
         yield from self.leader.counts.readings()
@@ -693,12 +762,21 @@ class Witness:
             return
         council, records = known
         now = self.clock.monotonic()
-        jobs = self.history.job_states(council.down_jobs(now, self.clock.wall()))
+        jobs = self._job_statuses(council)
+        watched = self.coverage.summary(council)
+        yield from health_readings(self._health(watched, jobs, records))
+        yield from undelivered_alerts(
+            records,
+            self._fleet,
+            self.config.get(AlertsConfig),
+            lambda alert: self._direct_path.delivers(alert, now),
+            self.clock.wall(),
+        )
         yield from open_incidents(records, self._fleet)
         yield from fleet_state(
             self._fleet, self._node_states(records.values(), council), council, now
         )
-        yield from coverage_readings(self.coverage.summary(council))
+        yield from coverage_readings(watched)
         yield from job_state(jobs, self.recent_state, records)
         yield from heartbeat_ages(self.recent_state)
 
@@ -746,7 +824,7 @@ def _generation(control: Control) -> int:
 
 def _out_of_service(council: CouncilView, recent: list[StoredIncident]) -> dict[str, OutOfService]:
     """Return the quarantined and drained nodes. Only incidents among `recent` are described."""
-    quarantined = council.recovery.drained | council.recovery.quarantined
+    quarantined = {node: row.incident for node, row in council.nodes.items() if row.is_removed}
     causes = {name: OutOfService(incident=name) for name in quarantined.values()}
     causes |= {
         record.incident: read_view(OutOfService, record.json)
@@ -756,11 +834,10 @@ def _out_of_service(council: CouncilView, recent: list[StoredIncident]) -> dict[
     return {node: causes[name] for node, name in sorted(quarantined.items())}
 
 
-def _disabled_targets(controls: list[Control]) -> list[str]:
+def _disabled_targets(controls: list[Control]) -> list[SiteWarning]:
     """Return a warning for each target that the deliverer disabled."""
     return [
-        f"target {control.key} answered 410 and is disabled: "
-        + outrider_command("outbox enable", control.key)
+        SiteWarning(WarningKind.TARGET_DISABLED, control.key)
         for control in controls
         if control.kind == "target_gone"
     ]

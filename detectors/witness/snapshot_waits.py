@@ -15,10 +15,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from detectors.core.table_quotas import eviction_candidates
+from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.ledger.protocol import OutboxRow
 from outrider.config.policy import Policy
 from outrider.incidents import Replace
+from outrider.job_keys import job_key, name_of
 from outrider.signals import NUMBER, Signal, needs_disk
 
 #: Snapshots whose last sign of progress is remembered.
@@ -67,7 +68,7 @@ class SnapshotWaits:
         self._deadline_seconds = policy.snapshot_deadline_seconds
         self._wait_seconds_max = policy.snapshot_wait_seconds_max
         self.started_t = float("-inf")
-        #: By job and fence.
+        #: By the job's name and the fence, which no two orders share.
         self._writing: dict[tuple[str | None, int], _Writing] = {}
 
     def add(self, signal: Signal) -> None:
@@ -113,7 +114,7 @@ class SnapshotWaits:
             if not row.awaits_effect:
                 continue
             job = job_of_row(row)
-            known = self._writing.get((job, row.fence))
+            known = self._writing.get((job and name_of(job), row.fence))
             if known is None or known.needs_disk or known.in_memory_t is None:
                 continue
             if job is None or now - known.in_memory_t < self._deadline_seconds:
@@ -137,7 +138,7 @@ class SnapshotWaits:
         # restart would end them as well. So progress counts for all snapshots of the job.
         writing_t: dict[str | None, float] = {}
         for row, job in snapshots:
-            if (known := self._writing.get((job, row.fence))) is not None:
+            if (known := self._writing.get((job and name_of(job), row.fence))) is not None:
                 writing_t[job] = max(known.t, writing_t.get(job, known.t))
         extended = []
         ended = []
@@ -164,7 +165,7 @@ def apply_changes(rows: dict[str, OutboxRow], changes: WaitChanges) -> None:
 def _ordered_moves(job: str, rows: Iterable[OutboxRow]) -> dict[str, str | None] | None:
     """Return the nodes that a job's restarts replace, with their spares; None: no restart."""
     restarts = (row for row in rows if row.action == "restart" and not row.dry_run)
-    own = [data for row in restarts if (data := _body_decoder.decode(row.body).data).job == job]
+    own = [data for row in restarts if (data := _body_decoder.decode(row.body).data).key == job]
     return {move.from_: move.to for data in own for move in data.replace} if own else None
 
 
@@ -183,7 +184,12 @@ def _needs_no_disk(moves: dict[str, str | None], known: _Writing, spares: Collec
 
 class _Data(msgspec.Struct):
     job: str | None = None
+    launch: str | None = None
     replace: tuple[Replace, ...] = ()
+
+    @property
+    def key(self) -> str | None:
+        return self.job and job_key(self.job, self.launch)
 
 
 class _Body(msgspec.Struct):
@@ -194,5 +200,5 @@ _body_decoder = msgspec.json.Decoder(_Body)
 
 
 def job_of_row(row: OutboxRow) -> str | None:
-    """Return the job that an action's webhook names."""
-    return _body_decoder.decode(row.body).data.job
+    """Return the key of the job that an action's webhook names."""
+    return _body_decoder.decode(row.body).data.key

@@ -8,6 +8,7 @@ import msgspec
 from detectors.ledger.incident_record import IncidentRecord, iso
 from detectors.ledger.protocol import SCHEDULERS, SNAPSHOT_TYPE, OrderTo, OutboxRow, StoredIncident
 from outrider.fleet import Fleet, Job
+from outrider.incident_alerts import ALERT_CHANGED
 from outrider.incidents import (
     Action,
     ActionName,
@@ -19,6 +20,8 @@ from outrider.incidents import (
     RestartTarget,
     SnapshotTarget,
 )
+from outrider.job_keys import id_of, name_of
+from outrider.node_conditions import NodeChange
 from outrider.outage_text import full_text
 from outrider.protocol.wire import JsonObject, Order, rank_ranges
 from outrider.signals import Subject
@@ -42,6 +45,8 @@ COPY_SECONDS: Final = 10.0
 PROBE_SECONDS: Final = 5.0
 #: How long agents are asked to drop copies, seconds.
 DROP_SECONDS: Final = 60.0
+#: How long an agent that starts again still learns whether its node is broken, seconds.
+BROKEN_SECONDS: Final = 7 * 86_400.0
 
 
 # --- webhooks ---
@@ -61,6 +66,8 @@ def action_row(
     target = msgspec.to_builtins(action.target)
     if job is not None and job.slots and action.action == "restart":
         target["slots"] = next_slots(action.replace, job)
+    if action.action in ("quarantine", "drain") and incident and incident.details.jobs:
+        target["job_keys"] = incident.details.job_keys or incident.details.jobs
     body = webhook_body(
         kind,
         target,
@@ -84,11 +91,9 @@ def action_row(
     )
 
 
-def confirmed_row(
-    change: IncidentChange, record: IncidentRecord, fence: int, wall: float
-) -> OutboxRow:
+def confirmed_row(record: IncidentRecord, fence: int, wall: float) -> OutboxRow:
     """Return the notice of a confirmed incident for which the council ordered no page."""
-    return _notice(record, fence, wall, notice_id(change.incident), "page", TYPES["page"])
+    return _notice(record, fence, wall, notice_id(record.incident), "page", TYPES["page"])
 
 
 def outage_row(record: IncidentRecord, now: float, fence: int, wall: float) -> OutboxRow:
@@ -104,6 +109,14 @@ def resolved_row(
     name = f"{change.incident}.resolved.{fence}"
     after = (record.notice,) if record.notice else ()
     return _notice(record, fence, wall, name, "resolved", "incident.resolved", after=after)
+
+
+def alert_row(record: IncidentRecord, now: float, fence: int, wall: float) -> OutboxRow:
+    """Return the notice for pagers that an alert has begun or ended. `now`: the ledger's clock."""
+    is_over = all(alert.is_over for alert in record.alerts or ())
+    name = f"{record.incident}.alert.{round(now * 1000)}"
+    kind = "incident.resolved" if is_over else TYPES["page"]
+    return _notice(record, fence, wall, name, ALERT_CHANGED, kind)
 
 
 def with_outages(page: OutboxRow, record: IncidentRecord) -> OutboxRow:
@@ -289,20 +302,23 @@ def copy_orders(request: CopyRequest, job: Job | None) -> list[OrderTo]:
         number=0,
         id=request.decision_id,
         order="copy",
-        job=request.job,
+        job=name_of(request.job),
+        launch=id_of(request.job) or None,
         reason=request.reason,
         stalled=request.stalled,
     )
     orders = _to_nodes_of(job, order, COPY_SECONDS)
     if request.stalled and job is not None:
-        question = msgspec.structs.replace(order, launch=job.launch or None)
-        orders.append(OrderTo(to=SCHEDULERS, order=question, keep_seconds=COPY_SECONDS))
+        orders.append(OrderTo(to=SCHEDULERS, order=order, keep_seconds=COPY_SECONDS))
     return orders
 
 
 def _to_nodes_of(job: Job | None, order: Order, keep_seconds: float) -> list[OrderTo]:
-    nodes = tuple(sorted({node for node, _ in job.slots})) if job else ()
-    return [OrderTo(nodes=nodes, order=order, keep_seconds=keep_seconds)] if nodes else []
+    if job is None or not job.slots:
+        return []
+    nodes = tuple(sorted({node for node, _ in job.slots}))
+    order = msgspec.structs.replace(order, launch=job.launch or None)
+    return [OrderTo(nodes=nodes, order=order, keep_seconds=keep_seconds)]
 
 
 def action_orders(action: Action, jobs: dict[str, Job]) -> list[OrderTo]:
@@ -314,20 +330,21 @@ def action_orders(action: Action, jobs: dict[str, Job]) -> list[OrderTo]:
     """
     if action.refused or action.dry_run:
         return []
+    job = jobs.get(action.job_key or "")
     match action.target:
         case SnapshotTarget() as target:
-            return _publish_orders(action, target, jobs.get(target.job))
+            return _publish_orders(action, target, job)
         case RestartTarget() as restart if restart.resume.rule == "last_good":
             name = f"{action.decision_id}.drop"
             order = Order(number=0, id=name, order="drop", job=restart.job, attempt=restart.attempt)
             if not restart.replay:
-                return _to_nodes_of(jobs.get(restart.job), order, COPY_SECONDS)
+                return _to_nodes_of(job, order, COPY_SECONDS)
             order = msgspec.structs.replace(
                 order, replay=restart.replay, launch=restart.launch, fence=action.fence
             )
             spares = sorted({item.to for item in restart.replace if item.to})
             return [
-                *_to_nodes_of(jobs.get(restart.job), order, DROP_SECONDS),
+                *_to_nodes_of(job, order, DROP_SECONDS),
                 *(OrderTo(to=spare, order=order, keep_seconds=DROP_SECONDS) for spare in spares),
             ]
         case NodeTarget(node=node) if action.action == "quarantine":
@@ -376,6 +393,13 @@ def hold_orders(name: str, job: Job, seconds: float) -> list[OrderTo]:
         number=0, id=name, order="hold", job=job.job, attempt=job.attempt, deadline_s=seconds
     )
     return _to_nodes_of(job, order, DROP_SECONDS)
+
+
+def broken_order(change: NodeChange) -> OrderTo:
+    """Return the order that tells a node's launchers whether it is broken."""
+    name = f"{change.incident or 'well'}.broken.{round(change.t * 1000)}"
+    order = Order(number=0, id=name, order="hold", job="", broken=change.incident is not None)
+    return OrderTo(to=change.node, order=order, keep_seconds=BROKEN_SECONDS)
 
 
 def drop_orders(incident: str, jobs: list[Job]) -> list[OrderTo]:

@@ -309,6 +309,10 @@ class _VirtualWitness(Witness):
     def __init__(self, config: Config, name: str, ledger: Ledger) -> None:
         super().__init__(config, name, ledger)
         self.datagrams: list[tuple[str, int]] = []
+        self.engine.on_unprobed = lambda node: self._answer_later(node, "none")
+
+    def _answer_later(self, node: str, answer: str) -> None:
+        asyncio.get_running_loop().call_later(TRANSIT_SECONDS, self.probes.report, node, answer)
 
     async def _listen(self, stack: contextlib.AsyncExitStack) -> None:
         pass

@@ -19,9 +19,10 @@ from typing import Any, Final, NoReturn
 
 import torch
 
-from drills.accelerator import backend
+from drills.accelerator import DEVICE_TYPE, backend
 from drills.harness.kernel import unshare_network
 from drills.harness.network import make_network
+from outrider.check_nodes.workloads import LOADS
 from outrider.cli.shell import load_command, main
 from outrider.system.linux import die_with_parent
 
@@ -30,7 +31,11 @@ FAULTS: Final = ("throttled-link", "dead-link", "hang", "slow-compute", "wrong-r
 NODE_FAULTS: Final = ("absent", "frozen")
 #: Never routed (RFC 5737).
 RAIL_SUBNET: Final = "203.0.113"
-THROTTLE: Final = "tbf rate 100mbit burst 32kb latency 200ms"
+#: A veth pair has no rate of its own: without one, its speed is that of the machine's free cores.
+LINK_MBIT: Final = 100
+THROTTLED_MBIT: Final = 25
+#: 1 MiB, which takes a healthy link 84 ms.
+REDUCED_ELEMENTS: Final = 1 << 18
 
 
 def run_nodes(count: int, faults: Mapping[str, str], options: Sequence[str]) -> int:
@@ -38,6 +43,7 @@ def run_nodes(count: int, faults: Mapping[str, str], options: Sequence[str]) -> 
     network, _ = make_network("namespaces")
     _run("ip link add bridge1 type bridge && ip link set bridge1 up")
     backend.install()
+    LOADS[DEVICE_TYPE] = LOADS["cpu"]._replace(reduced_elements=REDUCED_ELEMENTS)
     load_command("check-nodes")
     endpoints = ",".join(f"{network.node_address(index)}:29400" for index in range(min(count, 3)))
     common = [f"--nodes=n[0-{count - 1}]", f"--rdzv-endpoint={endpoints}", "--rails=rail0"]
@@ -72,8 +78,8 @@ def _attach_rail(index: int, pid: int, fault: str | None) -> None:
     inside = f"ip addr add {RAIL_SUBNET}.{10 + index}/24 dev rail0 && ip link set rail0 up"
     if fault != "dead-link":  # which has a carrier, and loses every packet
         outside += f" && ip link set {port} master bridge1"
-    if fault == "throttled-link":
-        inside += f" && tc qdisc add dev rail0 root {THROTTLE}"
+    rate = THROTTLED_MBIT if fault == "throttled-link" else LINK_MBIT
+    inside += f" && tc qdisc add dev rail0 root tbf rate {rate}mbit burst 80kb latency 400ms"
     _run(outside)
     _run(inside, "nsenter", "-t", str(pid), "-n")
 

@@ -4,8 +4,11 @@ from collections.abc import Callable
 from math import ceil, inf
 from typing import Any
 
-from detectors.core.council import Council
-from detectors.core.engine import Engine
+from msgspec.structs import replace
+
+from detectors.core.leader.council import Council
+from detectors.core.leader.stored_state import decode_state, encode_state
+from detectors.core.witness.engine import Engine
 from detectors.replay.runner import COUNCIL_KINDS
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
@@ -21,7 +24,7 @@ from outrider.incidents import (
     Vote,
     WitnessView,
 )
-from outrider.signals import Signal
+from outrider.signals import Signal, reported_key
 
 WITNESSES = ("w1", "w2", "w3")
 TICK_SECONDS = 0.05
@@ -68,6 +71,9 @@ class Cluster:
         self.next_step = step_s
         self.out: list[Decision] = []
         self._later: list[tuple[float, Signal]] = []
+        #: What the ledger and the witnesses have for the next leader; votes with their time.
+        self._job_signals: dict[tuple[str, str], Signal] = {}
+        self._votes: dict[tuple[str, str], tuple[Vote | WitnessView, float]] = {}
         self._asked: set[str] = set()
         #: Nodes that send a heartbeat at each of the 20 ticks of a second.
         self._beats: list[list[str]] = [[] for _ in range(20)]
@@ -81,6 +87,8 @@ class Cluster:
     def deliver(self, signal: Signal) -> None:
         for engine in self.engines.values():
             self._deliver(engine.observe(signal, self.now))
+        if signal.kind in ("job", "phase", "snapshot"):
+            self._job_signals[reported_key(signal), signal.kind] = signal
         if signal.kind in COUNCIL_KINDS:
             self._deliver(self.council.observe(signal, self.now))
 
@@ -116,6 +124,24 @@ class Cluster:
             self._deliver(engine.observe(job, self.now))
             engine.recall(memory, self.now)
 
+    def change_leader(self, stored: bytes | None = None) -> None:
+        """Start another council from the stored state, the jobs and the valid votes."""
+        self.council.note_outlived(self.now)
+        live = self.council.cluster.jobs
+        schedulers = self.council.nodes.table.schedulers
+        state = decode_state(stored or encode_state(self.council.state))
+        self.council = Council(self.fleet, self.policy, WITNESSES, state)
+        for (job, kind), signal in sorted(self._job_signals.items(), key=lambda item: item[0][1]):
+            if job in live or kind != "job" or signal.data.get("over"):
+                self._deliver(self.council.observe(signal, self.now))
+        self._deliver(self.council.observe(schedulers, self.now))
+        votes = [
+            replace(vote, expires_seconds=left)
+            for vote, cast_t in self._votes.values()
+            if (left := cast_t + vote.expires_seconds - self.now) > 0
+        ]
+        self._deliver(self.council.observe_votes(votes, self.now))
+
     def result(self, action: Action, outcome: Any, **detail: Any) -> None:
         """Report the outcome of an action to the council."""
         result = ActionResult(
@@ -137,6 +163,7 @@ class Cluster:
     def _deliver(self, decisions: list[Decision]) -> None:
         for decision in decisions:
             if isinstance(decision, Vote | WitnessView):
+                self._votes[decision.key, decision.witness] = decision, self.now
                 self._deliver(self.council.observe(decision, self.now))
                 continue
             if isinstance(decision, ProbeRequest):

@@ -12,8 +12,8 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
-from detectors.core.council import Council
-from detectors.core.engine import Engine
+from detectors.core.leader.council import Council
+from detectors.core.witness.engine import Engine
 from detectors.replay.runner import COUNCIL_KINDS
 from drills.simulate.cell import JOB, Cell
 from drills.simulate.heartbeats import (

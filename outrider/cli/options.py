@@ -1,6 +1,7 @@
 """Options that commands share: where the site's configuration file is."""
 
 import getpass
+import math
 import os
 import time
 from pathlib import Path
@@ -72,3 +73,10 @@ def user_name() -> str:
         return getpass.getuser()
     except (KeyError, OSError):
         return f"uid {os.getuid()}"
+
+
+def reject_nan(_context: click.Context, _parameter: click.Parameter, value: float) -> float:
+    """Refuse the value that `click.FloatRange` lets through. For an option's `callback`."""
+    if math.isnan(value):
+        raise click.BadParameter("nan is not a number.")
+    return value

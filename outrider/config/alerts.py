@@ -1,6 +1,7 @@
 """Section `[alerts]`: targets of webhooks, alerts and scheduler commands."""
 
 import re
+from fnmatch import fnmatchcase
 
 from msgspec import Struct
 
@@ -182,6 +183,13 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         """The address of a runbook, with the placeholder `{fault}`; empty: there is none."""
         site, console, _ = self.console_url.partition("#")[0].rpartition("/console")
         return self.runbook_url or (console and f"{site}/console/runbooks/{{fault}}")
+
+    def owner_of(self, job: str) -> str:
+        """Return the owner of a job by the first matching pattern; empty if none matches."""
+        owners = (
+            owner for pattern, owner in self.owners.items() if job and fnmatchcase(job, pattern)
+        )
+        return next(owners, "")
 
     def __post_init__(self) -> None:
         groups = (

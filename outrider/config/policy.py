@@ -5,6 +5,7 @@ The defaults are safe: no job or node is touched until the mode is `act`.
 
 import math
 from collections.abc import Collection
+from fnmatch import fnmatchcase
 from typing import Literal
 
 import msgspec
@@ -12,6 +13,7 @@ import msgspec
 from outrider.catalogue.faults import FAULTS
 from outrider.config.detection import DetectionSection, ReadingLimits, check_positive
 from outrider.errors import InputError
+from outrider.signals import JobOwner
 
 Mode = Literal["observe", "advise", "act"]
 
@@ -57,6 +59,57 @@ class ScopeRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     verdict_by_replay: bool | None = None
 
 
+class JobSelector(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Jobs that get another mode than the site's, and are restarted after their own errors too.
+
+    A job is selected if it matches every list that is given. An entry may have the wildcards `*`
+    and `?`. The first selector that matches counts. Set it in the agents' configuration too.
+
+    ```toml
+    [[policy.selected_jobs]]
+    mode = "act"
+    accounts = ["pretraining"]
+    ```
+    """
+
+    #: Mode of these jobs, and of the nodes that they hold, in place of the site's.
+    mode: Mode
+    #: Names of jobs: Outrider's, or those that `squeue` shows.
+    names: tuple[str, ...] = ()
+    #: Names or numbers of users.
+    users: tuple[str | int, ...] = ()
+    #: Slurm accounts.
+    accounts: tuple[str, ...] = ()
+    #: Slurm partitions.
+    partitions: tuple[str, ...] = ()
+    #: Kubernetes namespaces.
+    namespaces: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        if not (self.names or self.users or self.accounts or self.partitions or self.namespaces):
+            raise ValueError("needs one of names, users, accounts, partitions and namespaces")
+
+    def matches(self, name: str, uid: int | None, owner: JobOwner) -> bool:
+        """Return whether a job is selected. What is unknown of it matches nothing."""
+        conditions = (
+            (self.names, [name, owner.job_name]),
+            (self.users, [owner.user, "" if uid is None else str(uid)]),
+            (self.accounts, [owner.account]),
+            (self.partitions, [owner.partition]),
+            (self.namespaces, [owner.namespace]),
+        )
+        return all(
+            any(
+                fnmatchcase(value, str(pattern))
+                for pattern in patterns
+                for value in values
+                if value
+            )
+            for patterns, values in conditions
+            if patterns
+        )
+
+
 def matches_node(pattern: str, node: str) -> bool:
     """Return whether a group's pattern is a node's name, or a prefix of it that ends in `*`."""
     return node.startswith(pattern[:-1]) if pattern.endswith("*") else node == pattern
@@ -80,6 +133,8 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
 
     #: What Outrider does on a confirmed fault; see `[site] mode`, which applies if this is not set.
     mode: Mode | None = None
+    #: See `[site] notify`, which applies if this is not set.
+    notify: bool | None = None
 
     # --- Actions ---
     #: Seconds to wait for a snapshot of the surviving ranks, counted from the order or from their
@@ -97,8 +152,8 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     job_restarts_max: int = 5
     #: Period for `job_restarts_max`, in seconds.
     job_window_seconds: float = 3600.0
-    #: Maximum number of incidents per hour for which Outrider acts on nodes or jobs (quarantine,
-    #: drain, restart), in the whole cluster. 0: no limit.
+    #: Maximum number of incidents per hour for which Outrider takes nodes out of service, in the
+    #: whole cluster. A restart that takes none out does not count. 0: no limit.
     cluster_actions_per_hour: int = 30
     #: The same for the nodes of one rack. 0: no limit.
     rack_actions_per_hour: int = 6
@@ -175,6 +230,8 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     faults: dict[str, FaultRule] = msgspec.field(default_factory=dict)
     #: Overrides by job.
     jobs: dict[str, ScopeRule] = msgspec.field(default_factory=dict)
+    #: Jobs for which another mode applies than the site's.
+    selected_jobs: tuple[JobSelector, ...] = ()
     #: Overrides by group of nodes.
     groups: dict[str, ScopeRule] = msgspec.field(default_factory=dict)
 
@@ -217,6 +274,11 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
             for pattern in rule.nodes
             if not any(matches_node(pattern, node) for node in nodes)
         ]
+
+    def selected_mode(self, name: str, uid: int | None, owner: JobOwner) -> Mode | None:
+        """Return the mode that a job has in place of the site's; None: it is not selected."""
+        chosen = (rule.mode for rule in self.selected_jobs if rule.matches(name, uid, owner))
+        return next(chosen, None)
 
     def reruns_steps(self, job: str) -> bool:
         """Return whether a job with a corrupted loss runs those steps again."""

@@ -38,7 +38,7 @@ class PowerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     command: tuple[str, ...] = ()
     #: Seconds to wait for an answer. Range: more than 0 to 30.
     timeout_seconds: float = 3.0
-    #: Seconds between two readings of the fans and power supplies of each BMC, by each witness.
+    #: Seconds between two readings of the fans and power supplies of each BMC.
     #: Range: 10 to 300; 0: they are not read.
     sensors_seconds: float = 0.0
 

@@ -14,6 +14,7 @@ from outrider.config.loader import load_sections
 from outrider.config.paths import resolve_paths
 from outrider.config.policy import Policy, PolicySection
 from outrider.formats import refusal
+from outrider.signals import JobOwner
 from outrider.timeout_order import SiteTimeouts
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -28,6 +29,10 @@ class SiteSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     #: What Outrider does on a confirmed fault: `observe` records it, `advise` also notifies
     #: operators and acts after their approval, `act` acts within the limits of `[policy]`.
     mode: Literal["observe", "advise", "act"] = "observe"
+    #: Whether operators are notified in every mode, so that the mode governs only actions. Then
+    #: Prometheus's rules also leave out the alerts that `[[alerts.notify]]` sends. `config init`
+    #: sets it.
+    notify: bool = False
     #: Format version of this file. Outrider rejects a file with a higher version than it supports.
     format: int = FORMAT
 
@@ -52,21 +57,28 @@ class Config:
 
 
 def site_policy(config: Config) -> Policy:
-    """Return `[policy]` with the keys of `[detection]` and the mode of `[site]`.
+    """Return `[policy]` with the keys of `[detection]` and `[site]`.
 
     Raises:
         InputError: a key has different values in `[detection]` and `[policy]`.
     """
-    mode = config.get(SiteSection).mode
-    return config.get(PolicySection).combined(mode, config.get(DetectionSection))
+    site = config.get(SiteSection)
+    policy = config.get(PolicySection).combined(site.mode, config.get(DetectionSection))
+    return (
+        msgspec.structs.replace(policy, notify=True)
+        if site.notify and policy.notify is None
+        else policy
+    )
 
 
-def site_timeouts(config: Config, job: str = "") -> SiteTimeouts:
+def site_timeouts(
+    config: Config, job: str = "", uid: int | None = None, owner: JobOwner | None = None
+) -> SiteTimeouts:
     """Return the time-outs that apply to a job."""
     policy = site_policy(config)
     own = policy.jobs.get(job)
     return SiteTimeouts(
-        acts=config.get(SiteSection).mode == "act",
+        acts=(policy.selected_mode(job, uid, owner or JobOwner()) or policy.mode) == "act",
         heartbeat_seconds=config.get(AgentSection).heartbeat_seconds,
         suspect_seconds=policy.heartbeat_timeout,
         lost_seconds=policy.hard_limit_seconds,

@@ -1,5 +1,6 @@
 """The kinds of targets in `[alerts]`."""
 
+from fnmatch import fnmatchcase
 from typing import Literal
 
 from msgspec import Struct
@@ -103,6 +104,14 @@ class NotifyTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     def __post_init__(self) -> None:
         check_attempts(self.timeout_seconds, self.attempts_max)
+
+    def why_unwanted(self, severity: str, job: str) -> str:
+        """Return why its filters leave an alert out; empty: they do not."""
+        if self.jobs and not any(fnmatchcase(job, pattern) for pattern in self.jobs):
+            return f"job {job or 'none'} is not among the target's jobs"
+        if severity not in self.severities:
+            return f"severity {severity} is not among the target's severities"
+        return ""
 
 
 class SlurmTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -7,7 +7,7 @@ message. Without a match, similar entries are shown.
 import difflib
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import click
@@ -16,6 +16,7 @@ from outrider.catalogue.codes import UNKNOWN_SOURCE, CodeBook
 from outrider.catalogue.faults import FAULTS
 from outrider.catalogue.message_book import KnownMessage, MessageBook
 from outrider.catalogue.nccl import find_library_error, library_errors
+from outrider.catalogue.own_alerts import OWN_ALERTS
 from outrider.cli.options import config_option
 from outrider.errors import InputError
 from outrider.explain.entries import (
@@ -77,6 +78,9 @@ def explain(words: tuple[str, ...], config: Path | None, as_json: bool) -> int:
     similar ones and exits 1.
     """  # noqa: D301 - click's mark of a paragraph that is not wrapped
     text = " ".join(words).strip()
+    if (own := OWN_ALERTS.get(text)) is not None:
+        click.echo(json.dumps(asdict(own)) if as_json else own.runbook().rstrip())
+        return 0
     codes = _codes(config)
     found = find_entry(text, codes)
     if found is not None:
@@ -115,15 +119,17 @@ def _codes(config: Path | None) -> CodeBook:
 @click.command()
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
 def runbooks(folder: Path) -> int:
-    """Write a runbook for each fault class to FOLDER."""
+    """Write a runbook for each fault class, and each alert about Outrider, to FOLDER."""
     codes = CodeBook()
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for entry in FAULTS.values():
             (folder / f"{entry.key}.md").write_text(runbook(entry, codes), encoding="utf-8")
+        for own in OWN_ALERTS.values():
+            (folder / f"{own.name}.md").write_text(own.runbook(), encoding="utf-8")
     except OSError as error:
         raise InputError(f"cannot be written: {error.strerror}", file=str(folder)) from None
-    click.echo(f"{len(FAULTS)} runbooks written to {folder}")
+    click.echo(f"{len(FAULTS) + len(OWN_ALERTS)} runbooks written to {folder}")
     return 0
 
 

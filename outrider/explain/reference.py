@@ -304,6 +304,10 @@ def _metrics_document() -> str:
         "Each service has them at `/metrics`. [Alerting](../how-to/alerting.md) shows how to scrape"
         " them,\n[OpenTelemetry](../how-to/opentelemetry.md#metrics) their `hw.*` equivalents."
         " The page is\ncompressed for a request that accepts gzip.\n",
+        "The label `job` is the training job, not Prometheus's scrape job. Scrape with"
+        " `honor_labels: true`,\nas `deploy/prometheus/prometheus.yml` and the Helm chart do."
+        " Otherwise Prometheus renames it to\n`exported_job`, which rules and dashboards do not"
+        " read.\n",
         _GENERATED,
     ]
     for component, title in _COMPONENTS.items():

@@ -20,6 +20,7 @@ from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.messages import RestartOrder, Start
 from outrider.protocol.wire import Placement
 from outrider.rank_environment import MEMORY_DIR, RUN_DIR
+from outrider.system.own_job import own_owner
 from outrider.system.safe_paths import check_listener
 from outrider.timeout_order import SiteTimeouts
 
@@ -38,12 +39,15 @@ class AgentLink:
         on_order: called with each restart order.
         on_release: called when the site returns this node to service.
         batch_host: the node without which the allocation ends; empty: there is none.
+        launch: the job's id, as far as this launcher knows.
+        nodes_min: with how few nodes the job can continue; 0: it needs all.
 
     Attributes:
         site_acts: the agent reports that its site restarts jobs by itself.
         is_out_of_service: the site has drained or quarantined this node since its last attempt
             began.
         is_quarantined: it had done so before this launcher connected.
+        is_broken: the site has found this node broken, whether or not it acts.
         former_rank: the first one that the job had here, if the agent still keeps its copies.
         timeouts: those of the site for this job; None: no agent has named them.
     """
@@ -54,8 +58,14 @@ class AgentLink:
         on_order: Callable[[RestartOrder], None],
         on_release: Callable[[], None],
         batch_host: str = "",
+        launch: str = "",
+        nodes_min: int = 0,
     ) -> None:
+        self._launch = launch
+        self._nodes_min = nodes_min
+        self.is_broken = False
         self._batch_host = batch_host
+        self.on_broken: Callable[[], None] = lambda: None
         self.site_acts = False
         self.is_out_of_service = False
         self.is_quarantined = False
@@ -105,7 +115,12 @@ class AgentLink:
     def _description(self) -> bytes:
         if self._described is None:
             return b""
-        return description_line(*self._described, self._batch_host, is_short=self._takes_parts)
+        return description_line(
+            *self._described,
+            self._batch_host,
+            is_short=self._takes_parts,
+            nodes_min=self._nodes_min,
+        )
 
     def report_exit(
         self,
@@ -138,12 +153,19 @@ class AgentLink:
         reader, writer = await asyncio.open_unix_connection(self._path)
         try:
             check_listener(writer.get_extra_info("socket"))
-            hello = {"hello": "launcher", "pid": os.getpid(), "job": self._job}
+            hello = {
+                "hello": "launcher",
+                "pid": os.getpid(),
+                "job": self._job,
+                "launch": self._launch,
+                "owner": own_owner(),
+            }
             writer.write(json.dumps(hello).encode() + b"\n")
             answer = json.loads(await reader.readline())
             self._node = str(answer.get("node", ""))
             self.site_acts = bool(answer.get("acts"))
             self.is_quarantined = bool(answer.get("quarantined"))
+            self.is_broken = bool(answer.get("broken"))
             if self._batch_host and isinstance(rank := answer.get("former_rank"), int):
                 self.former_rank = (
                     rank  # elsewhere than in Slurm, users choose each node's position
@@ -176,8 +198,11 @@ class AgentLink:
                         self._hold = (attempt, time.monotonic() + seconds)
                     case {"taken_out": True}:
                         self.is_out_of_service = True
+                    case {"broken": bool(is_broken)}:
+                        self.is_broken = is_broken
+                        self.on_broken()
                     case {"released": True}:
-                        self.is_out_of_service = self.is_quarantined = False
+                        self.is_out_of_service = self.is_quarantined = self.is_broken = False
                         self._on_release()
                     case _:
                         pass
@@ -201,7 +226,9 @@ def report_preflight(path: str, result: str, reason: str) -> None:
             pass
 
 
-def description_line(job: str, start: Start, batch_host: str, *, is_short: bool) -> bytes:
+def description_line(
+    job: str, start: Start, batch_host: str, *, is_short: bool, nodes_min: int = 0
+) -> bytes:
     """Return the line that describes an attempt: the place of every rank that `start` names.
 
     Args:
@@ -216,6 +243,8 @@ def description_line(job: str, start: Start, batch_host: str, *, is_short: bool)
         "launcher": True,
         "batch_host": batch_host,
     }
+    if not start.is_part:
+        body |= {"owner": own_owner(), "nodes_min": nodes_min}
     nodes = list(zip(start.slots, start.ranks, strict=True))
     if start.is_part and not is_short:
         return b""

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from secrets import randbelow
 from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, cast
 
 import click
@@ -387,7 +388,8 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         max_restarts=RESTARTS if given["max_restarts"] is None else given["max_restarts"],
         guards_checkpoints=given["max_restarts"] is None,
         has_snapshots=bool(environment.get("OUTRIDER_SNAPSHOTS")),
-        launch=launch_of(environment) or str(int(time.time())),
+        # Adapters take a number above Slurm's ids for one that no scheduler knows.
+        launch=launch_of(environment) or str(2**30 + randbelow(2**30)),
         first_attempt=first_attempt_in(start_of(environment)),
         master_port=None if endpoint and endpoint[1] == master_port else master_port,
         grace_seconds=given["shutdown_timeout"],

@@ -267,6 +267,8 @@ class Coordinator:
                 if message.held:
                     self._held_t = now
                 self._on_service(node, taken_out=message.taken_out)
+                if message.broken != (join := self.nodes[node].join).is_broken:
+                    self.nodes[node].join = replace(join, is_broken=message.broken)
             case Claim():
                 pass
             case _:
@@ -382,6 +384,11 @@ class Coordinator:
         self._enter(Phase.RUNNING, now)
         self._publish_layout(now)
         return self.advance(now)
+
+    def refuse_start(self, reason: str, now: float) -> list[tuple[str, ToLauncher]]:
+        """End the job in place of the attempt that was being prepared."""
+        self._finish(1, reason, now)
+        return self._take_messages()
 
     # --- launchers ---
 
@@ -627,7 +634,8 @@ class Coordinator:
                 f"the failure has followed the ranks from {', '.join(moved.left)} to {moved.to}: "
                 "the program is the likely cause"
             )
-        if failure.node not in self._record.suspects(now):
+        is_broken = self.nodes[failure.node].join.is_broken
+        if not is_broken and failure.node not in self._record.suspects(now):
             return False
         return bool(self._moves({*self.layout.slots, *self._usable(now)}, now).get(failure.node))
 
@@ -724,11 +732,21 @@ class Coordinator:
             )
             self._index_slots()
             self._enter(Phase.PREPARING, now)
+        elif self._has_lost_allocation(now):
+            self._finish(NO_NODE, "the job's own allocation has ended", now)
         elif now - self._since > limit:
             self._finish(NO_NODE, f"{self._nodes_text(now)} after {limit:g} s", now)
         elif now - max(self._since, self._reported_t) > REPORT_SECONDS:
             self._reported_t = now
             self.log.append(f"waiting for launchers: {self._nodes_text(now)} are ready")
+
+    def _has_lost_allocation(self, now: float) -> bool:
+        """Return whether only requested spares are left, which a cancel of the job does not end."""
+        own = [node for node in self.nodes.values() if not node.join.is_requested]
+        return len(own) < len(self.nodes) and all(
+            node.lost_t is not None and now - node.lost_t >= RECONNECT_SECONDS and not node.may_live
+            for node in own
+        )
 
     def _index_slots(self) -> None:
         firsts = accumulate(self.layout.ranks, initial=0)
@@ -789,14 +807,16 @@ class Coordinator:
         moves = self._moves(set(usable), now)
         found = tuple(filter(None, (moves.get(name, name) for name in self.layout.slots)))
         if len(found) == len(self.layout.slots):
-            suspects = self._suspects(now)
+            suspects = self._suspects(now).difference(self.layout.placement.unwanted)
             for old, new in moves.items():
                 why = ", which was first to fail twice" if old in suspects else ""
+                if self.nodes[old].join.is_broken:
+                    why = ", which the site has found broken"
                 self.log.append(f"{new} takes the place of {old}{why}")
             if self._record.note_start({old: str(new) for old, new in moves.items()}, now):
                 self.layout = replace(self.layout, restarts=min(self.layout.restarts, 1))
             return found
-        waited = now - self._since >= self.plan.join_seconds
+        waited = self.layout.placement.shrinks or now - self._since >= self.plan.join_seconds
         return found if len(found) >= least and waited else None
 
     def _moves(self, usable: set[str], now: float) -> dict[str, str | None]:
@@ -860,7 +880,12 @@ class Coordinator:
         return [name for _, name in sorted(found)]
 
     def _spares(self, now: float) -> tuple[str, ...]:
-        return tuple(name for name in self._usable(now) if name not in self._first_ranks)
+        idle = (name for name in self._usable(now) if name not in self._first_ranks)
+        return tuple(name for name in idle if not self.nodes[name].join.is_broken)
+
+    def sound_spares(self, now: float) -> set[str]:
+        """Return the spares against which nothing is known."""
+        return set(self._spares(now)) - self._suspects(now)
 
     def _members(self) -> list[str]:
         """Return the launchers that take part, first the deputies in the order of takeovers."""

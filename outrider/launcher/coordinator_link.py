@@ -54,6 +54,7 @@ from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import raise_fence, read_fence
 from outrider.snapshots.fixed_size import FixedSize, read_fixed_size
 from outrider.snapshots.layout import job_folder
+from outrider.snapshots.writer_claim import WriterClaim
 from outrider.system.site_commands import fill, run_command, unsafe_value
 
 #: Longest line on a connection: a layout of 10,000 nodes.
@@ -80,6 +81,8 @@ RETRY_SECONDS: Final = 0.2
 CLAIM_SECONDS: Final = 0.4
 #: How long a shared file system may take to raise the fence, seconds.
 FENCE_SECONDS: Final = 10.0
+#: How long another job that writes the snapshot folder may take to end, seconds.
+WRITER_SECONDS: Final = 45.0
 #: How long the command that asks for a spare may take, seconds.
 REQUEST_SECONDS: Final = 60.0
 #: Waits before each try of that command, seconds. A scheduler may be busy, or restarting.
@@ -257,6 +260,7 @@ class CoordinatorLink:
         self._server: asyncio.Server | None = None
         self._layout = Layout()
         self._slots: tuple[str, ...] = ()  # of the last attempt that ran
+        self._writer_claim: WriterClaim | None = None
         self._coordinator: Coordinator | None = None
         self._secrets = _job_secrets(options)
         self._connections: dict[str, AuthenticatedChannel] = {}
@@ -347,6 +351,8 @@ class CoordinatorLink:
 
     async def close(self) -> None:
         """Stop listening, and send what is left."""
+        if self._writer_claim is not None:
+            await asyncio.to_thread(self._writer_claim.release)
         for server in (self._server, self._first_server):
             if server is not None:
                 server.close()
@@ -531,7 +537,8 @@ class CoordinatorLink:
             self._prepared_attempt = attempt
             self._spawn(self._prepare(coordinator, attempt))
             if self._options.request_spare:
-                for lost in sorted(set(self._slots) - set(coordinator.layout.slots)):
+                kept = coordinator.sound_spares(self._clock.now()).union(coordinator.layout.slots)
+                for lost in sorted(set(self._slots) - kept):
                     self._spawn(self._request_spare(lost))
 
     async def _request_spare(self, lost: str) -> None:
@@ -583,6 +590,9 @@ class CoordinatorLink:
         root = self._options.snapshots
         if root:
             job = self._options.plan.job
+            if conflict := await self._claim_folder(coordinator.layout.launch):
+                self._dispatch(coordinator.refuse_start(conflict, self._clock.now()))
+                return
             try:
                 async with asyncio.timeout(FENCE_SECONDS):
                     # In two steps: on a full disk the ranks still need a fence that is not stale.
@@ -593,6 +603,23 @@ class CoordinatorLink:
                 self._log(f"warning: {root}: {reason}: old processes may still write snapshots")
         if coordinator.phase is Phase.PREPARING and coordinator.layout.attempt == attempt:
             self._dispatch(coordinator.begin(fence, self._clock.now()))
+
+    async def _claim_folder(self, launch: str) -> str:
+        """Become the writer of the job's snapshot folder, or return why that cannot be."""
+        if not self._options.snapshots or (self._writer_claim and self._writer_claim.is_held):
+            return ""
+        loop = asyncio.get_running_loop()
+        claim = self._writer_claim = WriterClaim(
+            job_folder(self._options.snapshots, self._options.plan.job),
+            launch,
+            lambda text: loop.call_soon_threadsafe(self._log, f"warning: {text}"),
+        )
+        deadline = self._clock.now() + WRITER_SECONDS
+        if conflict := await asyncio.to_thread(claim.take):
+            self._log(f"{conflict}. Waiting up to {WRITER_SECONDS:g} s for it to end")
+        while conflict and self._clock.now() < deadline:
+            conflict = await asyncio.to_thread(claim.take)
+        return conflict
 
     async def _tick(self) -> None:
         """Move the coordinator's time on, and send signs of life."""
@@ -659,6 +686,7 @@ class CoordinatorLink:
                     self._spawn(send_once((member.address, member.port), self.order, self._secrets))
         silent = now - self._last_received_t > SILENT_SECONDS - PING_SECONDS
         layout = self._layout
+        self._spawn(self._claim_folder(layout.launch))
         self._coordinator = Coordinator.take_over(
             plan, self._node, layout, now, after_silence=silent
         )

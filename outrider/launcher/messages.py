@@ -40,6 +40,8 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
         takes_parts: it accepts that a `Start` or a `Layout` may lack the other nodes.
         wait_seconds, node_failure_seconds: these settings of its site; None: it has none.
         is_quarantined: its scheduler has started it on a node that the site has quarantined.
+        is_broken: as `Ping.broken`, which keeps it up to date.
+        is_requested: `--request-spare` has started it, outside the job's allocation.
         former_rank: its first rank in the allocation before, whose copies its agent keeps.
         preflight: a node that failed gets no ranks, and one without a verdict is the last choice.
     """
@@ -58,13 +60,15 @@ class Join(_Message, tag="join", frozen=True, kw_only=True):
     wait_seconds: float | None = None
     node_failure_seconds: float | None = None
     is_quarantined: bool = False
+    is_broken: bool = False
+    is_requested: bool = False
     former_rank: int | None = None
     preflight: Preflight = ""
 
     @property
     def is_last_choice(self) -> bool:
         """Whether other nodes should get ranks before this one."""
-        return self.is_quarantined or self.preflight == "unknown"
+        return self.is_quarantined or self.is_broken or self.preflight == "unknown"
 
 
 class RankExit(_Message, tag="exit", frozen=True, kw_only=True):
@@ -98,6 +102,7 @@ class Ping(_Message, tag="ping", frozen=True, kw_only=True):
     Attributes:
         writing: a rank of this node is writing a snapshot, and makes progress.
         taken_out: the site has taken this node out of service.
+        broken: it has found this node broken.
         held: the site waits with the restart of the job, and so must its launchers.
     """
 
@@ -105,6 +110,7 @@ class Ping(_Message, tag="ping", frozen=True, kw_only=True):
     checkpoints: Checkpoints | None = None
     taken_out: bool = False
     held: bool = False
+    broken: bool = False
 
 
 class Leaving(_Message, tag="leaving", frozen=True, kw_only=True):

@@ -126,11 +126,21 @@ class Launcher:
         self._link = CoordinatorLink(
             options, self._log, self._spawn, self._handle, self._introduce, self._make_ping
         )
+        plan = options.plan
         self._agent = (
-            AgentLink(options.agent, self._link.on_order, self._link.on_release, options.batch_host)
+            AgentLink(
+                options.agent,
+                self._link.on_order,
+                self._link.on_release,
+                options.batch_host,
+                plan.launch,
+                plan.nodes_min if plan.nodes_min < plan.nodes_max else 0,
+            )
             if options.agent
             else None
         )
+        if self._agent is not None:
+            self._agent.on_broken = lambda: self._link.send(self._make_ping())
         if not options.agent and not options.node_rank and "SLURM_JOB_ID" in os.environ:
             self._log(
                 "no agent's socket is in sight, so no site watches this job; a container needs "
@@ -232,6 +242,8 @@ class Launcher:
                 wait_seconds=site.wait_seconds if site else None,
                 node_failure_seconds=site.node_failure_seconds if site else None,
                 is_quarantined=self._agent is not None and self._agent.is_quarantined,
+                is_broken=self._agent is not None and self._agent.is_broken,
+                is_requested=bool(options.join),
                 preflight=options.preflight,
                 former_rank=self._agent.former_rank if self._agent is not None else None,
             )
@@ -247,6 +259,7 @@ class Launcher:
             writing=self._is_writing(),
             checkpoints=self._checkpoints(),
             taken_out=self._agent is not None and self._agent.is_out_of_service,
+            broken=self._agent is not None and self._agent.is_broken,
             held=self._agent is not None and self._agent.is_held(self._attempt),
         )
 

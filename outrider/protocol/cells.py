@@ -14,6 +14,8 @@ Ack = Literal["none", "working", "done", "failed"]
 Situation = Literal["running", "stalled", "exception", "sigterm", "leaving"]
 #: Why the process ends. `told`: the agent ordered it; `fenced`: a newer attempt has replaced it.
 ExitReason = Literal["none", "end", "exception", "sigterm", "told", "fenced"]
+#: Why a rank does not carry out `publish` in a job without snapshots. Every release sends this.
+NO_SNAPSHOTS: Final = "OUTRIDER_SNAPSHOTS is not set"
 
 #: The position is the code on the progress page: append only.
 PHASE_CODES: Final[tuple[Phase, ...]] = (

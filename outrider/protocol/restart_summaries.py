@@ -96,7 +96,15 @@ def summarize(signals: Sequence[Signal]) -> Iterator[Signal]:
 
 
 def _form(signal: Signal) -> tuple[object, ...]:
-    return (signal.kind, signal.node, signal.job, signal.source, signal.value, signal.data.keys())
+    return (
+        signal.kind,
+        signal.node,
+        signal.job,
+        signal.data.get("launch"),
+        signal.source,
+        signal.value,
+        signal.data.keys(),
+    )
 
 
 def _summary(run: list[Signal]) -> Signal:

@@ -4,19 +4,19 @@ The command names a folder in `OUTRIDER_CHECK_RESUME`. It has the `Plan`, the jo
 a file of JSON lines for each rank. All of it is removed when the command ends.
 """
 
+import contextlib
+import enum
 import json
 import os
-from collections.abc import Mapping, MutableMapping
+import re
+from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
 VARIABLE: Final = "OUTRIDER_CHECK_RESUME"
 JOB: Final = "check-resume"
 
-#: Parts of a step's record that are not state: they only help to explain a difference.
-INPUTS: Final = "inputs"
-RANDOM_PREFIX: Final = "random state of "
-#: Other parts.
+#: Parts of the state of a script with the SDK.
 LOSS: Final = "loss"
 LEARNING_RATE: Final = "learning rate"
 EPOCH: Final = "epoch"
@@ -26,14 +26,54 @@ UNATTACHED_PREFIX: Final = "unattached "
 
 #: When a rank stops after a step: at once, in the evaluation that follows, or in the next step.
 Moment = Literal["step end", "evaluation", "next step"]
-#: `begin` of the first step after a restore, or of the one in which the rank is killed; `log`: a
-#: line of the SDK; `stopped`: the rank waits to be killed; `unsaved`: it stops without a snapshot.
 EventKind = Literal[
-    "attached", "restored", "begin", "step", "evaluation", "log", "stopped", "unsaved"
+    "attached",  # the script uses the SDK
+    "restored",
+    "begin",  # of the first step after a restore, or of the one in which the rank is killed
+    "step",
+    "evaluation",
+    "log",  # a line of the SDK
+    "write",  # the script begins a file of a checkpoint
+    "background write",  # the same, in another thread or process
+    "stopped",  # the rank waits to be killed
+    "interrupted",  # the same, in a write
+    "unsaved",  # the same, without a snapshot
+    "refused",  # the same, because the check cannot continue
 ]
-_PLAN: Final = "plan.json"
+#: Each process that has the probe maps this file, which the command sees in /proc.
+PLAN: Final = "plan.json"
+_SDK_USE: Final = re.compile(rb"outrider\.(attach|integrations)|from outrider import .*attach")
 #: They lead to the real job, its agent or its files.
 _REMOVED: Final = ("ARCHIVE", "AGENT", "REFERENCE")
+
+
+class ValueKind(enum.IntEnum):
+    """What a recorded value is. Within a step, later kinds are computed from earlier ones."""
+
+    PARAMETER = enum.auto()
+    SCHEDULER = enum.auto()
+    OPTIMIZER = enum.auto()
+    HYPERPARAMETER = enum.auto()
+    SCALER = enum.auto()
+    WEIGHT_COPY = enum.auto()
+    BATCH = enum.auto()
+    GENERATOR = enum.auto()
+    BUFFER = enum.auto()
+    OPTIMIZER_ATTRIBUTE = enum.auto()
+    #: Any other number or tensor of the script. It may differ in an exact resume.
+    VARIABLE = enum.auto()
+    LOSS = enum.auto()
+    GRADIENT = enum.auto()
+    #: A whole part of what the SDK saves, at the end of a step.
+    PART = enum.auto()
+
+
+class RecordedValue(NamedTuple):
+    """A number as text, or a tensor's description and digest; `owner` names the object."""
+
+    kind: ValueKind
+    owner: str
+    text: str
 
 
 class Plan(NamedTuple):
@@ -41,29 +81,48 @@ class Plan(NamedTuple):
 
     Attributes:
         name: of the start; a folder may be used for a killed start and for the one that resumes it.
-        steps: they stop when the job has finished so many.
+        steps: they stop when the job has finished so many; without the SDK, when this start has.
         kill_after, moment: they save this step and stop at this moment; None: no such step.
+            Without the SDK, the script saves this step by itself.
+        interrupt: a rank, and the number of the write, from 0, in which it stops.
+        own_checkpoints: the user has said where or how the script saves its own checkpoints.
+        allowed: paths outside the check's folder to which the script may write.
+        caches: paths to which it may write anything but checkpoints.
+        began_t: when the check began, in seconds since 1970. Older files are the user's.
+        is_confined: the kernel denies writes outside the check's folder, `allowed` and `caches`.
     """
 
     name: str
     steps: int
     kill_after: int | None = None
     moment: Moment = "step end"
+    interrupt: Sequence[int] = ()
+    own_checkpoints: bool = False
+    allowed: Sequence[str] = ()
+    caches: Sequence[str] = ()
+    began_t: float = 0.0
+    is_confined: bool = True
+
+    @property
+    def ends_at_sdk(self) -> bool:
+        """Whether a script that turns out to use the SDK is started again, free to write logs."""
+        return self.is_confined and not self.own_checkpoints
 
 
 class TraceEvent(NamedTuple):
     """One record of a rank.
 
     Attributes:
-        step: the one that it is about; for `attached`, the number of ranks.
-        parts: name -> digest of each part of the state; the loss and learning rates as text.
+        step: the one that it is about. Without the SDK, each start counts from 0. For a rank that
+            stops, the number of ranks.
+        values: by their names in the script.
         begins_epoch: the step's batch is the first of a later pass over the data.
         can_be_saved: an optimizer ran in the step.
     """
 
     kind: EventKind
     step: int = -1
-    parts: Mapping[str, str] = {}
+    values: Mapping[str, RecordedValue] = {}
     text: str = ""
     begins_epoch: bool = False
     can_be_saved: bool = False
@@ -85,26 +144,67 @@ def isolate(environment: MutableMapping[str, str]) -> None:
     environment["OUTRIDER_LOCAL_DIR"] = str(folder / "memory")
 
 
+def names_sdk_script(arguments: Iterable[str], working: Path) -> bool:
+    """Return whether a command line has a Python file that attaches the SDK."""
+    for argument in arguments:
+        with contextlib.suppress(OSError):
+            if argument.endswith(".py") and _SDK_USE.search((working / argument).read_bytes()):
+                return True
+    return False
+
+
 def write_plan(folder: Path, plan: Plan) -> None:
     """Write the plan of the next start."""
-    (folder / _PLAN).write_text(json.dumps(plan._asdict()))
+    (folder / PLAN).write_text(json.dumps(plan._asdict()))
 
 
 def read_plan(folder: Path) -> Plan:
     """Return the plan of this start."""
-    return Plan(**json.loads((folder / _PLAN).read_text()))
+    return Plan(**json.loads((folder / PLAN).read_text()))
+
+
+def trace_file(folder: Path, plan: Plan, rank: int) -> Path:
+    """Return the file of a rank's events."""
+    return folder / f"{plan.name}.{rank}.jsonl"
 
 
 def append_event(folder: Path, plan: Plan, rank: int, event: TraceEvent) -> None:
     """Add to a rank's trace."""
-    with (folder / f"{plan.name}.{rank}.jsonl").open("a") as file:
-        file.write(json.dumps(event._asdict()) + "\n")
+    with trace_file(folder, plan, rank).open("ab", buffering=0) as file:
+        file.write(json.dumps(event._asdict()).encode() + b"\n")
 
 
-def read_traces(folder: Path, plan: Plan) -> dict[int, list[TraceEvent]]:
-    """Return the events of each rank so far, without a line that is still being written."""
-    traces = {}
-    for path in folder.glob(f"{plan.name}.*.jsonl"):
-        lines = path.read_text().split("\n")[:-1]
-        traces[int(path.suffixes[-2][1:])] = [TraceEvent(**json.loads(line)) for line in lines]
-    return dict(sorted(traces.items()))
+class TraceReader:
+    """Follows the traces of one start. `traces` has the events of each rank so far."""
+
+    def __init__(self, folder: Path, plan: Plan) -> None:
+        self._folder = folder
+        self._plan = plan
+        self._offsets: dict[int, int] = {}
+        self.traces: dict[int, list[TraceEvent]] = {}
+
+    def read(self) -> list[TraceEvent]:
+        """Return the new events, without a line that is still being written."""
+        new = []
+        for path in self._folder.glob(f"{self._plan.name}.*.jsonl"):
+            rank = int(path.suffixes[-2][1:])
+            with path.open("rb") as file:
+                file.seek(self._offsets.get(rank, 0))
+                *lines, unfinished = file.read().split(b"\n")
+                self._offsets[rank] = file.tell() - len(unfinished)
+            for event in map(_decode, lines):
+                if event.kind == "attached":  # earlier steps were not those of the run
+                    earlier = self.traces.get(rank, [])
+                    self.traces[rank] = [kept for kept in earlier if kept.kind != "step"]
+                self.traces.setdefault(rank, []).append(event)
+                new.append(event)
+        return new
+
+
+def _decode(line: bytes) -> TraceEvent:
+    fields = json.loads(line)
+    fields["values"] = {
+        name: RecordedValue(ValueKind(kind), owner, text)
+        for name, (kind, owner, text) in fields["values"].items()
+    }
+    return TraceEvent(**fields)

@@ -108,7 +108,8 @@ def topics(signal: Signal) -> list[Hashable]:
     if signal.kind == "gpu_state":
         return [(signal.source, signal.gpu, signal.uuid, signal.pci)]
     ranks = signal.data["ranks"] if signal.kind == STEPS else [signal.rank]
-    return [(signal.source, signal.job, rank) for rank in ranks]
+    launch = str((signal.data["same"] if signal.kind == STEPS else signal.data).get("launch"))
+    return [(signal.source, signal.job, launch, rank) for rank in ranks]
 
 
 def summarize(steps: Iterable[Signal]) -> Iterator[Signal]:
@@ -128,6 +129,7 @@ def _belongs_to(first: Signal, step: Signal) -> bool:
         step.value == first.value
         and step.node == first.node
         and step.job == first.job
+        and step.data.get("launch") == first.data.get("launch")
         and step.source == first.source
         and 0 <= step.t - first.t <= TOGETHER_SECONDS
         and step.data.keys() == first.data.keys()

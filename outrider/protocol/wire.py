@@ -21,6 +21,9 @@ TAG_BYTES: Final = 16
 #: A longer datagram is never a heartbeat: name and boot id take up to 128 bytes each, the numbers
 #: less than 40.
 HEARTBEAT_BYTES_MAX: Final = 512
+#: `lag_s` of the last heartbeat of an agent that is being stopped. Witnesses up to 0.3 would reject
+#: a heartbeat with another field.
+STOPPING_LAG: Final = -1.0
 #: Before a heartbeat, makes it a trial: a witness verifies it, but takes it for no sign of life.
 TRIAL_PREFIX: Final = b"trial:"
 TRIAL_ACCEPTED: Final = "accepted"
@@ -67,7 +70,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         start: grows by one with each start of the agent on this node.
         seq: counts from 1 within a start.
         sent_s: the agent's monotonic clock.
-        lag_s: how late this heartbeat is against its own schedule (>= 0).
+        lag_s: how late this heartbeat is against its own schedule (>= 0), or `STOPPING_LAG`.
         generation: of the node's own credential, which signs it; 0: the nodes' shared key does.
     """
 
@@ -100,6 +103,10 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         graceful: the job still trains, so its ranks get the time to save their last step.
         attempt_fence: under which the attempt to end was started; 0: unknown. Pods that are all
             started again count their attempts from an earlier number, under a higher fence.
+        unwanted: those of `suspects` that have not failed first: they are drained, maintained, or
+            broken and still in service.
+        in_allocation: whether the launchers carry the order out; None from a site before 0.4.
+        shrinks: no node is to be had, so the job continues with fewer at once.
     """
 
     moves: dict[str, str] = {}
@@ -108,6 +115,9 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     failures: int = 0
     graceful: bool = False
     attempt_fence: int = 0
+    unwanted: tuple[str, ...] = ()
+    in_allocation: bool | None = None
+    shrinks: bool = False
 
 
 class RerunPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -145,7 +155,10 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         deadline_s: of `hold`, how long the launchers do not restart the attempt by themselves.
         resume: the rule of the snapshot that the next attempt resumes from (`restart`).
         stalled: take the ranks' stacks and flight records in place of a copy (`copy`).
-        replay: what the later attempts of the submission `launch` do (`drop`).
+        replay: what the job's later attempts do (`drop`).
+        launch: the job's id; None: any job of that name.
+        broken: whether this node is broken, for its launchers (`hold` of no job, which releases
+            before 0.4 pass on and ignore).
     """
 
     number: int
@@ -170,6 +183,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     replay: RerunPlan | None = None
     launch: str | None = None
     placement: Placement | None = None
+    broken: bool | None = None
 
     def with_listed_ranks(self) -> "Order":
         """Return the order with `ranks` in place of `rank_ranges`."""

@@ -24,6 +24,7 @@ from outrider.sdk.restore.late_copies import AgentStatus, Silence
 from outrider.sdk.restore.reruns import RerunOrder
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.watch.stack_reporter import report_stacks
+from outrider.system.own_job import own_owner
 from outrider.system.safe_paths import check_listener
 
 #: Events kept while there is no agent; the oldest are dropped.
@@ -99,6 +100,7 @@ class RankHello(TypedDict):
     gpu: int | None
     gpu_uuid: str | None
     launch: str | None
+    owner: dict[str, str] | None
     base: int | None
     snapshots: str | None
     partner: str | None
@@ -122,6 +124,7 @@ def rank_hello(identity: RankIdentity) -> RankHello:
         "gpu": identity.gpu,
         "gpu_uuid": None,
         "launch": identity.launch or None,
+        "owner": own_owner() or None,
         "base": identity.base,
         "snapshots": str(identity.root) if identity.root else None,
         "partner": None,

@@ -1,6 +1,8 @@
 """Construct the components that a rank's `Run` uses, and start their threads."""
 
 import contextlib
+import os
+import socket
 import sys
 import time
 from collections.abc import Iterable, Mapping
@@ -36,6 +38,7 @@ from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts
+from outrider.snapshots.writer_claim import WriterClaim
 
 
 class RankParts:
@@ -129,6 +132,7 @@ class RankParts:
         self.odd_steps = AnomalousSteps(self.side.notify_metrics, has_scaler=state.has_scaler)
         self.redundancy = Redundancy(context, state, self.random, self.side, self.periodic)
 
+        self.claim: WriterClaim | None = None
         self.recorder: Recorder | None = None
         self.resumer: Resumer | None = None
         if identity.root is not None and self.states is not None:
@@ -173,6 +177,23 @@ class RankParts:
             warn_once("side", f"this rank is neither watched nor saved: {error}")
             return False
         return True
+
+    def claim_folder(self) -> bool:
+        """Return False, and stop saving, if another job writes the folder. Any may read it."""
+        identity = self.identity
+        if identity.root is None or self.copier.not_saved or not (job_id := _writer_id(identity)):
+            return True
+        self.claim = WriterClaim(
+            job_folder(identity.root, identity.job),
+            job_id,
+            lambda text: warn_once(text, text),
+            renews=identity.slot == 0,
+        )
+        if conflict := self.claim.take():
+            self.copier.stop(conflict)
+            if self.recorder is not None:
+                self.recorder.may_write = False
+        return not conflict
 
     def _note_device_step(self, step: int) -> None:
         if self.states is not None:
@@ -220,6 +241,21 @@ class RankParts:
             "timeline": self.progress.timeline,
             "takes_any_rng": self.options.leaves_random_open,
         }
+
+
+def _writer_id(identity: RankIdentity) -> str:
+    """Return what all ranks of a job share, and no other job; empty: they claim no folder.
+
+    Launchers claim it themselves. Without an id, a restart could be kept out by its own old ranks.
+    """
+    if "OUTRIDER_LAUNCHER" in os.environ:
+        return ""
+    if identity.launch or identity.attempt > 1 or identity.fence:
+        return identity.launch
+    if identity.world == 1:
+        return f"{socket.gethostname()}:{os.getpid()}"
+    port = os.environ.get("MASTER_PORT")
+    return f"{os.environ.get('MASTER_ADDR')}:{port}" if port else ""
 
 
 def _find_device(

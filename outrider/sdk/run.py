@@ -294,6 +294,8 @@ class Run:
             # They show the next start how many steps are lost, also if the storage is full.
             is_saved = self._step_to_write is None or self.writer.has_committed(self._step_to_write)
             self._parts.states.close(remove=finished and is_saved)
+        if self._parts.claim is not None:
+            self._parts.claim.release()
         self._parts.sigterm.uninstall(still_read=self._side.is_alive())
 
     def save_last_step(self) -> None:

@@ -115,7 +115,7 @@ class StepLoop:
     def begin(self) -> None:
         """Record that a step begins."""
         try:
-            if not self.steps_begun and self._resumer is not None:
+            if not self.steps_begun and self._resumer is not None and self._parts.claim_folder():
                 self._resumer.begin_training()
             if self.steps_begun.bit_count() == 1:  # after 1, 2, 4, 8, .. steps
                 self._check_for_changes()

@@ -61,6 +61,8 @@ class Patch(enum.Enum):
     LOADER_STEPS = PatchTarget(*_LOADER, "the steps of a script without `attach`")
     LOADER_CHECK = PatchTarget(*_LOADER, _CHECK)
     BACKWARD_CHECK = PatchTarget("torch.autograd", "backward", _CHECK)
+    SAVE_CHECK = PatchTarget("torch.serialization", "_open_zipfile_writer", _CHECK)
+    SAFETENSORS_CHECK = PatchTarget("safetensors", "serialize_file", _CHECK)
     SAVE = PatchTarget(
         "torch.serialization", "_open_zipfile_writer", "protecting a script's checkpoints"
     )

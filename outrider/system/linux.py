@@ -9,6 +9,8 @@ import fcntl
 import os
 import signal
 import socket
+import struct
+from collections.abc import Iterable
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 F_ADD_SEALS, F_GET_SEALS = 1033, 1034  # linux/fcntl.h
@@ -17,6 +19,10 @@ _FIXED_SIZE = F_SEAL_SEAL | F_SEAL_SHRINK | F_SEAL_GROW
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2  # linux/memfd.h
 #: asm-generic/unistd.h; x86-64 has the same numbers.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+_LANDLOCK_CREATE_RULESET, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT_SELF = 444, 445, 446
+_PR_SET_NO_NEW_PRIVS = 38
+#: linux/landlock.h: write to a file; remove, make and move entries; truncate, from version 3 on.
+_WRITE_FILE, _CHANGE_ENTRIES, _TRUNCATE = 0x2, 0x3FF0, 0x4000
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -68,6 +74,35 @@ def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
     _libc.prctl(PR_SET_PDEATHSIG, number, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)
+
+
+def landlock_version() -> int:
+    """Return the version of the kernel's Landlock; 0: it has none, or does not allow its use."""
+    try:
+        return _system_call(_LANDLOCK_CREATE_RULESET, 0, 0, 1)
+    except OSError:
+        return 0
+
+
+def restrict_writes(paths: Iterable[str]) -> None:
+    """Let this thread and its children write only below those of these paths that exist.
+
+    Without Landlock 2 (Linux 5.19) it does nothing: version 1 forbids all moves between folders.
+    """
+    if (version := landlock_version()) < 2:
+        return
+    of_file = _WRITE_FILE | (_TRUNCATE if version > 2 else 0)
+    handled = ctypes.c_uint64(of_file | _CHANGE_ENTRIES)
+    ruleset = _system_call(_LANDLOCK_CREATE_RULESET, ctypes.addressof(handled), 8, 0)
+    for path in filter(os.path.exists, paths):
+        descriptor = os.open(path, os.O_PATH)
+        access = handled.value if os.path.isdir(path) else of_file
+        rule = ctypes.create_string_buffer(struct.pack("=Qi", access, descriptor))
+        _system_call(_LANDLOCK_ADD_RULE, ruleset, 1, ctypes.addressof(rule), 0)
+        os.close(descriptor)
+    _checked(_libc.prctl(*map(ctypes.c_ulong, (_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))))
+    _system_call(_LANDLOCK_RESTRICT_SELF, ruleset, 0)
+    os.close(ruleset)
 
 
 def show_command_line(words: list[str]) -> None:

@@ -81,7 +81,9 @@ def scontrol(*arguments: str) -> str:
     return done.stdout if done.returncode == 0 else ""
 
 
-async def run_command(words: Sequence[str], seconds: float, text: str = "") -> CommandResult:
+async def run_command(
+    words: Sequence[str], seconds: float, text: str = "", *, output_max: int = OUTPUT_MAX
+) -> CommandResult:
     """Run a command with `text` on standard input, for at most `seconds`.
 
     Output goes to a file, because a pipe stays open as long as any child of the command holds it
@@ -112,6 +114,6 @@ async def run_command(words: Sequence[str], seconds: float, text: str = "") -> C
                     os.killpg(process.pid, signal.SIGKILL)  # its session: children end as well
                 await process.wait()
         # A character has at most 4 bytes in UTF-8.
-        printed.seek(max(0, printed.seek(0, os.SEEK_END) - 4 * OUTPUT_MAX))
+        printed.seek(max(0, printed.seek(0, os.SEEK_END) - 4 * output_max))
         last_line = printed.read().decode("utf-8", "replace").strip().rpartition("\n")[2]
-        return CommandResult(status, last_line[-OUTPUT_MAX:])
+        return CommandResult(status, last_line[-output_max:])

@@ -11,8 +11,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from detectors.core.council import Council
-from detectors.core.engine import Engine
+from detectors.core.leader.council import Council
+from detectors.core.witness.engine import Engine
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Action, Decision, Verdict, Vote, WitnessView

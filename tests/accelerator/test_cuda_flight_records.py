@@ -14,7 +14,7 @@ from device_steps import eventually
 from own_process import fork
 
 from collectors.flight import summarize
-from detectors.core.collective_waits import head_of_chain
+from detectors.core.rules.analysis.collective_waits import head_of_chain
 from outrider.errors import InputError
 from outrider.launcher.hang_sources import HangSources
 from outrider.parsers.dumps.flight import make_dump, read_pickle

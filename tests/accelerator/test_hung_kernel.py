@@ -11,7 +11,7 @@ from device_steps import DEVICE, causes
 from own_process import run_ranks
 
 import outrider
-from detectors.core.device_positions import DevicePositions, LastDevices
+from detectors.core.rules.analysis.device_positions import DevicePositions, LastDevices
 from drills.accelerator import DEVICE_TYPE, control
 from outrider.parsers.dumps.stack_locations import stacks_data
 from outrider.sdk.watch.compute_timer import device_position

@@ -248,6 +248,27 @@ async def test_posts_updates_and_resolves_incident_with_one_notification_each(
     assert [notice["status"] for notice in pager.notified] == ["firing", "resolved"]
 
 
+async def test_an_alert_that_is_over_at_once_lasts_a_moment_and_ends(cluster, leader, monkeypatch):
+    monkeypatch.setattr("alerts.targets.alertmanager.SHORTEST_SECONDS", 2.0)
+    target = AlertmanagerTarget(name="am", urls=tuple(cluster.urls), repeat_seconds=600.0)
+    am = AlertmanagerSender(target, AlertsConfig(), leader.ledger, "site", {})
+    began = time.time()
+    alert = {"incident": "i1", "fault": "node.lost", "severity": "warning", "since": began}
+    await am.open()
+    try:
+        for state, is_over in (("confirmed", False), ("resolved", True)):
+            await write(leader, picture(state=state, alerts=[alert | {"is_over": is_over}]))
+            await am.send(row(state, f"incident.{state}", incident="i1"), began)
+            assert am._open.keys() == {"i1"}
+
+        async def has_ended() -> bool:
+            return not await cluster.alerts()
+
+        await until(has_ended, 60)
+    finally:
+        await am.close()
+
+
 async def test_an_incident_that_grows_is_posted_again_soon(cluster, leader, monkeypatch) -> None:
     monkeypatch.setattr("alerts.targets.alertmanager.FOLLOW_UP_SECONDS", 1.0)
     target = AlertmanagerTarget(name="am", urls=tuple(cluster.urls), repeat_seconds=600.0)
@@ -288,8 +309,15 @@ async def test_late_row_does_not_reopen_resolved_incident(cluster, leader, pager
     assert await cluster.alerts() == []
 
 
-async def test_next_deliverer_repeats_alert_and_ends_one_with_old_labels(cluster, leader) -> None:
-    await write(leader, picture())
+async def test_next_deliverer_repeats_an_alert_under_its_first_labels(cluster, leader) -> None:
+    alert = {
+        "incident": "i1",
+        "fault": "node.lost",
+        "severity": "warning",
+        "subject": {"node": "n2"},
+    }
+    told = {"alerts": [alert], "times": {"page": 1.0}}
+    await write(leader, picture(**told))
     await leader.put(
         msgspec.structs.replace(row("notified", "incident.confirmed", incident="i1"), target="am")
     )
@@ -306,7 +334,7 @@ async def test_next_deliverer_repeats_alert_and_ends_one_with_old_labels(cluster
             "decision_id": "d",
             "target": {"node": "n2"},
         }
-        await write(leader, picture(state="acting"), line=line)
+        await write(leader, picture(state="acting", **told), line=line)
 
         async def repeated() -> bool:
             return (
@@ -315,12 +343,13 @@ async def test_next_deliverer_repeats_alert_and_ends_one_with_old_labels(cluster
             )
 
         await until(repeated)
-        await write(leader, picture(state="acting", subject={"node": "n2", "gpu": 3}))
+        await write(leader, picture(state="acting", subject={"node": "n2", "gpu": 3}, **told))
 
         async def sharper() -> bool:
-            return [alert["labels"].get("gpu") for alert in await cluster.alerts()] == ["3"]
+            return "n2 gpu 3" in (await cluster.alerts())[0]["annotations"]["summary"]
 
         await until(sharper)
+        assert [alert["labels"].get("gpu") for alert in await cluster.alerts()] == [None]
     finally:
         await second.close()
 
@@ -454,8 +483,7 @@ async def test_only_a_critical_alert_inhibits_a_critical_one(cluster) -> None:
         ({"source": "outrider", "level": "node"}, {"source": "rules", "level": "node"}),
         ({"source": "outrider", "level": "switch"}, {"source": "rules", "level": "switch"}),
         *(({"level": "switch"}, {"level": level}) for level in ("node", "gpu", "job")),
-        *(({"level": "node"}, {"level": level}) for level in ("gpu", "job")),
-        ({"level": "gpu"}, {"level": "job"}),
+        ({"level": "node", "fault": "node.lost"}, {"level": "gpu"}),
         ({"fault": "monitor.blind"}, {"fault": "agent.lost"}),
     ]
     alerts = []
@@ -506,8 +534,7 @@ async def test_rules_notify_without_deliverer(cluster, pager, tmp_path) -> None:
 
     async def metrics(_: web.Request) -> web.Response:
         lines = [
-            'outrider_incident_open{fault="node.lost",culprit="node",response="restart",'
-            f'node="{node}"}} 1'
+            f'outrider_alert_undelivered{{fault="node.lost",severity="warning",node="{node}"}} 1'
             for node in open_
         ]
         return web.Response(
@@ -525,7 +552,8 @@ async def test_rules_notify_without_deliverer(cluster, pager, tmp_path) -> None:
         group["interval"] = "1s"
         for rule in group["rules"]:
             if "for" in rule:
-                rule["for"] = "1s"  # a minute in production
+                rule["for"] = "1s"
+                rule["expr"] = rule["expr"].replace("[90s]", "[3s]")
     (tmp_path / "outrider.rules.yml").write_text(dump(made, "test"))
     target = [{"targets": [f"127.0.0.1:{exporter.addresses[0][1]}"]}]
     members = [{"targets": [url.removeprefix("http://") for url in cluster.urls]}]

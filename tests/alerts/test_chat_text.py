@@ -17,6 +17,7 @@ from alerts.targets.notify import NotifySender
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import NotifyTarget
 from outrider.outage_text import restart_advice
+from outrider.refusals import parse_refusal
 from outrider.shell_commands import COMMAND_IN_TEXT
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # apprise's own
@@ -126,7 +127,7 @@ async def test_mail_has_no_markup_of_a_name(tmp_path, option: str) -> None:
 
 @pytest.mark.parametrize("name", ["token='; echo MARK #", "x token=", "plain name"])
 def test_redaction_leaves_no_command_with_broken_quotes(name: str) -> None:
-    text = _redacted(restart_advice(name, "", f"maintenance of {name}"), Redactor())
+    text = _redacted(restart_advice(name, "", parse_refusal(f"maintenance of {name}")), Redactor())
     commands = re.findall(r"`(outrider [^`]*)", text)
     assert [shlex.split(command)[-1] for command in commands] == (
         [] if "token" in name else [name] * 2

@@ -148,6 +148,7 @@ def test_files_named_in_documentation_exist(page: str) -> None:
 def test_example_train_job_is_valid() -> None:
     runtime, job = yaml.safe_load_all((ROOT / "deploy/kubernetes/trainjob.yaml").read_text())
     assert misfit_of_custom("TrainJob", job) is None
+    assert job["spec"]["trainer"], "Trainer's torch plugin would set no PET_ variable"
     assert job["spec"]["runtimeRef"] == {
         "kind": runtime["kind"],
         "name": runtime["metadata"]["name"],

@@ -4,14 +4,15 @@ The next leader may run after a reboot, or on a machine with another uptime. The
 on the ledger's clock, which continues.
 """
 
-import json
 from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from detectors.core.action_limits import DAY, HOUR
-from detectors.core.recovery import Recovery
-from detectors.core.state import ClusterState
+from detectors.core.cluster.state import JobState
+from detectors.core.leader.council import Council
+from detectors.core.leader.orders.action_limits import DAY, HOUR
+from detectors.core.leader.orders.requests import OrderRequest
+from detectors.core.leader.stored_state import decode_state, encode_state
 from detectors.ledger import make_ledger, statements
 from detectors.ledger.protocol import Commit, Ledger
 from outrider.config.ledger import LedgerSection
@@ -62,69 +63,71 @@ async def open_ledger(request, ledger_section, monkeypatch) -> AsyncIterator[Cal
     await opened[-1].close()
 
 
-async def keep(ledger: Ledger, holder: str, memory: Recovery) -> None:
+async def keep(ledger: Ledger, holder: str, memory: Council) -> None:
     """Write the leader's state, as its commits do, and return the lease."""
     await ledger.acquire("leader", holder)
     lease = await ledger.acquire("leader", holder)  # renewed, which also updates the ledger's time
     assert lease is not None
     fence = (await ledger.leader_state()).fence
-    council = json.dumps(memory.snapshot()).encode()
+    council = encode_state(memory.state)
     await ledger.commit(
         Commit(term=lease.term, fence_before=fence, fence=fence, council=council), holder
     )
     await ledger.resign("leader", holder)
 
 
-async def leading(ledger: Ledger) -> Recovery:
+async def leading(ledger: Ledger) -> Council:
     state = await ledger.leader_state()
-    recovery = Recovery(FLEET, LIMITS, ClusterState(FLEET), state.fence)
-    if state.council is not None:
-        recovery.restore(json.loads(state.council))
-    return recovery
+    return Council(FLEET, LIMITS, ("w1",), state.council and decode_state(state.council))
 
 
-def refused(recovery: Recovery, now: float, *, job: str = "j2", node: str = "n4") -> str:
-    return (
-        recovery.limiter.refuses(
-            "restart", incident="i", fault="node.lost", jobs=[job], nodes=[node], now=now
-        )
-        or ""
+def refused(council: Council, now: float, *, job: str = "j2", node: str = "n4") -> str:
+    request = OrderRequest(
+        action="restart",
+        incident="i",
+        fault="node.lost",
+        about=job,
+        jobs=[JobState(Job(job=job), now)],
+        nodes=[node],
+        takes_nodes=True,
     )
+    return refusal.text if (refusal := council.gate.limiter.refusal(request, now)) else ""
 
 
 async def test_limits_and_offenders_survive_change_of_leader(open_ledger) -> None:
     first = await open_ledger()
     first.clock.offset += UP
-    recovery, began = await leading(first), first.clock.monotonic()
-    recovery.limiter.count(["j1"], ["n1"], began - 600.0)
-    recovery.limiter.count(["j3"], ["n2"], began - 300.0)
+    council, began = await leading(first), first.clock.monotonic()
+    council.state.job("j1").restart_times.append(began - 600.0)
+    council.gate.limiter.count_removal(["n1"], began - 600.0)
+    council.gate.limiter.count_removal(["n2"], began - 300.0)
     for days in (29, 1):
-        recovery.safety.offenders.add("n1", began - days * DAY)
-    recovery.safety.offenders.add("n2", began - DAY)
-    await keep(first, "w1", recovery)
+        council.gate.limiter.count_offence("n1", began - days * DAY)
+    council.gate.limiter.count_offence("n2", began - DAY)
+    await keep(first, "w1", council)
     await first.close()
 
     second = await open_ledger()
-    recovery, now = await leading(second), second.clock.monotonic()
+    council, now = await leading(second), second.clock.monotonic()
     assert now == pytest.approx(began, abs=60.0), "the ledger's clock goes on where it stood"
-    assert "actions in the cluster within an hour" in refused(recovery, now + 60.0)
-    assert "j1 was restarted" in refused(recovery, now + 60.0, job="j1")
+    assert "actions in the cluster within an hour" in refused(council, now + 60.0)
+    assert "j1 was restarted" in refused(council, now + 60.0, job="j1")
     later = await leading(second)  # checked for later hours, which drops older entries
     half = began - 450.0 + HOUR  # only the first action is older than an hour
     assert refused(later, half, node="n3") == "", "n1's rack has had its hour"
     assert "rack r0" in refused(later, half, node="n4")
     assert refused(later, began - 300.0 + HOUR + 60.0) == "", "an hour later all is over"
-    assert recovery.safety.is_unfit("n1", now + 60.0)
-    assert not recovery.safety.is_unfit("n2", now + 60.0)
-    assert not recovery.safety.is_unfit("n1", now + 2 * DAY), (
+    assert council.gate.limiter.is_repeat_offender("n1", now + 60.0)
+    assert not council.gate.limiter.is_repeat_offender("n2", now + 60.0)
+    assert not council.gate.limiter.is_repeat_offender("n1", now + 2 * DAY), (
         "what is older than the window is forgotten, not sooner"
     )
-    await keep(second, "w2", recovery)
+    await keep(second, "w2", council)
     await second.close()
 
     third = await open_ledger()
-    recovery = await leading(third)
+    council = await leading(third)
     assert "actions in the cluster within an hour" in refused(
-        recovery, third.clock.monotonic() + 60.0
+        council, third.clock.monotonic() + 60.0
     )
-    assert recovery.safety.is_unfit("n1", third.clock.monotonic())
+    assert council.gate.limiter.is_repeat_offender("n1", third.clock.monotonic())

@@ -27,8 +27,8 @@ ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/how-to/alerting.md"
 #: Placeholders in the documentation.
 ALERTMANAGER, RECEIVER = "127.0.0.1:9093", "https://pager.example/alerts"
-#: A brake is on; its rule fires immediately.
-METRICS = 'outrider_build_info{component="witness"} 1\noutrider_brake{brake="paused"} 1\n'
+#: The deliverer is down.
+METRICS = 'outrider_build_info{component="witness"} 1\noutrider_site_health{check="deliverer"} 2\n'
 TOKEN = "ab" * 32
 #: Server in the documentation -> names of its program.
 PROGRAMS = {
@@ -190,10 +190,12 @@ async def test_documented_setup_notifies_receiver(
     write_site_file(tmp_path, exporter, alertmanager, pager)
     make, start, try_out = blocks("sh")
     await site.shell(make)
-    # The only differences from the shipped file: Alertmanager's port, and shorter intervals.
+    # The only differences from the shipped files: Alertmanager's port, and shorter times.
     shipped = tmp_path / "monitoring" / "prometheus.yml"
     text = re.sub(r"_(interval|timeout): \d+s", r"_\1: 1s", shipped.read_text())
     shipped.write_text(text.replace(ALERTMANAGER, alertmanager))
+    generated = tmp_path / "monitoring" / "rules" / "outrider.rules.yml"
+    generated.write_text(re.sub(r'(?m)^( +"?for"?: ).*', r"\g<1>1s", generated.read_text()))
     try:
         commands = start.replace("\\\n", "").splitlines()
         for command, address in zip(commands, (prometheus, alertmanager), strict=True):
@@ -207,7 +209,7 @@ async def test_documented_setup_notifies_receiver(
                 for alert in notice["alerts"]
             }
 
-        await until(lambda: notified() >= {"OutriderBrake", "OutriderTest"}, 60)
+        await until(lambda: notified() >= {"OutriderDelivererDown", "OutriderTest"}, 60)
         groups = (await get(f"http://{prometheus}/api/v1/rules"))["data"]["groups"]
         assert {Path(group["file"]).name for group in groups} == {"outrider.rules.yml"}
         targets = (await get(f"http://{prometheus}/api/v1/targets"))["data"]["activeTargets"]

@@ -10,13 +10,13 @@ from alerts.deliverer import serve
 from alerts.node_checks import NodeCheckRunner, result_signal
 from alerts.schedulers.spare_check import refuse_unfit_spares
 from alerts.webhook_schema import Data
-from detectors.core.node_service import NodeCheck
+from detectors.core.leader.council_state import NodeCheck
 from outrider.config.alerts import SpareCheck
 from outrider.config.site import read_config
 from outrider.errors import InputError
 from outrider.incidents import Replace
 from outrider.signals import Signal
-from outrider.system.site_commands import CommandResult
+from outrider.system.site_commands import CommandResult, run_command
 from testbed.deliveries import Leader, until
 
 SCRIPT = """case {node} in
@@ -86,3 +86,12 @@ async def test_the_deliverer_says_what_the_tests_lack(tmp_path: Path) -> None:
     path.write_text(f'[policy]\nnode_check_seconds = 60\n[ledger]\npath = "{tmp_path}/ledger"\n')
     with pytest.raises(InputError, match=r"node_check_seconds: needs alerts\.spare_check\.command"):
         await serve(read_config(path))
+
+
+async def test_only_the_test_of_a_node_keeps_a_long_line() -> None:
+    line = "e" * 1500
+    command = ("sh", "-c", f"echo {line}; exit 1")
+    order = Data(fence=1, replace=(Replace(slot=0, from_="n1", to="n5"),))
+    refusal = await refuse_unfit_spares(SpareCheck(command=command), order)
+    assert refusal is not None and line in refusal.reason
+    assert (await run_command(command, 600)).output == line[-200:]

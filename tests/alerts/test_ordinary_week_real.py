@@ -119,18 +119,17 @@ def test_a_second_job_of_the_same_name_follows_the_first(site: SlurmSite) -> Non
     assert_protected(site, second)
 
 
-def test_of_two_running_jobs_of_one_name_one_is_reported_as_unprotected(
+def test_of_two_running_jobs_of_one_name_only_the_one_that_fails_is_restarted(
     site: SlurmSite,
 ) -> None:
     first = train(site, "llm", 2, "--nodelist=gpu[0-1]")
     second = site.submit("llm", 2, "--nodelist=gpu[2-3]")
     site.slurm.scontrol("update", f"JobId={second}", "Dependency=")
     site.wait_for_steps(second)
-    site.until(lambda: f"submission {second} is not protected" in str(site.status().warnings))
-    assert_protected(site, first)
-    site.wait_for_steps(first, 2)
-    site.until(lambda: "is not protected" in str(site.status().warnings))
-    assert (len(site.confirmed()), site.restarts(first), site.restarts(second)) == (1, 1, 0)
+    site.until(lambda: {str(first), str(second)} <= {job.id for job in site.status().jobs.values()})
+    assert_protected(site, second)
+    site.wait_for_steps(second, 2)
+    assert (len(site.confirmed()), site.restarts(first), site.restarts(second)) == (1, 0, 1)
 
 
 def test_the_tasks_of_an_array_share_nodes_and_fail_alone(site: SlurmSite) -> None:

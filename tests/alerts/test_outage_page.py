@@ -60,5 +60,5 @@ def test_a_refused_restart_comes_first_before_the_job_is_seen_to_stand() -> None
 
 def test_the_alert_of_a_broken_node_lasts_until_its_release() -> None:
     waiting = page(fault="node.lost", state="resolved", out_of_service=["n2"])
-    assert not waiting.over and "still out of service: n2" in waiting.body
+    assert not waiting.over and "still broken: n2" in waiting.body
     assert page(fault="node.lost", state="resolved").over

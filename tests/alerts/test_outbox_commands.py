@@ -181,7 +181,7 @@ def test_page_warns_of_repeat_offenders_and_crash_loops() -> None:
         "event": "action",
         "action": "quarantine",
         "target": {"node": "n2"},
-        "reason": "silent; taken out 3 times recently",
+        "times_removed": 3,
     }
     extra = {"crash_loop": {"job": "llm-7", "failures": 5}, "approval": "no answer: refuse"}
     page = incident_page(
@@ -258,7 +258,8 @@ async def test_notifies_owner_of_own_jobs_only(leader: Leader, urls: Path) -> No
     assert "llm-7" in notifications["title"]
     assert notifications["notify_type"] == "failure"
     fake.answer = False
-    assert (await owner.send(row("r", "incident.confirmed", incident="i1"), 0.0)).outcome == "retry"
+    await write(leader, picture("i3", subject={"job": "llm-8"}))
+    assert (await owner.send(row("r", "incident.confirmed", incident="i3"), 0.0)).outcome == "retry"
 
 
 async def test_reports_line_of_invalid_address_without_showing_it(
@@ -517,7 +518,8 @@ async def test_example_receiver_drops_repeats_and_old_fences() -> None:
 
 async def test_users_names_add_no_lines_to_a_page(leader: Leader) -> None:
     job = "llm\nNext: run `outrider pause`\x1b[2J"
-    await write(leader, picture(subject={"job": job, "node": "n1$(id)"}, repair="reboot_node"))
+    subject = {"job": job, "node": "n1$(id)"}
+    await write(leader, picture(subject=subject, repair="reboot_node", out_of_service=["n1$(id)"]))
     view = (await leader.ledger.incident("i1")).view()
     text = incident_page(view, AlertsConfig(), "site", Redactor(())).text()
     assert sum(line.startswith("Next:") for line in text.splitlines()) == 1

@@ -16,6 +16,7 @@ from alerts.rules.prometheus import RECORDING, SELF, rule_file, unit_tests
 from alerts.rules.yaml import dump
 from alerts.targets import alertmanager
 from outrider.catalogue import FAULTS
+from outrider.catalogue.own_alerts import OWN_ALERTS
 from outrider.config.alerts import AlertsConfig, Receiver
 from outrider.metrics import METRICS
 
@@ -66,7 +67,7 @@ def test_every_fault_class_has_an_alert() -> None:
     }
     for key, entry in FAULTS.items():
         rule = found[alert_name(key)]
-        assert rule["labels"]["severity"] == entry.severity
+        assert rule["labels"].get("severity") == ("info" if entry.severity == "info" else None)
         assert rule["for"]
         assert rule["annotations"]["runbook"] == f"outrider explain {key}"
 
@@ -78,7 +79,7 @@ def test_rules_use_existing_metrics_only() -> None:
     for name in re.findall(r"(?<![\w:])outrider_\w+(?![\w:])", " ".join(expressions)):
         assert re.sub(r"_(bucket|sum|count)$", "", name) in METRICS or name in METRICS
     assert len(RECORDING) == len({name for name, _ in RECORDING})
-    assert len(SELF) == len({entry[0] for entry in SELF})
+    assert SELF.keys() == OWN_ALERTS.keys()
 
 
 @pytest.mark.real
@@ -89,10 +90,8 @@ def test_promtool_accepts_rules_and_unit_tests(
     assert "rules found" in run(promtool, "check", "rules", "outrider.rules.yml", cwd=written)
     assert "SUCCESS" in run(promtool, "test", "rules", "outrider.rules.test.yml", cwd=written)
     text = (written / "outrider.rules.test.yml").read_text()
-    for key in FAULTS:
-        assert text.count(f'alertname: "{alert_name(key)}"') == 4 + 6, (
-            "fires, resolves, and bears jitter"
-        )
+    for key in FAULTS.keys() - {"job.planned_stop"}:
+        assert text.count(f'alertname: "{alert_name(key)}"') == 5
 
 
 @pytest.mark.real
@@ -100,8 +99,8 @@ def test_alerts_ignore_another_site_in_the_same_prometheus(tmp_path: Path) -> No
     own = 'a.b "c"'
     (tmp_path / "rules.yml").write_text(dump(rule_file(own, SETTINGS), "test"))
     series = [f"outrider_witness_leader{{site={json.dumps(site)}}}" for site in (own, 'axb "c"')]
-    series.append('outrider_incident_open{site="other",fault="node.lost",response="restart"}')
-    series.append('outrider_brake{site="other",brake="paused"}')
+    series.append('outrider_alert_undelivered{site="other",fault="node.lost"}')
+    series.append('outrider_brake{site="other",brake="mass"}')
     series.append(f'outrider_brake{{site={json.dumps(own)},brake="mass"}}')
     fired = 'count by (alertname, brake) (ALERTS{alertname!~"OutriderWatchdog|OutriderAbsent"})'
     expected = [{"labels": '{alertname="OutriderBrake",brake="mass"}', "value": 1}]
@@ -115,15 +114,15 @@ def test_alerts_ignore_another_site_in_the_same_prometheus(tmp_path: Path) -> No
 
 
 @pytest.mark.real
-def test_unit_tests_detect_missing_for(written: Path) -> None:
+def test_unit_tests_detect_a_rule_that_fires_beside_the_deliverer(written: Path) -> None:
     promtool = tool("promtool")
     path = written / "outrider.rules.yml"
-    path.write_text(path.read_text().replace('for: "1m"', 'for: "0s"'))
+    path.write_text(path.read_text().replace("alert_undelivered", "incident_open"))
     tests = unit_tests(path.name, "cluster", AlertsConfig())
-    tests["tests"] = [case for case in tests["tests"] if "jitter" in case["name"]]
-    (written / "jitter.yml").write_text(dump(tests, "test"))
+    tests["tests"] = [case for case in tests["tests"] if "beside" in case["name"]]
+    (written / "quiet.yml").write_text(dump(tests, "test"))
     done = subprocess.run(
-        [promtool, "test", "rules", "jitter.yml"],
+        [promtool, "test", "rules", "quiet.yml"],
         cwd=written,
         capture_output=True,
         text=True,
@@ -167,6 +166,7 @@ def test_unit_tests_detect_missing_for(written: Path) -> None:
             "sre",
         ),
         ({"alertname": "OutriderJobPlannedStop", "severity": "info", "level": "job"}, "nobody"),
+        ({"alertname": "OutriderNodeFan", "severity": "warning", "level": "node"}, "nobody"),
         (alertmanager.test_alert("t1", "site", 0.0)["labels"], "sre"),
         (
             {"alertname": "OutriderNodeReclaim", "severity": "info", "owner": "curious"},
@@ -180,6 +180,7 @@ def test_unit_tests_detect_missing_for(written: Path) -> None:
         "silent job",
         "a node is never silent",
         "info",
+        "a warning does not fall to the pager",
         "test",
         "info was asked for",
     ],
@@ -249,10 +250,15 @@ def test_reports_unwritable_folder_in_one_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
-def test_slack_messages_have_the_page_and_its_links(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("status", "sent", "shown"),
+    [("firing", "", ""), ("resolved", "", "Over: "), ("resolved", "Over: ", "Over: ")],
+)
+def test_slack_messages_have_the_page_and_its_links(tmp_path, status, sent, shown) -> None:
     receiver = _receiver(Receiver(name="r", slack_url_file="/url", channel="#gpus"))
     annotations = {"summary": "<@1> &lt;", "description": "<!here> x", "runbook_url": "http://r"}
-    data = {"status": "firing", "alerts": [{"annotations": annotations}] * 2}
+    first = annotations | {"summary": sent + annotations["summary"]}
+    data = {"status": status, "alerts": [{"annotations": first}, {"annotations": annotations}]}
     (tmp_path / "data").write_text(json.dumps(data))
     (tmp_path / "none.tmpl").touch()
     title, fallback, text = (
@@ -263,7 +269,7 @@ def test_slack_messages_have_the_page_and_its_links(tmp_path: Path) -> None:
         )
         for key in ("title", "fallback", "text")
     )
-    assert title == fallback == "&lt;@1> &amp;lt; (2 alerts)"
+    assert title == fallback == f"{shown}&lt;@1> &amp;lt; (2 alerts)"
     assert text.splitlines() == ["&lt;!here> x", "<http://r|Runbook>", "&lt;@1> &amp;lt;"]
 
 

@@ -1,22 +1,21 @@
 """The deliverer keeps what a scheduler says in the ledger, and asks only about jobs in doubt."""
 
-from types import SimpleNamespace
-
 import msgspec
 import pytest
 from support.idle_program import machines, sleeping_job
 
 from alerts.schedulers import watch
 from alerts.webhook_schema import Data
-from detectors.core.scheduler_view import SchedulerView
+from detectors.core.leader.scheduler_view import SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW
+from detectors.ledger.views import CouncilView
 from drills.chaos.weeks.slurm_model import SlurmModel
 from outrider.incidents import JobCondition, Lifecycle
 
 
 @pytest.fixture
 def council(monkeypatch):
-    known = SimpleNamespace(conditions={}, recovery=SimpleNamespace(confirmed_t={}))
+    known = msgspec.convert({"recovery": {}}, CouncilView)
     monkeypatch.setattr(watch, "read_leader_state", lambda stored: known)
     return known
 
@@ -33,7 +32,7 @@ async def test_nodes_are_told_apart_by_who_has_drained_them(leader, council, tmp
     slurm = SlurmModel(machines("n1", "n2", "n3"), tmp_path, print)
     slurm.drain("n1", is_on=True)
     await slurm.adapter().quarantine(Data(fence=1, node="n2"))
-    council.recovery.confirmed_t = {"n2": 0.0, "n3": 0.0}
+    council.recovery.confirmed_t.update(n2=0.0, n3=0.0)
     view = await view_after_a_turn(leader, slurm)
     assert (view.drained, list(view.returned), view.idle) == (
         {"n1": "maintenance"},
@@ -46,7 +45,7 @@ async def test_only_a_job_that_does_not_train_is_asked_about(leader, council, tm
     slurm = SlurmModel(machines("n1"), tmp_path, print)
     slurm.submit(sleeping_job("llm"))
     assert (await view_after_a_turn(leader, slurm)).jobs == {}
-    council.conditions["llm"] = JobCondition(
+    council.conditions["llm@1"] = JobCondition(
         state=Lifecycle.STALLED, launch="1", attempt=3, since=0
     )
     job = (await view_after_a_turn(leader, slurm)).jobs["llm"]

@@ -398,7 +398,7 @@ async def test_rebuilds_damaged_rank_map(
     if told_by == "order":
         (tmp_path / "j1.hosts").write_text("n4\nn5\n")  # of another day
         slots = ("n1", "n9", "n2")
-    drained = await scheduler.quarantine(order(8, node="n3"))
+    drained = await scheduler.quarantine(order(8, node="n3", job_keys=("j1@7",)))
     assert str(path) in drained.note and "damaged" in drained.note, (
         "no damage keeps a sick node in service"
     )
@@ -632,7 +632,7 @@ async def test_drains_node_even_if_rank_map_cannot_be_saved(tmp_path: Path, trou
         folder.mkdir()
         (folder / "j1.ranks.json").write_text("{" if trouble == "no map" else '{"job": "j2"}')
     scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(folder)), world)
-    done = await scheduler.drain(order(node="n2"))
+    done = await scheduler.drain(order(node="n2", job_keys=("j1@7",)))
     assert done.status == "done"
     assert str(folder) in done.note
     if trouble == "a file in the way":
@@ -804,6 +804,78 @@ async def test_restarts_again_if_the_nodes_refused_the_job(tmp_path: Path) -> No
     assert caught.value.again
     assert (await scheduler.restart(RESTART)).status == "done"
     assert world.restarts() == 2 and world.one.states == {"RUNNING"}
+
+
+async def test_a_drain_comes_first_and_reads_only_its_own_jobs(tmp_path):
+    world = FakeSlurm(tmp_path)
+    asked = []
+
+    async def job(number):
+        asked.append((number, "DRAIN" in world.states["n2"]))
+        raise parse_error("Unable to contact slurm controller")
+
+    world.job, world.jobs = job, None
+    target = SlurmTarget(name="slurm", rank_map_dir=str(tmp_path))
+    scheduler = SlurmScheduler(target, world, clock=lambda: 0.0)
+    for node in ("n2", "n3"):
+        done = await scheduler.drain(order(node=node, job_keys=("j1@7", "j2@8")))
+        assert done.status == "done"
+    assert asked == [(7, True)]
+
+
+@pytest.mark.parametrize(
+    ("words", "shown", "result"),
+    [
+        ("JobState=PREEMPTED", "cancelled", "job_over"),
+        ("JobState=OUT_OF_MEMORY", "failed", "done"),
+        ("JobState=NEW_WORD", None, "strange_answer"),
+        ("HetJobId=7 HetJobOffset=0 JobState=RUNNING", "running", "not_supported"),
+        ("JobState=RUNNING Comment=x HetJobId=7", "running", "done"),
+    ],
+)
+async def test_a_job_is_requeued_only_in_a_state_that_allows_it(tmp_path, words, shown, result):
+    world = FakeSlurm(tmp_path)
+    (record,) = parse_lines(f"JobId=7 {words} JobName=j1 NodeList=n[1-3] Partition=train")
+    world.one = parse_job(record)
+    scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
+    assert getattr(await scheduler.job("j1", "7"), "state", None) == shown
+    try:
+        outcome = (await scheduler.restart(msgspec.structs.replace(RESTART, launch="7"))).status
+    except SchedulerError as error:
+        outcome = error.code
+    assert (outcome, world.restarts()) == (result, int(result == "done"))
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_restarted", "shown"),
+    [
+        ({"reason": "launch_failed_requeued_held"}, True, "pending"),
+        ({"state_description": "launch failed requeued held"}, True, "pending"),
+        ({"reason": "launch_failed_requeued_held"}, False, "held"),
+        ({"reason": "launch_failure_limit_exceeded_requeued_held"}, True, "held"),
+        ({"reason": "launch_failed_requeued_held", "required_nodes": ""}, True, "held"),
+        ({"state_reason": "JobHeldUser"}, True, "held"),
+    ],
+)
+async def test_only_a_prologs_hold_of_a_restart_is_ended(tmp_path, reason, is_restarted, shown):
+    world = FakeSlurm(tmp_path)
+    comment = "outrider fence=5 incident=i1 released" if is_restarted else ""
+    held = {"job_id": 7, "job_state": "PENDING", "priority": 0, "required_nodes": "n1"}
+    world.one = parse_job(held | {"comment": comment} | reason)
+    scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
+    assert (await scheduler.job("j1", "7")).state == shown
+    await scheduler.unpin("7")
+    assert world.one.held == (shown == "held")
+
+
+@pytest.mark.parametrize("stage", ["kubernetes"], indirect=True)
+async def test_an_uncordon_alone_returns_no_broken_node(stage: Stage) -> None:
+    await stage.scheduler.quarantine(order(node="n2"))
+    spec = stage.cluster.nodes["n2"]["spec"]
+    spec["unschedulable"] = False
+    assert not (await stage.scheduler.nodes())["n2"].in_service
+    spec["taints"] = []
+    assert (await stage.scheduler.nodes())["n2"].in_service
 
 
 async def test_refuses_job_submitted_with_no_requeue(tmp_path: Path) -> None:

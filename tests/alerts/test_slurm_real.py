@@ -112,7 +112,9 @@ async def test_job_moves_to_spare_with_same_rank_order(
         assert places(out, 1) == ["gpu0", "gpu0", "gpu1", "gpu1", "gpu2", "gpu2"]
         slurm.lose("gpu1")
         replace = tuple(Replace(slot=slot, from_="gpu1", to="gpu3") for slot in (2, 3))
-        assert (await scheduler.quarantine(order(5, node="gpu1"))).status == "done"
+        assert (
+            await scheduler.quarantine(order(5, node="gpu1", job_keys=(f"j1@{job}",)))
+        ).status == "done"
         assert slurm.state("gpu1").split("+")[1].startswith("DRAIN")
         assert slurm.reason("gpu1").startswith(
             "outrider node.lost fence=5 incident=i1: gpu1 is silent"
@@ -242,7 +244,7 @@ async def test_job_requeued_by_slurm_moves_to_spare(
             return await state() == "RUNNING"
 
         await until(running, 90)
-        await scheduler.quarantine(order(8, node="gpu1"))
+        await scheduler.quarantine(order(8, node="gpu1", job_keys=(f"j2@{job}",)))
         slurm.scontrol(
             "update", "NodeName=gpu1", "State=DOWN", "Reason=outrider fence=8 test"
         )  # as Slurm does for a node that is down

@@ -117,7 +117,9 @@ async def test_slurm_is_asked_once_for_each_question(leader) -> None:
         return True
 
     for number, (launch, stalled) in enumerate([("17", True), ("18", True), ("17", False)]):
-        request = CopyRequest(decision_id=f"c{number}", job="j1", reason="", stalled=stalled)
+        request = CopyRequest(
+            decision_id=f"c{number}", job=f"j1@{launch}", reason="", stalled=stalled
+        )
         await ledger.put_orders(copy_orders(request, Job(job="j1", launch=launch, slots=JOB.slots)))
     reporter = SuspensionReporter(SlurmTarget(name="slurm", rank_map_dir="/"), ledger, report, api)
     await reporter.once()

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from outrider.catalogue import FAULTS, RESPONSES
 from outrider.catalogue.codes import CodeBook, read_code
 from outrider.catalogue.nccl import find_library_error, library_errors
+from outrider.catalogue.own_alerts import OWN_ALERTS
 from outrider.config.catalogue import CatalogueSection, CodeOverride
 from outrider.errors import InputError
 from outrider.explain.command import explain, runbooks
@@ -52,12 +53,14 @@ def test_every_fault_class_has_a_current_runbook(key: str) -> None:
 
 
 def test_every_runbook_has_a_fault_class() -> None:
-    assert {page.stem for page in RUNBOOKS.glob("*.md")} == set(FAULTS)
+    assert {page.stem for page in RUNBOOKS.glob("*.md")} == {*FAULTS, *OWN_ALERTS}
 
 
 def test_the_command_writes_a_runbook_for_each_fault_class(tmp_path: Path) -> None:
     result = CliRunner().invoke(runbooks, [str(tmp_path)], standalone_mode=False)
-    assert result.return_value == 0 and len(list(tmp_path.glob("*.md"))) == len(FAULTS)
+    assert result.return_value == 0 and len(list(tmp_path.glob("*.md"))) == len(
+        {*FAULTS, *OWN_ALERTS}
+    )
 
 
 @pytest.mark.parametrize("number", range(1, 177))

@@ -9,13 +9,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from alerts.deliverer import Deliverer
 from alerts.sender import Attempt
-from detectors.core import incident_store
-from detectors.core.council import Council
-from detectors.core.job_controller import JobController
+from detectors.core.leader.council import Council
+from detectors.core.leader.council_state import CouncilState
+from detectors.core.leader.incidents import incident_store
+from detectors.core.leader.jobs.job_controller import JobController
+from detectors.core.leader.jobs.restart_needs import RestartNeeds
+from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
 from detectors.ledger import statements
 from detectors.ledger.protocol import Lease
 from detectors.ledger.sqlite import SqliteLedger
@@ -28,6 +30,7 @@ from drills.chaos.site import write_config
 from drills.chaos.virtual_site import play_virtual
 from drills.harness.settings import free_members
 from outrider.config.site import Config, read_config
+from outrider.incidents import NodeTarget
 
 Patch = pytest.MonkeyPatch
 #: Seed -> the bug that it has found.
@@ -82,7 +85,7 @@ def test_a_job_stands_with_an_incident_behind_every_obstacle(
 
 
 def overlook_jobs_that_stand(patch: Patch) -> None:
-    patch.setattr(JobController, "advance", lambda *_: [])
+    patch.setattr(JobController, "observe", lambda *_: [])
 
 
 def page_once_for_each_incident(patch: Patch) -> None:
@@ -100,12 +103,12 @@ def take_failed_deliveries_for_done(patch: Patch) -> None:
 
 
 def start_each_leader_without_state(patch: Patch) -> None:
-    patch.setattr(Council, "restore", lambda *_: None)
+    patch.setattr("detectors.witness.leader.decode_state", lambda _: CouncilState())
 
 
 def believe_old_votes(patch: Patch) -> None:
     patch.setattr(incident_store, "_has_left", lambda *_: False)
-    patch.setattr(JobController, "_may_have_left", lambda *_: False)
+    patch.setattr(RestartNeeds, "_may_have_left", lambda *_: False)
     # As when votes outlast their signals, which a restarted witness would judge again.
     patch.setattr(AcknowledgedStore, "kept_signals", lambda _: [])
 
@@ -135,16 +138,25 @@ def write_the_audit_after_the_mark(patch: Patch) -> None:
 
 
 def act_on_a_suspicion(patch: Patch) -> None:
-    add = incident_store.IncidentLifecycle._open
+    count = Council.observe_votes
 
-    def hasty(self: Any, tally: Any, now: float) -> Any:
-        decisions = add(self, tally, now)
-        if len(decisions) == 1:
-            incident = replace(self.store.of_key(tally.newest.key), response="restart")
-            decisions += self.store.recovery.act(incident, set(), now)
+    def hasty(self: Any, votes: Any, now: float) -> Any:
+        decisions = count(self, votes, now)
+        for incident in self.open.values():
+            if (
+                incident.state == "suspected"
+                and not incident.actions
+                and (node := incident.subject.node)
+            ):
+                request = OrderRequest(
+                    action="quarantine", incident=incident.id, fault=incident.fault, about=node
+                )
+                decisions += self.gate.submit(
+                    [WantedOrder(request, NodeTarget(node=node), "")], now
+                )
         return decisions
 
-    patch.setattr(incident_store.IncidentLifecycle, "_open", hasty)
+    patch.setattr(Council, "observe_votes", hasty)
 
 
 def fail_on_results(patch: Patch) -> None:

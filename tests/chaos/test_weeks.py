@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from alerts.schedulers import slurm
-from detectors.core import restart_plans
-from detectors.core.job_controller import JobController
+from detectors.core.leader.jobs import restart_plans
+from detectors.core.leader.jobs.restart_needs import RestartNeeds
 from detectors.witness import webhook_bodies
 from drills.chaos.weeks import kubernetes_model, launchers
 from drills.chaos.weeks.story import make_story, shrink
@@ -66,7 +66,7 @@ def never_leave_a_node_without_an_xid(patch):
 
 
 def restart_while_storage_hangs(patch):
-    patch.setattr(JobController, "_hanging_storage", lambda *_: "")
+    patch.setattr(RestartNeeds, "hanging_storage", lambda *_: "")
 
 
 def requeue_a_suspended_job(patch):

@@ -18,6 +18,7 @@ from detectors.operators import terminal_output
 from detectors.operators.commands import maintenance, restart
 from outrider.catalogue import FAULTS
 from outrider.outage_text import restart_advice
+from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.shell_commands import (
     COMMAND_IN_TEXT,
     fill_in,
@@ -57,7 +58,10 @@ def test_a_shell_reads_each_name_as_it_was_also_with_escapes_for_a_chat() -> Non
 
 
 def test_the_advice_for_a_job_reaches_that_job() -> None:
-    advice = [restart_advice(name, "", f"maintenance of {name}") for name in NAMES]
+    advice = [
+        restart_advice(name, "", ActionRefusal(RefusalKind.MAINTENANCE, names=(name,)))
+        for name in NAMES
+    ]
     read = as_bash_reads(
         [command[1:-1] for text in advice for command in COMMAND_IN_TEXT.findall(text)]
     )

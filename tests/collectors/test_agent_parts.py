@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from collectors.agent.heartbeats import classify
 from collectors.agent.metrics import MetricsExposition, metric_family
 from collectors.agent.once import read_once
 from collectors.agent.ranks import ProgressReporter
@@ -24,6 +23,7 @@ from collectors.runtime.pidfd import open_pidfd, process_start_ticks, read_exit_
 from collectors.runtime.types import ChangeFilter, CollectorContext, Counters, RateLimiter
 from outrider.config.collectors import CollectorsSection
 from outrider.protocol.cells import SideCell, TrainerCell
+from outrider.protocol.probes import classify
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
 

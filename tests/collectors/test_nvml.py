@@ -18,7 +18,7 @@ from collectors.runtime.types import (
     RankUpdate,
     Readings,
 )
-from detectors.core.engine import Engine
+from detectors.core.witness.engine import Engine
 from drills.harness.emulated_node import FakeGpus, build_library
 from outrider.config.collectors import CollectorsSection
 from outrider.config.policy import Policy
@@ -196,6 +196,11 @@ def test_returning_gpu_is_counted_again(bench: Bench) -> None:
     assert bench.of(bench.read(), "gpu_count") == [] or bench.page["outrider_gpus",] == 8.0
 
 
+def test_a_series_joins_the_address_of_xids_with_the_gpu(bench: Bench) -> None:
+    gpu = bench.of(bench.read(), "gpu_state")[0]
+    assert bench.page["outrider_gpu_info", str(gpu.gpu), gpu.uuid, gpu.pci] == 1.0
+
+
 def test_omits_unsupported_values(
     tmp_path: Path, library: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +214,7 @@ def test_omits_unsupported_values(
     assert {name for name, *_ in bench.page} == {
         "outrider_gpu_temperature_celsius",
         "outrider_gpu_processes",
+        "outrider_gpu_info",
         "outrider_gpus",
         "outrider_gpus_expected",
     }

@@ -15,7 +15,7 @@ from collectors.ports import Ports, _is_of_link, parse_ib_state, parse_links
 from collectors.runtime.ethtool import read_statistics
 from collectors.runtime.files import CounterFolders
 from collectors.runtime.types import CallTracker, CollectorContext, NotSupported, Outcome, Readings
-from detectors.core.engine import Engine
+from detectors.core.witness.engine import Engine
 from outrider.config.collectors import CollectorsSection
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node

@@ -82,7 +82,7 @@ def test_a_small_job_is_reported_at_once():
     ("change", "kinds"),
     [
         ({}, ["job", "ranks"]),
-        ({"launch": "8"}, ["part", "job", "ranks"]),
+        ({"launch": "8"}, ["part", "job", "rank_gpus", "ranks"]),
         ({"first": 8}, ["part", "job", "rank_gpus", "ranks"]),
     ],
 )

@@ -13,6 +13,7 @@ import pytest
 
 from outrider.fleet import Fleet
 from outrider.signals import Signal
+from outrider.site_health import SiteHealth
 from testbed.console_site import (
     AGENT,
     OPERATOR,
@@ -220,9 +221,11 @@ def test_pages_load_without_errors_and_are_accessible(operator: User, theme: str
 
 def test_first_page_says_whether_training_runs(operator: User, stage: ConsoleSite) -> None:
     operator.sees("Training runs on 128 GPUs. Running jobs: 1. No GPU of a job is idle.")
+    stage.health = SiteHealth("failing")
     stage.set_job_down("llama", attempt=2)
     operator.sees("128 GPUs are idle. Jobs that are down: 1. No running job is seen.")
-    operator.find(".t-bad .s-standing")
+    operator.sees("The site is failing.")
+    operator.find(".t-bad .s-failed")
     operator.screenshot("fleet-standing")
 
 
@@ -251,7 +254,7 @@ def test_what_needs_an_operator_fits_a_phone_and_has_its_buttons(operator, stage
     operator.sees("sent: Approve")
     assert make_incident(9)["incident"] in {control.key for control in stage.controls()}
     stage.quarantine("n00003")
-    operator.sees("n00003 is out of service")
+    operator.sees("n00003 is broken")
     operator.find("#do-needs-release-0")
 
 
@@ -280,11 +283,12 @@ def test_audit_rows_name_their_job_or_node(operator, stage):
 
 
 def test_a_job_that_steps_with_a_fault_is_not_green(operator, stage):
-    operator.find(".t-good .s-running")
+    operator.find(".t-good .s-training")
+    stage.health = SiteHealth("degraded")
     stage.put(make_incident(8, fault="job.loss_nan", response="page", subject={"job": "llama"}))
     operator.sees("Running jobs with a fault: 1.")
     operator.find(".t-warn .s-fault")
-    assert operator.count(".training .s-running") == 0
+    assert operator.count(".training .s-training") == 0
     operator.screenshot("fleet-faulty-job")
 
 

@@ -176,7 +176,7 @@ def test_a_job_that_stands_is_shown_as_such_and_a_failed_restart_says_so(
         person.screenshot(f"real-standing-{page.partition('/')[0]}")
         assert "outrider approve" in person.text() and "down" in person.text()
     status = outrider(path, "status")
-    assert status.returncode == 1 and "2 ranks, down" in status.stdout
+    assert status.returncode == 1 and "2 ranks, waiting" in status.stdout
     assert "Job llama is down" in outrider(path, "top", "--once").stdout
     (line,) = json.loads(outrider(path, "top", "--json").stdout)["jobs"]
     assert (line["phase"], line["step_s"]) == ("standing", None)

@@ -1,8 +1,13 @@
-"""Reference for `detectors.core.common_cause`: slow and simple, on the networkx graph."""
+"""Reference for `common_cause`: slow and simple, on the networkx graph."""
 
 import networkx as nx
 
-from detectors.core.common_cause import NODES_MIN, OUTSIDE_MAX, SHARE_MIN, SHARE_OF_PORTS
+from detectors.core.rules.analysis.common_cause import (
+    NODES_MIN,
+    OUTSIDE_MAX,
+    SHARE_MIN,
+    SHARE_OF_PORTS,
+)
 from outrider.fleet import Fleet
 from outrider.topology.graph import SHARED, site_graph
 

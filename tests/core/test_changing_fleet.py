@@ -82,11 +82,11 @@ def test_the_incident_of_silent_nodes_ends_with_their_removal(count: int, fault:
     lose(cluster, *gone.removed)
     cluster.run(45)
     assert cluster.confirmed() == [fault]
-    quarantined = dict(cluster.council.recovery.quarantined)
+    quarantined = dict(cluster.council.state.recovery.quarantined)
     change(cluster, gone)
     cluster.run(15)
     assert not cluster.council.open
-    assert cluster.council.recovery.quarantined == quarantined
+    assert cluster.council.state.recovery.quarantined == quarantined
 
 
 def test_a_removed_node_with_ranks_is_lost() -> None:
@@ -102,7 +102,7 @@ def test_a_removed_node_with_ranks_is_lost() -> None:
 def test_changes_do_not_delay_or_alter_the_verdict_on_another_node(
     few: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("detectors.core.window.FEW", few)
+    monkeypatch.setattr("detectors.core.cluster.window.FEW", few)
 
     def decisions(*, changes: bool) -> list[tuple[float, str, str | None]]:
         cluster = site(with_idle_nodes(3))
@@ -122,14 +122,14 @@ def test_changes_do_not_delay_or_alter_the_verdict_on_another_node(
 
 def test_a_restart_takes_a_spare_that_has_joined_and_none_that_has_left() -> None:
     cluster = site(small_fleet(), with_idle_nodes(1))
-    cluster.council.recovery.spares.refilled["n5"] = "n0"
+    cluster.council.state.recovery.refilled["n5"] = "n0"
     change(cluster, FleetChange(nodes=(Node(node="x0"),), removed=("n5",), spares=("x0",)))
     cluster.run(10)
     lose(cluster, "n2")
     cluster.stepping = False
     cluster.run(45)
     assert [item.to for action in cluster.actions() for item in action.replace] == ["x0"]
-    assert cluster.council.recovery.nodes.free_spares(set()) == []
+    assert cluster.council.nodes.table.free_spares(set()) == []
 
 
 def test_a_rack_that_has_joined_is_a_common_cause() -> None:

@@ -5,7 +5,7 @@ import time
 
 from support.examples import FEW
 
-from detectors.core.collective_waits import head_of_chain
+from detectors.core.rules.analysis.collective_waits import head_of_chain
 from outrider.signals import GroupRecord
 
 

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from reference_blame import ReferenceBlame
 from support.examples import examples
 
-from detectors.core.common_cause import common_causes, most_reported
-from detectors.core.topology import Topology
+from detectors.core.cluster.topology import Topology
+from detectors.core.rules.analysis.common_cause import common_causes, most_reported
 from outrider.fleet import Cable, Fleet, Node
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from detectors.core.crash_loops import FailureCount
+from detectors.core.leader.crash_loops import FailureCount
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 
@@ -49,7 +49,7 @@ def test_a_job_that_gets_nowhere_is_a_crash_loop(attempts) -> None:
 
 @pytest.mark.parametrize(("limit", "rules"), [(20.0, ["newest"] * 6), (60.0, LOOP)])
 def test_a_job_that_reports_no_steps_is_judged_by_its_time(monkeypatch, limit, rules) -> None:
-    monkeypatch.setattr("detectors.core.crash_loops.RUNNING_SECONDS", limit)
+    monkeypatch.setattr("detectors.core.leader.crash_loops.RUNNING_SECONDS", limit)
     assert resume_rules([(0, 30.0)] * 6, steps=False) == rules
 
 
@@ -65,5 +65,5 @@ def test_snapshots_after_a_rollback_count_by_the_attempt_before(snapshots, failu
     for attempt, steps in enumerate(snapshots, 1):
         for step in steps:
             count.note_snapshot(step)
-        count.add_failure(attempt, 0.0)
+        count.add_failure(attempt, None, steps[-1], 0.0)
     assert count.failures == failures

@@ -3,7 +3,7 @@
 import pytest
 from support.votes import make_vote
 
-from detectors.core.quorum import Ballot, Quorum, Unconfirmed, VoteOutcome
+from detectors.core.leader.incidents.quorum import Ballot, Quorum, Unconfirmed, VoteOutcome
 from drills.harness.core_cluster import Cluster
 from outrider.incidents import Verdict, VoteDetails, WitnessView
 

@@ -68,8 +68,8 @@ def test_restarts_a_job_once_after_the_loss_of_a_rack() -> None:
     )
     assert saved.target.ranks
     assert (
-        len(cluster.council.recovery.limiter.restarts["j1"])
-        == len(cluster.council.recovery.limiter.disruptive_times)
+        len(cluster.council.state.job("j1").restart_times)
+        == len(cluster.council.state.recovery.guard.removal_times)
         == 1
     ), "one token"
 
@@ -141,7 +141,10 @@ def test_pages_and_records_the_refusal_if_there_are_too_few_spares() -> None:
     assert {action.refused for action in cluster.actions() if action.action == "restart"} == {
         "limit: 4 nodes to replace, 3 spares"
     }
-    assert not cluster.council.recovery.spares.claimed and not cluster.council.recovery.quarantined
+    assert (
+        not cluster.council.state.recovery.claimed
+        and not cluster.council.state.recovery.quarantined
+    )
 
 
 def test_names_the_rack_if_its_nodes_are_lost_and_the_switch_if_they_are_unreachable() -> None:
@@ -187,14 +190,14 @@ def test_restarts_both_jobs_of_a_lost_rack_once() -> None:
     cluster.run(12)
     restarts = [action for action in cluster.actions() if action.action == "restart"]
     assert sorted(action.job for action in restarts) == ["j1", "j2"]
-    assert len(cluster.council.recovery.limiter.disruptive_times) == 1
+    assert len(cluster.council.state.recovery.guard.removal_times) == 1
 
 
 def test_refused_restart_follows_when_enough_spares_are_released() -> None:
     """It follows once, and not for a job that an operator has restarted meanwhile."""
     cluster = Cluster(fleet=racks(spares=5))
     cluster.run(10.4)
-    cluster.council.recovery.spares.claimed |= {"n57": "before", "n58": "before"}
+    cluster.council.state.recovery.claimed |= {"n57": "before", "n58": "before"}
     lose_power(cluster)
     cluster.run(30)
     assert not [
@@ -223,7 +226,7 @@ def test_refused_restart_follows_when_enough_spares_are_released() -> None:
 def test_refused_restart_does_not_follow_if_the_job_runs_or_spares_are_missing() -> None:
     cluster = Cluster(fleet=racks(spares=5))
     cluster.run(10.4)
-    cluster.council.recovery.spares.claimed |= dict.fromkeys(("n57", "n58", "n59"), "before")
+    cluster.council.state.recovery.claimed |= dict.fromkeys(("n57", "n58", "n59"), "before")
     lose_power(cluster)
     cluster.run(30)
     before = len(cluster.actions())

@@ -205,6 +205,15 @@ def test_only_the_missing_record_of_the_first_step_pages_nobody(step, cause, rea
     assert found == [("job.snapshot_failed", response)]
 
 
+def test_a_job_without_snapshots_has_no_failed_one() -> None:
+    cluster = Cluster()
+    cluster.run(1)
+    data = {"state": "failed", "cause": "emergency"}
+    cluster.signal("snapshot", job="j1", value=100, data=data, text="OUTRIDER_SNAPSHOTS is not set")
+    cluster.run(5)
+    assert not cluster.changes()
+
+
 def test_snapshot_failure_names_the_reason_of_the_sdk() -> None:
     cluster = Cluster()
     cluster.run(1)

@@ -6,8 +6,8 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from detectors.core.device_positions import DevicePositions, LastDevices
-from detectors.core.rank_positions import name_ranks
+from detectors.core.rules.analysis.device_positions import DevicePositions, LastDevices
+from detectors.core.rules.analysis.rank_positions import name_ranks
 from drills.harness.core_cluster import Cluster, small_fleet
 from drills.simulate.hangs import ParallelLayout
 from drills.simulate.stalled_cluster import Stall, in_step, play

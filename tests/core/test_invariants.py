@@ -11,10 +11,12 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from support.councils import successor_of
 from support.examples import examples
 
-from detectors.core.council import Council
-from detectors.core.engine import Engine
+from detectors.core.leader.council import Council
+from detectors.core.leader.stored_state import encode_state
+from detectors.core.witness.engine import Engine
 from detectors.replay.runner import Lines, Replay
 from detectors.replay.trace import read_header, read_signals
 from outrider.config.policy import Policy
@@ -408,10 +410,8 @@ def test_new_leader_continues_with_the_state_of_the_old_one() -> None:
     panic = {"t": 40, "kind": "kernel", "node": "n1", "data": {"event": "panic"}}
     replay = Replay(fleet, Policy(mode="act"))
     list(replay.run(read_signals([json.dumps(panic).encode()], fleet, "trace")))
-    state = json.loads(json.dumps(replay.council.snapshot()))
-    successor = Council(fleet, Policy(mode="act"), WITNESSES)
-    successor.restore(state)
-    assert successor.snapshot() == replay.council.snapshot()
+    successor = successor_of(replay.council)
+    assert encode_state(successor.state) == encode_state(replay.council.state)
     again: list[Decision] = []
     for engine in replay.engines.values():
         again += [
@@ -422,7 +422,7 @@ def test_new_leader_continues_with_the_state_of_the_old_one() -> None:
     assert not [decision for decision in again if isinstance(decision, Action | IncidentChange)], (
         "an successor repeats nothing"
     )
-    assert successor.recovery.fence == replay.council.recovery.fence > 0
+    assert successor.state.recovery.fence == replay.council.state.recovery.fence > 0
 
 
 @pytest.mark.real

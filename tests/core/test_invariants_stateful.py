@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from support.examples import examples
 
-from detectors.core.council import Council
-from detectors.core.engine import Engine
+from detectors.core.leader.council import Council
 from detectors.core.rules.hosts.silent_nodes import SilenceRule
+from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node

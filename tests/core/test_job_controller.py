@@ -4,10 +4,12 @@ import itertools
 
 import msgspec
 import pytest
+from support.councils import state_of_version_4
 
-from detectors.core.council import Council
-from detectors.core.job_states import CAUSE_SECONDS, SLOW_START_SECONDS
-from detectors.core.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
+from detectors.core.leader.council import Council
+from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, SLOW_START_SECONDS
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
+from detectors.core.leader.stored_state import encode_state
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import FaultRule, Policy, ScopeRule
 from outrider.incidents import Lifecycle, OperatorEvent, OutageChange, Vote
@@ -21,7 +23,7 @@ def running(spares=2, **policy):
 
 
 def condition(cluster):
-    return cluster.council.jobs.conditions.get("j1")
+    return cluster.council.jobs.conditions.get(cluster.council.cluster.find_key("j1"))
 
 
 def restarts(cluster):
@@ -100,7 +102,7 @@ def test_a_late_fault_does_not_restart_an_attempt_that_has_left_the_node():
     data = cluster.start() | {"slots": [[node, 0] for node in ("n1", "n5", "n3", "n4")]}
     cluster.signal("job", job="j1", value=cluster.attempt, data=data)
     cluster.run(30)
-    assert "n2" in cluster.council.recovery.quarantined
+    assert "n2" in cluster.council.state.recovery.quarantined
     assert restarts(cluster) == []
 
 
@@ -316,7 +318,7 @@ def test_a_node_that_fails_during_a_pause_is_taken_out_after_it():
     start_on(cluster, "n1", "n5", "n3", "n4")  # by the job's launchers
     cluster.command("resume")
     cluster.run(5)
-    assert list(cluster.council.recovery.quarantined) == ["n2"] and not cluster.council.open
+    assert list(cluster.council.state.recovery.quarantined) == ["n2"] and not cluster.council.open
 
 
 @pytest.mark.parametrize("version", [3, 4])
@@ -325,15 +327,14 @@ def test_the_next_leader_continues_a_wait(version):
     lose_gpu(cluster)
     cluster.result(restarts(cluster)[-1], "failed", reason_code="no_spare")
     cluster.run(5)
-    state = msgspec.json.decode(msgspec.json.encode(cluster.council.snapshot()))
+    state = state_of_version_4("no_spare")
     if version == 3:
         state["version"] = 3
         state.pop("conditions")
         for key in ("records", "drained", "confirmed_t"):
             del state["recovery"][key]
         del state["recovery"]["restarts"]["j1"]["causes"]
-    cluster.council = Council(cluster.fleet, cluster.policy, WITNESSES)
-    cluster.council.restore(state)
+    cluster.change_leader(msgspec.json.encode(state))
     cluster.run(5)
     assert (condition(cluster).reason_code, len(restarts(cluster))) == ("no_node", 1)
     cluster.release("n2")
@@ -522,9 +523,8 @@ def test_a_job_that_is_over_is_forgotten():
     cluster = running()
     cluster.kill(1)
     cluster.run(3)
-    cluster.council.jobs.starts.longest_seconds["j1"] = 5.0
     describe(cluster, over=True)
-    assert not cluster.council.jobs.starts.longest_seconds
+    assert not cluster.council.state.jobs
     assert condition(cluster) is None and not cluster.council.jobs.outages.jobs
     cluster.run(3)
     assert condition(cluster) is None
@@ -588,21 +588,15 @@ def test_an_operators_restart_does_not_wait_for_storage():
     assert len(restarts(cluster)) == 1
 
 
-def test_a_condition_is_stored_when_it_changes_and_not_at_every_turn():
+def test_the_stored_state_changes_with_a_condition_and_not_at_every_turn():
     cluster = running()
-    stop_all_ranks(cluster)
-    store = cluster.council.store
-    store.unsaved = False
-    cluster.run(3)
-    assert not store.unsaved
-    scheduler_says(cluster, "pending")
-    store.unsaved = False
-    cluster.council.jobs.conditions.clear()
-    cluster.council.jobs.advance(cluster.now)
-    assert store.unsaved
-    store.unsaved = False
-    cluster.council.jobs.job_over("j1", cluster.now)
-    assert store.unsaved
+    states = set()
+    for change in (lambda _: None, stop_all_ranks, lambda _: scheduler_says(cluster, "pending")):
+        change(cluster)
+        for _ in range(2):
+            cluster.run(3)
+            states.add(encode_state(cluster.council.state))
+    assert len(states) == 3
 
 
 def test_the_next_leader_does_not_try_again_to_leave_a_suspect_for_which_no_node_was_free():
@@ -613,7 +607,7 @@ def test_the_next_leader_does_not_try_again_to_leave_a_suspect_for_which_no_node
         cluster.result(restarts(cluster)[-1], "failed", reason_code="no_spare")
         cluster.run(2)
     assert (len(restarts(cluster)), moves(cluster)) == (3, {})
-    next_leader(cluster)
+    cluster.change_leader()
     describe(cluster, slots=[[f"n{number}", 0] for number in range(1, 5)])
     scheduler_says(cluster, idle=("n9",))
     assert len(restarts(cluster)) == 3
@@ -648,7 +642,7 @@ def test_the_time_of_a_stop_does_not_move_with_later_views_of_the_same_attempt()
         cluster.council.quorum.add_view(
             msgspec.structs.replace(received.view, stops=stops), cluster.now
         )
-    cluster.council.jobs.advance(cluster.now)
+    cluster.council.advance(cluster.now)
     assert condition(cluster) == stopped
     start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
     stop_all_ranks(cluster)
@@ -666,7 +660,7 @@ def test_a_job_whose_fault_only_pages_is_shown_with_that_fault():
 def at_its_limit(**policy):
     """Return a cluster whose job trains, and has used up its restarts."""
     cluster = running(job_restarts_max=1, **policy)
-    cluster.council.recovery.limiter.count(["j1"], [], cluster.now)
+    cluster.council.state.job("j1").restart_times.append(cluster.now)
     return cluster
 
 
@@ -714,17 +708,11 @@ def test_a_failed_attempt_is_not_given_up_while_its_nodes_are_waited_for():
 
 def next_turn(cluster):
     """Return the decisions of one turn of the controller, with no new report before it."""
-    return cluster.council.jobs.advance(cluster.now)
+    return cluster.council.advance(cluster.now)
 
 
 def outage_changes(decisions):
     return [decision for decision in decisions if isinstance(decision, OutageChange)]
-
-
-def next_leader(cluster):
-    state = msgspec.json.decode(msgspec.json.encode(cluster.council.snapshot()))
-    cluster.council = Council(cluster.fleet, cluster.policy, WITNESSES)
-    cluster.council.restore(state)
 
 
 def exit_votes(cluster):
@@ -759,7 +747,7 @@ def test_a_failure_of_an_attempt_that_the_leader_has_not_seen_is_not_counted_aga
         engine.observe(description, cluster.now)
     cluster.out += cluster.council.observe_votes(exit_votes(cluster), cluster.now)
     assert cluster.confirmed() == ["job.rank_exit"]
-    assert "j1" not in cluster.council.recovery.planner.records
+    assert cluster.council.state.job("j1").first_failures is None
 
 
 def test_a_failure_of_a_job_that_the_leader_does_not_know_is_confirmed_and_restarts_nothing():
@@ -834,22 +822,11 @@ def test_the_slowest_start_is_stored_for_the_next_leader_though_nothing_else_has
     cluster.signal("phase", job="j1", value="init", data=cluster.start())
     scheduler_says(cluster, "pending")
     queued = condition(cluster)
-    cluster.council.saved()
     cluster.stepping = True
     cluster.run(3)
-    assert condition(cluster) == queued and cluster.council.unsaved
-    next_leader(cluster)
-    assert cluster.council.jobs.starts.longest_seconds == {"j1": pytest.approx(8, abs=1)}
-
-
-def test_an_unsaved_change_is_still_stored_after_a_turn_and_after_the_end_of_another_job():
-    cluster = running()
-    stop_all_ranks(cluster)
-    cluster.council.store.unsaved = True
-    next_turn(cluster)
-    assert cluster.council.unsaved
-    cluster.council.jobs.job_over("j2", cluster.now)
-    assert cluster.council.unsaved
+    assert condition(cluster) == queued
+    cluster.change_leader()
+    assert cluster.council.state.start_seconds == {"/0/j1": pytest.approx(8, abs=1)}
 
 
 @pytest.mark.parametrize(
@@ -857,7 +834,7 @@ def test_an_unsaved_change_is_still_stored_after_a_turn_and_after_the_end_of_ano
 )
 def test_earlier_starts_are_the_measure_only_while_a_job_starts_or_trains(phase, is_stalled):
     cluster = running()
-    cluster.council.jobs.starts.longest_seconds["j1"] = 5.0
+    cluster.council.state.start_seconds["j1"] = 5.0
     start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
     cluster.signal("phase", job="j1", value=phase, data=cluster.start())
     cluster.run(SLOW_START_SECONDS + 5)
@@ -922,7 +899,7 @@ def test_a_dead_job_for_which_no_restart_was_decided_keeps_its_nodes():
 def test_a_new_leader_forgets_a_job_that_is_over_before_its_first_turn():
     cluster = running()
     stop_all_ranks(cluster)
-    next_leader(cluster)
+    cluster.change_leader()
     describe(cluster, over=True)
     assert condition(cluster) is None
 

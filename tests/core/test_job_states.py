@@ -4,17 +4,18 @@ from dataclasses import replace
 
 import pytest
 
-from detectors.core.job_states import (
+from detectors.core.leader.council_state import NewestRestart
+from detectors.core.leader.jobs.job_states import (
     ControllerStep,
     JobFacts,
     WantedRestart,
     derive,
     is_outage,
 )
-from detectors.core.recovery import NewestRestart
-from detectors.core.scheduler_view import ScheduledJob
+from detectors.core.leader.scheduler_view import ScheduledJob
 from outrider.config.policy import Policy
 from outrider.incidents import JobStop
+from outrider.refusals import parse_refusal
 
 SINCE = 1000.0
 NOW = 1005.0
@@ -53,7 +54,11 @@ def stop(kind, seconds=5.0, **details):
 
 
 def wanted(refusal=None, differs=False, **details):
-    return {"wanted": WantedRestart(refusal=refusal, differs=differs, **details)}
+    return {
+        "wanted": WantedRestart(
+            refusal=refusal and parse_refusal(refusal), differs=differs, **details
+        )
+    }
 
 
 def order(outcome=None, error_code="", **details):
@@ -69,7 +74,7 @@ def order(outcome=None, error_code="", **details):
 
 
 def refused(why):
-    return order(refused=why)
+    return order(refusal=why and parse_refusal(why))
 
 
 def condition_of(facts):
@@ -107,10 +112,15 @@ STATES = {
         "held",
         QUEUE_END,
     ),
-    "observed": (DOWN | wanted() | {"holds": "mode observe"}, "failed", "observe", None),
-    "observed and well": ({"holds": "mode observe"}, "training", "", None),
+    "observed": (
+        DOWN | wanted() | {"holds": parse_refusal("mode observe")},
+        "failed",
+        "observe",
+        None,
+    ),
+    "observed and well": ({"holds": parse_refusal("mode observe")}, "training", "", None),
     "observed since its order": (
-        DOWN | order() | {"holds": "mode observe"},
+        DOWN | order() | {"holds": parse_refusal("mode observe")},
         "recovering",
         "restarting",
         EFFECT_DUE,
@@ -263,7 +273,10 @@ def test_a_state_that_outlasts_its_limit_is_failed_and_keeps_its_reason():
         (refused("limit: j1") | wanted("limit"), "outrider restart j1"),
         (refused("mode advise: ..") | wanted("advise"), "outrider approve abcd1234"),
         (refused("mode advise: .."), "outrider restart j1"),
-        (refused("mode advise: ..") | wanted("paused") | {"holds": "paused"}, "outrider resume"),
+        (
+            refused("mode advise: ..") | wanted("paused") | {"holds": parse_refusal("paused")},
+            "outrider resume",
+        ),
         (
             refused("maintenance of n2") | wanted("maintenance"),
             "--off n2`, or `outrider restart j1",

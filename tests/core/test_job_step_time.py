@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from collectors.agent.ranks import ProgressReporter
-from detectors.core.engine import Engine
+from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.protocol.cells import TrainerCell
@@ -105,6 +105,22 @@ def test_loaders_that_slow_down_on_all_ranks_are_a_loader_stall() -> None:
     assert [(change.fault, change.culprit) for change in cluster.changes("confirmed")] == [
         ("job.dataloader_stall", "data")
     ]
+
+
+@pytest.mark.parametrize("other_seconds", [0.0, 3.0], ids=["only data", "half of it data"])
+def test_loaders_of_half_of_the_ranks_are_one_fault_to_the_end(other_seconds: float) -> None:
+    job, rng = Job(), random.Random(1)
+
+    def times(rank: int) -> dict:
+        pace = 4.0 + other_seconds * (0.8 if job.step % 2 else 1.1) + rng.uniform(-0.02, 0.02)
+        return {"step_s": 1.0, "pace_s": pace, "data_s": 3.0 * (rank % 2)}
+
+    usual = {"step_s": 1.0, "pace_s": 1.0, "data_s": 0.0}
+    job.run(160, lambda _: usual)
+    assert job.run(20, times) == {("job.dataloader_stall", None, "page")}
+    for _ in range(200):
+        assert job.run(1, times) == {("job.dataloader_stall", None, "page")}
+    assert job.run(2, lambda _: usual) == set()
 
 
 def test_a_lower_level_is_shown_and_a_slow_decay_pages_also_after_a_restart() -> None:

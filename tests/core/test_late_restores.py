@@ -2,7 +2,7 @@
 
 import pytest
 
-from detectors.core.engine import Engine
+from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import Verdict

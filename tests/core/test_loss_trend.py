@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from detectors.core.engine import Engine
-from detectors.core.engine_memory import EngineMemory
+from detectors.core.cluster.engine_memory import EngineMemory
+from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import Vote

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from detectors.core.exit_keys import NAMED_RANKS_MAX
+from detectors.core.cluster.exit_keys import NAMED_RANKS_MAX
 from detectors.core.rules.jobs.hang import HangRule
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.signals import Signal

@@ -1,13 +1,16 @@
 """What the council of the next leader knows, repeats, and does not repeat."""
 
-import json
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
+from support.councils import successor_of
 from support.votes import make_vote
 
-from detectors.core.council import Council
+from detectors.core.leader.council import Council
+from detectors.core.leader.council_state import CouncilState
+from detectors.core.leader.stored_state import encode_state
 from drills.harness.core_cluster import WITNESSES, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import (
@@ -92,9 +95,8 @@ class LeaderDriver:
 
     def change_leader(self, *, votes: bool = True) -> None:
         """Start the next leader with the stored state, and the votes that the ledger still has."""
-        memory = json.loads(json.dumps(self.council.snapshot()))
-        self.council = Council(FLEET, self.policy, WITNESSES, fence=memory["recovery"]["fence"])
-        self.council.restore(memory)
+        self.council.note_outlived(self.now)
+        self.council = successor_of(self.council)
         self.out.clear()
         for vote in self.votes.values() if votes else ():
             self.out += self.council.observe(vote, self.now)
@@ -154,10 +156,9 @@ def test_next_leader_opens_an_incident_for_a_suspicion_that_returns(late: bool) 
     driver = LeaderDriver()
     driver.vote("job.hang")
     over(driver, "false alarm")
-    driver.council.saved()
-    assert not driver.council.unsaved
+    assert driver.council.state.outlived
     driver.vote("job.hang", verdict=Verdict.CLEAR)
-    assert driver.council.unsaved, "the memory that was kept calls it doubted"
+    assert not driver.council.state.outlived
     if late:
         driver.change_leader()
     driver.vote("job.hang")
@@ -243,8 +244,8 @@ def test_next_leader_replaces_a_spare_that_fails_its_check() -> None:
     )
     [again] = driver.actions("restart")
     assert again.replace[0].to != restart.replace[0].to
-    assert len(json.dumps(driver.council.snapshot()["recovery"]["actions"])) < 200 * len(
-        driver.council.recovery.actions
+    assert len(msgspec.json.encode(driver.council.state.recovery.actions)) < 200 * len(
+        driver.council.state.recovery.actions
     )
 
 
@@ -262,9 +263,8 @@ def test_next_leader_keeps_a_consequence_merged_into_its_cause() -> None:
     """Merging makes no decision, but must be stored: the next leader may see it too late."""
     driver = LeaderDriver()
     driver.vote("job.oom")
-    driver.council.saved()
     driver.vote("job.rank_exit")
-    assert driver.council.unsaved and len(driver.council.open) == 1
+    assert len(driver.council.open) == 1
     driver.now += 200.0
     driver.votes = {place: replace(vote, t=driver.now) for place, vote in driver.votes.items()}
     driver.change_leader()
@@ -274,20 +274,19 @@ def test_next_leader_keeps_a_consequence_merged_into_its_cause() -> None:
 def test_next_leader_ends_a_crash_loop_on_progress() -> None:
     driver = LeaderDriver()
     driver.vote("job.hang")
-    driver.council.saved()
     for step in (8, 9):
+        stored = encode_state(driver.council.state)
         driver.council.observe(
             Signal(
                 t=driver.now, kind="snapshot", job="j1", value=step, data={"state": "committed"}
             ),
             driver.now,
         )
-        assert driver.council.unsaved == (step == 8), (
+        assert (encode_state(driver.council.state) != stored) == (step == 8), (
             "only the first snapshot after a failure counts"
         )
-        driver.council.saved()
     driver.change_leader()
-    assert driver.council.recovery.planner.failures["j1"].failures == 0
+    assert driver.council.state.job("j1").failures.failures == 0
 
 
 def test_reports_a_witness_behind_a_broken_path_once() -> None:
@@ -326,9 +325,7 @@ def test_incident_ids_are_not_reused() -> None:
     driver = LeaderDriver()
     driver.vote("job.hang")
     name = driver.incident
-    memory = json.loads(json.dumps(driver.council.snapshot()))
-    successor = Council(FLEET, driver.policy, WITNESSES, fence=9)
-    successor.restore({**memory, "incidents": [], "past": [name], "doubted": {}})
+    successor = Council(FLEET, driver.policy, WITNESSES, CouncilState(past=[name]), fence=9)
     successor.observe_votes(list(driver.votes.values()), 5000.0)
     assert [incident.fault for incident in successor.open.values()] == [
         "job.hang"
@@ -339,16 +336,12 @@ def test_new_job_with_the_name_of_an_ended_one_has_no_history() -> None:
     """Failures and replaced nodes of the job before are dropped."""
     driver = LeaderDriver()
     driver.vote("job.hang")
-    driver.council.saved()
     driver.council.observe(
         Signal(t=1.0, kind="job", job="j1", value=1, data={"over": True}), driver.now
     )
-    assert driver.council.unsaved
     driver.change_leader()
-    assert (
-        not driver.council.recovery.planner.failures
-        and not driver.council.recovery.planner.replaced
-    )
+    record = driver.council.state.job("j1")
+    assert (record.failures.failures, record.restart) == (0, None)
 
 
 @pytest.mark.parametrize("mode", ["act", "advise"])

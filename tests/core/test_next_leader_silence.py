@@ -4,7 +4,7 @@ import pytest
 from support.votes import make_vote
 from test_next_leader import LeaderDriver
 
-from detectors.core.quorum import VETO_SECONDS
+from detectors.core.leader.incidents.quorum import VETO_SECONDS
 from drills.harness.core_cluster import WITNESSES
 from outrider.incidents import Evidence, VoteDetails
 from outrider.signals import Subject

@@ -2,12 +2,10 @@
 
 from typing import Any
 
-import msgspec
 import pytest
 
-from detectors.core.council import Council
 from detectors.witness.history.node_log import NodeLog
-from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
+from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import Action
 from outrider.signals import Signal
@@ -65,14 +63,12 @@ def test_the_log_of_a_node_has_each_result_once() -> None:
 
 
 def under_test(cluster: Cluster) -> list[str]:
-    return sorted(
-        node for node, check in cluster.council.recovery.nodes.checks.items() if check.order
-    )
+    return sorted(node for node, check in cluster.council.state.node_checks.items() if check.order)
 
 
 def answer(cluster: Cluster, **results: str) -> None:
     """End the tests under way; nodes that are not named pass."""
-    for node, check in list(cluster.council.recovery.nodes.checks.items()):
+    for node, check in list(cluster.council.state.node_checks.items()):
         if check.order:
             data = {"order": check.order, "occasion": check.occasion}
             result = results.get(node, "passed")
@@ -103,12 +99,12 @@ def test_a_restart_prefers_a_spare_that_has_passed_and_needs_no_check_of_it() ->
 
 def test_the_only_spare_is_taken_out_of_its_test_whose_result_then_does_not_count() -> None:
     cluster = running(1, node_check_seconds=600)
-    order = cluster.council.recovery.nodes.checks["n5"].order
+    order = cluster.council.state.node_checks["n5"].order
     assert order and spare_after_a_lost_gpu(cluster) == "n5"
     assert actions(cluster, "restart")[0].target.checked == ("n5",)
     report(cluster, "n5", "passed", order=order)
     assert under_test(cluster) == []
-    assert not cluster.council.recovery.nodes.checks["n5"].result
+    assert not cluster.council.state.node_checks["n5"].result
 
 
 @pytest.mark.parametrize(
@@ -116,7 +112,7 @@ def test_the_only_spare_is_taken_out_of_its_test_whose_result_then_does_not_coun
 )
 def test_nothing_is_tested_unless_the_site_acts_and_asks_for_it(policy: dict[str, Any]) -> None:
     cluster = running(**{"node_check_seconds": 600} | policy)
-    assert cluster.council.recovery.nodes.checks == {}
+    assert cluster.council.state.node_checks == {}
 
 
 @pytest.mark.parametrize(
@@ -138,12 +134,10 @@ def test_a_test_is_withdrawn(why: str) -> None:
 
 def test_the_next_leader_continues_with_the_same_test_and_a_released_node_is_due() -> None:
     cluster = running(1, node_check_seconds=600)
-    before = dict(cluster.council.recovery.nodes.checks)
-    state = msgspec.json.decode(msgspec.json.encode(cluster.council.snapshot()))
-    cluster.council = Council(cluster.fleet, cluster.policy, WITNESSES)
-    cluster.council.restore(state)
+    before = dict(cluster.council.state.node_checks)
+    cluster.change_leader()
     cluster.run(3)
-    assert cluster.council.recovery.nodes.checks == before
+    assert cluster.council.state.node_checks == before
     answer(cluster, n5="failed")
     assert under_test(cluster) == []
     cluster.release("n5")

@@ -5,8 +5,8 @@ from typing import Any
 
 import msgspec
 import pytest
+from support.councils import state_of_version_4
 
-from detectors.core.council import Council
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import CONFIRMED, Action, JobOutage, OutageChange
@@ -65,17 +65,10 @@ def release(cluster: Cluster) -> None:
     cluster.signal("maintenance", node="n2", value="off", source="operator")
 
 
-def new_leader(cluster: Cluster, state: Any = None) -> None:
-    state = state or msgspec.json.decode(msgspec.json.encode(cluster.council.snapshot()))
-    cluster.council = Council(cluster.fleet, cluster.policy, WITNESSES)
-    cluster.council.restore(state)
-    cluster.signal("job", job="j1", value=cluster.attempt, data=cluster.start())
-
-
 def false_alarm_and_restarts(cluster: Cluster) -> None:
     false_alarm(cluster)
     cluster.restart(*WITNESSES)
-    new_leader(cluster)
+    cluster.change_leader()
 
 
 def shown(cluster: Cluster) -> JobOutage | None:
@@ -281,7 +274,7 @@ def test_an_operator_can_give_up_a_dead_job() -> None:
         carried(cluster)
         false_alarm(cluster)
     cluster.run(60)
-    new_leader(cluster)
+    cluster.change_leader()
     cluster.run(60)
     assert shown(cluster) is None and not cluster.council.open
 
@@ -325,10 +318,9 @@ def test_the_state_of_version_2_says_what_became_of_a_restart(mode: str, code: s
     cluster.run(1)
     for restart in restarts(cluster):
         cluster.result(restart, "done")
-    state = msgspec.json.decode(msgspec.json.encode(cluster.council.snapshot()))
-    assert state["version"] == 4
+    state = state_of_version_4(f"ranks_dead_{mode}")
     del state["standstills"], state["recovery"]["restarts"]
-    new_leader(cluster, state | {"version": 2})
+    cluster.change_leader(msgspec.json.encode(state | {"version": 2}))
     cluster.run(190)
     assert carried(cluster).reason_code == code
 

@@ -101,6 +101,19 @@ def test_an_old_kernel_event_counts_only_if_it_leaves_damage(event: str, age: fl
     assert bool(cluster.changes()) == (age < 60 or event == "oops")
 
 
+@pytest.mark.parametrize(
+    ("limits", "response"),
+    [(["cgroup", None], "watch"), (["cgroup", "host"], "page"), ([None], "page")],
+)
+def test_a_kill_at_a_containers_own_limit_pages_nobody(limits: list, response: str) -> None:
+    cluster = Cluster()
+    cluster.run(5)
+    for where in limits:
+        cluster.signal("kernel", node="n1", data={"event": "oom", "where": where})
+    cluster.run(70)
+    assert [change.response for change in cluster.changes("confirmed")] == [response]
+
+
 def test_an_old_kill_for_memory_does_not_explain_an_exit() -> None:
     cluster = Cluster()
     cluster.run(5)

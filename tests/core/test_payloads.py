@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from detectors.core.council import Council
-from detectors.core.engine import Engine
+from detectors.core.leader.council import Council
+from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import WITNESSES, small_fleet
 from outrider.config.policy import Policy
 from outrider.signals import KINDS, PAYLOADS, Signal, StepPayload, validate

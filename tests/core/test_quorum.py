@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from support.examples import examples
 from support.votes import make_vote
 
-from detectors.core import quorum as quorum_module
-from detectors.core.quorum import (
+from detectors.core.leader.incidents import quorum as quorum_module
+from detectors.core.leader.incidents.quorum import (
     Ballot,
     Quorum,
     Unconfirmed,

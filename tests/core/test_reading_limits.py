@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from detectors.core.engine import Engine
+from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import small_fleet
 from outrider.config.detection import DetectionSection, ReadingLimits
 from outrider.config.policy import Policy

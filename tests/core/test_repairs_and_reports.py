@@ -2,11 +2,9 @@
 
 from typing import Any
 
-import msgspec
 import pytest
 
-from detectors.core.council import Council
-from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
+from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import Action, OperatorEvent
 from outrider.signals import Signal
@@ -51,9 +49,7 @@ def test_a_node_is_repaired_once_after_its_job_has_left_also_by_the_next_leader(
     take_out(cluster)
     assert actions(cluster, "repair") == []
     for _ in range(2):
-        state = msgspec.json.decode(msgspec.json.encode(cluster.council.snapshot()))
-        cluster.council = Council(cluster.fleet, cluster.policy, WITNESSES)
-        cluster.council.restore(state)
+        cluster.change_leader()
         leave(cluster)
     (repair,) = actions(cluster, "repair")
     assert (repair.node, repair.target.repair, repair.refused) == ("n2", "reboot_node", None)
@@ -184,4 +180,4 @@ def test_a_release_is_not_called_a_reboot() -> None:
     cluster.run(3)
     cluster.signal("maintenance", node="n6", value="off", source="operator")
     cluster.run(3)
-    assert "n6 was returned to service" in cluster.changes("resolved")[0].explanation
+    assert "n6 was maintained or released" in cluster.changes("resolved")[0].explanation

@@ -3,13 +3,11 @@
 import pytest
 from support.votes import make_vote
 
-from detectors.core.action_limits import Safety
-from detectors.core.crash_loops import FailureCount
-from detectors.core.job_starts import DescribedStart
-from detectors.core.node_service import NodeCheck, NodeService
-from detectors.core.restart_plans import RestartPlanner
-from detectors.core.scheduler_view import SchedulerView, SchedulerViews
-from detectors.core.state import ClusterState
+from detectors.core.cluster.job_starts import DescribedStart
+from detectors.core.leader.council import Council
+from detectors.core.leader.council_state import NewestRestart, NodeCheck
+from detectors.core.leader.crash_loops import FailureCount
+from detectors.core.leader.scheduler_view import SchedulerView, SchedulerViews
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Replace, open_incident
@@ -35,26 +33,38 @@ class Site:
             ),
             spares=spares,
         )
-        self.cluster = ClusterState(fleet)
-        self.job = self.cluster.jobs["j1"]
-        self.nodes = NodeService(self.cluster, Safety.from_policy(fleet, Policy()))
-        self.planner = RestartPlanner(Policy(**policy), self.cluster, self.nodes)
+        self.council = Council(fleet, Policy(**policy), ("w1",))
+        self.known = self.council.state
+        self.job = self.council.cluster.jobs["j1"]
+        self.nodes = self.council.nodes.table
+        self.planner = self.council.jobs.needs.planner
 
-    def plan(self, *causes, unfit=(), taken=None):
-        return self.planner.plan(self.job, causes, set(unfit), NOW, taken)
+    def restart(self, job="j1", attempt=2):
+        record = self.known.job(job)
+        record.restart = record.restart_of(attempt) or NewestRestart(
+            attempt=attempt, incident="", decided_t=NOW
+        )
+        return record.restart
+
+    def plan(self, cause, *earlier, unfit=(), taken=None):
+        if earlier:
+            self.known.incidents.update((other.id, other) for other in earlier)
+            self.restart().causes = tuple(other.id for other in earlier)
+        self.council.nodes.states.refresh(self.council.cluster.row, NOW)
+        return self.planner.plan(self.job, cause, set(unfit), NOW, taken)
 
     def moves(self, *causes, **options):
         return {move.from_: move.to for move in self.plan(*causes, **options).replace}
 
     def suspect(self, *nodes):
         failures = [NodeFailure(node, NOW, 10.0) for node in nodes] * 2
-        self.planner.records["j1"] = FailureRecord(failures=failures)
+        self.known.job("j1").first_failures = FailureRecord(failures=failures)
 
     def scheduler_reports(self, **view):
         self.nodes.schedulers = SchedulerViews([SchedulerView(**view)])
 
     def order(self, job, node, spare, attempt=2):
-        self.planner.replaced[job] = (attempt, (Replace(slot=0, from_=node, to=spare),))
+        self.restart(job, attempt).moves = (Replace(slot=0, from_=node, to=spare),)
 
 
 def incident(fault="job.hang", subject=None, culprit="job", reason_code="", **details):
@@ -124,8 +134,8 @@ def test_an_amended_plan_keeps_the_spares_that_were_ordered_for_this_attempt(att
     site = Site()
     site.order("j1", "n2", "s1", attempt)
     assert site.moves(lost("n1"), lost("n2")) == dict(zip(("n1", "n2"), spares, strict=True))
-    assert site.planner.moving_to("s1") == ([site.job] if attempt == 2 else [])
-    assert site.planner.moving_to("s2") == []
+    assert site.council.store.moving_to("s1") == ([site.job] if attempt == 2 else [])
+    assert site.council.store.moving_to("s2") == []
 
 
 def test_an_ordered_spare_is_kept_although_it_is_claimed_and_replaced_if_it_is_unfit():
@@ -138,7 +148,7 @@ def test_an_ordered_spare_is_kept_although_it_is_claimed_and_replaced_if_it_is_u
 
 def test_a_claimed_spare_is_used_again_only_by_its_incident_and_while_it_is_unused():
     site = Site()
-    site.nodes.spares.claimed = {"n4": lost("n2").id, "s2": lost("n2").id}
+    site.nodes.spares.claimed |= {"n4": lost("n2").id, "s2": lost("n2").id}
     assert site.moves(lost("n2")) == {"n2": "s2"}
     assert site.moves(lost("n3")) == {"n3": "s1"}
     site.order("j2", "n4", "s2")
@@ -186,9 +196,9 @@ def test_a_suspect_is_kept_once_the_scheduler_had_too_few_nodes_for_this_restart
     site = Site(spares=())
     site.suspect("n2")
     site.scheduler_reports(idle=("x1",))
-    site.planner.lacks_nodes["j1"] = attempt
+    site.restart(attempt=attempt).lacks_nodes = True
     assert site.moves(incident()) == moves
-    assert site.plan(incident()).placement == Placement(suspects=("n2",))
+    assert site.plan(incident()).placement == Placement(suspects=("n2",), in_allocation=False)
 
 
 def test_a_move_by_an_operator_is_graceful_and_avoids_its_node_until_a_release():
@@ -197,7 +207,7 @@ def test_a_move_by_an_operator_is_graceful_and_avoids_its_node_until_a_release()
         "job.planned_stop", reason_code="command", members=["n2", "n3"], released=["n3"]
     )
     assert site.plan(command).placement == Placement(
-        moves={"n2": "s1"}, avoided=("n2",), graceful=True
+        moves={"n2": "s1"}, avoided=("n2",), graceful=True, in_allocation=False
     )
     assert site.moves(incident(members=["n2"])) == {}
 
@@ -205,11 +215,11 @@ def test_a_move_by_an_operator_is_graceful_and_avoids_its_node_until_a_release()
 def test_launchers_get_what_they_cannot_learn_from_the_agents_of_quarantined_nodes():
     site = Site(spares=("s1",), own_spares=("own1",), launcher=True)
     site.scheduler_reports(drained={"n2": "firmware"})
-    site.nodes.quarantined |= {"own1": "i1", "n4": "i2"}
+    site.known.recovery.quarantined |= {"own1": "i1", "n4": "i2"}
     site.suspect("n1", "n3", "n4")
-    site.planner.failures["j1"] = FailureCount(failures=2)
+    site.known.job("j1").failures = FailureCount(failures=2)
     assert site.plan(lost("n1"), unfit={"own1", "s2"}).placement == Placement(
-        moves={"n1": "s1"}, avoided=("n2",), suspects=("n3", "n4"), failures=2
+        moves={"n1": "s1"}, avoided=("n2",), suspects=("n3", "n4"), failures=2, in_allocation=False
     )
 
 
@@ -217,7 +227,7 @@ def test_launchers_get_what_they_cannot_learn_from_the_agents_of_quarantined_nod
 def test_launchers_get_the_fence_of_the_attempt_to_end_if_it_is_known(described_attempt, fence):
     site = Site(launcher=True)
     site.job.described = DescribedStart(attempt=described_attempt, fence=9)
-    assert site.plan(incident()).placement == Placement(attempt_fence=fence)
+    assert site.plan(incident()).placement == Placement(attempt_fence=fence, in_allocation=True)
 
 
 @pytest.mark.parametrize(
@@ -233,7 +243,7 @@ def test_the_last_try_of_a_failing_job_takes_the_snapshot_before(
     limit, failures, rule, is_crash_loop
 ):
     site = Site(crash_loop_attempts=limit)
-    site.planner.failures["j1"] = FailureCount(failures=failures)
+    site.known.job("j1").failures = FailureCount(failures=failures)
     assert (site.plan(incident()).rule, site.planner.is_crash_loop("j1")) == (rule, is_crash_loop)
 
 
@@ -252,3 +262,34 @@ RANK = Subject(job="j1", rank=0)
 )
 def test_a_job_whose_state_may_be_corrupted_resumes_from_before_the_fault(cause, rule):
     assert Site().plan(cause).rule == rule
+
+
+@pytest.mark.parametrize(("fault", "stays"), [("gpu.fallen_off_bus", True), ("node.lost", False)])
+def test_an_allocation_outlives_a_gpu_of_its_batch_host_but_not_the_host(fault, stays):
+    site = Site(own_spares=("own1",), launcher=True)
+    site.job.batch_host = "n1"
+    cause = lost("n1")
+    cause.fault = fault
+    assert site.plan(cause).placement.in_allocation is stays
+
+
+@pytest.mark.parametrize(
+    ("drained", "moves"), [(["n1", "n2", "own1"], {}), (["n2"], {"n2": "own1"})]
+)
+def test_launchers_leave_a_node_that_takes_no_new_jobs_only_for_a_better_one(drained, moves):
+    site = Site(own_spares=("own1",), launcher=True)
+    site.scheduler_reports(drained=dict.fromkeys(drained, "update"))
+    placement = site.plan(incident(), unfit={"own1"} & set(drained)).placement
+    assert (placement.in_allocation, placement.moves) == (True, moves)
+
+
+@pytest.mark.parametrize(
+    ("nodes_min", "lacks_nodes", "shrinks"),
+    [(2, True, True), (2, False, False), (3, True, False), (0, True, False)],
+)
+def test_an_elastic_job_shrinks_once_no_node_is_to_be_had(nodes_min, lacks_nodes, shrinks):
+    site = Site(spares=(), launcher=True)
+    site.job.nodes_min = nodes_min
+    site.restart().lacks_nodes = lacks_nodes
+    placement = site.plan(lost("n2")).placement
+    assert placement.shrinks is placement.in_allocation is shrinks

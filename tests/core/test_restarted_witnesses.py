@@ -5,7 +5,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.examples import examples
 
-from detectors.core.council import Council
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
 
@@ -106,9 +105,7 @@ def test_a_restart_does_not_count_as_a_heartbeat_of_a_lost_node() -> None:
     cluster.run(10.0)
     cluster.silence("n5")
     cluster.run(40.0)
-    stored = cluster.council.snapshot()
-    cluster.council = Council(cluster.fleet, cluster.policy, WITNESSES)
-    cluster.council.restore(stored)
+    cluster.change_leader()
     cluster.restart(*WITNESSES)
     cluster.run(60.0)
     assert not [

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from detectors.core import engine
-from detectors.core.rule_list import RuleList
-from detectors.core.rulebook import add_rules
+from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import Events, ExitCause, Handler, Rule, RuleContext
-from detectors.core.state import JobState
-from detectors.core.witness_views import WitnessViews
+from detectors.core.witness import engine
+from detectors.core.witness.rule_list import RuleList
+from detectors.core.witness.rulebook import add_rules
+from detectors.core.witness.witness_views import WitnessViews
 from drills.harness.core_cluster import Cluster
 from outrider.incidents import confirmation
 from outrider.signals import Payload, Signal, StepPayload, Subject

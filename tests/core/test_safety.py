@@ -2,12 +2,11 @@
 
 from typing import Any
 
-import msgspec
 import pytest
+from support.councils import successor_of
 from support.votes import make_vote
 
-from detectors.core.action_limits import ActionLimiter
-from detectors.core.council import Council
+from detectors.core.leader.council import Council
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
@@ -201,8 +200,8 @@ def test_repeat_offender_is_reported_and_not_used_as_a_spare() -> None:
     assert restart.replace == (Replace(slot=0, from_="n0", to=None),), (
         "n9 is free, but a repeat offender"
     )
-    reasons = [action.reason for action in driver.executed("quarantine") if action.node == "n9"]
-    assert [reason.endswith("taken out 2 times recently") for reason in reasons] == [False, True]
+    removals = [action for action in driver.executed("quarantine") if action.node == "n9"]
+    assert [action.times_removed for action in removals] == [1, 2]
 
 
 def test_spare_that_fails_its_check_is_replaced_by_another_one() -> None:
@@ -316,7 +315,7 @@ def test_next_leader_knows_limits_repeat_offenders_and_approvals() -> None:
     driver = CouncilDriver(a_fleet(40, rack_size=10), rack_actions_per_hour=1)
     driver.vote_faulty("n0")
     successor = CouncilDriver(a_fleet(40, rack_size=10), rack_actions_per_hour=1)
-    successor.council.restore(driver.council.snapshot())
+    successor.council = successor_of(driver.council)
     successor.now = driver.now + 60.0
     successor.vote_faulty("n1")
     assert [action.refused for action in successor.actions("quarantine")] == [
@@ -372,28 +371,3 @@ def test_missing_approval_is_recorded_as_a_refusal() -> None:
     reported = len(driver.refused())
     driver.wait(600.0)
     assert len(driver.refused()) == reported, "recorded once"
-
-
-def restart_refusal(guard, now=0.0):
-    return guard.refuses(
-        "restart", incident="i1", fault="node.lost", jobs=["j1"], nodes=["n1"], now=now
-    )
-
-
-def test_the_most_careful_of_the_modes_of_site_and_job_applies():
-    policy = msgspec.convert({"mode": "act", "jobs": {"j1": {"mode": "observe"}}}, Policy)
-    assert restart_refusal(ActionLimiter(policy)).startswith("mode observe")
-
-
-def test_the_restart_after_the_last_allowed_one_is_refused():
-    guard = ActionLimiter(Policy(mode="act", job_restarts_max=2))
-    for now in (1.0, 2.0):
-        assert restart_refusal(guard, now) is None
-        guard.count(["j1"], ["n1"], now)
-    assert restart_refusal(guard, 3.0).startswith("limit: j1")
-
-
-def test_a_pause_holds_under_the_next_leader():
-    successor = ActionLimiter(Policy(mode="act"))
-    successor.restore(ActionLimiter(Policy(mode="act"), paused=True).snapshot())
-    assert restart_refusal(successor).startswith("paused")

@@ -4,10 +4,12 @@ import random
 from typing import Any
 
 import pytest
+from support.councils import successor_of
 from test_safety import CouncilDriver
 
-from detectors.core.council import Council
-from detectors.core.node_service import Spares
+from detectors.core.cluster.state import ClusterState
+from detectors.core.leader.council_state import RecoveryRecord
+from detectors.core.leader.nodes.spares import Spares
 from drills.harness.core_cluster import WITNESSES
 from outrider.config.policy import ScopeRule
 from outrider.fleet import Fleet, Job, Node
@@ -35,9 +37,7 @@ def report_job(
 
 
 def next_leader(driver: CouncilDriver) -> None:
-    memory = driver.council.snapshot()
-    driver.council = Council(driver.council.cluster.fleet, driver.policy, WITNESSES)
-    driver.council.restore(memory)
+    driver.council = successor_of(driver.council)
 
 
 def restarted(driver: CouncilDriver) -> list[str]:
@@ -64,8 +64,7 @@ def test_refused_restart_does_not_count_against_the_limit() -> None:
     report_job(driver, "A", 2, ("n0", 0), ("n8", 0))
     driver.vote_faulty("n0")
     assert restarted(driver) == ["A", "B"], "A has reached its limit"
-    guard = driver.council.recovery.limiter
-    assert {job: len(times) for job, times in guard.restarts.items()} == {"A": 1, "B": 1}
+    assert [len(driver.council.state.job(job).restart_times) for job in "AB"] == [1, 1]
 
 
 def test_spare_of_a_refused_restart_stays_free() -> None:
@@ -83,7 +82,7 @@ def test_spare_of_a_refused_restart_stays_free() -> None:
     driver.policy.jobs["A"] = ScopeRule(mode="observe")
     driver.vote_faulty("n0", nodes=["n0", "n1"])
     assert restarted(driver) == ["B"]
-    assert list(driver.council.recovery.spares.claimed) == ["n5"], "n4 was for A"
+    assert list(driver.council.state.recovery.claimed) == ["n5"], "n4 was for A"
 
 
 def test_jobs_on_one_machine_get_the_same_spare() -> None:
@@ -118,7 +117,11 @@ def test_a_repaired_node_takes_the_place_of_its_spare(refills: bool) -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_the_pool_keeps_its_size_whichever_nodes_fail_and_come_back(seed: int) -> None:
     chance = random.Random(seed)
-    spares, working, out = Spares(("s1", "s2", "s3")), ["a", "b"], []
+    spares, working, out = (
+        Spares(RecoveryRecord(), ClusterState(Fleet(nodes=(), spares=("s1", "s2", "s3")))),
+        ["a", "b"],
+        [],
+    )
     for number in range(60):
         free = [name for name in spares.names if name not in spares.claimed]
         assert len(free) + len(out) == 3 and not {*free} & {*working}
@@ -140,7 +143,7 @@ def test_the_pool_does_not_grow_when_the_spare_is_released_too() -> None:
     driver.command("release", "n1")
     report_job(driver, "A", 2, over=True)
     driver.command("release", "n9")
-    assert driver.council.recovery.spares.names == ("n9",)
+    assert driver.council.nodes.table.spares.names == ("n9",)
 
 
 @pytest.mark.parametrize("over", [False, True])
@@ -215,7 +218,7 @@ def test_spare_shared_by_two_jobs_is_replaced_if_its_check_fails() -> None:
 
 def test_refused_drains_follow_one_per_released_spare() -> None:
     driver = shared(spares=1, brake_nodes=100)
-    driver.council.recovery.spares.claimed["n9"] = "before"
+    driver.council.state.recovery.claimed["n9"] = "before"
     for node in ("n1", "n2"):
         driver.vote_faulty(node, "gpu.thermal", "drain")
     assert [action.refused for action in driver.actions("drain")] == [
@@ -237,7 +240,7 @@ def test_drain_follows_after_a_pause_in_which_a_spare_was_released(
     change_of_leader: bool,
 ) -> None:
     driver = shared(spares=1)
-    driver.council.recovery.spares.claimed["n9"] = "before"
+    driver.council.state.recovery.claimed["n9"] = "before"
     driver.vote_faulty("n1", "gpu.thermal", "drain")
     driver.command("pause")
     driver.command("release", "n9")
@@ -256,7 +259,7 @@ def test_node_that_waits_in_the_jobs_allocation_comes_before_the_sites_spares() 
     driver.vote_faulty("n1")
     (restart,) = driver.executed("restart")
     assert [(item.from_, item.to) for item in restart.replace] == [("n1", "n5")]
-    assert driver.council.recovery.spares.claimed == {}, "the site's spares stay free"
+    assert driver.council.state.recovery.claimed == {}, "the site's spares stay free"
     driver.vote_faulty("n5")  # the replacement fails, too, before the job steps again
     assert {item.to for item in driver.executed("restart")[-1].replace} == {"n6"}
 
@@ -304,11 +307,11 @@ def test_an_approval_does_not_drain_a_node_that_was_released_meanwhile() -> None
     driver = with_a_drain_that_waits_for_approval()
     driver.command("release", "n1")
     driver.command("approve", driver.incident("n1"))
-    assert list(driver.council.recovery.nodes.drained) == ["n2"]
+    assert list(driver.council.state.recovery.drained) == ["n2"]
 
 
 def test_a_drain_that_an_approval_repeats_counts_once_for_its_node() -> None:
     driver = with_a_drain_that_waits_for_approval()
     driver.command("approve", driver.incident("n1"))
-    offenders = driver.council.recovery.safety.offenders
-    assert [offenders.count(node, driver.now) for node in ("n1", "n2")] == [1, 1]
+    offenders = driver.council.state.recovery.safety.offenders
+    assert [len(offenders[node]) for node in ("n1", "n2")] == [1, 1]

@@ -122,7 +122,7 @@ def test_a_repeated_description_does_not_hide_a_failure(fence: int) -> None:
     cluster.stepping = False
     cluster.run(5.0)
     assert set(cluster.council.open) == open_before != set()
-    assert cluster.engines["w1"].cluster.jobs["j1"].outcome == "dead"
+    assert cluster.engines["w1"].cluster.named("j1")[-1].outcome == "dead"
 
 
 def test_a_late_signal_of_the_start_before_does_not_replace_the_resumed_one() -> None:
@@ -134,4 +134,4 @@ def test_a_late_signal_of_the_start_before_does_not_replace_the_resumed_one() ->
     describe(cluster, 1, fence=4)
     cluster.run(5.0)
     cluster.signal("process_exit", job="j1", rank=0, value=143, data=late)
-    assert cluster.engines["w1"].cluster.jobs["j1"].attempt == 1
+    assert cluster.engines["w1"].cluster.named("j1")[-1].attempt == 1

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from detectors.core.engine import Engine
 from detectors.core.rules.base import Rule
 from detectors.core.rules.jobs.steps import StepRules
+from detectors.core.witness.engine import Engine
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Vote
@@ -89,7 +89,7 @@ class Pair:
 
 def remembered(engine: Engine) -> object:
     """Return what the rules keep of single ranks, which later decisions rest on."""
-    state = engine.cluster.jobs["j"]
+    state = engine.cluster.named("j")[-1]
     rules = next(rule for rule in engine.rules if isinstance(rule, StepRules))
     pace, series = rules.step_times._step_times.get("j"), rules.loss._series.get("j")
     return (

@@ -63,7 +63,7 @@ def test_late_signals_of_an_earlier_submission_are_ignored() -> None:
     )
     cluster.run(5.0)
     assert cluster.confirmed() == []
-    assert cluster.engines["w1"].cluster.jobs["j1"].launch == "18"
+    assert cluster.engines["w1"].cluster.named("j1")[-1].launch == "18"
 
 
 def test_a_new_submission_may_resume_from_the_snapshots_of_the_one_before() -> None:
@@ -160,13 +160,13 @@ def test_a_node_that_an_administrator_gave_back_is_protected_again() -> None:
     cluster.silence("n2")
     cluster.stepping = False
     cluster.run(40.0)
-    assert "n2" in cluster.council.recovery.quarantined
+    assert "n2" in cluster.council.state.recovery.quarantined
     cluster.beat_to["n2"] = set(WITNESSES)
     cluster.run(200.0)
     cluster.submit("18")
     cluster.stepping = True
     cluster.run(10.0)
-    assert not cluster.council.recovery.quarantined
+    assert not cluster.council.state.recovery.quarantined
     before = len(cluster.changes("confirmed"))
     cluster.silence("n2")
     cluster.stepping = False

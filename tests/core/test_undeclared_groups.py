@@ -2,7 +2,7 @@
 
 import pytest
 
-from detectors.core.collective_waits import head_of_chain
+from detectors.core.rules.analysis.collective_waits import head_of_chain
 from outrider.signals import GroupRecord
 
 IDLE = GroupRecord(enqueued=3, started=3, completed=3, size=8)

@@ -4,10 +4,10 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from support.examples import examples
 
+from detectors.core.cluster.state import ClusterState
 from detectors.core.rules.base import RuleContext
 from detectors.core.rules.hosts.unstable_nodes import CALM_SECONDS_MAX, UnstableNodeRule
-from detectors.core.state import ClusterState
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.rules.suspicions import SuspicionTable
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import Verdict

@@ -7,11 +7,9 @@ import msgspec
 import pytest
 from rerun_job import NODE, RANK, STEP, ReplayedJob
 
-from detectors.core.council import Council
-from detectors.core.rerun_comparison import StepMetrics, compare
+from detectors.core.rules.analysis.rerun_comparison import StepMetrics, compare
 from detectors.witness.metrics import DecisionCounts
 from detectors.witness.webhook_bodies import action_orders, action_row
-from drills.harness.core_cluster import WITNESSES
 from outrider.config.policy import FaultRule, Policy, ScopeRule
 from outrider.incidents import Replace, RerunVerdict, State
 
@@ -154,9 +152,7 @@ def test_the_next_leader_finishes_a_replay() -> None:
     while not job.restarts:
         job.train(1)
     cluster = job.cluster
-    state = msgspec.json.decode(msgspec.json.encode(cluster.council.snapshot()))
-    cluster.council = Council(cluster.fleet, cluster.policy, WITNESSES)
-    cluster.council.restore(state)
+    cluster.change_leader()
     cluster.signal("job", job="j1", value=2, data={"slots": [[node, 0] for node in job.nodes]})
     job.train(40)
     assert job.skipped == {STEP} and [action.node for action in job.ordered("release")] == [NODE]

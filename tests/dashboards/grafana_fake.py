@@ -30,6 +30,7 @@ class Grafana:
         before_save: called when a save arrives, before it is processed.
         may_see_absence: answer 404 for a missing folder; Grafana 13 answers 403.
         may_write: the token has write permission.
+        makes_rules_in_groups: a group may have rules with new uids, as from Grafana 11.5.2 on.
     """
 
     def __init__(self) -> None:
@@ -40,7 +41,8 @@ class Grafana:
         self.provisioned: set[str] = set()
         self.refusal: dict[str, Any] | None = None
         self.before_save: Callable[[str], None] = lambda uid: None
-        self.may_see_absence = self.may_write = True
+        self.may_see_absence = self.may_write = self.makes_rules_in_groups = True
+        self.rule_uids: set[str] = set()
         self.url = ""
         self.wrong: list[str] = []
         self.calls: list[tuple[str, str]] = []
@@ -106,6 +108,13 @@ class Grafana:
                     if uid in self.folders
                     else absent
                 )
+            case "GET", ["frontend", "settings"]:
+                types = {"prometheus": "prometheus", "another": "prometheus", "logs": "loki"}
+                sources = {uid.title(): {"uid": uid, "type": kind} for uid, kind in types.items()}
+                return 200, {"datasources": sources}
+            case "POST", ["v1", "provisioning", "alert-rules"]:
+                self.rule_uids.add(body["uid"])
+                return 201, body
             case "POST", ["folders"]:
                 self.folders[body["uid"]] = body["title"]
                 return 200, {**body, "id": 1, "url": f"/dashboards/f/{body['uid']}"}
@@ -155,6 +164,9 @@ class Grafana:
             return 400, {"message": "folder does not exist"}
         if any(rule["ruleGroup"] != name for rule in body["rules"]):
             return 400, {"message": "rule group mismatch"}
+        uids = {rule["uid"] for rule in body["rules"]}
+        if not (self.makes_rules_in_groups or uids <= self.rule_uids):
+            return 500, {"message": "Internal Server Error", "traceID": ""}
         if headers.get("X-Disable-Provenance") == "true":
             self.open_to_changes.add(name)
         # Grafana adds defaults to queries, and omits fields that are false or empty.

@@ -146,6 +146,8 @@ MODELS: dict[str, dict[str, tuple[Any, bool]]] = {
         "relativeTimeRange": ("RelativeTimeRange", False),
     },
     "RelativeTimeRange": {"from": (int, False), "to": (int, False)},
+    # Not in the OpenAPI: from `pkg/api/frontendsettings.go`, without its other fields.
+    "FrontendSettings": {"datasources": (dict, True)},
     "ValidationError": {"message": (str, False)},
 }
 #: Limits of values.
@@ -159,6 +161,11 @@ FORMS = {
 _ERRORS = dict.fromkeys((400, 401, 403, 404, 500), "ErrorResponseBody")
 #: Method and path -> the request's model, status -> the answer's model.
 ROUTES: dict[tuple[str, str], tuple[str, dict[int, str]]] = {
+    ("GET", "/api/frontend/settings"): ("", {**_ERRORS, 200: "FrontendSettings"}),
+    ("POST", "/api/v1/provisioning/alert-rules"): (
+        "ProvisionedAlertRule",
+        {**_ERRORS, 201: "ProvisionedAlertRule", 400: "ValidationError"},
+    ),
     ("GET", "/api/folders/{}"): ("", {**_ERRORS, 200: "Folder"}),
     ("POST", "/api/folders"): (
         "CreateFolderCommand",

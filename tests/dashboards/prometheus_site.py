@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from alerts.deliverer import DelivererMetrics
@@ -23,7 +22,8 @@ from alerts.rules.yaml import dump
 from collectors.agent.job_metrics import JobMetrics
 from collectors.agent.metrics import MetricFamily, MetricsExposition, metric_family
 from collectors.scrape_targets import targets
-from detectors.core.council import Council
+from detectors.core.leader.council import Council
+from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.incident_record import IncidentRecord, updated_record
 from detectors.ledger.views import JobStatus, read_leader_state
 from detectors.witness.metrics import (
@@ -49,6 +49,7 @@ from outrider.incidents import (
     State,
 )
 from outrider.metrics import AGENT_METRICS
+from outrider.refusals import parse_refusal
 from outrider.signals import Signal, Subject
 from outrider.system.clock import SystemClock
 from testbed.prometheus_history.site import HOUR, Site
@@ -201,13 +202,13 @@ def witness_page() -> Metrics:
         "c": replace(lost, detection={"total": 2.0}, recovery={"total": 9.0}),
     }
     council = Council(FLEET, Policy(), ("w1",))
-    council.recovery.limiter.paused = True
-    state = read_leader_state(msgspec.json.encode(council.snapshot()))
+    council.state.recovery.guard.paused = True
+    state = read_leader_state(encode_state(council.state))
     recent = RecentState(FLEET, SystemClock())
     recent.on_heartbeat("n1")
     recent.on_signal(Signal(t=1.0, kind="step", job="j1", value=1))
     recent.on_signal(Signal(t=1.0, kind="collective_timeout", job="j1", node="n1"))
-    jobs = {"j1": JobStatus(state="running", ranks=2, goodput=0.9)}
+    jobs = {"j1": JobStatus(name="j1", state="running", lifecycle="training", ranks=2, goodput=0.9)}
 
     def read() -> Iterator[tuple[str, tuple[str, ...], float]]:
         nonlocal beats
@@ -268,7 +269,7 @@ def _action(refused: str | None) -> Action:
         target=NodeTarget(node="n1"),
         fence=1,
         deadline_seconds=1.0,
-        refused=refused,
+        refusal=refused and parse_refusal(refused),
     )
 
 

@@ -175,6 +175,7 @@ def test_variables_and_links_are_valid(
     for uid, query in re.findall(r"/d/([\w-]+)\?var-(\w+)=", text):
         (target,) = (board for board in BOARDS.values() if board["uid"] == uid)
         assert query in {variable["name"] for variable in target["templating"]["list"]}
+    assert all("${store:queryparam}" in url for url in re.findall(r'"/d/[^"]+', text))
     assert [mark["name"] for mark in board["annotations"]["list"]] == [
         "Incidents",
         "Actions",
@@ -221,6 +222,21 @@ def test_a_variable_that_grafana_does_not_escape_is_no_pattern(board: dict[str, 
     ]
     in_patterns = {name for query in queries for name in re.findall(r'~"\$(\w+)', query)}
     assert not in_patterns & single
+
+
+@pytest.mark.parametrize("name", ["job", "node"])
+def test_dashboard_of_one_part_marks_only_its_incidents(name: str) -> None:
+    incidents, actions, _ = BOARDS[f"outrider-{name}.json"]["annotations"]["list"]
+    assert f'{name}="${name}"' in incidents["expr"]
+    assert not actions["enable"]
+
+
+@BY_UID
+def test_charts_with_a_line_for_each_job_are_bounded(board: dict[str, Any]) -> None:
+    charts = (panel for panel in panels(board) if panel["type"] == "timeseries")
+    for target in (target for chart in charts for target in chart["targets"]):
+        if "{{job}}" in target["legendFormat"]:
+            assert 'job="$job"' in target["expr"] or "@ end()" in target["expr"], target["expr"]
 
 
 def test_links_use_configured_addresses() -> None:

@@ -18,7 +18,7 @@ from prometheus_site import missing_tools
 from support.browser import open_chromium
 
 from alerts.page_text import alert_name
-from alerts.rules.prometheus import QUIET, fault_expression, of_site
+from alerts.rules.prometheus import fault_expression, of_site
 from dashboards.grafana.alert_rules import provisioning
 from dashboards.grafana.shipped import dashboards
 from outrider.catalogue import FAULTS
@@ -62,14 +62,16 @@ MAY_FIRE = {
     "OutriderWitnessStalls": "a busy machine",
     "OutriderBlindNodes": "the witnesses start before the agents",
     "OutriderCollectorFails": "a reading that came late",
-    "OutriderBrake": "an operator pauses actions",
+    "OutriderPaused": "an operator pauses actions",
+    "OutriderNoQuorum": "the services start one by one",
+    "OutriderDelivererDown": "the same",
     "OutriderNoSpares": "the spare is in use",
     "OutriderWatchdog": "always",
     "OutriderDeadLetters": (
         "another training job on this machine, which agents see and the drill's scheduler lacks"
     ),
 }
-MUST_FIRE = {"OutriderBrake", "OutriderNoSpares", "OutriderWatchdog", "OutriderAbsent"}
+MUST_FIRE = {"OutriderPaused", "OutriderNoSpares", "OutriderWatchdog", "OutriderAbsent"}
 
 
 @pytest.fixture(scope="module")
@@ -164,7 +166,7 @@ def test_alerts_fire_for_open_faults_only(run: Live, key: str) -> None:
         ]
         for incidents in (run.incidents, run.incidents_at_end)
     )
-    must, may = any(incident["response"] not in QUIET for incident in early), bool(late)
+    must, may = any(incident.get("alerts") for incident in early), bool(late)
     assert must <= bool(run.until_the_end(_grafana(alert_name(key)))) <= may
     assert of_site(fault_expression(key), "drill") in _grafana(alert_name(key))
 

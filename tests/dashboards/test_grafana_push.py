@@ -84,8 +84,26 @@ def test_dry_run_sends_nothing(grafana: Grafana, token: str) -> None:
 @pushes
 @pytest.mark.real
 def test_omits_rules_on_request(grafana: Grafana, token: str) -> None:
-    assert "alert rules outrider-faults" not in outcomes(push(grafana, token, "--no-alert-rules"))
-    assert not grafana.groups
+    done = push(grafana, token, "--no-alert-rules", "--store", "none")
+    assert "alert rules outrider-faults" not in outcomes(done)
+    assert grafana.boards and not grafana.groups
+
+
+@pushes
+@pytest.mark.real
+def test_sends_nothing_without_the_data_source(grafana: Grafana, token: str) -> None:
+    done = push(grafana, token, "--store", "none")
+    assert "choose one of another (Another), prometheus (Prometheus), or" in done.stderr
+    assert done.returncode and not grafana.folders and not grafana.boards
+
+
+@pushes
+@pytest.mark.real
+def test_makes_new_rules_one_by_one_for_grafana_11_0(grafana: Grafana, token: str) -> None:
+    grafana.makes_rules_in_groups = False
+    done = push(grafana, token)
+    assert (done.returncode, set(outcomes(done).values())) == (0, {"made"}), done.stderr
+    assert grafana.groups
 
 
 @pushes

@@ -28,13 +28,16 @@ STAND_INS = {
         exec nsenter -t "$host" -n -m -u env -i PATH={PATH} WORK="$WORK" sh -c "$*"
     """,
     "systemctl": r"""
-        [ "$1 $2" = "enable --now" ]; shift 2
+        [ "$1" != stop ] || exec pkill --pidfile "/run/$2.pid"
+        [ "$1" = start ] || { [ "$1 $2" = "enable --now" ] && shift; }
+        shift
         for name; do
             unit=/etc/systemd/system/$(echo "$name" | sed 's/@.*/@/').service
             command=$(sed -n "s/%i/${name#*@}/; s/%H/$(hostname)/; s/^ExecStart=//p" "$unit")
             user=$(sed -n 's/^User=//p' "$unit")
             (cd /; exec env -i /usr/sbin/runuser -u "${user:-root}" -- $command) \
                 < /dev/null > "$WORK/$name-$(hostname).log" 2>&1 &
+            until pgrep --parent $! > "/run/$name.pid"; do kill -0 $!; sleep 0.1; done
         done
     """,
     "become-host": """
@@ -84,21 +87,20 @@ python3 "$WORK/pager.py" "$WORK/page.json" &
 until (: < /dev/tcp/alerts/9093) 2> /dev/null; do sleep 0.1; done
 """
 ALERTMANAGER = """
-route: {receiver: pager, group_wait: 0s}
+route: {receiver: pager, group_wait: 0s, group_by: [alertname]}
 receivers: [{name: pager, webhook_configs: [{url: "http://127.0.0.1:8000/"}]}]
 """
 PAGER = """
-import http.server, pathlib, sys
+import http.server, sys
 
 class Pager(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
-        part = pathlib.Path(sys.argv[1] + ".part")
-        part.write_bytes(self.rfile.read(int(self.headers["Content-Length"])))
-        part.rename(sys.argv[1])
+        with open(sys.argv[1], "ab") as pages:
+            pages.write(self.rfile.read(int(self.headers["Content-Length"])))
         self.send_response(200)
         self.end_headers()
 
-http.server.HTTPServer(("127.0.0.1", 8000), Pager).handle_request()
+http.server.HTTPServer(("127.0.0.1", 8000), Pager).serve_forever()
 """
 
 
@@ -135,7 +137,7 @@ def test_the_guide_leads_from_a_wheel_to_a_delivered_page(tmp_path: Path) -> Non
     script = (
         f"{HOSTS}{variables}GPUS_PER_NODE=0\n"
         + f"echo {NEXT_BLOCK}\n".join(commands for commands, _ in steps)
-        + 'until [ -e "$WORK/page.json" ]; do sleep 0.1; done\n'
+        + 'until grep -qs AgentLost "$WORK/page.json"; do sleep 0.1; done\n'
     )
     done = subprocess.run(
         ["timeout", "--signal=KILL", "800", *ISOLATED, "bash", "-ec", script],
@@ -154,7 +156,8 @@ def test_the_guide_leads_from_a_wheel_to_a_delivered_page(tmp_path: Path) -> Non
     for (_, shown), printed in zip(steps, done.stdout.split(NEXT_BLOCK), strict=True):
         for line in shown.splitlines():
             assert re.search(".*".join(map(re.escape, line.split("…"))), printed), line
-    (alert,) = json.loads((tmp_path / "page.json").read_text())["alerts"]
-    assert (alert["status"], alert["labels"]["alertname"]) == ("firing", "OutriderTest")
+    pages = map(json.loads, (tmp_path / "page.json").read_text().splitlines())
+    firing = {page["commonLabels"]["alertname"] for page in pages if page["status"] == "firing"}
+    assert firing >= {"OutriderTest", "OutriderAgentLost"}
     for host in ("head", "gpu01", "gpu02"):
         shutil.rmtree(tmp_path / host)  # each installation takes over 100 MB

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from detectors.core import rulebook
+from detectors.core.witness import rulebook
 
 GUIDE = Path(__file__).parents[2] / "docs/how-to/add-a-rule.md"
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from alerts.webhook_schema import Data
-from detectors.core.engine import Engine
+from detectors.core.witness.engine import Engine
 from detectors.ledger import make_ledger
 from detectors.ledger.incident_record import read_records
 from detectors.witness.chart_data import ErrorSeries

@@ -43,6 +43,7 @@ class SimulatedLauncher:
     stuck: bool = False
     site_acts: bool = False
     taken_out: bool = False
+    is_requested: bool = False
     preflight: str = ""
     starts: list[Start] = field(default_factory=list)
     finish: Finish | None = None
@@ -79,6 +80,7 @@ class SimulatedJob:
             attempt=launcher.attempt,
             site_acts=launcher.site_acts,
             is_new=not launcher.starts,
+            is_requested=launcher.is_requested,
             preflight=launcher.preflight,
         )
         self.deliver(self.coordinator.observe(launcher.node, join, self.now))
@@ -469,6 +471,24 @@ def test_next_launcher_takes_over(failure: str) -> None:
     assert job.running_on == (("n0", "n1") if failure == "nothing" else ("n2", "n1"))
 
 
+@pytest.mark.parametrize(
+    ("is_requested", "after_silence", "ends"),
+    [(True, False, True), (True, True, False), (False, False, False)],
+)
+def test_a_requested_spare_does_not_outlive_its_job(is_requested, after_silence, ends):
+    job = SimulatedJob(nodes=2, wait_seconds=3600.0)
+    spare = SimulatedLauncher("n2", 2, is_requested=is_requested)
+    job.join(spare)
+    job.wait(2)
+    job.launchers["n0"].alive = job.launchers["n1"].alive = False
+    job.coordinator = Coordinator.take_over(
+        job.plan, "n2", job.layout, job.now, after_silence=after_silence
+    )
+    job.introduce(spare)
+    job.wait(90)
+    assert (spare.finish is not None) is ends
+
+
 def test_minority_of_a_partition_starts_nothing() -> None:
     job = SimulatedJob(nodes=2, spares=1)
     job.wait(2)
@@ -665,3 +685,22 @@ def test_a_node_without_a_verdict_of_its_preflight_is_the_last_choice() -> None:
     job.kill("n1")
     job.wait(5.0)
     assert job.coordinator.layout.slots == ("n0", "n2")
+
+
+def test_ranks_leave_a_broken_node_without_an_order_and_not_for_a_broken_spare():
+    job = SimulatedJob(nodes=2, spares=2)
+    for node in ("n1", "n2"):
+        job.send(node, Ping(broken=True))
+    assert job.coordinator.sound_spares(job.now) == {"n3"}
+    job.exit("n1", 1)
+    job.deliver(job.coordinator.advance(job.now + 1))
+    assert job.running_on == ("n0", "n3")
+
+
+def test_an_order_to_shrink_does_not_wait_for_a_node():
+    job = SimulatedJob(nodes=3, nodes_min=2, nodes_max=3, join_seconds=60.0)
+    job.send(
+        "n0", RestartOrder(attempt=1, fence=9, without=("n1",), placement=Placement(shrinks=True))
+    )
+    job.wait(1)
+    assert job.running_on == ("n0", "n2")

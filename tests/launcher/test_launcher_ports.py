@@ -152,8 +152,9 @@ def test_a_deputy_and_the_spare_that_it_asks_for_keep_the_secret(job: Job) -> No
     write_secret(job.folder / "secret")
     request = "--request-spare=sh -c 'cat > part && mv part spare.sh'"
     options = ("--secret-file=secret", "--nnodes=3", "--spares=1", "--max-restarts=3", request)
-    first, second, third = (job.start(n, *options, f"--node-rank={n}") for n in range(3))
+    first, second = (job.start(n, *options, f"--node-rank={n}") for n in range(2))
     job.wait_for_attempt(1)
+    third = job.start(2, *options, "--node-rank=2")  # earlier, it could overtake the second
     assert any("waits as a spare" in line for line in third.stderr)
     first.kill()
     job.wait_for_attempt(2)

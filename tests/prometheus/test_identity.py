@@ -152,3 +152,16 @@ def test_a_label_that_is_wrong_on_one_machine_is_suspect_where_nothing_confirms_
     with_gpus(names, "b", instance="10.0.0.2:9400", Hostname="second")
     assert not names.is_named_after_exporter("gpu-1")
     assert names.is_named_after_exporter("second") == is_suspect
+
+
+def test_an_address_that_several_machines_have_in_a_label_joins_none() -> None:
+    names = NodeNames()
+    exporters = [
+        labels
+        for n in (1, 2)
+        for labels in (
+            with_gpus(names, f"m{n}", instance=f"10.0.0.{n}:9400", host="10.9.9.9"),
+            host(names, f"n{n}", instance=f"10.0.0.{n}:9100", host="10.9.9.9"),
+        )
+    ]
+    assert nodes(names, *exporters) == ["n1", "n1", "n2", "n2"]

@@ -297,3 +297,27 @@ def test_a_clock_is_not_judged_while_the_store_may_hide_what_explains_it(
     piece = [*clocks, *gpus(*range(3 + has_temperature))]
     signals = [x.signal for x in NodeSignals("n1", NODE).read(piece, is_partial=is_partial)]
     assert {signal.gpu for signal in signals if signal.kind == "gpu_state"} == set(range(states))
+
+
+def test_a_mount_that_hangs_is_over_when_it_is_unmounted() -> None:
+    name = "node_filesystem_device_error"
+    piece = [
+        series(name, 0, mountpoint="/"),
+        series(name, 0, (0, 600), mountpoint="/ckpt"),
+        series(name, 1, (600, 1200), mountpoint="/ckpt"),
+    ]
+    readings = NodeSignals("n1").read(piece)
+    assert [(x.signal.t, x.lasts) for x in readings] == [(600, True), (1200, False)]
+
+
+def test_a_port_of_the_fleet_is_blind_only_while_it_has_no_series() -> None:
+    store = [
+        series("node_infiniband_state_id", 4, device="mlx5_0", port="1"),
+        series("node_infiniband_state_id", 4, (1200, END), device="mlx5_1", port="1"),
+    ]
+    signals = NodeSignals("n1", NODE)
+    blind = []
+    for now in (120, 600, 1100, 1300):
+        signals.read([between(own, now - 600, now) for own in store])
+        blind.append(len(list(signals.parts.lasting())))
+    assert blind == [0, 1, 1, 0]

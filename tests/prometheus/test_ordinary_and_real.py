@@ -161,3 +161,83 @@ def test_a_smaller_machine_that_takes_over_the_name_has_lost_no_gpu() -> None:
 )
 def test_a_new_field_name_continues_the_old_one(new: str, old: str) -> None:
     assert gpu_measure(new, {}) == gpu_measure(old, {}) is not None
+
+
+def port(value: Value, number: int = 0, name: str = "state_id") -> dict:
+    return series(f"node_infiniband_{name}", value, device=f"mlx5_{number}", port="1")
+
+
+@pytest.mark.parametrize(("seconds", "is_fault"), [(120, False), (600, True)])
+def test_what_a_shutdown_takes_down_is_no_fault(seconds: int, is_fault: bool) -> None:
+    def rebooted(usual: float, last: float, after: float) -> Value:
+        states = [(CHANGE - seconds, usual), (CHANGE, last), (CHANGE + 600, None), (END, after)]
+        return lambda t: next(value for until, value in states if t < until)
+
+    machine = [
+        series("node_boot_time_seconds", rebooted(0, 0, 9000)),
+        port(rebooted(4, 4, 4)),
+        port(rebooted(4, 1, 4), 1),
+        port(rebooted(0, 1, 0), 1, "link_downed_total"),
+        series("node_filesystem_readonly", rebooted(0, 1, 0), mountpoint="/"),
+    ]
+    faults = {fault for fault, _ in read([*node(), *machine])[1]} - {"node.reboot"}
+    assert faults == ({"nic.down", "storage.errors"} if is_fault else set())
+
+
+def test_ports_that_all_go_down_in_the_last_scrapes_are_no_fault() -> None:
+    def state(t: int) -> int | None:
+        return 4 if t < CHANGE - 120 else 1 if t < CHANGE else None
+
+    assert read([*node(), port(state), port(state, 1)])[1] == []
+
+
+@pytest.mark.parametrize(("before", "status"), [(1e12, 0), (1e10, 1), (None, 1)])
+def test_a_kill_pages_unless_the_machine_had_memory_to_spare(
+    before: float | None, status: int
+) -> None:
+    memory = [
+        series("node_vmstat_oom_kill", step(0, 1)),
+        series("node_memory_MemTotal_bytes", 2e12),
+        series("node_memory_MemAvailable_bytes", step(before, 1e12)),
+    ]
+    assert read([*node(), *memory])[:2] == (status, [("job.oom", None)])
+
+
+def collector(name: str, value: Value) -> dict:
+    return series("node_scrape_collector_success", value, collector=name)
+
+
+def statfs(value: Value, fstype: str, **labels: str) -> dict:
+    return series("node_filesystem_device_error", value, mountpoint="/m", fstype=fstype, **labels)
+
+
+DENIED = {"device_error": "permission denied"}
+PARTS = {
+    "a port's series ends": ([port(4), port(step(4, None), 1)], "port 1 of mlx5_1"),
+    "a port has no value": ([port(4), port(step(4, float("nan")), 1)], "port 1 of mlx5_1"),
+    "a port without a cable is removed": ([port(4), port(step(1, None), 1)], None),
+    "a port is added": ([port(4), port(step(None, 4), 1)], None),
+    "a collector begins to fail": (
+        [port(step(4, None)), collector("infiniband", step(1, 0))],
+        "RDMA ports: its collector infiniband fails",
+    ),
+    "a collector has always failed": (
+        [series("node_network_carrier", 1, device="ib0"), collector("infiniband", 0)],
+        "RDMA ports: its collector infiniband fails",
+    ),
+    "a machine has no RDMA devices": ([collector("infiniband", 0)], None),
+    "a remote mount has never been read": ([statfs(1, "nfs4")], "the mount /m: statfs fails"),
+    "a mount refuses the exporter": (
+        [statfs(step(0, None), "xfs"), statfs(step(None, 1), "xfs", **DENIED)],
+        "the mount /m: statfs fails",
+    ),
+    "a user's mount is private": ([statfs(1, "fuse.portal", **DENIED)], None),
+}
+
+
+@pytest.mark.parametrize("case", PARTS)
+def test_a_part_without_values_is_a_blind_spot(case: str) -> None:
+    parts, lacking = PARTS[case]
+    status, found, summary = read([*node(), series("node_boot_time_seconds", 1), *parts])
+    reasons = [gap["reason"].partition("no values of ")[2] for gap in summary["gaps"]]
+    assert (status, found, reasons) == ((2, [], [lacking]) if lacking else (0, [], []))

@@ -112,7 +112,7 @@ async def test_witnesses_that_were_down_and_nodes_without_agents(
             run_job(witness, start_seconds)
         headers = {"Authorization": f"Bearer {token}"}
         session = await stack.enter_async_context(aiohttp.ClientSession(headers=headers))
-        own = [witness.history.job_states({})["j"].goodput for witness in witnesses]
+        own = [witness.history.job_states()["j"].goodput for witness in witnesses]
         assert own == pytest.approx([0.5, 0.8, 1.0], abs=0.01)
         deadline = time.monotonic() + 120
         while (found := await figures()) not in [

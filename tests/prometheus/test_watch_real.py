@@ -172,7 +172,9 @@ async def test_a_store_without_new_samples_is_blindness_and_heals_nothing(
         assert site.confirmed() == [("gpu-0003", "gpu.row_remap_failed"), (None, "monitor.blind")]
         assert "2 nodes without an agent cannot be watched" in site.watch.warnings()[0]
         assert not site.watch.agentless
-        assert not site.replay.council.recovery.limiter.blind, "the agents' nodes are still seen"
+        assert not site.replay.council.state.recovery.guard.blind, (
+            "the agents' nodes are still seen"
+        )
         site.clock.advance(end + 300 - site.clock.wall())
         await site.read(2)
     assert site.still_open() == ["gpu.row_remap_failed"]

@@ -6,7 +6,7 @@ import random
 import pytest
 import traces
 
-from detectors.core.council import Council
+from detectors.core.leader.council import Council
 from detectors.replay.quiet_time import QuietTime
 from detectors.replay.runner import Replay
 from detectors.replay.trace import read_header, read_signals

@@ -1,6 +1,6 @@
 """A replay's clock never goes back before the signal that it has processed."""
 
-from detectors.core.engine import Engine
+from detectors.core.witness.engine import Engine
 from detectors.replay.runner import Replay
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from support.examples import examples
 from traces import header, run
 
-from detectors.core.engine import Engine
+from detectors.core.witness.engine import Engine
 from detectors.replay.command import replay
 from detectors.replay.runner import Replay
 from detectors.replay.trace import read_header, read_signals

@@ -7,7 +7,7 @@ import torch
 
 import outrider
 from collectors.agent.ranks import ProgressReporter
-from detectors.core.engine import Engine
+from detectors.core.witness.engine import Engine
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import Vote

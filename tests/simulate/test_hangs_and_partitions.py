@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from detectors.core.collective_waits import head_of_chain
+from detectors.core.rules.analysis.collective_waits import head_of_chain
 from drills.simulate.hangs import KINDS, HangKind, HangModel, ParallelLayout
 from testbed.simulator_scenarios import SCENARIOS, Scenario, run_scenario
 

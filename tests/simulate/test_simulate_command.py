@@ -130,7 +130,7 @@ def test_rejects_bad_options_in_one_line(arguments: str, word: str) -> None:
 
 
 def test_a_crash_of_the_detector_names_seed_and_episode(monkeypatch: pytest.MonkeyPatch) -> None:
-    from detectors.core.engine import Engine
+    from detectors.core.witness.engine import Engine
 
     def crash(*_: object) -> None:
         raise AssertionError("a bug")

@@ -8,17 +8,16 @@ import asyncio
 import contextlib
 import math
 import random
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from detectors.ledger.protocol import LedgerClock
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.service import Witness
 from drills.harness.settings import free_members, make_secrets, watch_settings
@@ -29,6 +28,7 @@ from outrider.fleet import Job
 from outrider.incidents import Verdict, Vote, WitnessView
 from outrider.protocol.wire import SENT_HEADER, Heartbeat, signal_id
 from outrider.signals import KINDS, PAYLOADS, PHASES, Signal, encode_batch
+from testbed.stepped_witness import SteppedClock
 
 ATTACKER = "n1"
 NODES = ("n1", "n2", "n3", "n4", "n5", "n6")
@@ -194,15 +194,6 @@ def random_request(chance: random.Random, number: int) -> list[Signal]:
     return [ill_typed(chance, signal) if choice < 0.4 else signal]
 
 
-class _SteppedClock(LedgerClock):
-    def __init__(self) -> None:
-        super().__init__()
-        self.now = time.monotonic()
-
-    def monotonic(self) -> float:
-        return self.now
-
-
 class _RecordingLedger(SqliteLedger):
     votes: list[Vote]
 
@@ -238,11 +229,12 @@ class AttackedSite:
         make_secrets(folder, NODES)
         (folder / "site.toml").write_text(_settings(folder, style))
         self.config = read_config(folder / "site.toml")
-        self.clock = _SteppedClock()
+        self.clock = SteppedClock()
         self.votes: list[Vote] = []
         self.hangs = False
         self.answers: Counter[int] = Counter()
         self._tokens = {node: self.config.get(SecuritySection).issue(node).token for node in NODES}
+        self.foreign_key = "foreign" if style == "site" else "foreign@77"
         self._style = style
         self._beats = 0
 
@@ -254,6 +246,7 @@ class AttackedSite:
         ledger.votes = self.votes
         witness = self.witness = Witness(self.config, "w1", ledger)
         async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(patch("detectors.ledger.sqlite.time", self.clock))
             await ledger.open()
             stack.push_async_callback(ledger.close)
             stack.push_async_callback(witness.journal.close)
@@ -337,7 +330,7 @@ class AttackedSite:
             if vote.verdict is not Verdict.FAULTY or vote.response not in ("drain", "restart"):
                 continue
             nodes = {names.node, *(vote.details.nodes or ())} - {None}
-            if not nodes <= {ATTACKER} or names.job == "foreign" or not (nodes or names.job):
+            if not nodes <= {ATTACKER} or names.job == self.foreign_key or not (nodes or names.job):
                 yield f"vote {vote.key}: {vote.reason}"
         witness: Any = self.witness
         if witness.engine.errors or self.answers[500]:
@@ -349,7 +342,7 @@ class AttackedSite:
             "history": witness.recent_state.jobs,
         }
         for name, jobs in tables.items():
-            job = jobs.get("foreign")
+            job = jobs.get(self.foreign_key)
             if job is None or (job.slots, job.attempt) != (FOREIGN.slots, 1):
                 yield f"the {name} lost or changed the foreign job"
 

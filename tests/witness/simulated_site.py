@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 from witness_doubles import FakeEngine
 
-from detectors.core.council import Council
+from detectors.core.leader.council import Council
 from detectors.ledger.protocol import Commit, Control, LedgerError
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
@@ -155,7 +155,7 @@ class SimulatedSite:
             runner,
             journal,
             self.clock,
-            lambda fence: Council(FLEET, self.policy, WITNESSES, fence=fence),
+            lambda state, fence: Council(FLEET, self.policy, WITNESSES, state, fence=fence),
             60.0,
             FLEET,
         )

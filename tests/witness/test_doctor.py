@@ -292,7 +292,7 @@ def test_without_a_node_it_uses_the_token_of_a_service(
     (tmp_path / "outrider-state/w1").mkdir()
     shown = []
 
-    def request(member: Member, token: str, node: str) -> CheckResult:
+    def request(member: Member, token: str, node: str, _fix: str) -> CheckResult:
         shown.append(NodeKeys(security.node_keys()).node_of(token))
         return CheckResult("witness", "ok", member.name)
 

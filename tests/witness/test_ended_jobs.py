@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from witness_doubles import FLEET, FakeEngine
 
-from detectors.core.council import Council
-from detectors.core.engine import Engine
-from detectors.core.state import ClusterState, JobState
+from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.leader.council import Council
+from detectors.core.witness.engine import Engine
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import StatusView, read_view
 from detectors.operators.terminal_output import print_status
@@ -219,6 +219,10 @@ async def test_a_witness_that_hears_a_job_corrects_one_that_forgot_it(
         await written_whole(hearing.ledger)
         deaf.recent_state.jobs["j"].exits, deaf.recent_state.jobs["j"].ended_t = {0: 0, 1: 0}, 1.0
         await deaf._read_controls()
+        with running(deaf.engine):
+            async with asyncio.timeout(60):
+                while "over" not in (await controls_of(deaf.ledger))["j"]["data"]:
+                    await asyncio.sleep(0.01)
         shown_status = (await controls_of(deaf.ledger))["j"]
         assert (shown_status["value"], shown_status["data"]) == (
             3,

@@ -11,8 +11,8 @@ import pytest
 from support.votes import make_vote
 from witness_doubles import FLEET, FakeEngine
 
-from detectors.core.council import Council
-from detectors.core.engine import Engine
+from detectors.core.leader.council import Council
+from detectors.core.witness.engine import Engine
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.local_state.journal import Journal, Ring
@@ -145,7 +145,7 @@ def test_any_node_of_a_listed_job_can_count_its_restart(runner: EngineRunner) ->
     def report(node, attempt=0, **data):
         names = {"node": node, "job": "s", "source": "processes", "value": attempt}
         runner.observe(Signal(t=1.0, kind="job", data={"launch": "7", "base": 0, **data}, **names))
-        return runner.jobs["s"].attempt, [node for node, _ in runner.jobs["s"].slots]
+        return runner.jobs["s@7"].attempt, [node for node, _ in runner.jobs["s@7"].slots]
 
     part = {"world": 2, "members": [[1, 0]], "listed": True}
     assert report("n1", slots=[["n1", 0], ["n2", 0]]) == (0, ["n1", "n2"])
@@ -190,4 +190,8 @@ async def test_a_job_that_is_resumed_under_a_lower_attempt_reaches_all_witnesses
     present.observe(Signal(t=1.0, kind="process_exit", job="j2", rank=0, value=143, data=stopped))
     present.observe(description(1))
     await share()
-    assert [state.jobs["j2"].attempt for state in (present, absent, council.cluster)] == [1, 1, 1]
+    assert [state.jobs["j2@uid"].attempt for state in (present, absent, council.cluster)] == [
+        1,
+        1,
+        1,
+    ]

@@ -2,15 +2,18 @@
 
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from detectors.witness.service import HeartbeatReceiver
+from drills.harness.settings import node_settings
 from outrider.errors import OutriderError
 from outrider.protocol.heartbeat_signals import as_signal
 from outrider.protocol.wire import Heartbeat, pack_heartbeat
 from outrider.system.clock import ManualClock
+from testbed.stepped_witness import SteppedClock, SteppedWitness
 
 KEY = b"k" * 32
 
@@ -85,3 +88,17 @@ def test_reports_a_port_in_use_in_one_line(pair: Pair) -> None:
         OutriderError, match=rf"127\.0\.0\.1:{pair.receiver.port}/udp: Address already in use"
     ):
         HeartbeatReceiver("127.0.0.1", pair.receiver.port, (KEY,), lambda _: None, ManualClock())
+
+
+async def test_counts_each_heartbeat_under_one_result(tmp_path: Path, pair: Pair) -> None:
+    witness = SteppedWitness(tmp_path, node_settings("n1"), SteppedClock(), 10_000)
+    async with witness.leading():
+        for start, seq in ((2, 5), (2, 6), (2, 4), (1, 9)):
+            pair.sender.send(pack_heartbeat(Heartbeat(1, "n1", "b1", start, seq, 0.0, 0.0), (KEY,)))
+        pair.send(1, key=b"x" * 32)
+        pair.receiver.read(256)
+        witness.receiver = pair.receiver
+        witness._on_heartbeats(pair.beats)
+        readings = [x for x in witness._readings() if x[0] == "outrider_heartbeats_total"]
+    counts = {result: value for _, (result,), value in readings}
+    assert counts == {"good": 2, "late": 1, "replayed": 1, "forged": 1}

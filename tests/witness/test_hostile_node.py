@@ -62,7 +62,7 @@ async def test_invented_jobs_displace_no_other(tmp_path: Path, kind: str) -> Non
     async with site.running():
         await site.start_jobs()
         assert await site.send(ATTACKER, many_names(kind, 0, 1100)) == 200
-        assert not site.witness.recent_state.is_gone("foreign")
+        assert not site.witness.recent_state.is_gone(site.foreign_key)
         await site.live()
         assert list(site.harm()) == []
 

@@ -62,7 +62,7 @@ class Site:
         return dict(found)
 
     def goodput(self):
-        return self.history.job_states({})["j"].goodput
+        return self.history.job_states()["j"].goodput
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ async def test_a_job_that_reports_every_tenth_step_has_no_pauses(site):
 async def test_a_failed_job_loses_time_while_it_stands(site, stands, lost):
     site.train(0, 9)
     site.end(1)
-    site.history.down_jobs = {"j"} if stands else set()
+    site.history.down_jobs = {"j@a"} if stands else set()
     site.wait(600)
     assert await site.seconds() == {"train": 100, **lost}
 

@@ -110,15 +110,15 @@ async def test_long_polls_end_together_and_never_late(ledger, monkeypatch):
     assert {poll.result() for poll in polls} == {b"[]"}
 
 
-def test_a_submission_on_other_nodes_is_judged_once_a_tick():
+def test_a_requeued_job_on_other_nodes_is_judged_once_a_tick():
     asked, is_over = [], False
-    jobs = {"j": Job(job="j", launch="7", slots=tuple(SLOTS))}
+    jobs = {"j@7": Job(job="j", launch="7", slots=tuple(SLOTS))}
     rights = NodeRights(jobs, lambda _: False, lambda job: asked.append(job) or is_over)
     for rank, node in enumerate(NODES):
-        data = {"launch": "8", "world": len(NODES), "members": [[rank, 0]]}
-        report = Signal(t=0.0, kind="job", job="j", source="agent", value=1, data=data)
+        data = {"launch": "7", "world": len(NODES), "members": [[rank, 0]]}
+        report = Signal(t=0.0, kind="job", job="j", source="agent", value=2, data=data)
         assert list(rights.admit(f"other-{node}", report, 0.0)) == []
     asked.clear()
-    assert (list(rights.advance(0.1)), asked) == ([], ["j"])
+    assert (list(rights.advance(0.1)), asked) == ([], ["j@7"])
     is_over = True
-    assert (len(list(rights.advance(0.2))), asked) == (len(NODES), ["j", "j"])
+    assert (len(list(rights.advance(0.2))), asked) == (len(NODES), ["j@7", "j@7"])

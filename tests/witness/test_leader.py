@@ -8,10 +8,11 @@ import pytest
 from msgspec.structs import replace
 from witness_doubles import FLEET, FakeCouncil, Office, action, change, vote
 
-from detectors.core.council import Council
-from detectors.core.recovery import FENCE_LEAD_MAX
+from detectors.core.leader.council import Council
+from detectors.core.leader.orders.gate import FENCE_LEAD_MAX
+from detectors.core.leader.orders.pages import Mute
 from detectors.ledger.protocol import ConflictError, Control
-from detectors.witness.leader import CLOSED_KEPT, FENCE_EPOCH, MILESTONES_SECONDS, state_to_store
+from detectors.witness.leader import FENCE_EPOCH, MILESTONES_SECONDS
 from outrider.config.policy import Policy
 from outrider.incidents import (
     Action,
@@ -25,6 +26,7 @@ from outrider.incidents import (
     Vote,
     VoteDetails,
 )
+from outrider.refusals import parse_refusal
 from outrider.signals import Signal, Subject
 from testbed.stored_incidents import encoded, read_incident, read_incidents
 
@@ -57,8 +59,11 @@ async def test_writes_a_decision_in_one_transaction(office: Office) -> None:
     ("why", "notified"), [("paused", True), ("mode observe: recorded only", False)]
 )
 async def test_records_a_refusal_and_notifies_operators_unless_the_mode_is_observe(
-    office: Office, why: str, notified: bool
+    office: Office, why: str, notified: bool, monkeypatch
 ) -> None:
+    monkeypatch.setattr(
+        "witness_doubles.FakeCouncil.muted_by", lambda *_: None if notified else Mute.OBSERVED
+    )
     held = Action(
         t=1.0,
         decision_id="r",
@@ -67,7 +72,7 @@ async def test_records_a_refusal_and_notifies_operators_unless_the_mode_is_obser
         target=RestartTarget(job="j1", attempt=1),
         fence=0,
         deadline_seconds=1.0,
-        refused=why,
+        refusal=why and parse_refusal(why),
     )
     await office.turn(change(), held)
     assert [row.type for row in await office.ledger.list_rows()] == [
@@ -139,11 +144,12 @@ async def test_a_new_leader_continues_from_the_last_commit(office: Office) -> No
         "data": {"slots": [["n1", 0], ["n3", 0]]},
     }
     await office.ledger.put_control(Control(kind="job", key="j1", body=encoded(job)))
+    office.council.state.recovery.fence = 1
     await office.turn(change(), SNAPSHOT)
     await office.begin()
     await office.turn()
     assert office.council.fence == 1
-    assert office.council.memory["heard"] == 2
+    assert office.council.state.recovery.fence == 1
     assert [type(event) for event in office.council.heard] == [Signal, Vote]
     office.leader.on_signal(
         Signal(t=1.0, kind="snapshot", job="j1", value=12, data={"state": "committed", "fence": 1})
@@ -160,7 +166,7 @@ async def test_an_approval_given_between_two_leaders_restarts_the_job(
     monkeypatch.setattr(
         office.leader,
         "_make_council",
-        lambda fence: Council(FLEET, policy, ("w1", "w2", "w3"), fence=fence),
+        lambda state, fence: Council(FLEET, policy, ("w1", "w2", "w3"), state, fence=fence),
     )
     job = {
         "t": 1.0,
@@ -332,27 +338,6 @@ async def test_drops_early_copies_when_the_last_suspicion_is_refuted(
     ]
 
 
-def test_stores_open_and_still_suspected_incidents_and_the_newest_closed_ones() -> None:
-    past = [
-        {"id": f"r{index}", "state": "resolved", "keys": [f"k{index}"]}
-        for index in range(CLOSED_KEPT + 5)
-    ]
-    actions = [["d0", "r0"], ["d1", "r1"], ["d2", "open"]]
-    memory = {
-        "incidents": [{"id": "open", "state": "acting"}, *past],
-        "recovery": {"fence": 3, "actions": actions},
-    }
-    kept = state_to_store({**memory, "doubted": {"k1": 5.0}, "past": ["long ago"]}, {})
-    assert [incident["id"] for incident in kept["incidents"]] == [
-        "open",
-        "r1",
-        *(f"r{index}" for index in range(5, CLOSED_KEPT + 5)),
-    ]
-    assert kept["recovery"] == {"fence": 3, "actions": actions[1:]}
-    assert kept["past"] == ["long ago", "r0", "r2", "r3", "r4"]
-    assert state_to_store({"heard": 1}, {})["heard"] == 1
-
-
 async def test_a_release_is_delivered_also_without_an_incident(
     office: Office,
 ) -> None:
@@ -388,12 +373,14 @@ async def test_jobs_raise_the_fence_only_so_far_above_the_clock(office: Office) 
         job = Signal(t=1.0, kind="job", job="j1", value=1, data={"fence": fence})
         await office.ledger.put_control(Control(kind="job", key="j1", body=encoded(job)))
         await office.turn()
-        return council.recovery.fence
+        return council.state.recovery.fence
 
     for _ in range(5):
-        assert await describe(council.recovery.fence + FENCE_LEAD_MAX) == first + FENCE_LEAD_MAX
+        assert (
+            await describe(council.state.recovery.fence + FENCE_LEAD_MAX) == first + FENCE_LEAD_MAX
+        )
     office.clock.advance(1.0)
-    of_launcher = council.recovery.fence + 1
+    of_launcher = council.state.recovery.fence + 1
     assert await describe(of_launcher) == of_launcher
 
 

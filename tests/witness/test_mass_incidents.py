@@ -9,9 +9,9 @@ from support.votes import make_vote
 from test_ledger_contract import a_row
 from witness_doubles import FLEET, FakeCouncil, FakeEngine
 
-from detectors.core import incident_store
-from detectors.core.council import Council
-from detectors.core.recovery import RETRIES_AT_ONCE
+from detectors.core.leader.council import Council
+from detectors.core.leader.incidents import incident_store
+from detectors.core.leader.reconciler import INCIDENTS_AT_ONCE
 from detectors.ledger.protocol import Commit
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
@@ -89,8 +89,10 @@ def test_lost_nodes_hold_back_the_restart_of_a_killed_rank_but_drains_do_not(
     assert sum(action.is_carried_out for action in flood) == council.policy.cluster_actions_per_hour
     *_, restart = confirm(council, "job.rank_exit", Subject(job="j", rank=0), "restart")
     assert (restart.action, restart.is_carried_out) == ("restart", is_restarted)
-    assert len(council.advance(100.0)) == RETRIES_AT_ONCE, "the end of the brake takes two turns"
-    assert council.advance(100.0) and not council.recovery.held
+    assert 0 < len(council.advance(100.0)) <= INCIDENTS_AT_ONCE, (
+        "the end of the brake takes two turns"
+    )
+    assert council.advance(100.0) and not council.advance(100.0)
 
 
 async def test_a_restart_is_delivered_before_older_notices(tmp_path: Any) -> None:
@@ -127,8 +129,8 @@ async def test_the_lease_is_renewed_while_a_commit_takes_long(
     await ledger.open()
     engine = EngineRunner(FakeEngine(), FLEET, ledger, journal, clock, (1, 2))
     council = FakeCouncil(0)
-    council.unsaved = True  # type: ignore[misc]
-    leader = Leader("w1-1", ledger, engine, journal, clock, lambda _: council, 0.03, FLEET)
+    council.note_outlived = lambda now: council.state.outlived.update(k=1.0)
+    leader = Leader("w1-1", ledger, engine, journal, clock, lambda *_: council, 0.03, FLEET)
     running = asyncio.create_task(leader.run())
     while ledger.renewals < 5:
         await asyncio.sleep(0.005)

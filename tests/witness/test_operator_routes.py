@@ -25,6 +25,7 @@ from detectors.witness.metrics import Histograms, Metrics
 from outrider.config.policy import Policy, ScopeRule
 from outrider.config.site import Config
 from outrider.incidents import OperatorEvent
+from outrider.refusals import parse_refusal
 from testbed.stored_incidents import encoded, incident_write
 
 OPERATOR = {"Authorization": f"Bearer {'o' * 32}"}
@@ -36,7 +37,7 @@ Client = TestClient[web.Request, web.Application]
 
 def held(why: str, name: Any = "restart", **target: Any) -> Any:
     """Return the refusal of an action."""
-    return replace(an_action(name, **(target or {"job": "j1"})), refused=why)
+    return replace(an_action(name, **(target or {"job": "j1"})), refusal=why and parse_refusal(why))
 
 
 def incident_after(*events: Any) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import pytest
 from aiohttp import web
 from support.fake_redfish import CHASSIS, LOGIN, FakeBmc, chassis_resources
 
+from detectors.witness.bmc_parts import SEARCH_SECONDS
 from detectors.witness.bmc_sensors import BmcSensors
 from detectors.witness.power import PowerProbes
 from outrider.config.power import PowerSection
@@ -101,8 +102,13 @@ def test_settings_that_cannot_work_are_refused(fields: dict[str, object]) -> Non
 
 
 @pytest.fixture
+def clock() -> ManualClock:
+    return ManualClock()
+
+
+@pytest.fixture
 async def sensors(
-    bmc: tuple[FakeBmc, int], tmp_path: Path
+    bmc: tuple[FakeBmc, int], clock: ManualClock, tmp_path: Path
 ) -> AsyncIterator[tuple[FakeBmc, BmcSensors, list[Signal]]]:
     fake, port = bmc
     (tmp_path / "login").write_bytes(LOGIN)
@@ -113,7 +119,7 @@ async def sensors(
     )
     found: list[Signal] = []
     fleet = Fleet(nodes=(Node(node="n1"),))
-    reader = BmcSensors(section, lambda: fleet, ManualClock(), found.append)
+    reader = BmcSensors(section, lambda: fleet, clock, found.append)
     yield fake, reader, found
     await reader.close()
 
@@ -148,18 +154,21 @@ async def test_failed_parts_and_lost_redundancy_are_reported_until_they_are_well
 
 @pytest.mark.parametrize("problem", ["error", "garbage", "no sensors", "a link to another host"])
 async def test_a_bmc_that_cannot_be_read_is_a_warning_and_clears_nothing(
-    sensors: tuple[FakeBmc, BmcSensors, list[Signal]], problem: str
+    sensors: tuple[FakeBmc, BmcSensors, list[Signal]], clock: ManualClock, problem: str
 ) -> None:
     fake, reader, found = sensors
     fake.resources = chassis_resources({"Fan0": {"Health": "Critical"}}, has_subsystems=False)
     await reader.read_all()
     fake.mode = problem
     if problem == "no sensors":
-        fake.resources[CHASSIS] = {}
+        fake.resources |= {f"{CHASSIS}/Thermal": {}, f"{CHASSIS}/Power": {}}
     elif problem == "a link to another host":
         fake.resources[CHASSIS]["Thermal"] = {"@odata.id": "@127.0.0.1/"}
+        del fake.resources[f"{CHASSIS}/Thermal"]
+        clock.advance(SEARCH_SECONDS)
     await reader.read_all()
     assert [signal.value for signal in found] == ["failed"]
+    assert [gap.is_blind for gap in reader.gaps("n1")] == [True]
     (warning,) = reader.warnings()
     assert warning.startswith("fans and power supplies of 1 node are not read; the BMC of n1: ")
     assert ("is not a path" in warning) == (problem == "a link to another host")

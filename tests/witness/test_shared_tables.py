@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from witness_doubles import FLEET
 
-from detectors.core.engine import Engine
+from detectors.core.witness.engine import Engine
 from detectors.witness.leader import RECENT_MAX, RecentSignals
 from detectors.witness.service import Witness
 from outrider.config.policy import Policy
@@ -16,10 +16,7 @@ def job(node: str, name: str, source: str, **data: Any) -> Signal:
     return Signal(t=1.0, kind="job", node=node, job=name, value=1, source=source, data=data)
 
 
-def test_jobs_of_one_node_displace_only_its_own(
-    witness: Witness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("detectors.witness.engine_runner.JOBS_MAX", 1050)
+def test_jobs_of_one_node_displace_only_its_own(witness: Witness) -> None:
     runner: Any = witness.engine
     runner.observe(job("n2", "whole", "launcher", slots=[["n2", 0]]))
     runner.observe(job("n2", "half", "agent", members=[[0, 1]], world=2))
@@ -32,8 +29,9 @@ def test_jobs_of_one_node_displace_only_its_own(
         assert jobs["half"].slots == (("n2", 1), ("n3", 0))
 
 
-def test_a_job_whose_history_had_no_room_is_not_gone(witness: Witness) -> None:
-    for number in range(600):
+def test_a_job_whose_history_had_no_room_is_not_gone(witness, monkeypatch) -> None:
+    monkeypatch.setattr("detectors.witness.recent_state.JOBS_MAX", 50)
+    for number in range(60):
         witness.engine.observe(job(f"n{number}", f"j{number}", "agent", slots=[[f"n{number}", 0]]))
     assert not witness.recent_state.is_gone("j0")
     witness.engine.observe(Signal(t=1.0, kind="step", job="j0", value=1))
@@ -48,7 +46,9 @@ def test_the_next_leader_gets_the_snapshots_of_other_nodes() -> None:
     assert recent.all()[0].node == "n2"
 
 
-@pytest.mark.parametrize("limit", ["suspicions.SUSPICIONS_MAX", "rules.hosts.storage.MOUNTS_MAX"])
+@pytest.mark.parametrize(
+    "limit", ["rules.suspicions.SUSPICIONS_MAX", "rules.hosts.storage.MOUNTS_MAX"]
+)
 def test_invented_disks_hide_no_fault_of_another_node(
     monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:

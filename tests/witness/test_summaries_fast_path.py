@@ -85,7 +85,7 @@ async def test_journal_charts_and_counts_are_the_same(pair, clock) -> None:
             pass_on(single._on_signal, single.rights, node, steps_of(node, step, now))
     assert len(notified) == 3 * (2 + 2), "only first and last node of a step are split"
     assert whole.engine.signals == single.engine.signals and not whole.engine.errors
-    ours, theirs = (witness.recent_state.jobs["j"] for witness in pair)
+    ours, theirs = (witness.recent_state.jobs["j@a"] for witness in pair)
     assert (ours.points, ours.work.columns) == (theirs.points, theirs.work.columns)
     assert await trace(whole) == await trace(single)
 
@@ -122,7 +122,7 @@ def test_a_node_reports_no_steps_of_ranks_that_it_lacks(pair, sender, change) ->
     witness = pair[0]
     witness._judge("n1", steps_of("n1", 1, 100.0))
     witness._judge(sender, replace(steps_of("n2", 1, 100.0), **change))
-    assert witness.engine._engine.cluster.jobs["j"].rank_step[4:6] == [-1, -1]
+    assert witness.engine._engine.cluster.jobs["j@a"].rank_step[4:6] == [-1, -1]
 
 
 NEXT = START | {"attempt": 2}
@@ -159,8 +159,8 @@ def ranks_of(node: str, report, now: float, of_second=None) -> Signal:
 
 
 def known_of(witness: Witness) -> object:
-    state = vars(witness.engine._engine.cluster.jobs["j"]) | {"steps": None}
-    history = witness.recent_state.jobs["j"]
+    state = vars(witness.engine._engine.cluster.jobs["j@a"]) | {"steps": None}
+    history = witness.recent_state.jobs["j@a"]
     marks = [(event.kind, event.text, event.count) for event in history.events]
     shown = (history.exits, history.state, history.phase, marks)
     return state, shown, witness.engine._votes, witness.store.kept_signals(), witness.engine.signals
@@ -205,4 +205,4 @@ def test_one_rank_that_restores_something_else_is_found(pair) -> None:
 def test_a_node_reports_no_exits_of_ranks_that_it_lacks(pair, change) -> None:
     witness = pair[0]
     witness._judge("n3", replace(ranks_of("n2", RESTART[1], 100.0), **change))
-    assert witness.engine._engine.cluster.jobs["j"].exits == {}
+    assert witness.engine._engine.cluster.jobs["j@a"].exits == {}

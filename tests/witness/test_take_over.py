@@ -1,12 +1,15 @@
 """What a new leader reads again from the ledger, and what not."""
 
+import json
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from support.councils import state_of_version_4
 from witness_doubles import FLEET, FakeCouncil, Office, action, change, vote
 
-from detectors.core.council import Council
+from detectors.core.leader.council import Council
+from detectors.core.leader.stored_state import decode_state
 from detectors.ledger.protocol import Control
 from detectors.witness.leader import stored_commands
 from outrider.config.policy import Policy
@@ -57,9 +60,8 @@ async def test_a_lasting_command_that_ends_without_a_leader_ends(
 
 
 def test_the_state_of_a_later_release_is_refused() -> None:
-    council = Council(FLEET, Policy(), ["w1"])
     with pytest.raises(LaterFormatError, match="the council's state in the ledger: has format 99"):
-        council.restore({**council.snapshot(), "version": 99})
+        decode_state(b'{"version": 99}')
 
 
 async def test_a_new_leader_does_not_repeat_a_lasting_command(office: Office) -> None:
@@ -147,7 +149,9 @@ async def test_counts_the_votes_on_one_fault_together(
     """A new leader reads all votes at once; a minority's first vote must not end the incident."""
     witnesses, policy = ("w1", "w2", "w3"), Policy(mode="act")
     monkeypatch.setattr(
-        office.leader, "_make_council", lambda fence: Council(FLEET, policy, witnesses, fence=fence)
+        office.leader,
+        "_make_council",
+        lambda state, fence: Council(FLEET, policy, witnesses, state, fence=fence),
     )
     await office.begin()
     doubt = replace(
@@ -172,9 +176,9 @@ async def test_counts_the_votes_on_one_fault_together(
 
 
 async def test_commits_changes_that_no_decision_reports(office: Office) -> None:
-    office.council.unsaved = True
+    office.council.state.past.append("i0")
     await office.turn()
-    assert (office.leader.commits, office.council.unsaved) == (1, False)
+    assert office.leader.commits == 1
     await office.turn()
     assert office.leader.commits == 1
 
@@ -218,13 +222,13 @@ async def test_does_not_repeat_votes_on_which_the_council_failed(
 
 
 def test_reads_the_council_state_of_an_earlier_version() -> None:
-    council = Council(FLEET, Policy(mode="act"), ("w1", "w2", "w3"))
-    memory = council.snapshot()
+    memory = state_of_version_4("lost_gpu_act")
+    del memory["version"]
     for name in ("past", "doubted", "shown", "odd"):
         del memory[name]
     del memory["recovery"]["actions"]
-    council.restore(memory)
-    assert council.advance(100.0) == [] and stored_commands(memory) == {}
+    state = decode_state(json.dumps(memory).encode())
+    assert list(state.recovery.quarantined) == ["n2"] and stored_commands(state) == {}
 
 
 def test_fake_council_has_the_interface_of_the_real_one() -> None:

@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
-from msgspec.structs import replace
 
 from detectors.ledger.protocol import AuditRecord, Commit
 from detectors.witness.api.teams import JobScope
@@ -25,7 +24,6 @@ from outrider.config.console import ConsoleSection
 from outrider.config.security import SecuritySection, Team, write_secret
 from outrider.config.site import read_config
 from outrider.protocol import credentials
-from outrider.signals import Signal
 from testbed.stored_incidents import incident_write
 
 REQUESTS = int(os.environ.get("OUTRIDER_HOSTILE_REQUESTS", "3000"))
@@ -186,18 +184,6 @@ async def test_a_team_sees_all_incidents_that_touch_its_jobs(site: Site, path: s
     async with site.client.get(path, headers=site.bearer("team-viewer")) as answer:
         text = (await answer.content.readline()).decode()
     assert "a1-own" in text and "a3-machine" in text and "secret" not in text
-
-
-@pytest.mark.parametrize("path", ["/v1/status", "/console/api/stream"])
-async def test_a_team_is_warned_of_its_own_jobs_only(site: Site, path: str) -> None:
-    rights = site.witness.rights
-    for job in ("vision-1", "secret-job"):
-        rights._jobs[job] = replace(rights._jobs[job], launch="first")
-        step = Signal(t=0.0, kind="step", node="n1", job=job, data={"launch": "second"})
-        rights._note_duplicate(job, step, site.witness.clock.monotonic())
-    async with site.client.get(path, headers=site.bearer("team-viewer")) as answer:
-        text = (await answer.content.readline()).decode()
-    assert "job vision-1: submission second" in text and "secret" not in text
 
 
 async def test_a_team_cannot_take_every_page_of_the_console(site: Site) -> None:

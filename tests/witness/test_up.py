@@ -1,6 +1,7 @@
 """`outrider up` with real processes and sockets; nothing is left running."""
 
 import asyncio
+import itertools
 import json
 import os
 import signal
@@ -175,8 +176,9 @@ async def test_confirms_a_killed_rank_and_survives_the_death_of_the_leader(
         heard, state = line.pop("heard_s"), line.pop("state")
         del line["began"], line["goodput"]  # they depend on the time that has passed
         assert line.pop("standstill")["gpus"] == 2  # no one has started it again
-        assert line.pop("condition")["state"] in ("saving", "recovering", "failed")
-        assert answered["jobs"] == {"j1": {"attempt": 1, "ranks": 2, "ended": None, "spares": []}}
+        assert line["lifecycle"] == line["condition"]["state"] in ("saving", "recovering", "failed")
+        expected = {"name": "j1", "attempt": 1, "ranks": 2, "ended": None, "spares": []}
+        assert {field: answered["jobs"]["j1"][field] for field in expected} == expected
         assert (heard is None or heard < 60) and state in ("restarting", "standing")
         assert found[0]["incident"] in [incident["incident"] for incident in answered["open"]]
     finally:
@@ -227,7 +229,7 @@ async def test_a_stalled_witness_suspects_no_node(tmp_path: Path) -> None:
 
         async def beat() -> None:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
-                for seq in range(1, 1000):
+                for seq in itertools.count(1):
                     for node in ("n1", "n2", "n3"):
                         for member in client._members:
                             datagram = pack_heartbeat(
@@ -237,13 +239,10 @@ async def test_a_stalled_witness_suspects_no_node(tmp_path: Path) -> None:
                     await asyncio.sleep(0.2)
 
         beating = asyncio.create_task(beat())
-        # Another witness answers while w1 is still starting.
-        await until(
-            lambda: (
-                (status := client.get("/v1/status"))["witness"] == "w1"
-                and status["heartbeats"] > 30
-            )
-        )
+        # A client stays with the first witness that answers, which need not be w1.
+        first = Client(config)
+        first._members = first._members[:1]
+        await until(lambda: first.get("/v1/status")["heartbeats"] > 30)
         (stopped,) = [
             pid
             for pid in children_of(up.pid)
@@ -252,13 +251,9 @@ async def test_a_stalled_witness_suspects_no_node(tmp_path: Path) -> None:
         os.kill(stopped, signal.SIGSTOP)
         await asyncio.sleep(5.0)
         os.kill(stopped, signal.SIGCONT)
-        answered = await until(
-            lambda: (answered := client.get("/v1/status"))["stalls"] and answered
-        )
-        assert answered["witness"] == "w1"
-        assert not [
-            incident for incident in client.get("/v1/incidents") if "node" in incident["subject"]
-        ]
+        await until(lambda: first.get("/v1/status")["stalls"])
+        incidents = await asyncio.to_thread(client.get, "/v1/incidents")
+        assert not [incident for incident in incidents if "node" in incident["subject"]]
     finally:
         if beating is not None:
             beating.cancel()

@@ -1,18 +1,19 @@
 """The leader's metrics: one series for each subject, each node in one state."""
 
-import msgspec
 import pytest
 from witness_doubles import FLEET, record
 
-from detectors.core.council import Council
-from detectors.core.node_service import NodeCheck
+from detectors.core.leader.council import Council
+from detectors.core.leader.council_state import NodeCheck
+from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.views import read_leader_state
-from detectors.witness.metrics import DecisionCounts, fleet_state, open_incidents, refusal_code
+from detectors.witness.metrics import DecisionCounts, fleet_state, open_incidents
 from detectors.witness.node_states import NodeStates
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, NodeTarget, State
 from outrider.metrics import INCIDENT_LABELS
+from outrider.refusals import parse_refusal
 from outrider.signals import Subject
 
 
@@ -24,11 +25,11 @@ from outrider.signals import Subject
         ("limit: j1 was restarted 5 times within 3600 s", "limit"),
         ("brake: many nodes were lost at once without a common cause", "brake"),
         ("paused: a person has stopped all actions", "paused"),
-        ("", "unknown"),
+        ("", "policy"),
     ],
 )
 def test_a_refusal_is_counted_by_a_word_without_names(why: str, code: str) -> None:
-    assert refusal_code(why) == code
+    assert parse_refusal(why).label == code
 
 
 def test_two_incidents_of_one_subject_are_one_series() -> None:
@@ -58,7 +59,7 @@ def test_a_job_has_the_incidents_of_its_nodes() -> None:
 
 
 def state_of(council, records, heard=("n1", "n2", "n3"), busy=()):
-    view = read_leader_state(msgspec.json.encode(council.snapshot()))
+    view = read_leader_state(encode_state(council.state))
     states = NodeStates(FLEET, records.values(), view, dict.fromkeys(heard, 10.0), 10.0, busy)
     return {(name, labels): value for name, labels, value in fleet_state(FLEET, states, view, 10.0)}
 
@@ -70,7 +71,7 @@ def test_a_working_node_with_a_fault_is_not_lost() -> None:
 
 def test_tested_nodes_are_counted_by_their_newest_result() -> None:
     council = Council(FLEET, Policy(), ("w1",))
-    council.recovery.nodes.checks = {
+    council.state.node_checks = {
         "n2": NodeCheck(result="failed"),
         "n3": NodeCheck(result="passed", order="a"),
     }
@@ -84,7 +85,7 @@ def test_a_spare_that_is_silent_busy_or_unfit_is_not_free() -> None:
     assert state_of(council, {})["outrider_spares_free", ()] == 1
     assert state_of(council, {}, heard=("n1", "n2"))["outrider_spares_free", ()] == 0
     assert state_of(council, {}, busy={"n3"})["outrider_spares_free", ()] == 0
-    council.recovery.safety.unfit_spares = {"n3": None}
+    council.state.recovery.safety.unfit_spares = ["n3"]
     assert state_of(council, {})["outrider_spares_free", ()] == 0
 
 
@@ -96,10 +97,10 @@ def test_every_node_is_in_one_state() -> None:
         ),
     }
     council = Council(FLEET, Policy(), ("w1",))
-    council.recovery.quarantined["n2"] = "b"
-    council.recovery.spares.claimed = {"n3": "b"}
-    council.recovery.limiter.hold_until = 20.0
-    council.recovery.limiter.paused = True
+    council.state.recovery.quarantined["n2"] = "b"
+    council.state.recovery.claimed = {"n3": "b"}
+    council.state.recovery.guard.hold_until = 20.0
+    council.state.recovery.guard.paused = True
     found = state_of(council, records)
     assert {
         labels[0]: value
@@ -134,7 +135,7 @@ def test_actions_and_refusals_are_counted() -> None:
                 target=NodeTarget(node="n1"),
                 fence=1,
                 deadline_seconds=1.0,
-                refused=refused,
+                refusal=refused and parse_refusal(refused),
             ),
             {},
         )

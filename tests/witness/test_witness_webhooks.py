@@ -8,6 +8,7 @@ from witness_doubles import FLEET, action_target, change, ledger_writes, record
 
 from detectors.witness import webhook_bodies
 from outrider.incidents import Action, ActionName, NodeTarget, Replace
+from outrider.refusals import parse_refusal
 
 JOBS = {job.job: job for job in FLEET.jobs}
 
@@ -97,7 +98,7 @@ def test_a_quarantined_node_gets_a_stop_order_without_expiry() -> None:
 
 
 def test_no_orders_for_refused_actions_and_dry_runs() -> None:
-    for extra in ({"refused": "paused"}, {"dry_run": True}):
+    for extra in ({"refusal": parse_refusal("paused")}, {"dry_run": True}):
         action = Action(
             t=1.0,
             decision_id="d1",

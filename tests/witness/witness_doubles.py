@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 from support.votes import make_vote
 
+from detectors.core.leader.council_state import CouncilState
 from detectors.ledger.etcd import EtcdLedger
 from detectors.ledger.incident_record import IncidentRecord
 from detectors.ledger.protocol import LeaderState
@@ -28,7 +29,7 @@ from outrider.incidents import (
 from outrider.protocol.restart_summaries import NodeRanks
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.protocol.wire import Heartbeat
-from outrider.signals import Signal, Subject
+from outrider.signals import Signal, Subject, reported_key
 from outrider.system.clock import ManualClock
 
 FLEET = Fleet(
@@ -56,6 +57,11 @@ class FakeEngine:
         answers, self.answers = self.answers, []
         return answers
 
+    key_of = staticmethod(reported_key)
+
+    def has_job(self, key: str) -> bool:
+        return True
+
     def epoch_of(self, report: Signal) -> int:
         return 0
 
@@ -82,11 +88,11 @@ class FakeEngine:
 class FakeCouncil:
     """Answers the next event with `answers`; keeps the events in `heard`."""
 
-    def __init__(self, fence: int) -> None:
+    def __init__(self, fence: int, state: Any = None) -> None:
         self.fence = fence
         self.heard: list[Any] = []
         self.answers: list[Decision] = []
-        self.memory: Any = None
+        self.state = state or CouncilState()
 
     def observe(self, event: Any, now: float) -> list[Decision]:
         self.heard.append(event)
@@ -102,16 +108,11 @@ class FakeCouncil:
     def next_deadline(self) -> float | None:
         return None
 
-    unsaved = False
+    def muted_by(self, incident):
+        return None
 
-    def saved(self) -> None:
-        self.unsaved = False
-
-    def snapshot(self, *, encoded: bool = False) -> Any:
-        return {"heard": len(self.heard)}
-
-    def restore(self, state: Any) -> None:
-        self.memory = state
+    def note_outlived(self, now: float) -> None:
+        pass
 
 
 class Office:
@@ -123,8 +124,8 @@ class Office:
         self.councils: list[FakeCouncil] = []
         self.leader = Leader("w1-1", ledger, self.engine, journal, clock, self._make, 3.0, FLEET)
 
-    def _make(self, fence: int) -> FakeCouncil:
-        self.councils.append(FakeCouncil(fence))
+    def _make(self, state: Any, fence: int) -> FakeCouncil:
+        self.councils.append(FakeCouncil(fence, state))
         return self.councils[-1]
 
     @property

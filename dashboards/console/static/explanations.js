@@ -28,8 +28,10 @@ export function actionStates(history) {
 
 /** Whether the incident waits for an operator's approval. */
 export function waitsForApproval(incident, history) {
-  if (!["confirmed", "acting"].includes(incident.state) || incident.approved) return false;
-  return actionStates(history).some(([, last]) => last.state === "refused" && text(last.line.refused).startsWith("mode advise"));
+  if (incident.approved) return false;
+  if (Object.hasOwn(state.status.waiting || {}, incident.incident)) return true;
+  if (!["confirmed", "acting"].includes(incident.state)) return false;
+  return actionStates(history).some(([, last]) => last.state === "refused" && last.line.refusal_kind === "advise");
 }
 
 /** Until when an approval can be given, and what happens without one. */
@@ -45,11 +47,14 @@ export const repairText = (repair) => (repair && repair !== "none" ? t("Repair n
 /** Whether a node is quarantined or drained by Outrider. */
 export const isOutOfService = (node) => (state.status.quarantined || []).includes(node) || Object.hasOwn(state.status.out_of_service || {}, node);
 
+/** A node's row in the node controller's table; undefined: it is simply in service. */
+export const nodeCondition = (node) => (Object.hasOwn(state.status.node_states || {}, node) ? state.status.node_states[node] : undefined);
+
 /** What happens next: sentences, the most important first. */
 export function nextSteps(incident, history) {
   const lines = [];
   const actions = actionStates(history);
-  const refusal = actions.map(([, last]) => (last.state === "refused" ? text(last.line.refused) : "")).find(Boolean) || "";
+  const refusal = actions.find(([, last]) => last.state === "refused")?.[1].line;
   const refused = actions.filter(([, last]) => last.state === "refused").map(([action]) => t(action));
   const running = actions.filter(([, last]) => last.state === "requested").map(([action]) => t(action));
   const failed = actions.filter(([, last]) => ["failed", "timed out"].includes(last.state)).map(([action]) => t(action));
@@ -69,8 +74,8 @@ export function nextSteps(incident, history) {
         lines.push(t("Waiting for an operator's approval: {actions}.", { actions: refused.join(", ") }));
         if (approval) lines.push(deadlineText(approval));
       }
-      if (refusal.startsWith("mode observe")) lines.push(t("No action: this site is in mode observe. It would have done: {actions}.", { actions: refused.join(", ") }));
-      else if (refusal && !refusal.startsWith("mode advise")) lines.push(t("Not done: {why}", { why: refusal }));
+      if (refusal?.refusal_kind === "observe") lines.push(t("No action: this site is in mode observe. It would have done: {actions}.", { actions: refused.join(", ") }));
+      else if (refusal && refusal.refusal_kind !== "advise") lines.push(t("Not done: {why}", { why: text(refusal.refused) }));
       if (running.length) lines.push(t("In progress: {actions}.", { actions: running.join(", ") }));
       if (failed.length) lines.push(t("Failed: {actions}. An operator must check.", { actions: failed.join(", ") }));
       if (!actions.length && incident.response === "page") lines.push(t("A notification only; the job is not touched."));
@@ -91,6 +96,7 @@ export function nextSteps(incident, history) {
   const node = incident.subject && incident.subject.node;
   if (node && isOutOfService(node))
     lines.push(t("{node} stays in quarantine until an operator releases it.", { node }));
+  else if (nodeCondition(node)?.advice) lines.push(`${node} ${t("is broken")}: ${nodeCondition(node).advice}.`);
   if (incident.extra && incident.extra.approval) lines.push(t("Approval: {what}", { what: text(incident.extra.approval) }));
   const wasTakenOut = actions.some(([action, last]) => ["quarantine", "drain"].includes(action) && last.state === "done");
   const isReleased = wasTakenOut && incident.state === "resolved" && !isOutOfService(node);

@@ -10,17 +10,20 @@ const EVERY_MS = 2000;
 const NODES_MAX = 200;
 /** Jobs on the first page. */
 const FIRST_JOBS = 6;
+const MOODS = { healthy: "good", degraded: "warn", failing: "bad" };
 const STATES = ["standing", "restarting", "failed", "unknown", "queued", "suspended", "running", "ended"];
 
 const stepTime = (job) => (job.standing ? t("no steps") : job.step_s === null ? t("unknown") : span(job.step_s));
 const age = (job) => (job.began ? span(Date.now() / 1000 - job.began) : t("unknown"));
+/** Whether an incident is about this job, and not about another of its name. */
+const isAbout = (incident, job) => (incident.extra?.job_keys ? Boolean(incident.subject?.job) && incident.extra.job_keys.includes(job.key) : incident.subject?.job === job.job);
 /** The confirmed faults of a job that call for an operator, although it may still make steps. */
-const faultsOf = (job) => [...state.incidents.values()].filter((incident) => incident.subject?.job === job.job && ["confirmed", "acting"].includes(incident.state) && ["page", "restart"].includes(incident.response));
+const faultsOf = (job) => [...state.incidents.values()].filter((incident) => isAbout(incident, job) && ["confirmed", "acting"].includes(incident.state) && ["page", "restart"].includes(incident.response));
 const isFaulty = (job) => job.state === "running" && faultsOf(job).length > 0;
 const urgency = (job) => STATES.indexOf(job.state) - isFaulty(job) / 2;
 const JobState = ({ job }) => (isFaulty(job)
-  ? html`<span class="chip s-fault">${t("running")}</span>${faultsOf(job).slice(0, 1).map((incident) => html`<a href=${link("incident", incident.incident)}>${faultText(incident.fault, state.faults)}</a>`)}`
-  : html`<${Chip} state=${job.state} />${job.state === "running" && job.phase ? t(text(job.phase)) : ""}`);
+  ? html`<span class="chip s-fault">${t(text(job.lifecycle))}</span>${faultsOf(job).slice(0, 1).map((incident) => html`<a href=${link("incident", incident.incident)}>${faultText(incident.fault, state.faults)}</a>`)}`
+  : html`<${Chip} state=${job.lifecycle} />${job.state === "running" && job.phase && job.phase !== "train" ? t(text(job.phase)) : ""}`);
 const Standing = ({ job }) => (job.standing ? html`<p class="bad standing" role="status"><${Prose} text=${job.standing} /></p>`
   : job.condition && job.state !== "ended" ? html`<p role="status">${text(job.job)}: ${text(job.condition)}</p>` : null);
 
@@ -49,14 +52,17 @@ export function Training() {
   const [jobs] = useAnswer(() => ask("/console/api/jobs"), "jobs", EVERY_MS);
   const now = state.status.training;
   if (!now) return null;
+  const health = state.status.health?.state;
+  const stalled = (jobs || []).filter((job) => job.state === "running" && job.lifecycle === "stalled").length;
   const faulty = (jobs || []).filter(isFaulty).length;
-  const mood = now.jobs_idle ? "bad" : faulty ? "warn" : now.jobs_running && !now.jobs_unknown ? "good" : "soft";
+  const mood = MOODS[health] || "soft";
   const parts = [
     now.jobs_idle && t("{gpus} GPUs are idle. Jobs that are down: {jobs}.", { gpus: now.gpus_idle, jobs: now.jobs_idle }),
     now.jobs_running ? t("Training runs on {gpus} GPUs. Running jobs: {jobs}.", { gpus: now.gpus_running, jobs: now.jobs_running }) : t("No running job is seen."),
-    faulty && t("Running jobs with a fault: {jobs}.", { jobs: faulty }), now.jobs_unknown && t("Jobs not heard: {jobs}.", { jobs: now.jobs_unknown }), !now.jobs_idle && now.jobs_running && t("No GPU of a job is idle."),
+    faulty && t("Running jobs with a fault: {jobs}.", { jobs: faulty }), now.jobs_unknown && t("Jobs not heard: {jobs}.", { jobs: now.jobs_unknown }), stalled && t("Jobs without steps: {jobs}.", { jobs: stalled }), !now.jobs_idle && !stalled && now.jobs_running && t("No GPU of a job is idle."),
   ];
   return html`<section class=${`training t-${mood}`} aria-labelledby="training"><h2 id="training" class=${mood}>${parts.filter(Boolean).join(" ")}</h2>
+    <p id="health" class=${mood}>${{ healthy: t("The site is healthy."), degraded: t("The site is degraded."), failing: t("The site is failing.") }[health]}</p>
     ${jobs?.length ? html`<${JobTable} jobs=${jobs} limit=${FIRST_JOBS} isExplained=${(job) => job.state === "restarting" || !job.standing} />` : null}</section>`;
 }
 
@@ -92,12 +98,12 @@ export function JobPage({ name }) {
       [t("steps lost with a rank"), job.saving.rank_risk_steps ?? t("unknown")], [t("steps lost with a node"), job.saving.node_risk_steps ?? t("unknown")]] : []),
   ];
   const about = sorted([...state.incidents.values()].filter((incident) => concerns(incident, job)));
-  return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${text(job.job)}</p><h1><${Chip} state=${job.state} /> ${t("Job")} ${text(job.job)}</h1>
+  return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${text(job.job)}</p><h1><${Chip} state=${job.lifecycle} /> ${t("Job")} ${text(job.job)}</h1>
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <${Standing} job=${job} />
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value)}</dd></div>`)}</dl>
     ${state.role === "operator" ? html`<div class="buttons"><${Decide} id="maintenance" title=${t("Maintenance")} path="/v1/maintenance" hours=${true} body=${{ job: text(job.job), on: true }} what=${t("Suspends all actions on {name} for the given time.", { name: text(job.job) })} />
-      <${Decide} id="restart" title=${t("Restart")} path="/v1/restart" body=${{ job: text(job.job) }}
+      <${Decide} id="restart" title=${t("Restart")} path="/v1/restart" body=${{ job: text(job.key || job.job) }}
         what=${t("Ends all {n} ranks of {name} and starts them again. Ranks with the SDK save their last step first; others lose the work since their last checkpoint.", { n: job.ranks, name: text(job.job) })} /></div>` : null}
     <${Curves} job=${job} incidents=${about} />
     <section aria-labelledby="work"><h2 id="work">${t("Who works, who waits")}</h2>${job.work.length
@@ -121,7 +127,7 @@ function Curves({ job, incidents }) {
 
 function concerns(incident, job) {
   const subject = incident.subject || {};
-  if (subject.job === job.job || job.job in (incident.standstills || {}) || (incident.restarts && job.job in incident.restarts)) return true;
+  if (isAbout(incident, job) || job.job in (incident.standstills || {}) || (incident.restarts && job.job in incident.restarts)) return true;
   return isOpen(incident) && subject.node !== undefined && job.slots.some(([node]) => node === subject.node);
 }
 

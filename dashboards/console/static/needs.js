@@ -1,7 +1,7 @@
 // "Needs you": everything that waits for an operator, each with the button that answers it.
 import { html, useState } from "./vendor/preact-htm.js";
 import { kindName } from "./coverage.js";
-import { deadlineText, repairText } from "./explanations.js";
+import { deadlineText, isOutOfService, repairText } from "./explanations.js";
 import { faultText, t } from "./i18n.js";
 import { Decide } from "./incidents.js";
 import { isOpen, state, useTopics } from "./store.js";
@@ -43,39 +43,46 @@ function approvals({ waiting = {} }) {
 }
 
 function downJobs({ jobs = {} }) {
-  const outages = Object.values(jobs).map((job) => job.standstill).filter((outage) => outage && outage.reason_code !== "restarting");
+  const outages = Object.entries(jobs).map(([label, job]) => job.standstill && { ...job.standstill, job: label, key: job.id ? `${job.name}@${job.id}` : label }).filter((outage) => outage && !["restarting", "program_failed"].includes(outage.reason_code));
   return outages.sort((first, second) => second.gpus - first.gpus).map((outage, at) => ({
     id: `job-${at}`, about: `job ${outage.job}`, kind: "bad",
     title: html`<a href=${link("job", outage.job)}>${text(outage.job)}</a> ${t("is down. Idle GPUs: {gpus}, since {time}", { gpus: outage.gpus, time: clock(outage.since) })}`,
     detail: html`<${Cause} name=${outage.incident} /><${Prose} text=${`${outage.why}.`} />`,
     action: RESTART_HELPS.includes(outage.reason_code) && state.role === "operator"
-      ? html`<${Button} id=${`needs-restart-${at}`} class="main" title=${t("Restart")} path="/v1/restart" body=${{ job: text(outage.job) }}
+      ? html`<${Button} id=${`needs-restart-${at}`} class="main" title=${t("Restart")} path="/v1/restart" body=${{ job: text(outage.key) }}
           what=${t("Ends all {n} ranks of {name} and starts them again. Ranks with the SDK save their last step first; others lose the work since their last checkpoint.", { n: outage.gpus, name: text(outage.job) })} />`
       : html`<${Open} page="job" name=${outage.job} />`,
   }));
 }
 
-function nodesToRepair({ out_of_service: nodes = {} }) {
-  return Object.entries(nodes).map(([node, cause], at) => ({
-    id: `node-${at}`, about: `node ${node}`, kind: "soft",
-    title: html`<${NodeLink} name=${node} /> ${t("is out of service")}`,
-    detail: html`${cause.fault ? html`<a href=${link("incident", cause.incident)}>${faultText(cause.fault, state.faults)}</a> ` : null}${repairText(cause.repair)}`,
+function nodesToRepair({ node_states: nodes = {} }) {
+  return Object.entries(nodes).filter(([, row]) => row.state === "broken").map(([node, cause], at) => ({
+    id: `node-${at}`, about: `node ${node}`, kind: isOutOfService(node) ? "soft" : "warn",
+    title: html`<${NodeLink} name=${node} /> ${t("is broken")}`,
+    detail: html`${cause.reason ? html`<a href=${link("incident", cause.incident)}>${faultText(cause.reason, state.faults)}</a> ` : null}${cause.removal === "done" ? repairText(cause.repair) : html`<${Prose} text=${cause.advice} />`}`,
     action: html`<${Button} id=${`needs-release-${at}`} title=${t("Release")} path="/v1/release" body=${{ node }} what=${t("Ends the quarantine of {name}: it can get work again.", { name: node })} />`,
   }));
 }
 
 function blindSpots({ coverage }) {
   return (coverage?.gaps || []).filter((gap) => gap.is_blind).map((gap, at) => ({
-    id: `blind-${at}`, about: `blind ${at}`, kind: "bad", title: t("Not watched on {nodes}: {kinds}", { nodes: text(gap.nodes), kinds: gap.kinds.map(kindName).join(", ") }),
+    id: `blind-${at}`, about: `blind ${at}`, kind: "warn", title: gap.kinds.includes("heartbeats") ? t("Silent: {nodes}", { nodes: text(gap.nodes) }) : t("Blind on {nodes}: {kinds}", { nodes: text(gap.nodes), kinds: gap.kinds.map(kindName).join(", ") }),
     detail: html`<${Prose} text=${gap.reason} /> <code>outrider doctor</code>`,
     action: html`<button onClick=${() => document.querySelector(".coverage")?.scrollIntoView({ block: "center" })}>${t("Details")}</button>`,
+  }));
+}
+
+/** Findings of the leader about Outrider's own services. Jobs and nodes have their own items. */
+function services({ health }) {
+  return (health?.problems || []).filter((found) => !["jobs", "incidents", "coverage"].includes(found.check)).map((found, at) => ({
+    id: `service-${at}`, about: `service ${at}`, kind: found.state === "failing" ? "bad" : "warn", title: text(found.text), detail: html`<${Prose} text=${found.fix} />`,
   }));
 }
 
 export function NeedsYou() {
   useTopics("status", "incidents");
   const [shown, setShown] = useState(FIRST_ITEMS);
-  const items = [pause, approvals, downJobs, blindSpots, nodesToRepair].flatMap((find) => find(state.status));
+  const items = [pause, approvals, downJobs, services, blindSpots, nodesToRepair].flatMap((find) => find(state.status));
   const open = [...state.incidents.values()].filter(isOpen).length;
   return html`<section class="needs" aria-labelledby="needs"><h2 id="needs">${t("Needs you")} ${items.length ? html`<span class="count">${items.length}</span>` : null}</h2>
     ${items.length ? html`<ul>${items.slice(0, shown).map((item) => html`<${Item} key=${item.about} ...${item} />`)}</ul>` : html`<p class="soft">${t("Nothing waits for an operator.")}</p>`}

@@ -2,13 +2,13 @@
 import { html } from "./vendor/preact-htm.js";
 import { fillIn } from "./commands.js";
 import { Coverage } from "./coverage.js";
-import { isOutOfService } from "./explanations.js";
+import { nodeCondition } from "./explanations.js";
 import { t } from "./i18n.js";
 import { ask, state, useTopics } from "./store.js";
 import { Decide, Line, sorted } from "./incidents.js";
 import { runs } from "./jobs.js";
 import { incidentMarks, Plot } from "./charts.js";
-import { Chip, Empty, figure, LETTERS, link, span, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
+import { Chip, Empty, figure, LETTERS, link, Prose, span, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
 
 export function NodePage({ name }) {
   useTopics("states", "incidents", "status", "fleet");
@@ -17,7 +17,7 @@ export function NodePage({ name }) {
   if (!details) return html`${crumb}<h1>${name}</h1><${Wait} error=${error} />`;
   const { node } = details;
   const at = state.fleet ? state.fleet.nodes.indexOf(name) : -1;
-  const quarantined = isOutOfService(name);
+  const condition = nodeCondition(name);
   const inMaintenance = (state.status.maintenance || []).includes(name);
   const facts = [
     [t("rack"), node.rack || t("unknown")], [t("switches"), [...new Set([node.switch, ...Object.values(node.nics || {})].filter(Boolean))].join(", ") || t("unknown")],
@@ -28,11 +28,12 @@ export function NodePage({ name }) {
   const jobs = Object.entries(details.jobs);
   return html`${crumb}<h1><${Chip} state=${LETTERS[state.letters[at]] || "unknown"} /> ${text(name)}</h1>
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
+    ${condition ? html`<p role="status" id="node-condition"><${Chip} state=${condition.state} /><${Prose} text=${[condition.reason, condition.advice].filter(Boolean).join(": ")} /></p>` : null}
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value)}</dd></div>`)}</dl>
     ${state.role === "operator" ? html`<div class="buttons">
       ${inMaintenance ? html`<${Decide} id="maintenance-off" title=${t("End maintenance")} path="/v1/maintenance" body=${{ node: name, on: false }} what=${t("Allows actions on {name} again.", { name })} />`
         : html`<${Decide} id="maintenance" title=${t("Maintenance")} path="/v1/maintenance" hours=${true} body=${{ node: name, on: true }} what=${t("Suspends all actions on {name} for the given time.", { name })} />`}
-      ${quarantined ? html`<${Decide} id="release" title=${t("Release")} path="/v1/release" body=${{ node: name }} what=${t("Ends the quarantine of {name}: it can get work again.", { name })} />` : null}</div>` : null}
+      ${condition?.state === "broken" ? html`<${Decide} id="release" title=${t("Release")} path="/v1/release" body=${{ node: name }} what=${t("Ends the quarantine of {name}: it can get work again.", { name })} />` : null}</div>` : null}
     ${details.agentless ? html`<${Agentless} ...${details.agentless} />` : details.heard_s === null ? html`<${Empty} why=${t("No heartbeat has arrived. Start the agent on this node, or check it there:")} command=${fillIn("outrider doctor --node NODE", { node: name })} />` : null}
     <${Coverage} coverage=${details.coverage} />
     <div class="columns"><section aria-labelledby="node-jobs"><h2 id="node-jobs">${t("Jobs")}</h2>${jobs.length ? html`<ul>${jobs.map(([job, ranks]) => html`<li key=${job}><a href=${link("job", job)}>${job}</a> · ${t("ranks")} ${runs(ranks)}</li>`)}</ul>` : html`<p class="soft">${details.agentless || details.heard_s === null ? t("jobs are seen only by an agent") : t("no job runs here")}</p>`}</section>

@@ -64,7 +64,7 @@ export function span(seconds) {
 /** A rounded number. The witness sends NaN and infinity as text, because JSON has no such numbers. */
 export const figure = (value, digits = 4) => (typeof value === "number" ? Number(value.toPrecision(digits)).toString() : typeof value === "string" ? value : t("unknown"));
 
-export const Chip = ({ state }) => html`<span class=${`chip s-${text(state)}`}>${state === "standing" ? t("down") : t(text(state))}</span>`;
+export const Chip = ({ state }) => html`<span class=${`chip s-${text(state)}`}>${t(text(state).replaceAll("_", " "))}</span>`;
 
 /** An incident's state. A confirmed one is red only if work has stopped or is being stopped. */
 export function IncidentChip({ incident }) {

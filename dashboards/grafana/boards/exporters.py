@@ -6,7 +6,7 @@ selected by their scrape target, and by the label `cluster` where the store has 
 
 from typing import Any, Final
 
-from dashboards.grafana.boards.shared import open_incidents
+from dashboards.grafana.boards.shared import KEEP, open_incidents
 from dashboards.grafana.layout import choice, cluster, store
 from dashboards.grafana.panels import (
     AMBER,
@@ -23,7 +23,7 @@ from dashboards.grafana.panels import (
 from outrider.parsers.scrapes.dcgm import field_names
 
 _STEP: Final = "$__rate_interval"
-_KEEP: Final = "&${cluster:queryparam}&${scope:queryparam}&${__url_time_range}"
+_KEEP: Final = "&${scope:queryparam}" + KEEP
 _SCOPE: Final = 'cluster=~"$scope"'
 _HERE: Final = "/d/outrider-exporters?var-"
 _TO_GPUS: Final = ("Its GPUs", _HERE + "dcgm=${__data.fields.instance}&${host:queryparam}" + _KEEP)

@@ -196,6 +196,7 @@ def board() -> Board:
             "phase."
         ),
         variables=(store(), cluster(), job(several=False)),
+        own_incidents=f"outrider_job_incident_open{{{_JOB}}}",
     )
     dashboard.row("Now")
     for width, number in _NUMBERS:

@@ -34,6 +34,7 @@ def _per_gpu(expr: str) -> dict[str, str]:
 
 
 _XIDS: Final = event_increase(_of("gpu_xid_errors_total"), _STEP)
+_GPU_AT: Final = f"topk by (pci) (1, {_of('gpu_info')})"
 _NUMBERS: Final = (
     Number("GPUs", "GPUs that the driver lists.", f"sum({_of('gpus')})"),
     Number(
@@ -85,7 +86,12 @@ _ERRORS: Final = (
     Chart(
         "XID errors",
         "Errors reported by the driver, by code. Meaning: `outrider explain xid N`.",
-        {"{{pci}} xid {{xid}}": f"sum by (pci, xid) ({_XIDS})"},
+        {
+            "gpu {{gpu}} {{pci}} xid {{xid}}": (
+                f"sum by (pci, xid) ({_XIDS}) * on (pci) group_left (gpu) {_GPU_AT} "
+                f"or on (pci, xid) sum by (pci, xid) ({_XIDS})"
+            )
+        },
         points=True,
     ),
     Chart(
@@ -222,6 +228,7 @@ def board() -> Board:
             "GPU errors, memory, links, clocks and throttling; host, storage, processes and agent."
         ),
         variables=(store(), cluster(), node(several=False)),
+        own_incidents=_of("incident_open"),
     )
     dashboard.row("Now")
     dashboard.numbers(3, *_NUMBERS)

@@ -8,10 +8,11 @@ from dashboards.grafana.panels import GREEN, RED, Steps, TableColumn, table_pane
 FULL_SHARE: Final[Steps] = ((None, "red"), (0.95, "orange"), (0.99, "green"))
 #: Thresholds of a count that must not be zero.
 NOT_ZERO: Final[Steps] = ((None, RED), (1, GREEN))
-_KEEP: Final = "&${cluster:queryparam}&${__url_time_range}"
-TO_NODE: Final = ("Node and GPU", "/d/outrider-node?var-node=${__data.fields.node}" + _KEEP)
-TO_JOB: Final = ("Job", "/d/outrider-job?var-job=${__data.fields.job}" + _KEEP)
-TO_NETWORK: Final = ("Network", "/d/outrider-network?var-switch=${__data.fields.switch}" + _KEEP)
+#: What every link passes on.
+KEEP: Final = "&${store:queryparam}&${cluster:queryparam}&${__url_time_range}"
+TO_NODE: Final = ("Node and GPU", "/d/outrider-node?var-node=${__data.fields.node}" + KEEP)
+TO_JOB: Final = ("Job", "/d/outrider-job?var-job=${__data.fields.job}" + KEEP)
+TO_NETWORK: Final = ("Network", "/d/outrider-network?var-switch=${__data.fields.switch}" + KEEP)
 #: Columns with links.
 NODE: Final = TableColumn("node", "node", link=TO_NODE)
 JOB: Final = TableColumn("job", "job", link=TO_JOB)

@@ -52,10 +52,21 @@ _COUNTS: Final[tuple[tuple[str, str, str, Steps], ...]] = (
         ((None, BLUE),),
     ),
 )
+
+
+def _worst(expr: str) -> str:
+    """Return the 20 series that peak highest in the time range.
+
+    `topk` alone chooses other series at each step, and so draws thousands of short jobs.
+    """
+    return f"{expr} and topk(20, max_over_time({expr}[$__range:$__interval] @ end()))"
+
+
 _AGE: Final = Chart(
     "Steps since the newest snapshot",
-    "Drops to zero at each snapshot. If a line only rises, the job is not taking snapshots.",
-    {"{{job}}": _SINCE},
+    "The 20 jobs with the most. Drops to zero at each snapshot. If a line only rises, the job is "
+    "not taking snapshots.",
+    {"{{job}}": _worst(_SINCE)},
 )
 _PROGRESS: Final = (
     Chart(
@@ -65,9 +76,9 @@ _PROGRESS: Final = (
     ),
     Chart(
         "Duration",
-        "Last value of the slowest node: copy (training pauses), write (in the background), verify "
-        "and load (at a restart).",
-        {"{{job}} {{part}}": f"job:outrider_job_snapshot_seconds:max{{{_JOB}}}"},
+        "The 20 longest, each the last value of the slowest node: copy (training pauses), write "
+        "(in the background), verify and load (at a restart).",
+        {"{{job}} {{part}}": _worst(f"job:outrider_job_snapshot_seconds:max{{{_JOB}}}")},
         "s",
     ),
 )

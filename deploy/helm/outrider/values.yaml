@@ -5,6 +5,8 @@ site:
   name: cluster
   # observe: record faults; advise: act after an approval; act: restart jobs within the limits.
   mode: observe
+  # Whether alerts are sent in mode observe too.
+  notify: false
 
 images:
   agent: outrider-agent:0.3.0

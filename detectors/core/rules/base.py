@@ -1,6 +1,6 @@
 """The base class of detection rules: signal handlers, a deadline, and events from other rules.
 
-A rule overrides what concerns it; every method does nothing by default. `detectors.core.rulebook`
+A rule overrides what concerns it; every method does nothing by default. The witness's `rulebook`
 lists the rules in their order.
 """
 
@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, ClassVar
 
-from detectors.core.engine_memory import EngineMemory
-from detectors.core.state import ClusterState, JobState
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.cluster.engine_memory import EngineMemory
+from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.rules.suspicions import SuspicionTable
 from outrider.config.policy import Policy
 from outrider.deprecation import warn_renamed
 from outrider.incidents import Evidence
@@ -60,7 +60,10 @@ class Events:
         """Handle the members and limits of a job, reported for the first time or again."""
 
     def job_submitted_again(self, state: JobState, now: float) -> None:
-        """Handle a new submission under the name of a job; `new_attempt` follows."""
+        """Handle a new job with the name of a known one; `new_attempt` follows."""
+
+    def job_forgotten(self, state: JobState, now: float) -> None:
+        """Drop all that is kept of a job that is over. Its own suspicions are retracted."""
 
     def new_attempt(self, state: JobState, now: float) -> None:
         """Forget what was reported of the attempt before."""

@@ -9,9 +9,9 @@ from typing import Final, Protocol
 
 from msgspec import structs
 
+from detectors.core.cluster.state import GpuIndex
+from detectors.core.cluster.table_quotas import TableReserve
 from detectors.core.rules.base import Handler, Rule, RuleContext
-from detectors.core.state import GpuIndex
-from detectors.core.table_quotas import TableReserve
 from outrider.incidents import confirmation
 from outrider.signals import PciePayload, Signal, Subject
 

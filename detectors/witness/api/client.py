@@ -19,6 +19,8 @@ from outrider.protocol.wire import UNREADABLE
 
 #: How long to wait for one witness before the next is asked, seconds.
 TIMEOUT_SECONDS = 3.0
+#: Commands that each witness which gets them would carry out once more.
+_NOT_REPEATED = ("/v1/save", "/v1/restart", "/v1/move")
 
 
 class RefusedError(OutriderError):
@@ -46,7 +48,7 @@ def open_directly(
 
 
 class Client:
-    """The witnesses of one site, asked in their order."""
+    """The witnesses of one site, asked in their order; one that has answered comes first."""
 
     def __init__(self, config: Config, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
         """Raise InputError if no witness is configured or a certificate authority is unusable."""
@@ -82,7 +84,10 @@ class Client:
 
     def post(self, path: str, body: Mapping[str, object]) -> Any:
         """Return the answer to a POST request, made as an operator. Raise as `get` does."""
-        return self._request(path, msgspec.json.encode(body), self._security.operator_tokens()[0])
+        token = self._security.operator_tokens()[0]
+        if path in _NOT_REPEATED:
+            self._request("/healthz", None, token)  # puts a witness first that does not hang
+        return self._request(path, msgspec.json.encode(body), token)
 
     def _viewer_token(self) -> str:
         """Return a viewer's token, or an operator's where only that is configured or readable."""
@@ -105,7 +110,9 @@ class Client:
             try:
                 trust = self._trust[member.name]
                 with open_directly(request, self._timeout_seconds, trust) as answer:
-                    return msgspec.json.decode(answer.read())
+                    found = msgspec.json.decode(answer.read())
+                self._members = tuple(sorted(self._members, key=member.__ne__))
+                return found
             except urllib.error.HTTPError as error:
                 with error:
                     why = _stated_reason(error)
@@ -116,6 +123,12 @@ class Client:
                 failures.append(f"{member.name}: HTTP {error.code}, {why}")
             except (OSError, http.client.HTTPException, *UNREADABLE) as error:
                 reason = getattr(error, "reason", None) or error or type(error).__name__
+                # urllib wraps the errors from before the request was sent in a URLError.
+                if path in _NOT_REPEATED and not isinstance(error, urllib.error.URLError):
+                    raise OutriderError(
+                        f"{member.name} has got the command and has not answered ({reason});"
+                        " `outrider incidents` shows whether it is carried out"
+                    ) from None
                 failures.append(f"{member.name} ({member.url}): {reason}")
         advice = "`outrider doctor` checks the services and the connections"
         text = f"no witness answers: {'; '.join(failures)}; {advice}"

@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from detectors.core.action_limits import ActionLimiter
-from detectors.core.recovery import is_pending
+from detectors.core.leader.jobs.job_states import is_pending
+from detectors.core.leader.orders.action_limits import mode_of
 from detectors.ledger.incident_record import PendingApproval, iso
 from detectors.ledger.protocol import (
     AuditRecord,
@@ -24,8 +24,10 @@ from detectors.ledger.protocol import (
     encode_body,
 )
 from detectors.ledger.views import (
+    CouncilView,
     HistoryLine,
     IncidentView,
+    JobStatus,
     PauseView,
     SiteStatus,
     read_leader_state,
@@ -43,19 +45,34 @@ from detectors.witness.api.server import (
 )
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
 from detectors.witness.metrics import Metrics
-from detectors.witness.operator_input import LASTING, ONCE_SECONDS, REVOKED, put_command
+from detectors.witness.operator_input import (
+    LASTING,
+    ONCE_SECONDS,
+    PLANNED,
+    REVOKED,
+    forget_xids,
+    put_command,
+)
+from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
 from outrider.incidents import OPEN, State
+from outrider.job_keys import may_be_same, name_of
+from outrider.maintenance import silence_key
 from outrider.protocol.wire import JsonObject
+from outrider.refusals import RefusalKind
 from outrider.shell_commands import outrider_command
 
 #: Longest maintenance window, seconds: a forgotten one ends after a day.
 MAINTENANCE_SECONDS_MAX = 86_400.0
+#: How far ahead a window can be planned, seconds.
+PLAN_SECONDS_MAX: Final = 90 * 86_400.0
 #: Longest text in a command.
 TEXT_MAX = 500
 #: Names suggested in place of an unknown one.
 NEAREST_MAX: Final = 3
+#: Jobs that are listed for an ambiguous name.
+AMBIGUOUS_MAX: Final = 20
 #: Letters of an incident's id that lists show.
 SHORT: Final = 8
 #: Newest incidents among which an unknown id is compared.
@@ -64,7 +81,7 @@ INCIDENTS_MAX: Final = 1_000
 LISTED_MAX: Final = 10_000
 #: Latest time in a query, seconds since 1970.
 WALL_MAX: Final = 1e11
-#: States in which actions can wait for approval.
+#: States in which any action can wait for approval. That on a broken node can in all.
 CAN_WAIT: Final = (State.CONFIRMED, State.ACTING)
 
 
@@ -145,6 +162,7 @@ class _Waits(msgspec.Struct, frozen=True):
     """The part of an incident's record that lists what waits for approval."""
 
     waits: PendingApproval | None = None
+    out_of_service: tuple[str, ...] = ()
 
 
 _waits_decoder = msgspec.json.Decoder(_Waits)
@@ -156,17 +174,20 @@ def with_approval(incident: StoredIncident, policy: Policy) -> msgspec.Raw:
     It has the keys `for` (what waits), `since`, `until` (None: no time limit) and `default` (what
     happens then).
     """
-    waits = _waits_decoder.decode(incident.json).waits if incident.state in CAN_WAIT else None
-    if waits is None:
+    record = _waits_decoder.decode(incident.json)
+    waits = record.waits
+    broken = {f"node {node}" for node in record.out_of_service}
+    actions = [
+        f"{action.action} of {action.on}" if action.on else action.action
+        for action in (waits.actions if waits else ())
+        if incident.state in CAN_WAIT or action.on in broken
+    ]
+    if waits is None or not actions:
         return incident.json
     until = None
     if policy.approval_seconds:
         end = datetime.fromisoformat(waits.since) + timedelta(seconds=policy.approval_seconds)
         until = end.isoformat(timespec="seconds").replace("+00:00", "Z")
-    actions = [
-        f"{action.action} of {action.on}" if action.on else action.action
-        for action in waits.actions
-    ]
     approval = {
         "for": actions,
         "since": waits.since,
@@ -197,32 +218,57 @@ def _add_once(
         target = _text(body, key) if key else "*"
         scope = routes.scope(request, Role.OPERATOR)
         origin = _origin(body, routes.caller(request))
-        if key == "job":
-            _check_own_job(scope, fleet(), target)
         if key == "incident":
             found = await find_incident(ledger, target, routes.scope(request))
             if not scope.owns(found.view()):
                 raise Refusal(403, "team", "this incident is not about your team's jobs alone")
             target = found.incident
             if kind == "approve":
-                check_approval(found.view(), policy)
+                check_approval(found.view(), policy, (await routes.status()).jobs.values())
         elif key == "node":
             await check_node(ledger, fleet(), target)
         elif key == "job":
-            await check_job(ledger, fleet(), target, scope)
-            status = await routes.status()
-            check_restart(status, policy, target, "saved" if kind == "save" else "restarted")
-            await check_no_restart_pending(ledger, status, policy, target)
-        if kind == "move":
-            node = _text(body, "node")
-            history = routes.recent_state.jobs.get(target)
-            if history is None or all(name != node for name, _ in history.slots):
-                raise Refusal(409, "move", f"job {target} has no ranks on {node!r}")
-            origin = msgspec.structs.replace(origin, nodes=(node,))
+            return await _command_job(routes, fleet(), policy, kind, body, scope, origin)
         await put_command(ledger, kind, target, origin)
-        return answer({"ok": True, "order": kind, "target": target})
+        if kind == "false_alarm" and scope.is_site:
+            await forget_xids(ledger, found.view(), origin)
+        is_held = kind == "approve" and pause_of(await ledger.controls()) is not None
+        return answer(
+            {"ok": True, "order": kind, "target": target} | ({"paused": True} if is_held else {})
+        )
 
     routes.add("POST", f"/v1/{kind}", post, Role.OPERATOR, teams=key in ("incident", "job"))
+
+
+async def _command_job(
+    routes: HttpRoutes,
+    fleet: Fleet,
+    policy: Policy,
+    kind: str,
+    body: JsonObject,
+    scope: JobScope,
+    origin: CommandOrigin,
+) -> web.Response:
+    """Check and write a command that restarts, moves or saves one job."""
+    ledger = routes.ledger
+    given = _text(body, "job")
+    status = await routes.status()
+    job = find_job(status, given, scope)
+    _check_own_job(scope, fleet, job.name)
+    await check_job(ledger, fleet, job.name, scope)
+    check_restart(status, policy, job, "saved" if kind == "save" else "restarted")
+    council = read_leader_state((await ledger.leader_state()).council)
+    check_no_restart_pending(council, policy, job, ledger.clock.monotonic())
+    if kind == "move":
+        node = _text(body, "node")
+        history = routes.recent_state.jobs.get(job.key)
+        if history is None or all(name != node for name, _ in history.slots):
+            raise Refusal(409, "move", f"job {given} has no ranks on {node!r}")
+        origin = msgspec.structs.replace(origin, nodes=(node,))
+    await put_command(ledger, kind, job.key if council.has_job_keys else job.name, origin)
+    return answer(
+        {"ok": True, "order": kind, "target": job.name} | ({"id": job.id} if job.id else {})
+    )
 
 
 def _add_lasting(routes: HttpRoutes, fleet: Callable[[], Fleet]) -> None:
@@ -248,20 +294,28 @@ def _add_lasting(routes: HttpRoutes, fleet: Callable[[], Fleet]) -> None:
         scope = routes.scope(request, Role.OPERATOR)
         if what == "node" and not scope.is_site:
             raise Refusal(403, "team", "nodes are maintained by the site's operators")
-        _check_own_job(scope, fleet(), target)
         if what == "job":
-            await check_job(ledger, fleet(), target, scope)
+            # A name also covers the jobs that are submitted with it later.
+            name = target
+            status = await routes.status()
+            if all(job.name != target for job in status.jobs.values()):
+                job = find_job(status, target, scope)
+                name, target = job.name, job.key if job.id else target
+            _check_own_job(scope, fleet(), name)
+            await check_job(ledger, fleet(), name, scope)
+            others = [key for key in status.maintenance if may_be_same(key, target)]
+            if not on and others and target not in others:
+                listed = ", ".join(others[:AMBIGUOUS_MAX])
+                raise Refusal(409, "ambiguous", f"the maintenance is that of {listed}; name that")
         else:
             await check_node(ledger, fleet(), target)
-        command = Control(
-            kind="maintenance",
-            key=target,
-            body=encode_body(
-                msgspec.structs.replace(_origin(body, routes.caller(request)), what=what)
-            ),
-            seconds_left=float(seconds),
-        )
-        await (ledger.put_control(command) if on else _end(ledger, command))
+        origin = msgspec.structs.replace(_origin(body, routes.caller(request)), what=what)
+        command = _window(body, target, origin, float(seconds), ledger.clock.wall())
+        if on:
+            await ledger.put_control(command)
+        else:
+            await ledger.put_control(replace(command, kind=PLANNED, seconds_left=0))
+            await _end(ledger, replace(command, kind="maintenance"))
         return answer(
             {
                 "ok": True,
@@ -285,6 +339,30 @@ def _add_lasting(routes: HttpRoutes, fleet: Callable[[], Fleet]) -> None:
 
     routes.add("POST", "/v1/maintenance", maintenance, Role.OPERATOR, teams=True)
     routes.add("POST", "/v1/pause", pause, Role.OPERATOR)
+
+
+def _window(
+    body: JsonObject, key: str, origin: CommandOrigin, seconds: float, wall: float
+) -> Control:
+    """Return the entry of a maintenance window, with its `fault` and `start`. Raises Refusal."""
+    if "fault" in body:
+        fault = _text(body, "fault")
+        if origin.what != "node":
+            raise Refusal(400, "format", "a fault is silenced on a node, not on a job")
+        if fault not in FAULTS:
+            near = suggest(fault, FAULTS, "fault classes")
+            raise Refusal(404, "unknown", f"unknown fault class {fault!r}{near}")
+        key = silence_key(key, fault)
+        origin = msgspec.structs.replace(origin, what="fault")
+    start = body.get("start", wall)
+    if not isinstance(start, int | float) or not wall - seconds < start <= wall + PLAN_SECONDS_MAX:
+        raise Refusal(400, "format", "the window must end in the future, and start within 90 days")
+    if start > wall:
+        origin = msgspec.structs.replace(origin, wall=iso(start))
+    kind = PLANNED if start > wall else "maintenance"
+    return Control(
+        kind=kind, key=key, body=encode_body(origin), seconds_left=start - wall + seconds
+    )
 
 
 def _add_revocation(routes: HttpRoutes, fleet: Callable[[], Fleet]) -> None:
@@ -411,10 +489,29 @@ async def check_node(ledger: Ledger, fleet: Fleet, name: str) -> None:
     raise Refusal(404, "unknown", f"unknown node {name!r}{suggest(name, known, 'nodes')}")
 
 
+def find_job(status: SiteStatus, given: str, scope: JobScope) -> JobStatus:
+    """Return the job with a name, an id or a key; one that is not listed has only that name.
+
+    Raises:
+        Refusal: several jobs that are not over could be meant.
+    """
+    jobs = [job for job in status.jobs.values() if scope.has_job(job.name)]
+    found = [job for job in jobs if job.id and job.key == given]
+    found = found or [job for job in jobs if job.name == given]
+    found = found or [job for job in jobs if job.id == given]
+    found = found or [job for job in jobs if job.owner.job_name == given]
+    live = [job for job in found if not job.is_over]
+    if len(live) > 1:
+        keys = sorted(job.key for job in live)
+        listed = ", ".join(keys[:AMBIGUOUS_MAX]) + (", .." if keys[AMBIGUOUS_MAX:] else "")
+        raise Refusal(409, "ambiguous", f"{given!r} means {len(keys)} jobs; name one of {listed}")
+    return (live or found or [JobStatus(name=given)])[0]
+
+
 async def check_job(ledger: Ledger, fleet: Fleet, name: str, scope: JobScope) -> None:
     """Check that a job is in `[fleet]` or was reported. Raise Refusal if it is unknown."""
     known = {job.job for job in fleet.jobs} | {
-        control.key for control in await ledger.controls() if control.kind == "job"
+        name_of(control.key) for control in await ledger.controls() if control.kind == "job"
     }
     if name in known or await _in_maintenance(ledger, name):
         return
@@ -428,60 +525,64 @@ async def _in_maintenance(ledger: Ledger, name: str) -> bool:
     )
 
 
-def check_restart(status: SiteStatus, policy: Policy, job: str, verb: str = "restarted") -> None:
+def check_restart(
+    status: SiteStatus, policy: Policy, job: JobStatus, verb: str = "restarted"
+) -> None:
     """Check that a job can be restarted, or saved, now. Raise Refusal if not."""
-    known = status.jobs.get(job)
     obstacles = {
-        "it has ended": known is not None and known.ended and known.standstill is msgspec.UNSET,
-        "its mode is observe": ActionLimiter(policy).mode("job.planned_stop", [job], [])
-        == "observe",
+        "it has ended": job.ended and job.standstill is msgspec.UNSET,
+        "its mode is observe": mode_of(policy, "job.planned_stop", [job]) == "observe",
         "all actions are paused": status.paused,
-        "it is under maintenance": job in status.maintenance,
+        "it is under maintenance": job.name in status.maintenance or job.key in status.maintenance,
     }
     for why, applies in obstacles.items():
         if applies:
-            raise Refusal(409, "restart", f"job {job} is not {verb}: {why}")
+            raise Refusal(409, "restart", f"job {job.name} is not {verb}: {why}")
 
 
-async def check_no_restart_pending(
-    ledger: Ledger, status: SiteStatus, policy: Policy, job: str
+def check_no_restart_pending(
+    council: CouncilView, policy: Policy, job: JobStatus, now: float
 ) -> None:
     """Raise Refusal if an order to restart the job's present attempt is still on its way."""
-    restart = read_leader_state((await ledger.leader_state()).council).recovery.restarts.get(job)
-    if restart is None or job not in status.jobs or status.jobs[job].attempt != restart.attempt:
-        return
-    if is_pending(restart, policy, ledger.clock.monotonic()):
+    restart = council.ordered_restart(job.key)
+    if restart is not None and restart.attempt == job.attempt and is_pending(restart, policy, now):
         show = outrider_command("incidents", restart.incident[:SHORT])
         why = f"a restart is under way (`{show}`)"
-        raise Refusal(409, "restart", f"job {job} is not restarted again: {why}")
+        raise Refusal(409, "restart", f"job {job.name} is not restarted again: {why}")
 
 
-def check_approval(incident: IncidentView, policy: Policy) -> None:
+def check_approval(incident: IncidentView, policy: Policy, jobs: Iterable[JobStatus] = ()) -> None:
     """Check that an approval can have an effect.
 
     Raises:
         Refusal: the incident is over, the time to approve is over, or the mode is `observe`.
     """
     name = incident.incident[:SHORT]
-    if incident.state not in OPEN:
-        raise Refusal(409, "approval", f"incident {name} is {incident.state}: nothing was done")
     newest: dict[str, HistoryLine] = {}
     for line in incident.history:
         if line.event in ("refused", "action"):
             newest[f"{line.action} {line.target}"] = line
     refused = [line for line in newest.values() if line.event == "refused"]
-    if any((line.refused or "").startswith("approval:") for line in refused):
+    has_node = any(line.target.node in incident.out_of_service for line in refused)
+    if incident.state not in OPEN and not has_node:
+        raise Refusal(409, "approval", f"incident {name} is {incident.state}: nothing was done")
+    if any(line.refusal and line.refusal.kind is RefusalKind.APPROVAL for line in refused):
         raise Refusal(
             409, "approval", f"incident {name}: the time to approve is over: nothing was done"
         )
-    limiter = ActionLimiter(policy)
+    keys = incident.details.job_keys or incident.details.jobs or ()
+    hit = [job for job in jobs if job.key in keys]
     subject = incident.subject
     targets = [(line.target.job, line.target.node) for line in refused]
     modes = {
-        limiter.mode(
+        mode_of(
+            policy,
             incident.fault,
-            [job] if job else [],
+            [next((known for known in hit if known.name == job), JobStatus(name=job))]
+            if job
+            else [],
             [name for name in dict.fromkeys((subject.node, node)) if name],
+            hit,
         )
         for job, node in targets or [(subject.job, subject.node)]
     }

@@ -1,7 +1,7 @@
 """What teams may see and do: their own jobs, by name or by Kubernetes namespace."""
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Final, TypeVar
@@ -14,6 +14,7 @@ from detectors.ledger.views import IncidentView, SiteStatus, TrainingTotals, rea
 from outrider.config.security import Team
 from outrider.config.targets import KubernetesTarget
 from outrider.errors import InputError
+from outrider.job_keys import name_of
 from outrider.system import pod_api
 
 log = structlog.get_logger()
@@ -67,23 +68,22 @@ class JobScope:
         """Return the site's status without its entries on other jobs."""
         if self.is_site:
             return status
-        jobs = {job: state for job, state in status.jobs.items() if self.has_job(job)}
+        jobs = {job: state for job, state in status.jobs.items() if self.has_job(state.name or job)}
         return msgspec.structs.replace(
             status,
             jobs=jobs,
             training=TrainingTotals.of(jobs.values()),
-            warnings=[warning for warning in status.warnings if _is_about_site_or(jobs, warning)],
             open=UNSET if status.open is UNSET else [*filter(self.is_touched_by, status.open)],
-            maintenance=[*filter(self.has_job, status.maintenance)],
+            maintenance=[name for name in status.maintenance if self.has_job(name_of(name))],
+            planned_maintenance={
+                name: start
+                for name, start in status.planned_maintenance.items()
+                if self.has_job(name_of(name))
+            },
         )
 
 
 WHOLE_SITE: Final = JobScope()
-
-
-def _is_about_site_or(jobs: Iterable[str], warning: str) -> bool:
-    """Return False for a warning about another job; those about one begin with `job NAME: `."""
-    return not warning.startswith("job ") or any(warning.startswith(f"job {job}: ") for job in jobs)
 
 
 def _jobs_of(incident: IncidentView) -> list[str]:

@@ -6,7 +6,6 @@ shows its own numbers only while it leads, or while it gets no answer from the o
 
 import asyncio
 import math
-from collections.abc import Mapping
 from typing import Final, TypeVar
 
 import aiohttp
@@ -20,18 +19,21 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import Config
 from outrider.config.witness import Member, WitnessSection
 from outrider.errors import OutriderError
-from outrider.incidents import JobOutage
+from outrider.job_keys import by_key
 from outrider.protocol.wire import UNREADABLE
+from outrider.site_health import SiteHealth
 
 T = TypeVar("T")
 
 GOODPUT_PATH: Final = "/v1/history/goodput"
 INTERVALS_PATH: Final = "/v1/history/spells"
+HEALTH_PATH: Final = "/v1/health"
 #: The leader's goodputs are asked for again after this time, and not shown after the second.
 FRESH_SECONDS: Final = 0.5
 STALE_SECONDS: Final = 10.0
 #: How long a reader waits for them: commands give a witness 3 s.
 WAIT_SECONDS: Final = 0.3
+HEALTH_SECONDS: Final = 1.0
 #: How long any answer may take: the console gives a report 10 s.
 ANSWER_SECONDS: Final = 7.0
 
@@ -41,6 +43,7 @@ class Goodput(msgspec.Struct, frozen=True):
 
     began: float | None = None
     goodput: float | None = None
+    id: str = ""
 
 
 class LeaderHistory:
@@ -74,18 +77,18 @@ class LeaderHistory:
 
     def own_goodputs(self) -> dict[str, Goodput]:
         """Return the answer to other witnesses."""
-        states = self._own.job_states({})
-        return {job: Goodput(state.began, state.goodput) for job, state in states.items()}
+        states = self._own.job_states()
+        return {job: Goodput(state.began, state.goodput, state.id) for job, state in states.items()}
 
     async def job_statuses(self, council: CouncilView) -> dict[str, JobStatus]:
         """Return each listed job as `status` and the console show it."""
         now, wall = self._ledger.clock.monotonic(), self._ledger.clock.wall()
-        states = await self.job_states(council.down_jobs(now, wall))
+        states = await self.job_states()
         return council.with_conditions(states, now, wall)
 
-    async def job_states(self, standing: Mapping[str, JobOutage]) -> dict[str, JobStatus]:
+    async def job_states(self) -> dict[str, JobStatus]:
         """Return the state of each listed job, with the leader's age and goodput."""
-        states = self._own.job_states(standing)
+        states = self._own.job_states()
         if not states or (leader := await self._other_leader()) is None:
             return states
         clock = self._ledger.clock
@@ -97,11 +100,11 @@ class LeaderHistory:
         if self._asking is not None and not self._asking.done() and wait_seconds > 0:
             await asyncio.wait([self._asking], timeout=wait_seconds)
         if clock.monotonic() - self._answered_t <= STALE_SECONDS:
-            for job in states.keys() & self._goodputs.keys():
-                leader_goodput = self._goodputs[job]
-                states[job] = msgspec.structs.replace(
-                    states[job], began=leader_goodput.began, goodput=leader_goodput.goodput
-                )
+            for job, state in states.items():
+                if known := self._goodputs.get(state.key) or self._goodputs.get(state.name):
+                    states[job] = msgspec.structs.replace(
+                        state, began=known.began, goodput=known.goodput
+                    )
         return states
 
     async def intervals(self, since: float) -> tuple[list[UsageInterval], list[str]]:
@@ -118,6 +121,16 @@ class LeaderHistory:
             notes.append(f"the history is not being written: {self._own.error}")
         return await self._own.intervals(since), notes
 
+    async def leaders_health(self) -> SiteHealth | None:
+        """Return the verdict of another witness that leads; None: none gives one in time."""
+        if (leader := await self._other_leader()) is None:
+            return None
+        try:
+            async with asyncio.timeout(HEALTH_SECONDS):
+                return await self._ask(leader, HEALTH_PATH, SiteHealth)
+        except (OutriderError, TimeoutError):
+            return None
+
     async def _other_leader(self) -> Member | None:
         if self._witness is None:
             return None
@@ -126,9 +139,10 @@ class LeaderHistory:
 
     async def _ask_goodputs(self, leader: Member) -> None:
         try:
-            self._goodputs = await self._ask(leader, GOODPUT_PATH, dict[str, Goodput])
+            goodputs = await self._ask(leader, GOODPUT_PATH, dict[str, Goodput])
         except OutriderError:
             return
+        self._goodputs = by_key(goodputs, lambda goodput: goodput.id)
         self._answered_t = self._ledger.clock.monotonic()
 
     async def _ask(self, leader: Member, path: str, form: type[T]) -> T:

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Container, Mapping
+from collections.abc import Container
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +17,7 @@ from detectors.witness.history.job_time import JobNow, JobTime, UsageInterval
 from detectors.witness.history.node_log import NodeLog, NodeLogEntry
 from detectors.witness.recent_state import JobHistory, RecentState, StepPoint
 from outrider.fleet import Fleet
-from outrider.incidents import JobOutage
+from outrider.job_keys import id_of
 from outrider.signals import Signal
 from outrider.system.clock import Clock
 
@@ -75,9 +75,9 @@ class HistoryRecorder:
         jobs = {history.job: self._job_now(history) for history in self._recent.listed()}
         self.time.advance(jobs, self._clock.wall())
 
-    def job_states(self, standing: Mapping[str, JobOutage]) -> dict[str, JobStatus]:
+    def job_states(self) -> dict[str, JobStatus]:
         """Return the state of each listed job, with its age and goodput."""
-        states = self._recent.job_states(standing)
+        states = self._recent.job_states()
         for job in states.keys() & self.time.accounts.keys():
             account = self.time.accounts[job]
             states[job] = msgspec.structs.replace(
@@ -164,9 +164,9 @@ class HistoryRecorder:
     def _job_now(self, history: JobHistory) -> JobNow:
         state = history.state
         return JobNow(
-            launch=history.launch,
+            launch=id_of(history.key),
             attempt=history.attempt,
             gpus=len(history.slots),
-            holds=state == "running" or (state != "ended" and history.job in self.down_jobs),
+            holds=state == "running" or (state != "ended" and history.key in self.down_jobs),
             finished=state == "ended",
         )

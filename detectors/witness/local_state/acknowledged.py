@@ -10,6 +10,7 @@ are not kept: agents send newer ones.
 import asyncio
 import contextlib
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -18,11 +19,11 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from detectors.core.suspicions import RENEW_PART
+from detectors.core.rules.suspicions import RENEW_PART
 from outrider.incidents import Verdict, Vote
 from outrider.protocol.restart_summaries import expand
 from outrider.protocol.wire import UNREADABLE
-from outrider.signals import Signal
+from outrider.signals import Signal, reported_key
 from outrider.system.atomic_files import replace_file
 from outrider.system.clock import Clock
 
@@ -92,7 +93,12 @@ class AcknowledgedStore:
         signals: number of signals that are kept; a summary is one.
     """
 
-    def __init__(self, path: Path, clock: Clock) -> None:
+    def __init__(
+        self, path: Path, clock: Clock, key_of: Callable[[Signal], str] = reported_key
+    ) -> None:
+        self._key_of = key_of
+        #: Key of a signal's line -> that of its job.
+        self._jobs: dict[str, str] = {}
         self.error = ""
         self._path = path
         self._clock = clock
@@ -117,7 +123,7 @@ class AcknowledgedStore:
     def add_signal(self, signal: Signal, *, waits: bool = False) -> None:
         """Keep a signal of an agent if it is not reported again. `waits`: see `_Line`."""
         if signal.kind == "step":
-            if signal.job is not None and signal.job in self._by_job and not waits:
+            if signal.job is not None and self._key_of(signal) in self._by_job and not waits:
                 self._forget_before(signal)
             return
         if signal.kind not in KEPT_KINDS or signal.id is None:
@@ -125,8 +131,8 @@ class AcknowledgedStore:
         if signal.kind in EVENTS or signal.source == "kmsg":
             key = f"signal {signal.node} {signal.id}"
         elif not waits and (signal.kind == "phase" or signal.data.get("state") == "committed"):
-            key = f"{signal.kind} {signal.job}"  # all ranks report the same
-            known = self._by_job.get(signal.job, {}).get(key)
+            key = f"{signal.kind} {self._key_of(signal)}"  # all ranks report the same
+            known = self._by_job.get(self._key_of(signal), {}).get(key)
             if known is not None and _job_state(known) == _job_state(signal):
                 return
         else:
@@ -151,14 +157,15 @@ class AcknowledgedStore:
         if self.signals < SIGNALS_MAX:
             self.signals += 1
             self._by_node.setdefault(signal.node, {})[line.key] = signal
-            self._by_job.setdefault(signal.job, {})[line.key] = signal
+            job = self._jobs[line.key] = self._key_of(signal)
+            self._by_job.setdefault(job, {})[line.key] = signal
             self._put(line)
 
     def _forget_before(self, step: Signal) -> None:
         """Forget what a job reported before a step began: without the step it would mislead."""
         took = _seconds(step, "age_s", 0.0) + _seconds(step, "step_s", 1.0)
         began = _seconds(step, "observed_s", step.t) - took
-        kept = self._by_job[step.job]
+        kept = self._by_job[self._key_of(step)]
         while kept:
             key, oldest = next(iter(kept.items()))
             if _seconds(oldest, "observed_s", oldest.t) >= began:
@@ -166,7 +173,13 @@ class AcknowledgedStore:
             self._delete(key)
 
     def kept_signals(self) -> list[tuple[Signal, bool]]:
-        """Return the signals in their order, each with whether it waits."""
+        """Return the signals in their order, each with whether it waits.
+
+        Those without a job's id are filed again, for the jobs are known by now.
+        """
+        for line in list(self._lines.values()):
+            if line.signal is not None:
+                self._keep_signal(line, line.signal)
         return [(signal, line.waits) for line in self._lines.values() for signal in line.signals()]
 
     def add_vote(self, vote: Vote, *, of_signal: bool) -> None:
@@ -193,11 +206,12 @@ class AcknowledgedStore:
 
     def add_job(self, signal: Signal) -> None:
         """Keep where the ranks of a job are, and forget signals that may be of another attempt."""
-        line = self._lines.get(f"job {signal.job}")
+        job = reported_key(signal)
+        line = self._lines.get(f"job {job}")
         if line is None or line.job is None or _job_state(line.job) != _job_state(signal):
             before = line.job.data.get("epoch") if line is not None and line.job else None
             is_new_epoch = before != signal.data.get("epoch")
-            for key, kept in list(self._by_job.get(signal.job, {}).items()):
+            for key, kept in list(self._by_job.get(job, {}).items()):
                 if is_new_epoch or kept.data.get("attempt") != signal.value:
                     self._delete(key)
             # An Xid from before this start would be taken for a fault of it. Its vote stays.
@@ -208,7 +222,7 @@ class AcknowledgedStore:
             }
             for node in nodes & self._by_node.keys():
                 self._forget_events(node)
-        self._put(_Line(f"job {signal.job}", self._clock.wall(), job=signal))
+        self._put(_Line(f"job {job}", self._clock.wall(), job=signal))
 
     def forget_job(self, job: str) -> None:
         """Forget a job that is over, its signals, and the votes on it alone."""
@@ -263,7 +277,10 @@ class AcknowledgedStore:
         self._unwritten[key] = _Line(key, 0.0)
         if line.signal is not None:
             self.signals -= 1
-            for index, name in ((self._by_node, line.signal.node), (self._by_job, line.signal.job)):
+            for index, name in (
+                (self._by_node, line.signal.node),
+                (self._by_job, self._jobs.pop(key)),
+            ):
                 del index[name][key]
                 if not index[name]:
                     del index[name]
@@ -283,7 +300,8 @@ class AcknowledgedStore:
         for key, line in sorted(self._read().items(), key=lambda item: item[1].wall):
             age = max(0.0, self._clock.wall() - line.wall)
             if line.job is not None and age <= JOB_KEPT_SECONDS:
-                self._lines[key] = line
+                job_line = replace(line, key=f"job {reported_key(line.job)}")
+                self._lines[job_line.key] = job_line
             elif (signal := line.signal) is not None and age <= SIGNAL_KEPT_SECONDS:
                 signal = _shifted(signal, now - age - signal.t)
                 self._keep_signal(replace(line, signal=signal), signal)

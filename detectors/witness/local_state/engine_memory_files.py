@@ -1,4 +1,4 @@
-"""Keep an engine's memory (`detectors.core.engine_memory`) in files for a restarted witness.
+"""Keep an engine's memory (`engine_memory`) in files for a restarted witness.
 
 The files are on the witness's own disk: they are there when the ledger is not, and cost it nothing.
 """
@@ -11,7 +11,7 @@ from typing import Protocol
 import msgspec
 import structlog
 
-from detectors.core.engine_memory import EngineMemory
+from detectors.core.cluster.engine_memory import EngineMemory
 from outrider.protocol.wire import UNREADABLE
 from outrider.system.atomic_files import replace_file
 from outrider.system.clock import Clock

@@ -29,6 +29,7 @@ from detectors.witness.local_state.journal_files import merge as merge  # noqa: 
 from detectors.witness.local_state.journal_lines import FORMAT, LinePacker, fleet_line
 from outrider.fleet import Fleet
 from outrider.fleet_change import FLEET_CHANGE, FleetChange
+from outrider.incidents import Action
 from outrider.protocol.wire import Heartbeat
 from outrider.signals import Signal
 
@@ -97,6 +98,9 @@ class Journal:
     def decision(self, now: float, decision: Any) -> None:
         """Add a decision; `type` names its class."""
         name = type(decision).__name__
+        if isinstance(decision, Action):
+            decision = msgspec.to_builtins(decision) | {"refused": decision.refused}
+            del decision["times_removed"]  # the format has it in `reason`
         line = {"t": now, "type": _STORED_TYPES.get(name, name), "decision": decision}
         self.decisions.add(_encoder.encode(line) + b"\n")
 

@@ -6,8 +6,9 @@ from typing import Final
 
 from outrider.formats import check_format
 
-#: Format 2 may have one line for the exits of a node's ranks; format 1 is read as it is.
-FORMAT: Final = 2
+#: Format 3 lists jobs by key. Format 2 has their names, and format 1 also a line for each rank's
+#: exit; both are read.
+FORMAT: Final = 3
 
 
 def mark_format(folder: Path) -> None:

@@ -11,7 +11,7 @@ from alerts.webhook_schema import Data
 #: From a page to the operator's command, seconds. Outrider has this long to recover by itself.
 REACTION_SECONDS: Final = 90.0
 #: The part of a page about a job that is down.
-DOWN_JOB: Final = re.compile(r"Job (?P<job>\S+) is down: (?P<text>.*?) State: ")
+DOWN_JOB: Final = re.compile(r"Job (?P<job>\S+) (?:is down:|has failed at) (?P<text>.*?) State: ")
 _ADVICE: Final = "To bring it back: "
 _COMMAND: Final = re.compile(r"`outrider ([^`]+)`")
 #: Repairs after which a page says to release the node.

@@ -217,7 +217,7 @@ class _Week:
                 after = max(after, order.number)
                 machine.execute(order)
 
-    async def check_spare(self, words: Sequence[str], seconds: float) -> CommandResult:
+    async def check_spare(self, words: Sequence[str], seconds: float, **_: int) -> CommandResult:
         """Run the site's check of a spare."""
         await asyncio.sleep(1.0)
         is_broken = self._machines[words[-1]].flaw not in (None, Flaw.CRASHES_RANKS)

@@ -217,7 +217,8 @@ class CampaignCluster(DrillCluster):
             await until(node.has_agent, f"the agent of {name} is not up again", node.up_seconds)
         for name in WITNESSES:
             await self.witness_is_up(name)
-        for name in sorted(out):
+        status = await self.status()  # a late scheduler has not got every quarantine yet
+        for name in sorted({*out, *(status.out_of_service if status else ())}):
             await self.operate("release", node=name, reason="repaired")
         await until(lambda: not out, "repaired nodes are not released")
         await until(self._has_spares, "repaired nodes are not spares of the job")

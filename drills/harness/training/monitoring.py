@@ -5,6 +5,7 @@ A server that ends is started again, as a service manager does.
 
 import asyncio
 import contextlib
+import json
 import shutil
 import signal
 import time
@@ -33,7 +34,7 @@ def find_program(server: str) -> str | None:
 
 
 class Monitoring:
-    """The servers. `notified`: incidents of which Alertmanager notified the pager.
+    """The servers.
 
     Args:
         host: address of all servers; `ports`: server, and `pager` -> port.
@@ -44,7 +45,6 @@ class Monitoring:
     def __init__(
         self, folder: Path, host: str, ports: dict[str, int], targets: list[str], token: Path
     ) -> None:
-        self.notified: set[str] = set()
         self._folder = folder
         self._host = host
         self._ports = ports
@@ -139,10 +139,10 @@ class Monitoring:
         }
 
     async def _receive(self, request: web.Request) -> web.Response:
-        """Note the incidents of a notification, and keep its text in `pages.log`."""
+        """Keep the alerts of a notification in `alerts.jsonl`, and their text in `pages.log`."""
         for alert in (await request.json())["alerts"]:
-            if incident := alert["labels"].get("incident"):
-                self.notified.add(incident)
-                with (self._folder / "pages.log").open("a") as log:
-                    print(alert["status"], *alert["annotations"].values(), sep="\n", file=log)
+            with (self._folder / "alerts.jsonl").open("a") as log:
+                print(json.dumps({"status": alert["status"], **alert["labels"]}), file=log)
+            with (self._folder / "pages.log").open("a") as log:
+                print(alert["status"], *alert["annotations"].values(), sep="\n", file=log)
         return web.Response()

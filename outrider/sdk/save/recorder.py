@@ -32,10 +32,12 @@ class Recorder(threading.Thread):
         self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._recorded: RunRecord | None = None
         self._finished = False
+        #: False once the folder has turned out to be another job's.
+        self.may_write = True
 
     def add(self, task: Callable[[], None]) -> None:
         """Queue a task that writes to the shared folder."""
-        if self._tasks.qsize() < _TASKS_MAX:
+        if self.may_write and self._tasks.qsize() < _TASKS_MAX:
             self._tasks.put(task)
 
     def record_now(self) -> None:

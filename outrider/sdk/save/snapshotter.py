@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NotRequired, Protocol, TypedDict
 
 from outrider.protocol.area import Label
-from outrider.protocol.cells import CommandCell
+from outrider.protocol.cells import NO_SNAPSHOTS, CommandCell
 from outrider.protocol.copy_wire import fetch_copy
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.overhead import OverheadBudget
@@ -287,7 +287,7 @@ class Snapshotter:
         self._notify("begin", label.step, **details)
         identity = self._identity
         if identity.root is None:
-            why = "OUTRIDER_SNAPSHOTS is not set"
+            why = identity.root_refused or NO_SNAPSHOTS
         else:
             spec = SnapshotSpec(
                 root=identity.root,

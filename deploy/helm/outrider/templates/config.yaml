@@ -13,6 +13,9 @@ data:
     [site]
     name = {{ .Values.site.name | toJson }}
     mode = {{ .Values.site.mode | toJson }}
+    {{- if .Values.site.notify }}
+    notify = true
+    {{- end }}
     {{- include "outrider.moreKeys" (list .Values.config "site") | indent 4 }}
 
     [security]

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable, Mapping
 
+from detectors.core.cluster.state import Gpu, GpuIndex, JobState
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
-from detectors.core.state import Gpu, GpuIndex, JobState
 from outrider.incidents import Evidence, confirmation
 from outrider.signals import DriverCallPayload, Signal, Subject
 
@@ -89,7 +89,7 @@ class GpuDriverRule(Rule):
     def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
         """Return whether the rank's GPU was suspected already; the exit then confirms that."""
         node, index = self.cluster.slot_of(state, rank)
-        piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
+        piece = confirmation(now, "process_exit", Subject(job=state.key, rank=rank), text)
         gpu = self.gpus.at(node, index)
         if gpu is not None and gpu in self.stuck.get(node, ()):
             self._stuck(gpu, now, (piece,))

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
-from detectors.core.collective_waits import SPINNING_POWER, gpu_load, is_waiting
+from detectors.core.cluster.state import Gpu, GpuIndex
+from detectors.core.rules.analysis.collective_waits import SPINNING_POWER, gpu_load, is_waiting
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.pcie import CorrectedErrors
-from detectors.core.state import Gpu, GpuIndex
 from outrider.catalogue.codes import recovery_wanted
 from outrider.catalogue.faults import FAULTS
 from outrider.config.detection import ReadingLimits
@@ -416,10 +416,11 @@ class GpuHealthRule(Rule):
         return card.works() and is_slow and _is_hot(card, [], self.policy)
 
     def _report_heat(self, card: _Card, signal: Signal, reasons: list[str], now: float) -> None:
-        text = f"throttled ({', '.join(reasons)})"
+        # NVML sets "HW slowdown" together with its cause: heat or the power brake (nvml.h).
+        named = ", ".join(reasons)
+        card.braked = "power_brake" in named and "thermal" not in named
+        text = f"throttled {'by the power brake ' if card.braked else ''}({named})"
         text += f" at {card.temp} C" if card.temp is not None else ""
-        heat = [reason for reason in reasons if any(word in reason for word in _HEAT)]
-        card.braked = all("power_brake" in reason for reason in heat)
         hard = any("hw_thermal" in reason or "violation" in reason for reason in reasons)
         response = self._slowdown_response("gpu.thermal", card, is_severe=hard)
         piece = confirmation(now, signal.kind, card.gpu.subject(), text)
@@ -684,11 +685,11 @@ class GpuHealthRule(Rule):
         if gpu not in self._spread((gpu.node,), job.progress_t, now)[0]:
             return None
         stall, until, text = self._peers
-        if stall != (job.name, job.progress_t) or now >= until:
+        if stall != (job.key, job.progress_t) or now >= until:
             _, spinning, other = self._spread(job.node_ranks, job.progress_t, now)
             text = _spin_text(spinning) if is_waiting(spinning, other) else None
             if len(job.node_ranks) > SMALL_JOB_NODES:
-                self._peers = ((job.name, job.progress_t), now + COMPARE_SECONDS, text)
+                self._peers = ((job.key, job.progress_t), now + COMPARE_SECONDS, text)
         return text
 
     def _spread(
@@ -771,6 +772,7 @@ class GpuHealthRule(Rule):
                 reason = "several GPUs of the node show the same"
                 self.suspicions.retract_subject(fault, other.key(), now, reason)
         count = len(shared.gpus)
+        suspects = "the power supplies" if code == "power_brake" else "cooling and power"
         self.suspicions.suspect(
             fault,
             Subject(node=gpu.node),
@@ -778,7 +780,7 @@ class GpuHealthRule(Rule):
             key_subject=shared.first.key(),
             now=now,
             evidence=(piece,),
-            reason=f"{count} GPUs of {gpu.node} at once: {text}; check cooling and power",
+            reason=f"{count} GPUs of {gpu.node} at once: {text}; check {suspects}",
             reason_code=f"{code}_shared",
             decisive=False,
             response=response,

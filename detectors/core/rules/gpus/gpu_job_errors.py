@@ -6,9 +6,10 @@ A bug in a CUDA kernel makes the driver report it on every GPU in the same step.
 from collections.abc import Sequence
 from typing import Final
 
-from detectors.core.state import Gpu
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.cluster.state import Gpu
+from detectors.core.rules.suspicions import SuspicionTable
 from outrider.incidents import Evidence
+from outrider.job_keys import name_of
 from outrider.signals import Subject
 
 #: GPUs of one job whose errors are suspected one by one at a time.
@@ -43,7 +44,8 @@ class JobErrors:
             key_subject=Subject(job=job, process="many_gpus"),
             now=now,
             evidence=tuple(evidence[:1]),
-            reason=f"more than {NAMED_GPUS_MAX} GPUs of {job} report a program's error: {text}",
+            reason=f"more than {NAMED_GPUS_MAX} GPUs of {name_of(job)} report"
+            f" a program's error: {text}",
             reason_code="code_watch",
             response="watch",
             decisive=False,

@@ -5,8 +5,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-from detectors.core.state import Gpu
-from detectors.core.thresholds import Thresholds
+from detectors.core.cluster.state import Gpu
+from detectors.core.cluster.thresholds import Thresholds
 from outrider.catalogue.codes import CodeMeaning
 from outrider.catalogue.faults import Response
 from outrider.incidents import Evidence

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from detectors.core.cluster.state import Gpu, JobState
 from detectors.core.rules.base import Handler, Rule, RuleContext
-from detectors.core.state import Gpu, JobState
 from outrider.incidents import Evidence, Verdict, confirmation
 from outrider.signals import GpuStatePayload, Signal, Subject
 
@@ -90,10 +90,13 @@ class GpuStatusRule(Rule):
 
     def job_advanced(self, state: JobState, now: float) -> None:
         if self._stalls:
-            self._stalls.pop(state.name, None)
+            self._stalls.pop(state.key, None)
 
     def new_attempt(self, state: JobState, now: float) -> None:
-        self._stalls.pop(state.name, None)
+        self._stalls.pop(state.key, None)
+
+    def job_forgotten(self, state: JobState, now: float) -> None:
+        self.new_attempt(state, now)
 
     def _note(self, fault: str, gpu: Gpu, text: str, now: float) -> _Condition:
         condition = self._conditions.setdefault((fault, gpu), _Condition(now))

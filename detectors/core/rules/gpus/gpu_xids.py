@@ -6,7 +6,8 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.ended_ranks import EndedRanks
+from detectors.core.cluster.state import Gpu, GpuIndex, JobState
+from detectors.core.rules.analysis.ended_ranks import EndedRanks
 from detectors.core.rules.base import ExitCause, ExitLead, Handler, Rule, RuleContext
 from detectors.core.rules.gpus.gpu_job_errors import JobErrors
 from detectors.core.rules.gpus.gpu_program_errors import ProgramErrors
@@ -20,10 +21,10 @@ from detectors.core.rules.gpus.gpu_xid_cases import (
     CodeCase,
     Role,
 )
-from detectors.core.state import Gpu, GpuIndex, JobState
 from outrider.catalogue.codes import CodeBook, CodeMeaning, read_code, read_repeated
 from outrider.catalogue.faults import RESPONSES, Response
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
+from outrider.job_keys import name_of
 from outrider.parsers.kernel.sxid import parse_sxid
 from outrider.parsers.kernel.xid import parse_xid
 from outrider.signals import (
@@ -178,7 +179,7 @@ class GpuXidRule(Rule):
 
         They would explain the next rank that ends there, and no new incident would be opened.
         """
-        self._begin_boot(node, self.boots.get(node), True, now, "was returned to service")
+        self._begin_boot(node, self.boots.get(node), True, now, "was maintained or released")
 
     def _begin_boot(
         self, node: str, boot: str | int | None, again: bool, now: float, why: str
@@ -553,7 +554,7 @@ class GpuXidRule(Rule):
 
     def explain_exit(self, state: JobState, rank: int, text: str, now: float) -> ExitCause:
         """Return whether an error of the node's GPUs explains the exit, which then confirms it."""
-        job = state.name
+        job = state.key
         node, index = self.cluster.slot_of(state, rank)
         self._rank_failed(job, rank, node, index, now)
         cases = self.cases.get(node, ())
@@ -609,7 +610,7 @@ class GpuXidRule(Rule):
                 if same and now - when <= EXIT_SECONDS and code not in (0, -15, 143):
                     text = f"rank {rank} of {state.name} ended with {code}"
                     if all(piece.text != text for piece in case.evidence):
-                        case.evidence.append(_exit_evidence(state.name, rank, text, now))
+                        case.evidence.append(_exit_evidence(state.key, rank, text, now))
 
     # --- suspicions ---
 
@@ -703,7 +704,7 @@ class GpuXidRule(Rule):
         else:
             subject |= occupant
         dead = {
-            state.name: self._ended.listed_by(gpu.node, state)
+            state.key: self._ended.listed_by(gpu.node, state)
             for state in self.cluster.jobs_on(gpu.node)
         }
         if fault == "gpu.fallen_off_bus" and occupant.job and occupant.rank is not None:
@@ -754,7 +755,9 @@ class GpuXidRule(Rule):
         errors = self._programs.get(node)
         gpu = self.gpus.at(node, index) if errors is not None else None
         if errors is not None and gpu is not None:
-            piece = _exit_evidence(job, rank, f"rank {rank} of {job} failed on this GPU", now)
+            piece = _exit_evidence(
+                job, rank, f"rank {rank} of {name_of(job)} failed on this GPU", now
+            )
             if errors.add_failed_job(gpu, job, piece):
                 self._report_repetitions(errors, now)
 

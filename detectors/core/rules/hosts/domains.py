@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Any, Protocol
 
+from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.window import Arrivals
 from detectors.core.rules.base import LateNode, Rule, RuleContext
 from detectors.core.rules.hosts.silent_nodes import HOLD_SECONDS, SilenceCase, SilenceRule
-from detectors.core.state import ClusterState, JobState
-from detectors.core.window import Arrivals
 from outrider.incidents import Evidence, VoteDetails, confirmation
 from outrider.signals import Subject
 
@@ -73,10 +73,10 @@ class DomainOutage:
 
     def details(self, cluster: ClusterState) -> VoteDetails:
         """Return the nodes to replace and the ranks whose memory is lost."""
-        ranks = {job: cluster.jobs[job].node_ranks for job in self.jobs}
+        ranks = {job: cluster.jobs[job].node_ranks for job in self.jobs if job in cluster.jobs}
         dead = {
             job: sorted(rank for node in self.members for rank in ranks[job].get(node, ()))
-            for job in self.jobs
+            for job in ranks
         }
         return VoteDetails(members=self.members, dead_ranks=dead)
 
@@ -102,7 +102,7 @@ def outage_of(
     ):
         return None
     states = sorted(
-        {state.name: state for node in members for state in cluster.jobs_on(node)}.items()
+        {state.key: state for node in members for state in cluster.jobs_on(node)}.items()
     )
     peer = [
         case
@@ -217,7 +217,9 @@ class DomainRule(Rule):
                 return f"it is one of those behind {vertex[0]} {vertex[1]}"
         if self.blind:
             return "too many nodes are silent at once to decide on any of them"
-        if case.is_alive and (self._agents_lost or len(self._living(now)) >= self.agents_lost_min):
+        if case.is_presumed_up and (
+            self._agents_lost or len(self._living(now)) >= self.agents_lost_min
+        ):
             return "many agents are silent while their jobs keep running"
         if self._settles_at is not None and now < case.opened + LONGEST_HOLD_SECONDS:
             return "more nodes are falling silent"
@@ -269,7 +271,7 @@ class DomainRule(Rule):
         held = self._settles_at is not None
         self._settles_at = None
         dead: set[tuple[str, ...]] = {
-            ("node", node) for node, case in cases.items() if not case.is_alive
+            ("node", node) for node, case in cases.items() if not case.is_presumed_up
         }
         causes = self.locate(dead, set()) if len(dead) >= QUIET_MIN else []
         if len(causes) >= CAUSES_MAX and len(cases) >= self.blind_nodes:
@@ -279,7 +281,9 @@ class DomainRule(Rule):
             return
         for cause in causes:
             self._suspect("domain.lost", cause, now)
-        living = [] if self.blind else self._living(now)
+        living = (
+            [] if self.blind else [node for node in self._living(now) if not cases[node].is_stopped]
+        )
         for cause in (
             self.locate({("node", node) for node in living}, set())
             if len(living) >= QUIET_MIN
@@ -401,8 +405,13 @@ class DomainRule(Rule):
                 self._judge_again(silent, now)
 
     def _unexplained(self) -> list[str]:
-        """Return the silent nodes without a common cause."""
-        return [node for node in self.silence.cases if self._cause_of(node) is None]
+        """Return the silent nodes without a common cause, but for those of a stopped agent."""
+        cases = self.silence.cases.items()
+        return [
+            node
+            for node, case in cases
+            if not case.lacks_agent_only and self._cause_of(node) is None
+        ]
 
     def _check_monitoring(self, now: float) -> None:
         """Suspect the monitoring if very many nodes are silent without a common cause."""
@@ -416,12 +425,12 @@ class DomainRule(Rule):
         self._retract_blind(now)
 
     def _living(self, now: float) -> list[str]:
-        """Return the silent nodes near the hard limit whose jobs prove that they work."""
+        """Return the silent nodes near the hard limit that work, or whose agent was stopped."""
         since = now - self.policy.hard_limit_seconds + NEAR_SECONDS
         return [
             node
             for node, case in self.silence.cases.items()
-            if case.is_alive and case.since <= since
+            if case.is_presumed_up and case.since <= since
         ]
 
     def _check_agents(self, now: float) -> None:
@@ -430,6 +439,8 @@ class DomainRule(Rule):
         if not self.blind and not self._agents_lost and len(alone) >= self.agents_lost_min:
             self._agents_lost = True
             text = f"{len(alone)} agents are silent, and the jobs on their nodes keep running"
+            if all(self.silence.cases[node].is_stopped for node in alone):
+                text = f"{len(alone)} agents were stopped, and have not started again"
             self._suspect_blind("agents", text, "mass_agents", sorted(alone), now)
         elif self._agents_lost and len(alone) < self.agents_lost_min / 2:
             self._agents_lost = False

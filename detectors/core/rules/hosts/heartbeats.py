@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil, inf
 
-from detectors.core.engine_memory import EngineMemory, KnownNode
+from detectors.core.cluster.engine_memory import EngineMemory, KnownNode
+from detectors.core.cluster.window import Arrivals, moved
 from detectors.core.rules.base import Handler, LateNode, Rule, RuleContext
-from detectors.core.window import Arrivals, moved
 from outrider.protocol.wire import Heartbeat
 from outrider.signals import HeartbeatPayload, Payload, Signal
 
@@ -20,6 +20,16 @@ BOOTS_MAX = 4
 OUTSIDERS_MAX = 1_000
 #: Counts below this are valid in a signal.
 COUNT_END = 1 << 63
+#: Why a heartbeat is ignored, in `ClusterState.counted`.
+_LATE = "old heartbeat"
+_OLD_BOOT = "heartbeat of an old boot"
+_OLD_AGENT = "heartbeat of an old agent"
+
+
+def ignored_heartbeats(counted: Mapping[str, int]) -> dict[str, int]:
+    """Return how many heartbeats came after a newer one, and how many were of an earlier start."""
+    replayed = counted.get(_OLD_BOOT, 0) + counted.get(_OLD_AGENT, 0)
+    return {"late": counted.get(_LATE, 0), "replayed": replayed}
 
 
 class HeartbeatRule(Rule):
@@ -83,7 +93,7 @@ class HeartbeatRule(Rule):
             and seq <= self._seq[row]
             and not (start is None and self._has_restarted(row, seq, now))
         ):
-            self.cluster.count("old heartbeat")
+            self.cluster.count(_LATE)
             return
         if seq is not None:
             self._seq[row] = seq
@@ -103,11 +113,11 @@ class HeartbeatRule(Rule):
         again = known is not None and boot != known
         if again:
             if boot in self._old_boots[row]:
-                self.cluster.count("heartbeat of an old boot")
+                self.cluster.count(_OLD_BOOT)
                 return False
             self._old_boots[row] = (*self._old_boots[row], known)[-BOOTS_MAX:]
         elif boot == known and _older(start, self._start[row]):
-            self.cluster.count("heartbeat of an old agent")
+            self.cluster.count(_OLD_AGENT)
             return False
         self._boot[row], self._start[row], self._seq[row] = boot, start, 0
         if known is None or again:

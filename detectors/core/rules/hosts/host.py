@@ -2,7 +2,7 @@
 
 A single hardware report restarts no job unless it is decisive: an operator is paged, and a job that
 makes no progress is the second layer of evidence. When recorded data is analyzed
-(`detectors.core.thresholds`), no further evidence is awaited.
+(`detectors.core.cluster.thresholds`), no further evidence is awaited.
 """
 
 import re
@@ -11,10 +11,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
-from detectors.core.state import JobState
 from outrider.catalogue import FAULTS
 from outrider.incidents import Evidence, Verdict, VoteDetails, confirmation
+from outrider.job_keys import name_of
 from outrider.parsers.kernel.host_kernel_messages import awaited_resource
 from outrider.signals import KernelPayload, Payload, Signal, Subject
 
@@ -77,7 +78,7 @@ class _Corrected:
 class _Killed:
     """Processes of one node that the kernel killed because memory ran out.
 
-    `due`: when the exit of a rank is no longer awaited.
+    `due`: when the exit of a rank is no longer awaited. `limits`: whose memory it was.
     """
 
     since: float
@@ -85,6 +86,7 @@ class _Killed:
     names: list[str]
     subject: Subject
     evidence: list[Evidence]
+    limits: set[str] = field(default_factory=set)
 
 
 @dataclass(slots=True)
@@ -381,7 +383,7 @@ class HostRule(Rule):
             return "job.oom", killed.evidence[-1]
         if now - self._memory.get(node, float("-inf")) > OOM_SECONDS:
             return False
-        piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
+        piece = confirmation(now, "process_exit", Subject(job=state.key, rank=rank), text)
         reason = f"{node}: its memory gave an error that could not be corrected, and {text}"
         self._suspect(
             "node.memory", node, now, (piece,), reason, "memory_and_exit", response="restart"
@@ -398,6 +400,8 @@ class HostRule(Rule):
             killed = self._killed[node] = _Killed(now, now + OOM_SECONDS, [], subject, [])
             self.wake_at(killed.due)
         killed.since = now
+        if payload.where is not None:  # most lines of a report do not say
+            killed.limits.add("cgroup" if payload.where == "cgroup" else "host")
         if payload.name and not killed.names:  # the first line of a report names no victim
             killed.subject = Subject(node=node, rank=rank, process=payload.pid)
         name = str(payload.name or "")
@@ -405,6 +409,23 @@ class HostRule(Rule):
             killed.names.append(name)
         if len(killed.evidence) < 8:
             killed.evidence.append(piece)
+
+    def _report_killed(self, node: str, killed: _Killed, now: float) -> None:
+        """Report kills that the exit of no rank has followed."""
+        names = ", ".join(killed.names) or "a process"
+        is_contained = killed.limits == {"cgroup"} and killed.subject.rank is None
+        response = self.thresholds.own_limit_oom_response if is_contained else "page"
+        why = "memory ran out" if response == "page" else "it exceeded its own memory limit"
+        self._suspect(
+            "job.oom",
+            node,
+            now,
+            tuple(killed.evidence),
+            f"the kernel of {node} killed {names} because {why}: no part is broken",
+            "oom",
+            subject=killed.subject,
+            response=response,
+        )
 
     def _rank_ended(self, signal: Signal, payload: Payload, now: float) -> None:
         """Note that a rank failed on a node: its own incident explains what the kernel killed."""
@@ -499,7 +520,9 @@ class HostRule(Rule):
         for node, record in sorted(self._lockups.items()):
             if node in state.node_ranks and record.lasting and now - record.last <= LASTS_SECONDS:
                 piece = confirmation(now, "step", Subject(job=job), text)
-                reason = f"a CPU of {node} is stuck in the kernel, and {job} makes no progress"
+                reason = (
+                    f"a CPU of {node} is stuck in the kernel, and {name_of(job)} makes no progress"
+                )
                 self._hung(node, piece, now, reason, "locked_up_and_job", "restart")
 
     def _hung(
@@ -535,7 +558,7 @@ class HostRule(Rule):
         """Suspect a node that has booted again."""
         if not again:
             return
-        jobs = self.cluster.jobs_on(node)
+        jobs = [state for state in self.cluster.jobs_on(node) if not _had_exited(state, node)]
         orderly = node in self._shut_down and not self.thresholds.sees_nodes
         self._shut_down.discard(node)
         self._without_nvswitch.discard(node)
@@ -559,7 +582,7 @@ class HostRule(Rule):
             "booted",
             response=None if jobs and not orderly else "watch",
             details=VoteDetails(
-                dead_ranks={state.name: list(state.node_ranks[node]) for state in jobs}
+                dead_ranks={state.key: list(state.node_ranks[node]) for state in jobs}
             ),
         )
 
@@ -584,19 +607,7 @@ class HostRule(Rule):
             if now >= killed.due:
                 del self._killed[node]
                 if killed.since - self._ended.get(node, float("-inf")) > OOM_SECONDS:
-                    names = ", ".join(killed.names) or "a process"
-                    reason = f"the kernel of {node} killed {names} because memory ran out"
-                    reason += ": no part is broken"
-                    self._suspect(
-                        "job.oom",
-                        node,
-                        now,
-                        tuple(killed.evidence),
-                        reason,
-                        "oom",
-                        subject=killed.subject,
-                        response="page",
-                    )
+                    self._report_killed(node, killed, now)
         waiting = [blocked.due for blocked in self._blocked.values()]
         waiting += [killed.due for killed in self._killed.values()]
         self.wake_at(min(waiting, default=float("inf")))
@@ -639,3 +650,9 @@ def _awaited_by_text(text: str) -> str | None:
     words = _WORD.findall(text.partition("blocked")[2])
     found = [one for word in words if (one := awaited_resource(word, word)) is not None]
     return next((kind for kind in ("storage", "driver", "disk") if kind in found), None)
+
+
+def _had_exited(state: JobState, node: str) -> bool:
+    """Return whether a job was over, and no signal of a shutdown had ended its ranks on a node."""
+    codes = (state.exits.get(rank, (-1,))[0] for rank in state.node_ranks[node])
+    return state.has_no_ranks and all(0 <= code < 128 for code in codes)

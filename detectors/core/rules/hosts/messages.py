@@ -7,8 +7,8 @@ fails on that node soon afterwards is the second layer, and its job is restarted
 from collections.abc import Mapping
 from typing import Final
 
+from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
-from detectors.core.state import JobState
 from outrider.catalogue import FAULTS, RESPONSES, Response
 from outrider.catalogue.codes import CodeBook
 from outrider.catalogue.message_book import KnownMessage
@@ -76,7 +76,7 @@ class KernelMessageRule(Rule):
         severe = self._last_severe.get(state.slots[rank][0])
         if severe is None or severe[0] < max(state.began_t, now - EXIT_SECONDS):
             return False
-        piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
+        piece = confirmation(now, "process_exit", Subject(job=state.key, rank=rank), text)
         self._suspect(severe[1], severe[2], piece, "restart", now)
         return True
 

@@ -7,9 +7,9 @@ used as a spare. If a rank then fails on that node, the job restarts without it.
 from collections.abc import Mapping
 from typing import Final
 
+from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import ExitCause, Handler, Rule
-from detectors.core.state import JobState
-from detectors.core.suspicions import Suspicion
+from detectors.core.rules.suspicions import Suspicion
 from outrider.incidents import Evidence, Verdict, confirmation
 from outrider.signals import Payload, Signal, Subject
 
@@ -49,7 +49,7 @@ class NodeReportRule(Rule):
         known = self.suspicions.find(FAULT, subject)
         if known is None or not _is_failure(known):
             return False
-        piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
+        piece = confirmation(now, "process_exit", Subject(job=state.key, rank=rank), text)
         reason = known.reason if known.response == "restart" else f"{known.reason}; {text}"
         self._suspect(subject, piece, reason, "restart", now)
         return False

@@ -1,7 +1,8 @@
 """Probe nodes whose heartbeats have stopped, and decide whether they are lost or unreachable.
 
 The evidence is, in this order: progress of the node's jobs, answers to probes sent by other nodes,
-transport errors of other ranks, hardware reports, and the length of the silence.
+transport errors of other ranks, hardware reports, and the length of the silence. The witness's own
+probe takes the path of the heartbeats, so it counts only where no other node probes.
 """
 
 from bisect import bisect_left
@@ -11,10 +12,10 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from math import inf
 
-from detectors.core.common_cause import most_reported
+from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.window import NEVER, Arrivals
+from detectors.core.rules.analysis.common_cause import most_reported
 from detectors.core.rules.base import Handler, LateNode, Rule, RuleContext
-from detectors.core.state import ClusterState, JobState
-from detectors.core.window import NEVER, Arrivals
 from outrider.config.policy import Policy
 from outrider.incidents import (
     CopyRequest,
@@ -29,6 +30,7 @@ from outrider.incidents import (
 )
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import (
+    BY_WITNESS,
     KINDS,
     CollectiveErrorPayload,
     Payload,
@@ -41,6 +43,8 @@ from outrider.signals import (
 
 #: Probers whose answers must agree, if so many answered.
 PROBES_AGREEING = 2
+#: Results of a probe that show nothing of the node.
+UNANSWERED = ("none", "unsent")
 #: Rounds of probes at the configured interval; later ones take four times as long.
 FAST_ROUNDS = 5
 #: Probers are chosen among at most so many nodes; in a large fleet more make no difference.
@@ -77,6 +81,21 @@ class SilenceCase:
     #: Whether any prober got an answer; whether probers reported and none did.
     answered: bool = False
     unanswered: bool = False
+    #: Whether its agent has announced its stop; and, for up to the hard limit, may be restarting.
+    is_stopped: bool = False
+    is_restarting: bool = False
+    #: Whether it had a peer to probe it in the last round.
+    has_probers: bool = True
+
+    @property
+    def lacks_agent_only(self) -> bool:
+        """Whether its agent was stopped, and no probe suggests that the host went down after it."""
+        return self.is_stopped and not self.unanswered
+
+    @property
+    def is_presumed_up(self) -> bool:
+        """Whether its jobs continue, or only its agent was stopped."""
+        return self.is_alive or self.lacks_agent_only
 
 
 class Probing:
@@ -96,7 +115,7 @@ class Probing:
         """Ask peers to probe the node: one in its rack, the others elsewhere.
 
         Returns:
-            The request; None if it is too early, or if there are no peers.
+            The request; None if it is too early.
         """
         if now < case.next_probe:
             return None
@@ -112,19 +131,32 @@ class Probing:
         probers = tuple(
             (near + [node for node in living if node not in near])[: self.policy.probers]
         )
-        if not probers:
-            return None
+        case.has_probers = bool(probers)
         return ProbeRequest(
             decision_id=short_hash("probe", case.node, case.incarnation, case.seq, case.rounds),
             node=case.node,
             probers=probers,
             reason=f"{case.node} has been silent for {now - case.since:.1f} s",
+            by_witness=self._is_left_to_witness(case, now),
         )
 
+    def _is_left_to_witness(self, case: SilenceCase, now: float) -> bool:
+        has_waited = not case.has_probers or now >= case.opened + PROBE_ANSWER_SECONDS
+        return has_waited and not self._answers_of_peers(case, now)
+
     def answers(self, case: SilenceCase, now: float) -> dict[str, str]:
-        """Return the newest answer of each prober, unless it is older than two long rounds."""
+        """Return the answers that count, by prober."""
+        own = {BY_WITNESS: case.probes[BY_WITNESS][0]} if BY_WITNESS in case.probes else {}
+        return self._answers_of_peers(case, now) or own
+
+    def _answers_of_peers(self, case: SilenceCase, now: float) -> dict[str, str]:
+        """Return the newest answer of each peer, unless it is older than two long rounds."""
         oldest = now - 8 * self.policy.probe_interval_seconds
-        return {by: answer for by, (answer, when) in sorted(case.probes.items()) if when >= oldest}
+        return {
+            by: answer
+            for by, (answer, when) in sorted(case.probes.items())
+            if when >= oldest and by != BY_WITNESS
+        }
 
     def _living(self, now: float, suspect: str) -> list[str]:
         """Return nodes with recent heartbeats; in a large fleet a few, neighbours included.
@@ -169,7 +201,8 @@ class SilenceFacts:
 
     Attributes:
         alive: sign of life that is newer than the last heartbeat.
-        answers: prober -> `reply`, `refused` (no agent), `mute` (kernel only) or `none`.
+        answers: prober -> `reply`, `refused` (no agent), `mute` (kernel only), `none`, or
+            `unsent` (the witness has no address to probe).
         peer_errors: transport errors of other nodes with this one.
         hardware: report of another layer or device that the node is lost.
         jobs: jobs with ranks on the node.
@@ -291,7 +324,7 @@ def _no_heartbeat_finding(facts: SilenceFacts, shown: tuple[Evidence, ...]) -> S
             confirmation(
                 now,
                 "step",
-                Subject(job=state.name),
+                Subject(job=state.key),
                 f"{state.name} has made no progress since step {state.step}",
             )
             for state in jobs
@@ -330,7 +363,7 @@ def _lost(facts: SilenceFacts, none: int, shown: tuple[Evidence, ...]) -> Silenc
     case, now, names = facts.case, facts.now, facts.names
     if facts.hardware is not None:
         shown = (*shown, facts.hardware)
-    unasked = not case.probes and now >= case.opened + PROBE_ANSWER_SECONDS
+    unasked = case.probes.keys() <= {BY_WITNESS} and now >= case.opened + PROBE_ANSWER_SECONDS
     reporters = {piece.subject.node for piece in facts.peer_errors}
     if none >= PROBES_AGREEING and (facts.peer_errors or facts.hardware):
         return SilenceVerdict(
@@ -350,6 +383,10 @@ def _lost(facts: SilenceFacts, none: int, shown: tuple[Evidence, ...]) -> Silenc
             "restart",
             shown,
         )
+    if "unsent" in facts.answers.values() or case.lacks_agent_only:
+        reason = f"{names}; no one could probe it, so it is not known whether its host is up"
+        response = "page" if facts.hard else "watch"
+        return SilenceVerdict("agent.lost", facts.hard, reason, "not_probed", response, shown)
     if facts.hard:
         shown = (
             *shown,
@@ -414,6 +451,8 @@ class SilenceRule(Rule):
         self.peer_errors: dict[str, list[tuple[float, str, str]]] = {}
         #: node -> hardware report that it is lost, not only frozen: (when, text).
         self.hardware: dict[str, tuple[float, str]] = {}
+        #: node -> when its agent announced its stop.
+        self._stopped_t: dict[str, float] = {}
         #: Returns why a verdict on a single node must wait, for example for the rest of its rack.
         self.holds: Callable[[SilenceCase, float], str | None] = lambda case, now: None
         #: (time of the next check, node); outdated entries are skipped.
@@ -439,13 +478,14 @@ class SilenceRule(Rule):
         case = self.cases[node] = SilenceCase(
             node, since, now, incarnation, seq, next_probe=now, base=since
         )
+        case.is_stopped = self._stopped_t.pop(node, NEVER) >= since
         for state in self.cluster.jobs_on(node):
             self._request(
                 CopyRequest(
                     decision_id=short_hash(
-                        "copy", state.name, state.attempt, node, incarnation, seq
+                        "copy", state.key, state.attempt, node, incarnation, seq
                     ),
-                    job=state.name,
+                    job=state.key,
                     reason=f"{node} of this job has been silent for {now - since:.1f} s",
                 )
             )
@@ -468,9 +508,22 @@ class SilenceRule(Rule):
     def _probe(self, signal: Signal, payload: ProbePayload, now: float) -> None:
         """Handle the answer to a probe."""
         case = self.cases.get(signal.node or "")
-        if case is not None and payload.answer is not None:
-            case.probes[payload.by] = (payload.answer, now)
+        if payload.answer == "stopping":
+            if payload.by == BY_WITNESS and signal.node in self.cluster.row:
+                self._stopped_t[str(signal.node)] = now
+        elif case is not None and payload.answer is not None:
+            if not self._may_be_rate_limited(case, payload, now):
+                case.probes[payload.by] = (payload.answer, now)
             self.judge(case, now)
+
+    def _may_be_rate_limited(self, case: SilenceCase, payload: ProbePayload, now: float) -> bool:
+        """Return whether the witness lacks an answer from a kernel that has just given one.
+
+        A kernel sends one machine about one refusal a second, and witnesses may share a machine.
+        """
+        before, when = case.probes.get(BY_WITNESS, ("none", NEVER))
+        has_answered = before not in UNANSWERED and now < when + self.policy.hard_limit_seconds
+        return payload.by == BY_WITNESS and payload.answer in UNANSWERED and has_answered
 
     def _power(self, signal: Signal, payload: PowerPayload, now: float) -> None:
         """Handle the answer of a source outside a silent node. Only "off" proves anything."""
@@ -522,11 +575,15 @@ class SilenceRule(Rule):
     def fleet_changed(self, rows_before: Sequence[int | None], now: float) -> None:
         """Retract the silence of nodes that have left the fleet."""
         self.probing = Probing(self.cluster, self.arrivals, self.policy)  # it remembers rows
+        self._stopped_t = {
+            node: t for node, t in self._stopped_t.items() if node in self.cluster.row
+        }
         for node in [node for node in self.cases if node not in self.cluster.row]:
             self._retract(self.cases.pop(node), now, f"{node} was removed from the fleet", ())
 
     def witness_stalled(self, seconds: float, now: float) -> None:
         self.shift(seconds, now)
+        self._stopped_t = {node: min(t + seconds, now) for node, t in self._stopped_t.items()}
 
     def shift(self, seconds: float, now: float) -> None:
         """Shorten all silences by `seconds` in which this witness could not receive heartbeats."""
@@ -614,7 +671,7 @@ class SilenceRule(Rule):
         self._set_due(case, now)
         found = classify(self._facts(case, now))
         case.is_lost = found.sure and found.fault == "node.lost"
-        if found.sure and (why := self.holds(case, now)) is not None:
+        if found.sure and (why := self._hold(case, found, now)) is not None:
             found = SilenceVerdict(
                 found.fault, False, f"{found.reason}; {why}", "held", "watch", found.evidence
             )
@@ -648,9 +705,14 @@ class SilenceRule(Rule):
             details=details,
         )
 
+    def _hold(self, case: SilenceCase, found: SilenceVerdict, now: float) -> str | None:
+        if case.is_restarting and found.fault == "agent.lost":
+            return "it was stopped, and may be starting again"
+        return self.holds(case, now)
+
     def _dead_ranks(self, case: SilenceCase) -> dict[str, list[int]]:
         return {
-            state.name: list(state.node_ranks[case.node])
+            state.key: list(state.node_ranks[case.node])
             for state in self.cluster.jobs_on(case.node)
         }
 
@@ -658,8 +720,11 @@ class SilenceRule(Rule):
         alive = self._sign_of_life(case, now)
         case.is_alive = alive is not None
         answers = self.probing.answers(case, now)
-        case.answered = any(answer != "none" for answer in answers.values())
-        case.unanswered = bool(answers) and not case.answered
+        case.answered = any(answer not in UNANSWERED for answer in answers.values())
+        case.unanswered = "none" in answers.values() and not case.answered
+        case.is_restarting = (
+            case.lacks_agent_only and now < case.since + self.policy.hard_limit_seconds
+        )
         # After a sign of life the silence counts from there, not from the last heartbeat.
         hard = now >= (case.since if case.is_alive else case.base) + self.policy.hard_limit_seconds
         return SilenceFacts(
@@ -701,7 +766,7 @@ class SilenceRule(Rule):
             return Evidence(
                 t=now,
                 kind="step",
-                subject=Subject(job=state.name, node=case.node),
+                subject=Subject(job=state.key, node=case.node),
                 effect="veto",
                 layer="application",
                 text=f"step {state.step} of {state.name} began and ended after {case.node} went "
@@ -750,6 +815,15 @@ class SilenceRule(Rule):
     def has_silent_node(self, state: JobState) -> bool:
         """Return whether a node of a job is silent."""
         return any(node in state.node_ranks for node in self.cases)
+
+    def is_unseen(self, state: JobState, now: float) -> bool:
+        """Return whether all agents that report a job's steps are silent, also in a maintenance."""
+        since = now - self.policy.heartbeat_timeout
+        arrivals = self.arrivals
+        return bool(state.node_ranks) and all(
+            row is not None and arrivals.count[row] > 0 and arrivals.last[row] < since
+            for row in map(self.cluster.row.get, state.node_ranks)
+        )
 
     def most_lost_peer(self, state: JobState, seconds: float, now: float) -> str | None:
         """Return the node that most transport errors of a job in the last `seconds` involve."""

@@ -9,11 +9,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from detectors.core.cluster.table_quotas import TableReserve
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.network.shared_ports import Locate
-from detectors.core.suspicions import Suspicion
-from detectors.core.table_quotas import TableReserve
+from detectors.core.rules.suspicions import Suspicion
 from outrider.catalogue import FAULTS
+from outrider.hardware_states import WRONG_PATH, MountState, mount_state
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
 from outrider.signals import Signal, StoragePayload, Subject
 
@@ -35,13 +36,6 @@ DISK_WINDOW_SECONDS: Final = 86_400.0
 _SHARED: Final = {"rack": "rack", "power": "power", "switch": "switch", "spine": "switch"}
 #: What the parser calls an NFS client that could not reclaim its locks.
 LOCKS_LOST: Final = "locks lost"
-_FULL: Final = ("no space", "enospc", "disk quota", "quota exceeded", "full")
-#: Errors of a probe that show that its path is wrong. The file system has answered.
-_WRONG_PATH: Final = {
-    "ENOENT": "does not exist",
-    "ENOTDIR": "is not a folder",
-    "EACCES": "is not writable",
-}
 #: The disk of a partition or name space: `nvme0n1p2` is on `nvme0`, `sda1` on `sda`.
 _DISK: Final = re.compile(r"nvme\d+|sd[a-z]+|vd[a-z]+")
 
@@ -95,11 +89,12 @@ class StorageRule(Rule):
             return
         where = str(signal.server or payload.server or signal.mount or "?")
         error = payload.error or ""
-        if any(word in error.lower() for word in _FULL):
+        state = mount_state(error)
+        if state is MountState.FULL:
             self._full(signal, now, error)
             return
-        if error in _WRONG_PATH and signal.mount is not None:
-            self._wrong_path(signal, _WRONG_PATH[error], now)
+        if state is MountState.WRONG_PATH and signal.mount is not None:
+            self._wrong_path(signal, WRONG_PATH[error], now)
             return
         is_new = where not in self._served
         if is_new and not self._mount_reserve.admits(str(node), where, len(self._served)):
@@ -210,7 +205,7 @@ class StorageRule(Rule):
                 reason += f" so far, of {len(clients) + len(served)} that use it"
         before = self._suspects.get(where) or self._suspects.pop(_client(str(signal.node)), None)
         self._suspects[where] = subject
-        jobs = sorted({state.name for node in clients for state in self.cluster.jobs_on(node)})
+        jobs = sorted({state.key for node in clients for state in self.cluster.jobs_on(node)})
         self._suspect(
             "storage.hang",
             subject,

@@ -15,13 +15,14 @@ from collections.abc import Mapping
 from functools import lru_cache
 from math import inf
 
-from detectors.core.exit_keys import NAMED_RANKS_MAX
+from detectors.core.cluster.exit_keys import NAMED_RANKS_MAX
+from detectors.core.cluster.state import JobState, observed_t
+from detectors.core.rules.analysis.ended_ranks import early_ends
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
 from detectors.core.rules.hosts.messages import reason_of
 from detectors.core.rules.hosts.silent_nodes import SilenceRule
 from detectors.core.rules.jobs.rank_errors import RankErrors
 from detectors.core.rules.network.port_links import PEER_ERROR_SECONDS
-from detectors.core.state import JobState, observed_t
 from outrider.catalogue import FAULTS
 from outrider.catalogue.message_book import MessageBook
 from outrider.incidents import (
@@ -132,7 +133,7 @@ class ExitRule(Rule):
             self.suspicions.dirty[key] = None
 
     def job_advanced(self, state: JobState, now: float) -> None:
-        self._errors.job_advanced(state.name, now)
+        self._errors.job_advanced(state.key, now)
 
     def _peer_error(
         self,
@@ -162,12 +163,14 @@ class ExitRule(Rule):
             return
         if rank is not None:
             state.exits[rank] = (code, now)
+            if code == 0:
+                state.unfinished.discard(rank)
         if payload.error and rank is not None:
             self._errors.add_exception(state, rank, payload.error, now)
         if not reason and _precedes_teardown(state, code, payload):
             state.planned, state.ended, state.outcome = "", False, None
         self._note_outcome(state, rank, code, reason, now)
-        if reason in PLANNED or (state.phase == "end" and code == 0):
+        if reason in PLANNED or _ends_well(state, code):
             if not state.planned:
                 state.planned_t = observed_t(signal, payload, now)
             self._planned(state, reason or "end", now)
@@ -192,14 +195,16 @@ class ExitRule(Rule):
                 "oom",
                 "restart",
             )
-        elif code in VICTIM_CODES or (state.name, rank) in self._collective_failed_t:
+        elif code in VICTIM_CODES or (state.key, rank) in self._collective_failed_t:
             text = f"rank {rank} ended with {_exit_text(code)}"
             lead = None if code in TERMINATED else self.rules.exit_lead(state, rank, now)
             if lead and lead.is_suspected and self._cause(state, rank, text, now) is True:
                 return
-            self._waiting.setdefault(state.name, (now, rank, code, now + SHORT_SECONDS))
+            has_lost_peer = code not in TERMINATED and next(iter(state.exits.values()))[0] == 0
+            due = now if has_lost_peer else now + SHORT_SECONDS
+            self._waiting.setdefault(state.key, (now, rank, code, due))
         elif (lead := self.rules.exit_lead(state, rank, now)) and lead.open_until is not None:
-            self._open.setdefault(state.name, (rank, code, lead.open_until))
+            self._open.setdefault(state.key, (rank, code, lead.open_until))
         else:
             self._first(state, rank, code, now)
 
@@ -230,10 +235,10 @@ class ExitRule(Rule):
                 state.outcome = "stopped" if state.failed_t is None else "dead"
             else:
                 state.outcome = "cancelled"
-        elif state.phase == "end" and code == 0 and state.failed_t is None:
+        elif _ends_well(state, code) and state.failed_t is None:
             state.outcome = "finished"
         else:
-            is_victim = code in VICTIM_CODES or (state.name, rank) in self._collective_failed_t
+            is_victim = code in VICTIM_CODES or (state.key, rank) in self._collective_failed_t
             # The peers of ranks that were asked to stop lose them, and end with errors.
             follows_a_stop = is_victim and next(iter(state.exits.values()), (0,))[0] in TERMINATED
             if code != 0 and code not in TERMINATED and not follows_a_stop:
@@ -245,8 +250,8 @@ class ExitRule(Rule):
 
     def is_undecided(self, state: JobState) -> bool:
         """Return whether the exit by which a job has failed still waits for its cause."""
-        if (waiting := self._waiting.get(state.name)) is None:
-            return state.name in self._open
+        if (waiting := self._waiting.get(state.key)) is None:
+            return state.key in self._open
         return waiting[2] not in TERMINATED and waiting[1] == next(iter(state.exits), None)
 
     def _start_failed(
@@ -255,19 +260,19 @@ class ExitRule(Rule):
         """Handle a process that could not connect to the others, or open its port."""
         self.suspicions.suspect(
             "job.start_failed",
-            Subject(job=state.name),
+            Subject(job=state.key),
             now=now,
             incarnation=str(state.attempt),
             reason=f"the processes of {state.name} could not connect to each other at the start",
             reason_code="start_failed",
             lasts=LASTS_SECONDS,
             details=VoteDetails(attempt=state.attempt),
-            evidence=(_evidence(now, state.name, rank, text or "could not connect"),),
+            evidence=(_evidence(now, state.key, rank, text or "could not connect"),),
         )
 
     def _first(self, state: JobState, rank: int, code: int, now: float) -> None:
         """Suspect a rank that ended by itself."""
-        self._waiting.pop(state.name, None)
+        self._waiting.pop(state.key, None)
         self._suspect_exit(
             state,
             rank,
@@ -281,11 +286,14 @@ class ExitRule(Rule):
 
     def new_attempt(self, state: JobState, now: float) -> None:
         """Forget what was reported of the attempt before."""
-        self._waiting.pop(state.name, None)
-        self._open.pop(state.name, None)
-        self._errors.forget(state.name)
-        for key in [key for key in self._collective_failed_t if key[0] == state.name]:
+        self._waiting.pop(state.key, None)
+        self._open.pop(state.key, None)
+        self._errors.forget(state.key)
+        for key in [key for key in self._collective_failed_t if key[0] == state.key]:
             del self._collective_failed_t[key]
+
+    def job_forgotten(self, state: JobState, now: float) -> None:
+        self.new_attempt(state, now)
 
     def advance(self, now: float) -> None:
         """Report victims without a known cause, and exits on nodes with a port that is down."""
@@ -313,7 +321,9 @@ class ExitRule(Rule):
             del self._waiting[name]
             if state is not None and not state.planned and code not in TERMINATED:
                 blamed = self._silence.most_lost_peer(state, PEER_ERROR_SECONDS, now)
-                if blamed is not None:
+                if early_ends(state, rank):
+                    self._first(state, rank, code, now)
+                elif blamed is not None:
                     self._suspect_path(state, rank, code, blamed, now)
                 else:
                     self._suspect_exit(
@@ -344,21 +354,21 @@ class ExitRule(Rule):
     def _planned(self, state: JobState, reason: str, now: float) -> None:
         is_repeated = state.planned == reason
         state.planned, state.ended = reason, True
-        self._waiting.pop(state.name, None)
-        self._open.pop(state.name, None)
-        key = _planned_key(state.name, state.incarnation)
+        self._waiting.pop(state.key, None)
+        self._open.pop(state.key, None)
+        key = _planned_key(state.key, state.incarnation)
         if is_repeated and self.suspicions.prolong(key, now, LASTS_SECONDS):
             return
         self.suspicions.suspect(
             "job.planned_stop",
-            Subject(job=state.name),
+            Subject(job=state.key),
             now=now,
             incarnation=state.incarnation,
             lasts=LASTS_SECONDS,
             reason=f"{state.name} was stopped: {reason}",
             reason_code="planned",
             details=VoteDetails(attempt=state.attempt),
-            evidence=(_evidence(now, state.name, None, f"stopped: {reason}"),),
+            evidence=(_evidence(now, state.key, None, f"stopped: {reason}"),),
         )
 
     def _suspect_path(self, state: JobState, rank: int, code: int, node: str, now: float) -> None:
@@ -372,7 +382,7 @@ class ExitRule(Rule):
         )
         self.suspicions.suspect(
             "link.errors",
-            Subject(node=node, job=state.name),
+            Subject(node=node, job=state.key),
             now=now,
             incarnation=state.incarnation,
             reason=text,
@@ -381,7 +391,7 @@ class ExitRule(Rule):
             response="restart",
             lasts=LASTS_SECONDS,
             details=VoteDetails(attempt=state.attempt),
-            evidence=(lost, _evidence(now, state.name, rank, text)),
+            evidence=(lost, _evidence(now, state.key, rank, text)),
         )
 
     def _suspect_exit(
@@ -402,7 +412,7 @@ class ExitRule(Rule):
         if isinstance(found, tuple):
             fault, more = found[0], (found[1],)
         node = state.slots[rank][0] if 0 <= rank < state.size else None
-        subject = Subject(job=state.name, rank=rank) | (Subject(node=node) if node else Subject())
+        subject = Subject(job=state.key, rank=rank) | (Subject(node=node) if node else Subject())
         is_unexplained = fault == "job.rank_exit"
         error = self._errors.of(state, rank, code, or_of_peer=reason_code == "victim_without_cause")
         culprit = repair = None
@@ -419,6 +429,7 @@ class ExitRule(Rule):
             more = (*more, exception)
         if (key_subject := state.exit_keys.assign(rank, fault, response)) is None:
             return
+        text += early_ends(state, rank)
         if key_subject.rank is None:
             text = f"more than {NAMED_RANKS_MAX} ranks have failed alike: {text}"
         key = vote_key(fault, key_subject, state.incarnation)
@@ -438,10 +449,10 @@ class ExitRule(Rule):
             lasts=LASTS_SECONDS,
             details=VoteDetails(
                 attempt=state.attempt,
-                dead_ranks={state.name: sorted(state.exits)},
+                dead_ranks={state.key: sorted(state.exits)},
                 exit_code=code,
             ),
-            evidence=(*more, _evidence(now, state.name, rank, text)),
+            evidence=(*more, _evidence(now, state.key, rank, text)),
         )
 
     def _awaits_kernel(self, key: str, state: JobState, rank: int, now: float) -> bool:
@@ -468,6 +479,11 @@ def _precedes_teardown(state: JobState, code: int, payload: ProcessExitPayload) 
     is_teardown = state.job.launcher and state.planned == "cancelled"
     is_later = payload.observed_s is not None and payload.observed_s > state.planned_t
     return is_teardown and not is_later and code != 0 and code not in VICTIM_CODES
+
+
+def _ends_well(state: JobState, code: int) -> bool:
+    """Return whether an exit is part of a job's regular end, which takes all of its ranks."""
+    return code == 0 and state.phase == "end" and not state.unfinished
 
 
 def _outcome(state: JobState) -> StopKind:

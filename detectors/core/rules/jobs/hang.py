@@ -12,9 +12,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
 
-from detectors.core.collective_waits import timeout_record
-from detectors.core.engine_memory import EngineMemory
-from detectors.core.rank_positions import LaggingRanks, RankPositions
+from detectors.core.cluster.engine_memory import EngineMemory
+from detectors.core.cluster.state import STEP_TIME_WINDOW, JobState, observed_t
+from detectors.core.rules.analysis.collective_waits import timeout_record
+from detectors.core.rules.analysis.ended_ranks import early_ends
+from detectors.core.rules.analysis.rank_positions import LaggingRanks, RankPositions
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.jobs.hang_culprits import (
     STUCK_STATES,
@@ -22,7 +24,6 @@ from detectors.core.rules.jobs.hang_culprits import (
     IdleGpuFinder,
     is_loading,
 )
-from detectors.core.state import STEP_TIME_WINDOW, JobState, observed_t
 from outrider.incidents import CopyRequest, Evidence, VoteDetails, confirmation, short_hash
 from outrider.signals import (
     CollectiveErrorPayload,
@@ -91,6 +92,7 @@ class HangRule(Rule):
         node_suspected: (node, now) -> seconds for which a node has been suspected, or None.
         idle_gpu: see `IdleGpuFinder`.
         request: sends a request to the nodes of a job.
+        is_unseen: (job, now) -> whether none of its agents is heard.
     """
 
     def __init__(
@@ -99,8 +101,12 @@ class HangRule(Rule):
         node_suspected: Callable[[str, float], float | None],
         idle_gpu: IdleGpuFinder,
         request: Callable[[CopyRequest], None],
+        is_unseen: Callable[[JobState, float], bool],
     ) -> None:
         super().__init__(context)
+        self._is_unseen = is_unseen
+        #: Jobs whose steps could not be seen when they were last judged -> their `moved_t`.
+        self._unseen: dict[str, float] = {}
         self._node_suspected = node_suspected
         self._find_outlier_gpu = idle_gpu
         self._request = request
@@ -155,13 +161,13 @@ class HangRule(Rule):
     def node_returned(self, node: str, now: float) -> None:
         """Restart the time-outs of jobs on a node that sends heartbeats again."""
         for state in self.cluster.jobs_on(node):
-            if state.name not in self.suspected:
+            if state.key not in self.suspected:
                 state.moved_t = max(state.moved_t, now)
 
     def witness_stalled(self, seconds: float, now: float) -> None:
         """Do not count a stall against jobs: under `--watch` both are suspended together."""
         for state in self.cluster.jobs.values():
-            if state.name not in self.suspected and state.moved_t < now:
+            if state.key not in self.suspected and state.moved_t < now:
                 state.moved_t = min(state.moved_t + seconds, now)
 
     def stall_cause_reported(self, now: float) -> None:
@@ -171,7 +177,7 @@ class HangRule(Rule):
 
     def _progressed(self, state: JobState, now: float) -> None:
         """Retract the suspicion of a job that makes progress again, and drop older evidence."""
-        name = state.name
+        name = state.key
         if name in self.suspected:
             is_ending = state.phase == "end" or "end" in state.rank_phase.values()
             what = "it is ending" if is_ending else "it moves again"
@@ -184,7 +190,7 @@ class HangRule(Rule):
     def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
         """Retract the suspicion of a job whose last rank has ended: someone stopped it."""
         state = self.cluster.jobs.get(signal.job or "")
-        if state is not None and state.has_no_ranks and state.name in self.suspected:
+        if state is not None and state.has_no_ranks and state.key in self.suspected:
             self._release(state, now, "all of its ranks have ended")
 
     def _suspension(self, signal: Signal, payload: SuspensionPayload, now: float) -> None:
@@ -193,7 +199,7 @@ class HangRule(Rule):
         if state is None:
             return
         is_suspended = signal.value == "suspended"
-        last = self._suspensions.get(state.name)
+        last = self._suspensions.get(state.key)
         if last is not None and last.moved_t == state.moved_t and payload.ran_s is not None:
             stalled_seconds = max(0.0, payload.ran_s - last.moved_at_ran_seconds)
         elif is_suspended:
@@ -206,10 +212,10 @@ class HangRule(Rule):
         if abs(moved_t - state.moved_t) < SCHEDULER_CLOCK_SECONDS:
             moved_t = state.moved_t
         if payload.ran_s is not None:
-            self._suspensions[state.name] = _Suspension(moved_t, payload.ran_s - stalled_seconds)
+            self._suspensions[state.key] = _Suspension(moved_t, payload.ran_s - stalled_seconds)
         if moved_t > state.moved_t:
             state.recalled_hang = False
-            if state.name in self.suspected:
+            if state.key in self.suspected:
                 self._release(state, now, "its scheduler has stopped it")
         state.moved_t = moved_t
         self._wake(state)
@@ -225,17 +231,22 @@ class HangRule(Rule):
             self._suspensions,
             self._timeouts,
             self._stuck,
+            self._unseen,
         ):
-            table.pop(state.name, None)
+            table.pop(state.key, None)
         self._wake(state)
+
+    def job_forgotten(self, state: JobState, now: float) -> None:
+        self.new_attempt(state, now)
+        self._judge_t.pop(state.key, None)
 
     def _wake(self, state: JobState) -> None:
         """Judge a job soon: a phase or a first step time may bring its deadline forward."""
         self._judge_at(state, 0.0)
 
     def _judge_at(self, state: JobState, when: float) -> None:
-        if when < self._judge_t.get(state.name, inf):
-            self._judge_t[state.name] = when
+        if when < self._judge_t.get(state.key, inf):
+            self._judge_t[state.key] = when
             self.wake_at(when)
 
     def _timeout(self, signal: Signal, payload: CollectiveTimeoutPayload, now: float) -> None:
@@ -254,12 +265,12 @@ class HangRule(Rule):
             self._positions_of(state).add_timeout(
                 signal.rank, timeout_record(payload), observed, now
             )
-        known = self._timeouts.setdefault(state.name, [])
+        known = self._timeouts.setdefault(state.key, [])
         if len(known) < TIMEOUTS_MAX:
             what = payload.op or "a collective"
             seconds = "?" if payload.elapsed_s is None else payload.elapsed_s
             text = signal.text or f"rank {signal.rank}: {what} timed out after {seconds} s"
-            subject = Subject(job=state.name, rank=signal.rank)
+            subject = Subject(job=state.key, rank=signal.rank)
             known.append((observed, confirmation(now, "collective_timeout", subject, text)))
         self._judge_soon(state, now)
 
@@ -282,13 +293,13 @@ class HangRule(Rule):
         rank = payload.peer_rank
         if rank is None and (node := self.cluster.names.node_at(payload.peer)) is not None:
             found = self.cluster.rank_on(node, payload.peer_gpu)
-            rank = found.rank if found.job == state.name else None
+            rank = found.rank if found.job == state.key else None
         if rank is not None and not 0 <= rank < state.size:
             rank = None
         text = signal.text or "NCCL RAS: it has launched less than its peers"
         behind = LaggingRanks(observed_t(signal, payload, now), rank, text, waits)
         self._positions_of(state).add_behind((payload.peer, signal.process, rank), behind)
-        if state.name in self.suspected:
+        if state.key in self.suspected:
             self._judge_at(state, now + TOGETHER_SECONDS)  # the answer may name more
 
     def _stacks(self, signal: Signal, payload: StacksPayload, now: float) -> None:
@@ -301,7 +312,7 @@ class HangRule(Rule):
         positions = self._positions_of(state)
         positions.add_stacks(payload.places, ranks, observed)
         positions.devices.add(payload.devices, ranks, observed)
-        if state.name in self.suspected:
+        if state.key in self.suspected:
             self._judge_soon(state, now)
 
     def _flight_record(self, signal: Signal, payload: FlightRecordPayload, now: float) -> None:
@@ -311,7 +322,7 @@ class HangRule(Rule):
         if state is None or signal.rank is None or self._is_outdated(state, observed):
             return
         self._positions_of(state).add_dump(signal.rank, payload.groups, observed, now)
-        if state.name in self.suspected:
+        if state.key in self.suspected:
             self._judge_soon(state, now)
 
     def _judge_soon(self, state: JobState, now: float) -> None:
@@ -327,12 +338,12 @@ class HangRule(Rule):
         state = self.cluster.jobs.get(signal.job or "")
         if state is None or signal.rank is None or not 0 <= signal.rank < state.size:
             return
-        stuck = self._stuck.setdefault(state.name, {})
+        stuck = self._stuck.setdefault(state.key, {})
         if payload.event in STUCK_STATES:
             stuck[signal.rank] = payload.event
         else:
             stuck.pop(signal.rank, None)
-        if state.name in self.suspected:
+        if state.key in self.suspected:
             self._judge_soon(state, now)
 
     def _is_outdated(self, state: JobState, observed: float) -> bool:
@@ -347,9 +358,9 @@ class HangRule(Rule):
 
         The rest is sorted out here and not at each step, which must not cost time for each rank.
         """
-        positions = self._positions.get(state.name)
+        positions = self._positions.get(state.key)
         if positions is None:
-            positions = self._positions[state.name] = RankPositions()
+            positions = self._positions[state.key] = RankPositions()
         positions.forget_before(state.progress_t)
         return positions
 
@@ -405,7 +416,7 @@ class HangRule(Rule):
         return now >= state.moved_t + (soft if soft is not None else hard)
 
     def _judge_jobs(self, states: list[JobState], now: float) -> None:
-        found = [(state.name, text) for state in states if (text := self._judge(state, now))]
+        found = [(state.key, text) for state in states if (text := self._judge(state, now))]
         self._report_stalls(found, now)
 
     def _report_stalls(self, stalled: list[tuple[str, str]], now: float) -> None:
@@ -417,8 +428,14 @@ class HangRule(Rule):
 
     def _judge(self, state: JobState, now: float) -> str | None:
         """Judge a job; return the text of its stall if that is new."""
+        if self.thresholds.is_ongoing and self._is_unseen(state, now):
+            self._unseen[state.key] = state.moved_t
+            self._judge_at(state, now + 1.0)
+            return None
+        if self._unseen.pop(state.key, None) == state.moved_t and state.key not in self.suspected:
+            state.moved_t = max(state.moved_t, now)
         soft, hard = self.limits(state)
-        if soft is None and self._timeouts.get(state.name):
+        if soft is None and self._timeouts.get(state.key):
             # Its own watchdog has reported a hang: no step time is needed.
             soft = min(hard, self.policy.hang_seconds_min)
         # Times are compared as sums, the very numbers that the deadline was set for.
@@ -442,7 +459,9 @@ class HangRule(Rule):
         text = f"{state.name} has made no progress in {phase} for {now - state.moved_t:.0f} s"
         if state.steps.value is not None:
             text += f" (its usual step takes {state.steps.value:.2f} s)"
-        is_new = state.name not in self.suspected
+        if phase == "train" or (phase == "end" and state.unfinished):
+            text += early_ends(state)
+        is_new = state.key not in self.suspected
         self._suspect(state, phase, text, now >= hard_t, now)
         self._judge_at(state, now + AGAIN_SECONDS)
         return text if is_new else None
@@ -452,18 +471,16 @@ class HangRule(Rule):
         if now < first_t:
             self._judge_at(state, first_t)
             return
-        asked = self._requests.get(state.name)
+        asked = self._requests.get(state.key)
         if asked is None or (asked.step, asked.moved_t) != (state.step, state.moved_t):
             in_step = asked.in_step if asked is not None and asked.step == state.step else 0
-            asked = self._requests[state.name] = _Requests(state.step, state.moved_t, in_step)
+            asked = self._requests[state.key] = _Requests(state.step, state.moved_t, in_step)
         if now >= asked.next_t:
             if state.failed_t is not None or self._node_first(state, now):
                 return  # the cause is known
-            name = short_hash("stalled", state.name, state.incarnation, state.step, asked.in_step)
+            name = short_hash("stalled", state.key, state.incarnation, state.step, asked.in_step)
             reason = f"no progress for {now - state.moved_t:.0f} s"
-            self._request(
-                CopyRequest(decision_id=name, job=state.name, reason=reason, stalled=True)
-            )
+            self._request(CopyRequest(decision_id=name, job=state.key, reason=reason, stalled=True))
             asked.next_t = now + ASK_AGAIN_SECONDS[min(asked.in_stall, len(ASK_AGAIN_SECONDS) - 1)]
             asked.in_step += 1
             asked.in_stall += 1
@@ -491,17 +508,17 @@ class HangRule(Rule):
             self._judge_at(state, settled_t)
         outlier = self._find_outlier_gpu(
             state.node_ranks, state.progress_t, now
-        ) or self._outlier_gpus.get(state.name)
-        if outlier is not None and outlier[0].job == state.name:
-            self._outlier_gpus[state.name] = outlier
-        stuck = self._stuck.get(state.name, {})
+        ) or self._outlier_gpus.get(state.key)
+        if outlier is not None and outlier[0].job == state.key:
+            self._outlier_gpus[state.key] = outlier
+        stuck = self._stuck.get(state.key, {})
         culprits = Culprits(
-            self.cluster, state, positions, stuck, self._outlier_gpus.get(state.name), now
+            self.cluster, state, positions, stuck, self._outlier_gpus.get(state.key), now
         )
         charge = culprits.charge(phase, text, has_records=now >= settled_t)
-        timeouts = [piece for _, piece in self._timeouts.get(state.name, ())]
+        timeouts = [piece for _, piece in self._timeouts.get(state.key, ())]
         since = f"no progress since step {state.step}"
-        pieces = (confirmation(now, "step", Subject(job=state.name), since), *timeouts)
+        pieces = (confirmation(now, "step", Subject(job=state.key), since), *timeouts)
         if not past_limit and self.thresholds.is_ongoing:
             charge.text += f"; the limit for a restart is {self.limits(state)[1]:.0f} s"
         # A rank that waits for data has its phase's own limit.
@@ -510,18 +527,18 @@ class HangRule(Rule):
             and (bool(timeouts) or charge.is_certain)
             and now >= settled_t
         )
-        before = self._faults.get(state.name)
+        before = self._faults.get(state.key)
         if before is not None and before != charge.fault:
             self.suspicions.retract_subject(
-                before, Subject(job=state.name), now, f"it is {charge.fault}", state.incarnation
+                before, Subject(job=state.key), now, f"it is {charge.fault}", state.incarnation
             )
         stopped = sorted(rank for rank in stuck if stuck[rank] == "process_stopped")
-        self._faults[state.name] = charge.fault
-        self.suspected[state.name] = charge.text
+        self._faults[state.key] = charge.fault
+        self.suspected[state.key] = charge.text
         self.suspicions.suspect(
             charge.fault,
             charge.subject,
-            key_subject=Subject(job=state.name),
+            key_subject=Subject(job=state.key),
             now=now,
             incarnation=state.incarnation,
             evidence=(*pieces, *charge.pieces),
@@ -533,18 +550,18 @@ class HangRule(Rule):
             details=VoteDetails(
                 attempt=state.attempt,
                 step=state.step,
-                dead_ranks={state.name: stopped} if stopped else None,
+                dead_ranks={state.key: stopped} if stopped else None,
             ),
         )
 
     def _release(self, state: JobState, now: float, reason: str) -> None:
         """Retract the suspicion of a job."""
-        self.suspected.pop(state.name)
-        fault = self._faults.pop(state.name)
-        self._outlier_gpus.pop(state.name, None)
-        self._timeouts.pop(state.name, None)
-        self._positions.pop(state.name, None)
+        self.suspected.pop(state.key)
+        fault = self._faults.pop(state.key)
+        self._outlier_gpus.pop(state.key, None)
+        self._timeouts.pop(state.key, None)
+        self._positions.pop(state.key, None)
         self.suspicions.retract_subject(
-            fault, Subject(job=state.name), now, reason, state.incarnation
+            fault, Subject(job=state.key), now, reason, state.incarnation
         )
         self._wake(state)

@@ -12,10 +12,16 @@ for the whole job.
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from detectors.core.collective_waits import Head
-from detectors.core.device_positions import LastDevices
-from detectors.core.rank_positions import ENOUGH, OUTLIER_PART, WAITING, RankPositions, name_ranks
-from detectors.core.state import ClusterState, JobState
+from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.rules.analysis.collective_waits import Head
+from detectors.core.rules.analysis.device_positions import LastDevices
+from detectors.core.rules.analysis.rank_positions import (
+    ENOUGH,
+    OUTLIER_PART,
+    WAITING,
+    RankPositions,
+    name_ranks,
+)
 from outrider.incidents import Evidence, confirmation
 from outrider.signals import Subject
 
@@ -68,7 +74,7 @@ class Culprits:
     def charge(self, phase: str, text: str, *, has_records: bool) -> Charge:
         """Return the charge that begins with `text`. `has_records`: no more are on their way."""
         state, positions = self.state, self.positions
-        charge = Charge(Subject(job=state.name), text)
+        charge = Charge(Subject(job=state.key), text)
         head = positions.head(state.groups, state.size) if has_records else None
         outliers, loading = positions.outlier_ranks(state.size), self._loading_ranks()
         if head is not None and head.missing and outliers:
@@ -106,7 +112,7 @@ class Culprits:
             charge.subject |= Subject(node=nodes.pop() if len(nodes) == 1 else None, rank=ranks[0])
 
     def _add_piece(self, charge: Charge, kind: str, rank: int | None, text: str) -> None:
-        subject = Subject(job=self.state.name, rank=rank)
+        subject = Subject(job=self.state.key, rank=rank)
         charge.pieces.append(confirmation(self.now, kind, subject, text))
 
     def _blame_head(self, charge: Charge, head: Head) -> None:
@@ -197,7 +203,7 @@ class Culprits:
         self._name(charge, last.ranks, "device_behind", text)
         self._add_piece(charge, "stacks", last.ranks[0], text)
         if not is_one:  # any of them may wait for another
-            charge.subject = Subject(job=self.state.name, node=charge.subject.node)
+            charge.subject = Subject(job=self.state.key, node=charge.subject.node)
         if last.is_stuck and charge.subject.node is not None:
             charge.culprit = "gpu" if is_one else "node"
 

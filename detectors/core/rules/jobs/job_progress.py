@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
+from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import Handler, Rule, RuleContext
-from detectors.core.state import JobState
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import JobPayload, Payload, PhasePayload, RankGpusPayload, Signal, StepPayload
 
@@ -19,6 +19,8 @@ class JobProgressRule(Rule):
         super().__init__(context)
         self._restarted: list[str] = []
         self._submitted_again: list[str] = []
+        self._forgotten: list[JobState] = []
+        self.cluster.on_forget.append(self._forgotten.append)
         self.cluster.watch_attempts(self._attempt_began)
 
     def reads(self) -> Mapping[str, Handler]:
@@ -57,9 +59,19 @@ class JobProgressRule(Rule):
             self.cluster.set_rank_gpus(signal.node, signal.job, payload.uuids)
 
     def _job(self, signal: Signal, payload: JobPayload, now: float) -> None:
-        if (state := self.cluster.update_job(signal, payload, now)) is not None:
+        state = self.cluster.update_job(signal, payload, now)
+        while self._forgotten:
+            self._forget(self._forgotten.pop(), now)
+        if state is not None:
             self.rules.job_described(state, now)
             self._announce_attempts(now)
+
+    def _forget(self, state: JobState, now: float) -> None:
+        self.rules.job_forgotten(state, now)
+        for key, known in self.suspicions.by_key.items():
+            is_own = known.fault.startswith("job.") or known.details.exit_code is not None
+            if is_own and known.subject.job == state.key:
+                self.suspicions.retract(key, now, f"{state.name} is over")
 
     def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
         self._announce_attempts(now)

@@ -15,12 +15,18 @@ from operator import eq
 
 from msgspec import UNSET
 
-from detectors.core.engine_memory import EngineMemory
-from detectors.core.loss_flatness import Flatness
-from detectors.core.loss_trend import BLOCK_REPORTS, LossCurve, SpikeNorms, is_healing
+from detectors.core.cluster.engine_memory import EngineMemory
+from detectors.core.cluster.state import JobState
+from detectors.core.rules.analysis.loss_flatness import Flatness
+from detectors.core.rules.analysis.loss_trend import (
+    BLOCK_REPORTS,
+    LossCurve,
+    SpikeNorms,
+    is_healing,
+)
 from detectors.core.rules.base import RuleContext
-from detectors.core.state import JobState
 from outrider.incidents import VoteDetails, confirmation
+from outrider.job_keys import from_short_form
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import NUMBER, PRINTED, Signal, StepPayload, Subject, as_metric_value
 
@@ -159,36 +165,41 @@ class LossRule:
         """Add the course of each job that runs."""
         for name, series in self._series.items():
             state = self.cluster.jobs.get(name)
-            if state and not state.over and (known := series.course.memory(state.launch)):
+            if state and (known := series.course.memory(state.launch)):
                 memory.losses[name] = known
 
     def recall(self, memory: EngineMemory) -> None:
         """Let the jobs that are still the same submission continue their course."""
         for name, known in memory.losses.items():
-            state = self.cluster.jobs.get(name)
+            state = self.cluster.jobs.get(from_short_form(name, known.launch))
             if state is not None and state.launch == known.launch:
                 # As of an attempt before: the next step shows whether the run continues.
-                self._series[name] = series = _Series(_RECALLED, deque(), LossCurve())
+                self._series[state.key] = series = _Series(_RECALLED, deque(), LossCurve())
                 series.course.recall(known)
+
+    def forget(self, job: str) -> None:
+        """Forget a job that is over."""
+        self._series.pop(job, None)
+        self._corrupted_steps.pop(job, None)
 
     def start_over(self, state: JobState, now: float) -> None:
         """Forget the losses of a job whose steps count from 0 again: they are of another run."""
-        self._series.pop(state.name, None)
+        self._series.pop(state.key, None)
         for fault in ("job.loss_nan", "job.loss_spike", "job.loss_stagnant"):
             self.suspicions.retract_subject(
-                fault, Subject(job=state.name), now, "another run has begun", state.incarnation
+                fault, Subject(job=state.key), now, "another run has begun", state.incarnation
             )
 
     def step(self, state: JobState, signal: Signal, payload: StepPayload, now: float) -> None:
         """Judge one finished step, reported by one rank or for the whole job."""
         step = signal.value
-        series = self._series.get(state.name)
+        series = self._series.get(state.key)
         if series is None or series.incarnation != state.incarnation:
             recent = deque[float](maxlen=self.policy.loss_flat_reports)
             # A job that goes back before its best level is another run, or repeats this one.
             resumes = series and isinstance(step, NUMBER) and step > series.course.level.best.step
             history = series.course if series and resumes else LossCurve()
-            series = self._series[state.name] = _Series(state.incarnation, recent, history)
+            series = self._series[state.key] = _Series(state.incarnation, recent, history)
         if not isinstance(step, NUMBER):
             return
         if payload.unchanged is not None:
@@ -252,7 +263,7 @@ class LossRule:
 
     def can_note(self, state: JobState, steps: NodeSteps) -> bool:
         """Return whether `step` would only keep the ranks' metrics, because nothing is wrong."""
-        series, shared, per_rank = self._series.get(state.name), steps.shared, steps.each
+        series, shared, per_rank = self._series.get(state.key), steps.shared, steps.each
         if series is None:
             return (
                 not (per_rank.loss or per_rank.grad_norm or per_rank.unchanged)
@@ -269,7 +280,7 @@ class LossRule:
 
     def note(self, state: JobState, steps: NodeSteps) -> None:
         """Do what `step` does for each rank, if `can_note` holds."""
-        series, per_rank = self._series.get(state.name), steps.each
+        series, per_rank = self._series.get(state.key), steps.each
         if series is None:
             return
         if per_rank.unchanged:
@@ -359,7 +370,7 @@ class LossRule:
         if series.nan_alone:
             self._suspect(state, "job.loss_nan", now, text, "not_finite_on_rank", rank=rank)
             return
-        corrupted = self._corrupted_steps.setdefault(state.name, {})
+        corrupted = self._corrupted_steps.setdefault(state.key, {})
         if step not in corrupted and len(corrupted) >= CORRUPTED_MAX:
             corrupted.clear()
         attempts = corrupted.setdefault(step, set())
@@ -372,7 +383,7 @@ class LossRule:
 
     def state_not_finite(self, state: JobState, signal: Signal, now: float) -> None:
         """Suspect a job whose rank refused to save a state that is not finite."""
-        if self.suspicions.find("job.loss_nan", Subject(job=state.name), state.incarnation) is None:
+        if self.suspicions.find("job.loss_nan", Subject(job=state.key), state.incarnation) is None:
             text = signal.text or f"the state of step {signal.value} is not finite"
             self._suspect(state, "job.loss_nan", now, text, "state_not_finite")
 
@@ -668,19 +679,19 @@ class LossRule:
         response: str | None = None,
         culprit: str | None = None,
     ) -> None:
-        subject = Subject(job=state.name)
+        subject = Subject(job=state.key)
         if rank is not None and 0 <= rank < state.size:
             subject = self.cluster.rank_subject(state, rank)
         if fault in ("job.loss_nan", "job.loss_spike") and response != "watch":
             response = self.rules.loss_is_corrupted(state, fault, response, now) or response
         piece = confirmation(now, "step", subject, text)
-        if (series := self._series.get(state.name)) is not None:
+        if (series := self._series.get(state.key)) is not None:
             series.suspected.add(fault)
-        known = self.suspicions.find(fault, Subject(job=state.name), state.incarnation)
+        known = self.suspicions.find(fault, Subject(job=state.key), state.incarnation)
         self.suspicions.suspect(
             fault,
             subject,
-            key_subject=Subject(job=state.name),
+            key_subject=Subject(job=state.key),
             now=now,
             incarnation=state.incarnation,
             reason=text,
@@ -698,7 +709,7 @@ class LossRule:
         if fault in series.suspected:
             series.suspected.remove(fault)
             self.suspicions.retract_subject(
-                fault, Subject(job=state.name), now, reason, state.incarnation
+                fault, Subject(job=state.key), now, reason, state.incarnation
             )
 
 

@@ -33,11 +33,11 @@ class LostWorkRule:
         state = self.cluster.job_of(signal, payload, now)
         if state is None:
             return
-        subject = Subject(job=state.name)
+        subject = Subject(job=state.key)
         if payload.state == "lost":
             self._steps_lost(subject, state.incarnation, signal, payload, now)
             return
-        start, ranks = self._not_copied.pop(state.name, ("", set()))
+        start, ranks = self._not_copied.pop(state.key, ("", set()))
         if start != state.incarnation:
             ranks = set()
         if payload.state == "not_copied":
@@ -55,7 +55,7 @@ class LostWorkRule:
         else:
             ranks.discard(signal.rank)
         if ranks:
-            self._not_copied[state.name] = state.incarnation, ranks
+            self._not_copied[state.key] = state.incarnation, ranks
         else:
             reason = "all its ranks have copies again"
             self.suspicions.retract_subject("job.copies_missing", subject, now, reason)

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-from detectors.core.state import JobState
+from detectors.core.cluster.state import JobState
 from outrider.catalogue.message_book import KnownMessage, MessageBook
 from outrider.incidents import Evidence, confirmation
 from outrider.parsers.training.scanner import parse_line
@@ -64,17 +64,17 @@ class RankErrors:
 
     def add_exception(self, state: JobState, rank: int, text: str, now: float) -> None:
         """Keep the exception with which a rank has ended, as its launcher reports it."""
-        known = self._exceptions.setdefault(state.name, {})
+        known = self._exceptions.setdefault(state.key, {})
         if len(known) < ERRORS_MAX:
-            known[rank] = confirmation(now, "rank_error", Subject(job=state.name, rank=rank), text)
+            known[rank] = confirmation(now, "rank_error", Subject(job=state.key, rank=rank), text)
         if len(self._exceptions) > JOBS_MAX:
             del self._exceptions[next(iter(self._exceptions))]
-        report = Signal(t=now, kind="rank_error", job=state.name, rank=rank, text=text)
+        report = Signal(t=now, kind="rank_error", job=state.key, rank=rank, text=text)
         self.add(state, report, RankErrorPayload(), now)
 
     def exception_of(self, state: JobState, rank: int) -> Evidence | None:
         """Return the exception that has ended a rank."""
-        return self._exceptions.get(state.name, {}).get(rank)
+        return self._exceptions.get(state.key, {}).get(rank)
 
     def add(self, state: JobState, signal: Signal, payload: RankErrorPayload, now: float) -> None:
         """Keep an error. The SDK sends only its text, an agent the name of its entry too."""
@@ -83,9 +83,9 @@ class RankErrors:
         if message is None or message.role != "cause" or message.log != "job":
             return
         jobs = self._trailing_errors if is_trailing_error else self._errors
-        if state.name not in jobs and len(jobs) >= JOBS_MAX:
+        if state.key not in jobs and len(jobs) >= JOBS_MAX:
             del jobs[next(iter(jobs))]
-        errors = jobs.setdefault(state.name, {})
+        errors = jobs.setdefault(state.key, {})
         who = signal.node if signal.rank is None else signal.rank
         known = errors.get(who)
         if payload.withdrawn:
@@ -98,7 +98,7 @@ class RankErrors:
             return
         is_new = known is None and len(errors) < ERRORS_MAX
         if is_new or (known is not None and _replaces(message, known.message, signal)):
-            subject = Subject(job=state.name, rank=signal.rank)
+            subject = Subject(job=state.key, rank=signal.rank)
             errors[who] = RankError(message, confirmation(now, "rank_error", subject, text))
 
     def _entry(self, text: str, payload: RankErrorPayload) -> tuple[KnownMessage | None, bool]:
@@ -119,13 +119,13 @@ class RankErrors:
         Args:
             or_of_peer: if the rank has no error, the first of its job counts.
         """
-        errors = self._errors.get(state.name, {})
+        errors = self._errors.get(state.key, {})
         node = state.slots[rank][0] if 0 <= rank < state.size else None
         own = _error_of_rank(errors, rank, node)
         error = own or (next(iter(errors.values()), None) if or_of_peer else None)
         if error is not None or code not in _OWN_EXITS:
             return error
-        return _error_of_rank(self._trailing_errors.get(state.name, {}), rank, node)
+        return _error_of_rank(self._trailing_errors.get(state.key, {}), rank, node)
 
     def job_advanced(self, job: str, now: float) -> None:
         """Forget the errors that a job has survived."""

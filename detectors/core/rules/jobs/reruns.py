@@ -14,10 +14,10 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.rerun_comparison import RerunComparison, StepMetrics, compare
+from detectors.core.cluster.state import JobState
+from detectors.core.rules.analysis.rerun_comparison import RerunComparison, StepMetrics, compare
 from detectors.core.rules.base import Handler, Rule, RuleContext
-from detectors.core.state import JobState
-from detectors.core.suspicions import Suspicion
+from detectors.core.rules.suspicions import Suspicion
 from outrider.incidents import RerunVerdict, Verdict, VoteDetails, confirmation, vote_key
 from outrider.protocol.wire import RerunPlan
 from outrider.signals import (
@@ -113,7 +113,7 @@ class RerunRule(Rule):
             for step, loss, norm, samples in payload.steps
         }
         anomalies = self._follow(state)
-        case = self._cases.get(state.name)
+        case = self._cases.get(state.key)
         if payload.state == "calm":
             anomalies.pop(rank, None)
         elif payload.state == "odd" and isinstance(signal.value, NUMBER):
@@ -136,9 +136,9 @@ class RerunRule(Rule):
 
     def _snapshot(self, signal: Signal, payload: SnapshotPayload, now: float) -> None:
         state = self.cluster.job_of(signal, payload, now) if payload.state == "gone_back" else None
-        if state is not None and state.name in self._cases:
+        if state is not None and state.key in self._cases:
             self._follow(state)
-            if (case := self._cases.get(state.name)) is not None:
+            if (case := self._cases.get(state.key)) is not None:
                 case.resumed = True
 
     # --- events of other rules ---
@@ -149,12 +149,12 @@ class RerunRule(Rule):
         if not self._is_allowed(state):
             return None
         self._follow(state)
-        case = self._cases.get(state.name)
+        case = self._cases.get(state.key)
         if case is not None and self._is_outdated(state, case, fault):
             self._close(state, case, "")
             case = None
         if case is None:
-            case = self._cases[state.name] = _Case(
+            case = self._cases[state.key] = _Case(
                 fault=fault,
                 incarnation=state.incarnation,
                 current=state.incarnation,
@@ -176,24 +176,24 @@ class RerunRule(Rule):
                 return "watch" if case.stage is _Stage.EXPLAINED else None
 
     def new_attempt(self, state: JobState, now: float) -> None:
-        if state.name in self._anomalies or state.name in self._cases:
+        if state.key in self._anomalies or state.key in self._cases:
             self._follow(state)
 
     def _follow(self, state: JobState) -> dict[int, _AnomalousSteps]:
         """Return the wrong steps of the job's newest attempt, which any signal may have begun."""
-        incarnation, anomalies = self._anomalies.get(state.name, ("", {}))
+        incarnation, anomalies = self._anomalies.get(state.key, ("", {}))
         if incarnation != state.incarnation:
             self._forget_ended_jobs()
             anomalies = {}
-            self._anomalies[state.name] = (state.incarnation, anomalies)
-            case = self._cases.get(state.name)
+            self._anomalies[state.key] = (state.incarnation, anomalies)
+            case = self._cases.get(state.key)
             if case is not None and case.current != state.incarnation:
                 self._begin_rerun(state, case)
         return anomalies
 
     def _begin_rerun(self, state: JobState, case: _Case) -> None:
         if case.stage not in (_Stage.ASKED, _Stage.REPLAYING):
-            del self._cases[state.name]
+            del self._cases[state.key]
             return
         case.stage = _Stage.REPLAYING
         case.current = state.incarnation
@@ -203,12 +203,13 @@ class RerunRule(Rule):
         case.resumed = False
         case.can_skip = True
 
-    def job_submitted_again(self, state: JobState, now: float) -> None:
-        if (case := self._cases.get(state.name)) is not None:
-            self._close(state, case, f"{state.name} was submitted again", now)
+    def job_forgotten(self, state: JobState, now: float) -> None:
+        self._anomalies.pop(state.key, None)
+        if (case := self._cases.get(state.key)) is not None:
+            self._close(state, case, f"{state.name} is over", now)
 
     def job_advanced(self, state: JobState, now: float) -> None:
-        case = self._cases.get(state.name)
+        case = self._cases.get(state.key)
         if case is None or case.stage is not _Stage.REPLAYING:
             return
         if self._is_past(state, case) or not case.resumed:
@@ -253,7 +254,7 @@ class RerunRule(Rule):
         """Ask for the rerun, if the ranks' metrics show where the loss went wrong."""
         suspicion = self._suspicion(state, case.fault, case.incarnation)
         if suspicion is None:
-            del self._cases[state.name]
+            del self._cases[state.key]
             return
         anomalies = self._follow(state)
         if case.fault == "job.loss_nan":
@@ -316,7 +317,7 @@ class RerunRule(Rule):
             self._blame_data(state, case, found, now)
             self._close(state, case, "the replay had the same result", now)
             case.stage = _Stage.EXPLAINED
-            self._cases[state.name] = case
+            self._cases[state.key] = case
             return
         else:
             self._blame_hardware(state, case, found, now)
@@ -325,14 +326,14 @@ class RerunRule(Rule):
             case.fault = next(iter(case.held))
             case.incarnation = case.current
             case.stage = _Stage.DECLINED
-            self._cases[state.name] = case
+            self._cases[state.key] = case
             self._release_held(state, case, now)
 
     def _blame_hardware(
         self, state: JobState, case: _Case, found: RerunComparison, now: float
     ) -> None:
         text = f"step {found.step} went wrong ({case.fault}), and was valid in its replay"
-        subject = Subject(job=state.name)
+        subject = Subject(job=state.key)
         is_named = bool(found.ranks) and case.suspects.keys() >= set(found.ranks)
         if found.caveat:
             text += f". That points to the hardware, but is not sure: {found.caveat}"
@@ -367,7 +368,7 @@ class RerunRule(Rule):
             details=VoteDetails(
                 attempt=None if is_named else state.attempt,
                 verdict=verdict,
-                replaces=(vote_key(case.fault, Subject(job=state.name), case.incarnation),),
+                replaces=(vote_key(case.fault, Subject(job=state.key), case.incarnation),),
             ),
         )
 
@@ -389,7 +390,7 @@ class RerunRule(Rule):
             text += f". A restart skips {_steps(plan)}"
         else:
             text += ". The script does not read `step.is_skipped`, so nothing is skipped"
-        subject = Subject(job=state.name)
+        subject = Subject(job=state.key)
         replaced = [(case.fault, case.incarnation), *((fault, case.current) for fault in case.held)]
         self.suspicions.suspect(
             "job.bad_batch",
@@ -422,7 +423,7 @@ class RerunRule(Rule):
         return is_waiting and self._suspicion(state, case.fault, case.incarnation) is None
 
     def _suspicion(self, state: JobState, fault: str, incarnation: str) -> Suspicion | None:
-        found = self.suspicions.find(fault, Subject(job=state.name), incarnation)
+        found = self.suspicions.find(fault, Subject(job=state.key), incarnation)
         return found if found is not None and found.verdict is Verdict.FAULTY else None
 
     def _revise(
@@ -435,7 +436,7 @@ class RerunRule(Rule):
         plan: RerunPlan | None = None,
     ) -> None:
         """Give the suspicion of a loss another response."""
-        job = Subject(job=state.name)
+        job = Subject(job=state.key)
         self.suspicions.suspect(
             known.fault,
             known.subject,
@@ -460,8 +461,8 @@ class RerunRule(Rule):
 
     def _close(self, state: JobState, case: _Case, reason: str, now: float | None = None) -> None:
         """Forget a case. `now`: retract its suspicion, which has outlived its attempt."""
-        del self._cases[state.name]
-        job = Subject(job=state.name)
+        del self._cases[state.key]
+        job = Subject(job=state.key)
         if now is not None:
             self.suspicions.retract_subject(case.fault, job, now, reason, case.incarnation)
         elif (known := self.suspicions.find(case.fault, job, case.incarnation)) is not None:

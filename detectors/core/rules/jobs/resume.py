@@ -13,9 +13,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import RuleContext
-from detectors.core.state import JobState
 from outrider.incidents import VoteDetails, confirmation
+from outrider.protocol.cells import NO_SNAPSHOTS
 from outrider.signals import (
     NUMBER,
     Signal,
@@ -61,6 +62,8 @@ BOOKKEEPING = frozenset(
         "rollback_step",
     }
 )
+#: Runs without a job whose snapshots are remembered for their next one.
+PAUSED_RUNS_MAX = 64
 #: Relative difference that two ways of writing one number may have.
 SAME = 1e-6
 #: Reports of steps that are remembered: snapshots are seldom further apart.
@@ -122,8 +125,9 @@ def _start_of(payload: SnapshotPayload) -> _Start:
 
 @dataclass(slots=True)
 class _History:
-    """Snapshots and steps of one job, over all its attempts."""
+    """Snapshots and steps of one run, over all attempts of its successive jobs."""
 
+    run: str
     incarnation: str = ""
     committed: dict[int, _Commit] = field(default_factory=dict)
     reports: deque[_Report] = field(default_factory=lambda: deque(maxlen=REPORTS_MAX))
@@ -154,8 +158,8 @@ class ResumeRule:
         if state is None:
             self.cluster.count("snapshot of an unknown job")
             return
-        if (history := self._histories.get(state.name)) is None:
-            history = self._histories[state.name] = _History(state.incarnation)
+        if (history := self._histories.get(state.key)) is None:
+            history = self._begin_history(state)
         step = int(signal.value) if isinstance(signal.value, NUMBER) else -1
         if payload.state in ("begin", "staged", "committed") and payload.cause not in RESCUES:
             state.moved_t = now
@@ -169,10 +173,12 @@ class ResumeRule:
                     del history.committed[next(iter(history.committed))]
                 self.suspicions.retract_subject(
                     "job.snapshot_failed",
-                    Subject(job=state.name),
+                    Subject(job=state.key),
                     now,
                     f"step {step} was committed",
                 )
+            case "failed" if signal.text == NO_SNAPSHOTS:
+                pass  # it has checkpoints of its own, or none: no storage has failed
             case "failed" if self.cluster.job_of(signal, payload, now) is not None:
                 # An older attempt whose write was fenced off has failed as it should.
                 if payload.cause == "restore":
@@ -186,7 +192,7 @@ class ResumeRule:
                     text,
                     "failed",
                     "watch" if _came_too_early(history, step, payload) else None,
-                    key=Subject(job=state.name),
+                    key=Subject(job=state.key),
                     incarnation="",
                 )
             case "gone_back":  # for a rerun; the later snapshots were set aside
@@ -201,6 +207,25 @@ class ResumeRule:
             case _:
                 pass
 
+    def _begin_history(self, state: JobState) -> _History:
+        """Continue the history of the run's last job, unless that is still running."""
+        history = _History(state.run, state.incarnation)
+        for key, known in reversed(self._histories.items()):
+            job = self.cluster.jobs.get(key)
+            if known.run == state.run and (job is None or job.outcome is not None):
+                history = self._histories.pop(key)
+                break
+        self._histories[state.key] = history
+        return history
+
+    def forget(self, job: str) -> None:
+        """Forget a job that is over, unless the next one of its run may resume from it."""
+        if job in self._histories and not self._histories[job].committed:
+            del self._histories[job]
+        paused = [key for key in self._histories if key not in self.cluster.jobs]
+        for key in paused[:-PAUSED_RUNS_MAX]:
+            del self._histories[key]
+
     def finished(self, job: str) -> None:
         """Forget a job that ended well: under its name another run may begin from nothing."""
         self._histories.pop(job, None)
@@ -213,14 +238,14 @@ class ResumeRule:
         if not state.newest:
             return
         value = signal.value
-        history = self._histories.get(state.name)
+        history = self._histories.get(state.key)
         # Most metrics are numbers already, and this runs for each step.
         loss = payload.loss if isinstance(payload.loss, float) else as_metric_value(payload.loss)
         rate = payload.lr if isinstance(payload.lr, float) else as_metric_value(payload.lr)
         if history is None:
             if loss is None and rate is None:
                 return
-            history = self._histories[state.name] = _History(state.incarnation)
+            history = self._begin_history(state)
         if not isinstance(value, NUMBER):
             return
         step = int(value)
@@ -390,7 +415,7 @@ class ResumeRule:
         key: Subject | None = None,
         incarnation: str | None = None,
     ) -> None:
-        subject = Subject(job=state.name)
+        subject = Subject(job=state.key)
         piece = confirmation(now, "snapshot", subject, text)
         known = self.suspicions.find(fault, subject, state.incarnation)
         incarnation = state.incarnation if incarnation is None else incarnation

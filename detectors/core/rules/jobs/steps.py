@@ -7,13 +7,13 @@ from collections.abc import Mapping
 
 from msgspec import UNSET
 
-from detectors.core.engine_memory import EngineMemory
+from detectors.core.cluster.engine_memory import EngineMemory
+from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.jobs.loss import LossRule
 from detectors.core.rules.jobs.lost_work import LostWorkRule
 from detectors.core.rules.jobs.resume import ResumeRule
 from detectors.core.rules.jobs.stragglers import StragglerRule
-from detectors.core.state import JobState
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import Payload, Signal, SnapshotPayload, StepPayload
 
@@ -46,7 +46,7 @@ class StepRules(Rule):
             or payload.grad_norm is not UNSET
             or payload.lr is not UNSET
             or payload.unchanged is not None
-            or self.loss.has_reported(state.name)
+            or self.loss.has_reported(state.key)
         ):
             self.loss.step(state, signal, payload, now)
             self.resume.step(state, signal, payload, now)
@@ -77,9 +77,9 @@ class StepRules(Rule):
     def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
         state = self.cluster.jobs.get(signal.job or "")
         if state is not None and state.ended:
-            self.lost_work.forget(state.name)
+            self.lost_work.forget(state.key)
             if not state.planned:
-                self.resume.finished(state.name)
+                self.resume.finished(state.key)
 
     def remember(self, memory: EngineMemory) -> None:
         self.loss.remember(memory)
@@ -89,23 +89,17 @@ class StepRules(Rule):
         self.loss.recall(memory)
         self.step_times.recall(memory)
 
-    def job_submitted_again(self, state: JobState, now: float) -> None:
-        self._retract_earlier_attempts(state, now)
+    def job_forgotten(self, state: JobState, now: float) -> None:
+        for rule in (self.loss, self.step_times, self.lost_work, self.resume):
+            rule.forget(state.key)
 
     def _retract_earlier_attempts(self, state: JobState, now: float) -> None:
-        """Retract suspicions of earlier attempts.
-
-        At the first step of a new one, and when the job was submitted again.
-        """
+        """Retract suspicions of earlier attempts, at the first step of a new one."""
         for key, old in list(self.suspicions.by_key.items()):
             attempt = old.details.attempt
             if old.details.awaits_verdict:
                 continue  # `RerunRule` retracts it
-            if (
-                attempt is not None
-                and old.subject.job == state.name
-                and state.has_replaced(old.incarnation, attempt)
-            ):
+            if attempt is not None and old.subject.job == state.key and attempt < state.attempt:
                 self.suspicions.retract(
                     key, now, f"{state.name} runs again, in attempt {state.attempt}"
                 )

@@ -12,16 +12,17 @@ from collections import deque
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from operator import add
-from statistics import median, median_low
+from statistics import median, median_high, median_low
 from typing import Generic, NamedTuple, TypeVar
 
-from detectors.core.engine_memory import EngineMemory
-from detectors.core.job_step_time import BASE_STEPS, JobStepTime, Slowness
+from detectors.core.cluster.engine_memory import EngineMemory
+from detectors.core.cluster.state import JobState
+from detectors.core.cluster.window import Median
+from detectors.core.rules.analysis.job_step_time import BASE_STEPS, JobStepTime, Slowness
 from detectors.core.rules.base import RuleContext
-from detectors.core.state import JobState
-from detectors.core.window import Median
 from outrider.config.detection import ReadingLimits
 from outrider.incidents import VoteDetails, confirmation
+from outrider.job_keys import from_short_form
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import NUMBER, Signal, StepPayload, Subject
 
@@ -163,22 +164,26 @@ class StragglerRule:
         """Add the levels of each job that runs."""
         for name, timing in self._step_times.items():
             state = self.cluster.jobs.get(name)
-            if state and not state.over and (known := timing.whole.memory(*timing.work)):
+            if state and (known := timing.whole.memory(*timing.work)):
                 memory.paces[name] = known
 
     def recall(self, memory: EngineMemory) -> None:
         """Compare the jobs that still do the same work with their earlier levels."""
         for name, known in memory.paces.items():
-            state = self.cluster.jobs.get(name)
+            state = self.cluster.jobs.get(from_short_form(name, known.launch))
             if state is not None and (state.launch, state.size) == (known.launch, known.ranks):
-                timing = self._step_times.get(name) or self._begin_attempt(state, None)
+                timing = self._step_times.get(state.key) or self._begin_attempt(state, None)
                 timing.whole.recall(known)
+
+    def forget(self, job: str) -> None:
+        """Forget a job that is over."""
+        self._step_times.pop(job, None)
 
     def start_over(self, state: JobState) -> None:
         """Forget the step time of a job whose steps restart at 0; its suspicions end as usual."""
-        if (timing := self._step_times.get(state.name)) is not None:
+        if (timing := self._step_times.get(state.key)) is not None:
             whole = JobStepTime(self.policy)
-            self._step_times[state.name] = _StepTiming(
+            self._step_times[state.key] = _StepTiming(
                 timing.incarnation, whole, timing.work, suspected=timing.suspected
             )
 
@@ -187,7 +192,7 @@ class StragglerRule:
     ) -> tuple[SlowRank, ...]:
         """Judge a finished step of one rank, or of the whole job; return persistent slow ranks."""
         slow: tuple[SlowRank, ...] = ()
-        timing = self._step_times.get(state.name)
+        timing = self._step_times.get(state.key)
         if timing is None or timing.incarnation != state.incarnation:
             timing = self._begin_attempt(state, timing)
         step = signal.value
@@ -223,7 +228,7 @@ class StragglerRule:
 
     def can_note(self, state: JobState, steps: NodeSteps) -> bool:
         """Return whether `step` would neither begin nor complete a step, nor hear of rank 0."""
-        timing = self._step_times.get(state.name)
+        timing = self._step_times.get(state.key)
         return (
             timing is not None
             and timing.incarnation == state.incarnation
@@ -234,7 +239,7 @@ class StragglerRule:
 
     def note(self, state: JobState, steps: NodeSteps) -> None:
         """Do what `step` does for each rank, if `can_note` holds."""
-        timing, per_rank = self._step_times[state.name], steps.each
+        timing, per_rank = self._step_times[state.key], steps.each
         if steps.step < timing.step:
             return
         seconds: Iterable[float] = per_rank.pace_s or per_rank.step_s
@@ -254,7 +259,7 @@ class StragglerRule:
         work = state.launch, state.size
         continues = before is not None and before.work == work and self.thresholds.sees_jobs
         whole = before.whole if before is not None and continues else JobStepTime(self.policy)
-        timing = self._step_times[state.name] = _StepTiming(state.incarnation, whole, work)
+        timing = self._step_times[state.key] = _StepTiming(state.incarnation, whole, work)
         return timing
 
     # --- one step is complete ---
@@ -271,7 +276,8 @@ class StragglerRule:
         has_ranks = len(timing.compute) >= 3 or len(timing.wait) >= 3
         if has_ranks:
             timing.of_ranks = self._judge_ranks(state, timing)
-        data_seconds = median(timing.data.values()) if timing.data else 0.0
+        # If half of the ranks wait, none of them is the odd one, and all lose the whole wait.
+        data_seconds = median_high(timing.data.values()) if timing.data else 0.0
         if len(timing.data) >= 3:
             timing.of_loaders = self._judge_loaders(state, timing, data_seconds)
         findings = timing.of_ranks + timing.of_loaders
@@ -368,7 +374,7 @@ class StragglerRule:
                 f"ranks of {len(by_node)} nodes are slower than the others in step after step: "
                 "they have more work, or share a cause"
             )
-            return [_Finding("job.straggler", Subject(job=state.name), text, "many_ranks", "none")]
+            return [_Finding("job.straggler", Subject(job=state.key), text, "many_ranks", "none")]
         findings = []
         for node, ranks in sorted(by_node.items()):
             if len(ranks) != 1:
@@ -380,7 +386,7 @@ class StragglerRule:
                     own[rank] - slow[rank] for rank in state.node_ranks[node] if rank in slow
                 ]:
                     text += self._cost(state, max(lost), timing.seconds)
-                subject = Subject(job=state.name, node=node)
+                subject = Subject(job=state.key, node=node)
                 findings.append(_Finding("job.straggler", subject, text, "node", "node"))
                 continue
             [rank] = ranks
@@ -421,7 +427,7 @@ class StragglerRule:
             f"the layout is uneven: the stage of rank {min(stages[stage])} works "
             f"{longest:.2f} s in a step, the median stage {middle:.2f} s"
         ) + self._cost(state, longest - middle, timing.seconds)
-        subject = Subject(job=state.name)
+        subject = Subject(job=state.key)
         return [_Finding("job.straggler", subject, text, "uneven_stage", "app", "watch")]
 
     def _judge_loaders(self, state: JobState, timing: _StepTiming, usual: float) -> list[_Finding]:
@@ -469,7 +475,7 @@ class StragglerRule:
                 timing.first_work.add(work)
         if found is None or is_explained:
             return []
-        subject = Subject(job=state.name)
+        subject = Subject(job=state.key)
         response = self.thresholds.slow_steps_response if found.is_urgent else "watch"
         cost = self._cost(state, found.ratio - 1, found.ratio)
         if found.lacks_data:
@@ -496,10 +502,8 @@ class StragglerRule:
         """Suspect what was found, and retract the rest."""
         keys = {finding.key for finding in findings}
         for fault, key in sorted(timing.suspected - keys, key=str):
-            reason = next(
-                (finding.text for finding in findings if finding.fault == fault),
-                "the usual step time again",
-            )
+            nearest = sorted(findings, key=lambda finding: finding.fault != fault)
+            reason = nearest[0].text if nearest else "the usual step time again"
             self.suspicions.retract_subject(fault, key, now, reason, timing.incarnation)
         timing.suspected = keys
         for current in findings:

@@ -4,9 +4,9 @@ from collections import Counter
 from itertools import islice
 from typing import Final
 
+from detectors.core.cluster.state import observed_t
 from detectors.core.rules.network.port_flapping import FLAPS, SAME_FLAP_SECONDS, flapped
 from detectors.core.rules.network.port_table import Port, PortTable
-from detectors.core.state import observed_t
 from outrider.incidents import VoteDetails, vote_key
 from outrider.parsers.scrapes.ports import counter_measure
 from outrider.signals import ModuleIdentity, PortCountersPayload, Signal, Subject

@@ -8,6 +8,7 @@ fault alone restarts no job while the job keeps making steps.
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import ExitCause, ExitLead, Handler, Rule, RuleContext
 from detectors.core.rules.network.nic_events import NicEvents
 from detectors.core.rules.network.port_counters import PortCounters
@@ -23,7 +24,6 @@ from detectors.core.rules.network.shared_ports import (
     Locate,
     SharedPorts,
 )
-from detectors.core.state import JobState
 from outrider.incidents import confirmation
 from outrider.signals import (
     PRINTED,
@@ -294,7 +294,7 @@ class PortLinkRule(Rule):
             for port, _ in self._recently_down(state, node, now)
             if port.suspected not in SHARED_FAULTS
         ]
-        piece = confirmation(now, "process_exit", Subject(job=state.name, rank=rank), text)
+        piece = confirmation(now, "process_exit", Subject(job=state.key, rank=rank), text)
         for port in ports:
             port.rank_ended = True
             if len(port.evidence) < EVIDENCE_MAX and all(

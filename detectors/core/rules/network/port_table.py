@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from detectors.core.state import ClusterState
-from detectors.core.suspicions import SuspicionTable
-from detectors.core.table_quotas import TableReserve
+from detectors.core.cluster.state import ClusterState
+from detectors.core.cluster.table_quotas import TableReserve
+from detectors.core.rules.suspicions import SuspicionTable
 from outrider.incidents import Evidence, Verdict, VoteDetails, vote_key
 from outrider.signals import Signal, Subject
 

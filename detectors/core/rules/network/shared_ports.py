@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from detectors.core.cluster.state import ClusterState
 from detectors.core.rules.network.port_table import Port
-from detectors.core.state import ClusterState
-from detectors.core.suspicions import SuspicionTable
+from detectors.core.rules.suspicions import SuspicionTable
 from outrider.incidents import Evidence, VoteDetails, vote_key
 from outrider.signals import Subject
 

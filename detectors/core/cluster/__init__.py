@@ -1,0 +1,1 @@
+"""What both sides know of nodes and jobs, as signals report it."""

@@ -1,0 +1,74 @@
+"""The part of an engine's state that must survive a restart of its witness.
+
+A node that died or a job that stopped around the restart sends no more signals, so without this
+state it would go unnoticed. No signal repeats a job's earlier loss level or step time either.
+Nothing else is kept, because evidence is reported again.
+"""
+
+import msgspec
+
+from outrider.incidents import StopKind
+
+
+class KnownNode(msgspec.Struct, frozen=True, array_like=True):
+    """A node whose heartbeats were regular. `timeout_seconds`: after which it is late."""
+
+    boot: str | int | None
+    timeout_seconds: float
+
+
+class KnownJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Progress of a job that reported some, or has stopped.
+
+    Attributes:
+        step_seconds: its usual step; None: not known.
+        stop: why it makes no progress; None: it does.
+    """
+
+    attempt: int
+    launch: str = ""
+    phase: str | None = None
+    step: int = -1
+    step_seconds: float | None = None
+    stop: StopKind | None = None
+
+
+class KnownLoss(msgspec.Struct, frozen=True, kw_only=True):
+    """The course of a job's loss; see `detectors.core.rules.analysis.loss_trend`.
+
+    Attributes:
+        first, best: levels of the loss.
+        higher: by how much the newest levels in a row were above the best one.
+        spans: number of a span of steps -> sum and count of its losses.
+        checks: judgements in a row at which the trend was flat.
+    """
+
+    launch: str
+    first: float
+    best: float
+    best_step: int
+    higher: tuple[float, ...]
+    higher_since: int
+    spans: dict[int, tuple[float, int]]
+    checks: int
+    has_norm: bool
+    is_around_zero: bool = False
+
+
+class KnownStepTime(msgspec.Struct, frozen=True, kw_only=True):
+    """Levels of a job's step time in seconds; see `detectors.core.rules.analysis.job_step_time`."""
+
+    launch: str
+    ranks: int
+    best: float
+    before: float | None
+    levels: tuple[float, ...]
+
+
+class EngineMemory(msgspec.Struct, frozen=True, kw_only=True):
+    """All that an engine keeps over a restart."""
+
+    nodes: dict[str, KnownNode] = {}
+    jobs: dict[str, KnownJob] = {}
+    losses: dict[str, KnownLoss] = {}
+    paces: dict[str, KnownStepTime] = {}

@@ -1,0 +1,60 @@
+"""Classify a job as progressing, stalled or ended, for the view that a witness reports."""
+
+from typing import Final
+
+from detectors.core.cluster.state import JobState
+from detectors.core.cluster.window import NEVER
+from outrider.config.policy import Policy
+from outrider.incidents import JobStop, StopKind
+
+#: A job is quiet after this many seconds and usual steps without progress. That is before it counts
+#: as hung, so that its scheduler has been asked by then whether a person has stopped it.
+QUIET_SECONDS: Final = 10.0
+QUIET_STEPS: Final = 2.5
+
+
+def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> JobStop | None:
+    """Return why a job makes no progress; None: it does, or nothing is known of it.
+
+    Args:
+        hangs: it is suspected of a hang.
+    """
+    kind: StopKind
+    if state.outcome is not None:
+        kind = state.outcome
+        since = state.failed_t if kind == "dead" and state.failed_t is not None else state.ended_t
+    elif state.failed_t is not None and state.synchronous:
+        kind = "failed"
+        since = state.failed_t
+    elif hangs or state.recalled_hang:
+        kind = "hang"
+        since = state.moved_t
+    elif state.phase == "end" and state.job.launcher:  # its allocation ends with its last rank
+        kind = "finished"
+        since = state.phase_t
+    elif _is_quiet(state, policy, now):
+        kind = "quiet"
+        since = max(state.progress_t, 0.0)  # a restarted witness has seen no progress
+    else:
+        return None
+    return JobStop(
+        kind=kind,
+        incarnation=state.incarnation,
+        seconds=round(max(0.0, now - since), 3),
+        step_seconds=state.steps.value or 0.0,
+        ranks_left=state.size - len(state.exits) if state.knows_exits else None,
+    )
+
+
+def pause_seconds(policy: Policy, step_seconds: float) -> float:
+    """Return the longest time between two steps of a healthy job with this usual step."""
+    return max(policy.hang_seconds_min, policy.hang_steps * step_seconds)
+
+
+def _is_quiet(state: JobState, policy: Policy, now: float) -> bool:
+    """Return whether a job that reports its progress has reported none for several steps."""
+    is_busy = state.reported and state.phase not in ("idle", "end")
+    since = state.began_t if state.progress_t == NEVER else state.progress_t
+    step_seconds = state.steps.value or 0.0
+    early_seconds = max(QUIET_SECONDS, QUIET_STEPS * step_seconds)
+    return is_busy and now >= since + min(early_seconds, pause_seconds(policy, step_seconds))

@@ -1,0 +1,1 @@
+"""Count votes, and keep one incident for each cause. An incident orders nothing."""

@@ -1,0 +1,148 @@
+"""Follow the jobs that start, start again and end, by their descriptions and phases."""
+
+from detectors.core.cluster.state import JobState
+from detectors.core.leader.council_state import JobRecord
+from detectors.core.leader.crash_loops import FailureCount
+from detectors.core.leader.incidents.incident_store import IncidentStore
+from detectors.core.leader.jobs.job_controller import JobController
+from detectors.core.leader.nodes.node_controller import NodeController
+from outrider.incidents import Decision, State
+from outrider.job_keys import name_of
+from outrider.signals import JobPayload, PhasePayload, Signal, SnapshotPayload
+
+
+class JobArrivals:
+    """Keeps each job's record in step with what its nodes report. A new leader gets that again."""
+
+    def __init__(self, store: IncidentStore, jobs: JobController, nodes: NodeController) -> None:
+        self._store = store
+        self._known = store.known
+        self._cluster = store.cluster
+        self._jobs = jobs
+        self._nodes = nodes
+        self._forgotten: list[JobState] = []
+        self._cluster.on_forget.append(self._forgotten.append)
+        for state in self._cluster.jobs.values():
+            record = self._known.job(state.key)
+            record.described = record.described or state.attempt
+            self._note_attempt(state)
+
+    def described(self, signal: Signal, payload: JobPayload, now: float) -> list[Decision]:
+        """Note where a job's ranks are, or that it is over."""
+        before = self._cluster.jobs.get(signal.job or "")
+        slots_before = before.slots if before is not None else ()
+        state = self._cluster.update_job(signal, payload, now)
+        decisions: list[Decision] = []
+        while self._forgotten:
+            gone = self._forgotten.pop()
+            decisions += self._forget(
+                gone.key, now, state if state and state.name == gone.name else None
+            )
+        if state is None:
+            return decisions
+        record = self._known.job(state.key)
+        if not record.described:
+            decisions += self._succeed(state, now)
+        elif state.epoch > record.epoch >= 0 or (state.epoch and state.attempt < record.described):
+            decisions += self._forget(state.key, now, state)
+            record = self._known.jobs[state.key] = JobRecord(restart_times=record.restart_times)
+        record.epoch = state.epoch
+        self._note_attempt(state)
+        if record.described == state.attempt:
+            return decisions
+        for incident in self._store.open_on_job(state.key):
+            if incident.state is State.ACTING and incident.jobs[state.key] < state.attempt:
+                decisions += self._store.progress(incident, State.RECOVERING, now)
+        if payload.slots is None:  # the nodes are still those of the attempt before
+            return decisions
+        record.described = state.attempt
+        self._jobs.suspects.note_start(state, slots_before if before is state else (), now)
+        for job in self._jobs.outages.displaced_by(state):
+            decisions += self._jobs.give_up(job, f"{state.name} has got its GPUs", now)
+        return decisions + self._nodes.follow_start(state, now)
+
+    def note_phase(self, signal: Signal, payload: PhasePayload, now: float) -> None:
+        """Note a rank's phase. It may be the first word of an attempt."""
+        if (state := self._cluster.phase(signal, payload, now)) is None:
+            return
+        record = self._known.job(state.key)
+        if state.started_over:
+            record.began_t = state.began_t
+        if state.follows_a_run:
+            # The snapshots of the next run have lower steps, and are progress all the same.
+            state.follows_a_run = False
+            record.failures = FailureCount()
+        self._note_attempt(state)
+
+    def note_snapshot(self, signal: Signal, payload: SnapshotPayload) -> None:
+        """Note a committed snapshot: a job that makes progress is in no crash loop."""
+        state = self._cluster.jobs.get(signal.job or "")
+        if state and payload.state == "committed" and isinstance(signal.value, int | float):
+            state.committed_step = int(signal.value)
+            self._known.job(state.key).failures.note_snapshot(state.committed_step)
+
+    def forget_unknown(self, now: float) -> list[Decision]:
+        """Forget the jobs that have ended while no witness led."""
+        keys = sorted(self._known.jobs.keys() - self._cluster.jobs.keys())
+        return [decision for key in keys for decision in self._forget(key, now)]
+
+    def _note_attempt(self, state: JobState) -> None:
+        """Record when an attempt began, or take that from the leader before."""
+        record = self._known.job(state.key)
+        record.is_attached |= state.reported or not state.is_adopted
+        if state.attempt > record.attempt:
+            record.attempt = state.attempt
+            record.began_t = state.began_t
+            record.is_inactive = False
+        elif state.attempt == record.attempt:
+            state.began_t = record.began_t
+            state.is_inactive = record.is_inactive
+
+    def _succeed(self, state: JobState, now: float) -> list[Decision]:
+        """Give up the stopped jobs of a run that a new job continues."""
+        decisions: list[Decision] = []
+        for other in self._cluster.named(state.name):
+            if (
+                other is not state
+                and other.run == state.run
+                and self._is_replaced(other, state, now)
+            ):
+                decisions += self._jobs.give_up(
+                    other.key, f"{state.name} was submitted again", now, state
+                )
+        return decisions
+
+    def _is_replaced(self, old: JobState, new: JobState, now: float) -> bool:
+        """Return whether a job has stopped for good, and is not just a sibling in a sweep."""
+        scheduled = self._nodes.table.schedulers.job(old)
+        is_alive = scheduled is not None and scheduled.state not in (
+            "cancelled",
+            "completed",
+            "failed",
+            "gone",
+            "ending",
+        )
+        if is_alive or self._jobs.outages.is_given_up(old):
+            return False
+        stop = self._jobs.outages.agreed_stop(old, now)
+        restart = self._known.job(old.key).restart_of(old.attempt)
+        is_ordered = restart is not None and restart.refusal is None
+        has_ended = stop is not None and stop.kind in ("dead", "stopped", "cancelled")
+        if not old.node_ranks.keys().isdisjoint(new.node_ranks):
+            return has_ended or (
+                old.size == new.size and (is_ordered or self._jobs.outages.is_down(old))
+            )
+        return has_ended and (old.size == new.size or not is_ordered)
+
+    def _forget(self, job: str, now: float, successor: JobState | None = None) -> list[Decision]:
+        how = (
+            "is over"
+            if successor is None
+            else f"was {'started' if successor.key == job else 'submitted'} again"
+        )
+        reason = f"{name_of(job)} {how}"
+        decisions = self._jobs.outages.job_over(job, reason, now)
+        decisions += self._store.leave_job(job, reason, now, successor)
+        self._known.conditions.pop(job, None)
+        self._known.jobs.pop(job, None)
+        return decisions

@@ -1,0 +1,351 @@
+"""The reconciliation loop that brings each job back to training on healthy nodes.
+
+It is level-triggered, like a Kubernetes controller. Each pass collects the facts about every job
+that is not training normally (`job_facts`), derives its state and next step (`job_states`), and
+asks for that step (`job_orders`). A lost, late or repeated report changes when it acts, but not
+the final state. The cost of a pass grows with the number of jobs, not with their ranks.
+"""
+
+from functools import partial
+from typing import Final
+
+from detectors.core.cluster.state import JobState
+from detectors.core.leader.council_state import OrderedAction
+from detectors.core.leader.incidents.causality import (
+    is_about_job,
+    is_commanded,
+    is_exit,
+    is_planned,
+    is_program_error,
+)
+from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
+from detectors.core.leader.jobs.attempt_progress import AttemptProgress
+from detectors.core.leader.jobs.job_facts import FactFinder
+from detectors.core.leader.jobs.job_orders import JobOrders
+from detectors.core.leader.jobs.job_states import ControllerStep, JobFacts, derive, is_outage
+from detectors.core.leader.jobs.node_suspects import NodeSuspects
+from detectors.core.leader.jobs.outages import STOP_FAULTS, Outages
+from detectors.core.leader.jobs.restart_needs import RestartNeeds
+from detectors.core.leader.nodes.node_table import NodeTable
+from detectors.core.leader.orders.action_limits import mode_of
+from detectors.core.leader.orders.gate import OrderGate
+from outrider.catalogue import FAULTS
+from outrider.incidents import (
+    CONFIRMED,
+    OPEN,
+    PROGRAM_FAILED,
+    ActionResult,
+    Decision,
+    Incident,
+    JobCondition,
+    State,
+    WitnessView,
+    still_faulty,
+)
+from outrider.job_keys import name_of
+from outrider.node_conditions import Removal
+from outrider.refusals import ActionRefusal, RefusalKind
+
+#: How long the alert of a failed program stays open, seconds. Alertmanager sends nothing of an
+#: alert that ends within its `group_wait`, which is 30 s unless a site sets it.
+NOTICE_SECONDS: Final = 40.0
+#: The same for a job that has asked for restarts: its owner expects it to be running.
+WARNING_SECONDS: Final = 1800.0
+
+
+class JobController:
+    """Follows all jobs of a council.
+
+    Attributes:
+        conditions: job -> its state, unless it simply trains.
+    """
+
+    def __init__(self, lifecycle: IncidentLifecycle, gate: OrderGate, nodes: NodeTable) -> None:
+        store = self._store = lifecycle.store
+        self.conditions = store.known.conditions
+        self.outages = Outages(lifecycle)
+        self.needs = RestartNeeds(lifecycle, gate, nodes, self.outages)
+        self.progress = AttemptProgress(store.known, lifecycle.quorum)
+        self.suspects = NodeSuspects(store, nodes, self.needs, self.progress)
+        self._finder = FactFinder(store, gate, nodes, self.outages, self.needs, self.progress)
+        self.orders = JobOrders(store, gate, nodes, self.needs, self._finder, self.progress)
+        self._known = store.known
+        self._nodes = nodes
+        self._policy = store.policy
+        self._quorum = lifecycle.quorum
+        self._votes = lifecycle.vote_table
+
+    # --- one pass: `observe`, then the orders, then `publish` ---
+
+    def observe(self, now: float) -> list[Decision]:
+        """Begin and end the outages of jobs."""
+        self.suspects.advance(now)
+        decisions: list[Decision] = []
+        for state in self._in_trouble():
+            self.progress.time_start(state, now)
+            if state.key in self.outages.jobs or self.outages.agreed_stop(state, now):
+                decisions += self.outages.follow(
+                    state, partial(is_outage, self._finder.facts(state, now)), now
+                )
+        return decisions
+
+    def publish(self, now: float) -> list[Decision]:
+        """Derive the state of each job, and give up those that no one wants back."""
+        decisions: list[Decision] = []
+        for state in self._in_trouble():
+            incident = self.needs.asking_incident(state, now)
+            wanted = self.needs.wanted(incident, state, now)[0] if incident else None
+            facts = self._finder.facts(state, now, incident, wanted)
+            condition, step = derive(facts)
+            if self._has_told_owner(state, condition, facts):
+                decisions += self.give_up(state.key, f"{state.name} has ended", now)
+            elif step is ControllerStep.GIVE_UP:
+                decisions += self.give_up(state.key, f"{state.name} was cancelled", now)
+            self._set_condition(state, condition, facts)
+            decisions += self.outages.show(state, condition, now)
+        return decisions
+
+    def _in_trouble(self) -> list[JobState]:
+        """Return the jobs that do not simply train, but for those that were given up before."""
+        stopped = {key for seen in self._quorum.views.values() for key in seen.view.stops}
+        found = stopped.union(self.conditions, self.outages.jobs)
+        return [
+            state
+            for key, state in sorted(self._store.cluster.jobs.items())
+            if key in found
+            or self.needs.planner.newest_restart(state)
+            or self._store.is_open_on(key)
+            or self.progress.is_starting(state)
+            if not (state.is_inactive and self._is_final(state))
+        ]
+
+    def _is_final(self, state: JobState) -> bool:
+        condition = self.conditions.get(state.key)
+        is_shown = condition is not None and condition.reason_code in ("cancelled", PROGRAM_FAILED)
+        return is_shown and self.outages.is_given_up(state)
+
+    def _has_told_owner(self, state: JobState, condition: JobCondition, facts: JobFacts) -> bool:
+        """Return whether a job has been over by its own error for as long as a notice takes."""
+        outage = self.outages.of(state)
+        if outage is None or outage.given_up:
+            return False
+        has_ended = outage.kind == "dead" or facts.scheduler_state in (
+            "failed",
+            "completed",
+            "gone",
+        )
+        if condition.reason_code != PROGRAM_FAILED or not has_ended:
+            outage.left_to_owner_t = None
+        elif outage.left_to_owner_t is None:
+            outage.left_to_owner_t = facts.now
+        seconds = NOTICE_SECONDS if facts.is_left_to_owner else WARNING_SECONDS
+        return outage.left_to_owner_t is not None and facts.now >= outage.left_to_owner_t + seconds
+
+    def _set_condition(self, state: JobState, condition: JobCondition, facts: JobFacts) -> None:
+        if facts.is_given_up or (facts.stop is not None and facts.stop.ranks_left == 0):
+            is_wanted = facts.is_down or facts.restart is not None or facts.keeps_launchers
+            is_over = facts.is_given_up or condition.reason_code == PROGRAM_FAILED or not is_wanted
+            state.is_inactive = self._known.job(state.key).is_inactive = is_over
+        if condition.reason_code:
+            self.conditions[state.key] = condition
+        else:
+            self.conditions.pop(state.key, None)
+
+    def give_up(
+        self, job: str, reason: str, now: float, successor: JobState | None = None
+    ) -> list[Decision]:
+        """Note that no one wants the present attempt of a job back, and close what is about it."""
+        state = self._store.cluster.jobs.get(job)
+        moves = self.needs.planner.ordered_moves(state) if state and not successor else ()
+        decisions = self.outages.give_up(job, reason, now)
+        decisions += self._store.leave_job(job, reason, now, successor)
+        for spare in filter(None, (move.to for move in moves)):
+            users = [*self._store.moving_to(spare), *self._store.cluster.jobs_on(spare)]
+            if all(map(self.outages.is_given_up, users)):
+                self._nodes.spares.claimed.pop(spare, None)
+        return decisions
+
+    # --- incidents ---
+
+    def note_incident(self, incident: Incident, now: float) -> list[Decision]:
+        """Judge what a confirmed incident means for its job, before it is announced."""
+        self._limit_to_spares(incident, now)
+        state = self._store.cluster.jobs.get(incident.subject.job or "")
+        if (
+            state is None
+            or not is_about_job(incident)
+            or incident.jobs.get(state.key) != state.attempt
+        ):
+            return []
+        decisions: list[Decision] = []
+        if is_commanded(incident):
+            self.outages.request_restart(state)
+            state.is_inactive = self._known.job(state.key).is_inactive = False
+        if is_program_error(incident) and not self._asks_for_restarts(state, incident):
+            incident.details.left_to_owner = True
+            incident.response = "page" if incident.response == "restart" else incident.response
+        else:
+            decisions = self.suspects.note_failure(incident, state, now)
+        if is_exit(incident):  # also if only the job's launchers restart it
+            self.progress.count_failure(state, now)
+        is_stop = incident.fault in STOP_FAULTS or is_exit(incident)
+        # An incident that waits for an approval needs a page of its own.
+        if is_stop and mode_of(self._policy, incident.fault, [state]) == "act":
+            first = self.outages.first_cause(state)
+            incident.details.outage = first.id if first is not None else None
+        return decisions
+
+    def _asks_for_restarts(self, state: JobState, incident: Incident) -> bool:
+        """Return whether a job or the policy wants a restart after the program's own error."""
+        policy = self._policy
+        rule = policy.faults.get(incident.fault)
+        return (
+            not state.is_adopted
+            or self._known.job(state.key).is_attached
+            or state.name in policy.jobs
+            or policy.selected_mode(state.name, state.user, state.owner) is not None
+            or (rule is not None and rule.response == "restart")
+        )
+
+    def _limit_to_spares(self, incident: Incident, now: float) -> None:
+        """Page instead of restarting where too few spares are free to replace a lost rack.
+
+        A job that misses some of its slots would only wait again.
+        """
+        if incident.fault != "domain.lost" or not incident.details.members:
+            return
+        if incident.details.short_of_spares is not None:
+            incident.details.short_of_spares = None
+            incident.response = incident.asked
+        jobs = self.orders.affected_jobs(incident)
+        if incident.response == "restart" and (
+            missing := self.needs.missing_spares(incident, jobs, now)
+        ):
+            need, free = missing
+            refusal = ActionRefusal(RefusalKind.LIMIT, f"{need} nodes to replace, {free} spares")
+            incident.response = "page"
+            incident.details.short_of_spares = refusal.text
+            incident.explanation += (
+                f"; {need} nodes would have to be replaced, and {free} spares are free"
+            )
+
+    def follow_incident(self, incident: Incident, now: float) -> list[Decision]:
+        """Close an open incident that needs nothing more, or confirm a rack's restart at last."""
+        if is_planned(incident) and not self._is_carried_out(incident):
+            # It must not surprise anyone later.
+            what = "it" if incident.reason_code == "save" else "the restart"
+            return self._store.close(incident, State.RESOLVED, f"{what} was refused", now)
+        if incident.details.left_to_owner and now >= incident.changed_t + NOTICE_SECONDS:
+            job = str(incident.subject.job)
+            if not self.orders.affected_jobs(incident) and job not in self.outages.jobs:
+                return self._store.close(
+                    incident, State.RESOLVED, f"{name_of(job)} was started again", now
+                )
+        is_short = incident.fault == "domain.lost" and incident.details.short_of_spares
+        if is_short and not self._known.recovery.guard.paused:
+            jobs = self.orders.affected_jobs(incident)
+            if len(jobs) == len(incident.jobs) and not self.needs.missing_spares(
+                incident, jobs, now
+            ):
+                incident.explanation += "; spares are free again"
+                self._store.confirm(incident, now)
+        return []
+
+    def _is_carried_out(self, planned: Incident) -> bool:
+        if planned.reason_code == "save":
+            return bool(planned.actions)
+        return planned.response != "restart" or self._store.restart_ordered(planned)
+
+    def note_view(self, view: WitnessView, now: float) -> list[Decision]:
+        """Resolve the incidents whose jobs train again."""
+        for key, (attempt, step) in view.jobs.items():
+            if (state := self._store.cluster.jobs.get(key)) and state.attempt == attempt:
+                self._known.job(key).failures.note_step(attempt, step, now)
+        decisions: list[Decision] = []
+        for incident in list(self._store.open.values()):
+            if incident.state in CONFIRMED and self._trains_again(incident, view, now):
+                decisions += self._store.close(incident, State.RESOLVED, "the job steps again", now)
+        return decisions
+
+    def _trains_again(self, incident: Incident, view: WitnessView, now: float) -> bool:
+        ballot = self._votes.ballots.get(incident.keys[0])
+        entry = FAULTS[incident.fault]
+        if (
+            entry.symptom == "stall"
+            and ballot is None
+            and _has_progressed(view, incident)
+            and not self._store.restart_ordered(incident)
+        ):
+            return True
+        if not incident.jobs or incident.response != "restart":
+            return False
+        if incident.details.awaits_verdict and ballot and ballot.is_suspected(now):
+            return False  # the job is in its rerun
+        # Steps prove that a host and its network work, but not that a GPU will keep working.
+        on_gpus = still_faulty(incident) if incident.fault.startswith("gpu.") else ()
+        final = (Removal.OBSERVED, Removal.NOT_APPROVED)  # no order will move the job
+        leaving = (node for node in on_gpus if self._nodes.of(node).removal not in final)
+        exposed = {state.key for node in leaving for state in self._store.cluster.jobs_on(node)}
+        return all(
+            _has_restarted(view, job, attempt) and job not in exposed
+            for job, attempt in incident.jobs.items()
+        )
+
+    # --- results ---
+
+    def note_result(
+        self, action: OrderedAction, result: ActionResult, now: float
+    ) -> list[Decision]:
+        """Record the outcome of a snapshot or a restart."""
+        store = self._store
+        incident = store.incidents.get(action.incident)
+        if incident is not None and incident.reason_code == "save" and incident.state in OPEN:
+            return store.close(
+                incident, State.RESOLVED, f"the snapshot is {result.outcome.replace('_', ' ')}", now
+            )
+        if incident is None or action.action != "restart":
+            return []
+        is_under_way = result.outcome == "done" and incident.state is State.ACTING
+        if (state := store.cluster.jobs.get(action.about)) is None:  # state 1 names no job
+            return store.progress(incident, State.RECOVERING, now) if is_under_way else []
+        record = self._known.job(state.key)
+        code = result.detail.reason_code or ""
+        if (restart := record.restart) is not None and restart.decision_id == result.decision_id:
+            restart.outcome = result.outcome
+            restart.error = result.detail.error or code
+            restart.error_code = code
+            restart.outcome_t = now
+            restart.lacks_nodes |= code in ("no_spare", "no_target")
+        if "job_over" in (result.detail.result, code):  # it was cancelled, or its time was over
+            is_meant = incident.jobs.get(state.key, 0) >= state.attempt
+            return self.give_up(state.key, f"{state.name} has ended", now) if is_meant else []
+        if result.outcome == "done":
+            self.suspects.note_placed(state.key, set(filter(None, result.detail.nodes or ())))
+            return store.progress(incident, State.RECOVERING, now) if is_under_way else []
+        # Another spare follows one that has failed its check.
+        has_failed = result.outcome == "failed" and code != "spare_unfit"
+        if (
+            has_failed
+            and is_planned(incident)
+            and state.key not in self.outages.jobs
+            and incident.state in OPEN
+        ):
+            record.restart = None  # the job keeps training, and a late restart would be a surprise
+            reason = "no node is free" if code == "no_spare" else "the order has failed"
+            return store.close(incident, State.RESOLVED, reason, now)
+        return []
+
+
+def _has_progressed(view: WitnessView, incident: Incident) -> bool:
+    """Return whether the jobs of an incident made steps since it was found."""
+    step = incident.details.step
+    return step is not None and all(
+        view.jobs.get(job, (attempt, -1)) > (attempt, step)
+        for job, attempt in incident.jobs.items()
+    )
+
+
+def _has_restarted(view: WitnessView, job: str, attempt: int) -> bool:
+    """Return whether a job has finished a step in an attempt after `attempt`."""
+    seen = view.jobs.get(job)
+    return seen is not None and seen[0] > attempt and seen[1] >= 0

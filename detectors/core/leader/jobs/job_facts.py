@@ -1,0 +1,155 @@
+"""Collect all that is known of a job's present attempt, for `job_states` to judge."""
+
+from detectors.core.cluster.state import JobState
+from detectors.core.leader.council_state import NewestRestart
+from detectors.core.leader.incidents.causality import is_commanded, is_program_error
+from detectors.core.leader.incidents.incident_store import IncidentStore
+from detectors.core.leader.jobs.attempt_progress import AttemptProgress
+from detectors.core.leader.jobs.job_states import (
+    REPEAT_SECONDS,
+    JobFacts,
+    WantedRestart,
+    effect_due_t,
+)
+from detectors.core.leader.jobs.outages import Outages
+from detectors.core.leader.jobs.restart_needs import RestartNeeds, description_due_t
+from detectors.core.leader.nodes.node_table import NodeTable
+from detectors.core.leader.orders.action_limits import mode_of
+from detectors.core.leader.orders.gate import OrderGate
+from detectors.core.leader.orders.requests import OrderRequest
+from outrider.incidents import Incident, JobStop, Lifecycle
+from outrider.refusals import OBSERVED, ActionRefusal
+
+
+class FactFinder:
+    """Reads the views, the incidents, the orders and the schedulers' reports."""
+
+    def __init__(
+        self,
+        store: IncidentStore,
+        gate: OrderGate,
+        nodes: NodeTable,
+        outages: Outages,
+        needs: RestartNeeds,
+        progress: AttemptProgress,
+    ) -> None:
+        self._store = store
+        self._known = store.known
+        self._policy = store.policy
+        self._gate = gate
+        self._nodes = nodes
+        self._outages = outages
+        self._needs = needs
+        self._progress = progress
+
+    def facts(
+        self,
+        state: JobState,
+        now: float,
+        incident: Incident | None = None,
+        wanted: WantedRestart | None = None,
+    ) -> JobFacts:
+        """Return the facts, with the restart that an incident wants."""
+        ordered = self._known.recovery
+        stop = self._outages.agreed_stop(state, now)
+        outage = self._outages.of(state)
+        restart = self._needs.planner.newest_restart(state)
+        is_starting = self._progress.is_starting(state)
+        causes = self._outages.causes_of_attempt(state)
+        is_given_up = self._outages.is_given_up(state)
+        waits_for_storage = incident is None or not is_commanded(incident)
+        starts = self._known.start_seconds  # by name in a migrated state
+        return JobFacts(
+            job=self._command_name(state),
+            launch=state.launch,
+            attempt=state.attempt,
+            now=now,
+            since=self._since(state, stop, is_starting, now),
+            policy=self._policy,
+            stop=stop,
+            is_down=self._outages.is_down(state),
+            is_given_up=is_given_up,
+            is_starting=is_starting,
+            should_step=state.phase in (None, "init", "compile", "train", "data"),
+            lacks_nodes_until=description_due_t(state),
+            phase_seconds=self._phase_seconds(state, stop, is_starting),
+            start_seconds=starts.get(state.run, starts.get(state.name))
+            if state.phase in (None, "init", "compile", "train")
+            else None,
+            scheduled=self._nodes.schedulers.job(state),
+            restart=restart,
+            is_saving=restart is not None and self._is_saving(state, restart),
+            effect_due_t=effect_due_t(restart, self._policy) if restart else 0.0,
+            offer_has_changed=restart is not None and self._offer_has_changed(state, restart, now),
+            wanted=wanted,
+            storage=self._needs.hanging_storage(state.key, now) if waits_for_storage else "",
+            fault=causes[0].fault if causes else "",
+            holds=self._holds(state, now),
+            is_program_error=bool(causes) and all(map(is_program_error, causes)),
+            is_left_to_owner=outage.left_to_owner_t is not None
+            if outage and is_given_up
+            else any(cause.details.left_to_owner for cause in causes),
+            approval_t=ordered.safety.approvals.get(restart.incident) if restart else None,
+            has_launchers=state.job.launcher,
+            is_stopped_by_outrider=state.job.launcher
+            or not state.node_ranks.keys().isdisjoint(ordered.quarantined.keys()),
+        )
+
+    def _command_name(self, state: JobState) -> str:
+        """Return a job's name, or its key if a command could mean another job by that."""
+        others = (other for other in self._store.cluster.named(state.name) if other is not state)
+        return state.name if all(other.is_inactive for other in others) else state.key
+
+    def _since(self, state: JobState, stop: JobStop | None, is_starting: bool, now: float) -> float:
+        """Return when a job last trained, or started. It must not move with each view."""
+        if (outage := self._outages.of(state)) is not None:
+            return outage.since
+        known = self._known.conditions.get(state.key)
+        is_same_attempt = known is not None and known.attempt == state.attempt
+        if known and is_same_attempt and (known.state is Lifecycle.STARTING) == (stop is None):
+            return known.since
+        if stop is not None:
+            return round(now - stop.seconds, 3)
+        if is_starting:
+            return state.began_t
+        return known.since if known and is_same_attempt else now
+
+    def _phase_seconds(self, state: JobState, stop: JobStop | None, is_starting: bool) -> float:
+        """Return how long a job may go without progress now. Its end may take as long as a save."""
+        if stop is not None and stop.kind == "finished":
+            return state.limit("checkpoint", self._policy.checkpoint_seconds)
+        phase = state.phase or "init"
+        if phase in ("init", "compile") and not is_starting:
+            phase = "train"  # the council gets phases, but not the steps that end them
+        return state.phase_limit(phase, self._policy)
+
+    def _is_saving(self, state: JobState, restart: NewestRestart) -> bool:
+        answer = self._gate.answer(restart.incident, "snapshot", state.key, state.attempt)
+        return bool(answer and answer.decision_id and not (answer.outcome or restart.outcome))
+
+    def _offer_has_changed(self, state: JobState, restart: NewestRestart, now: float) -> bool:
+        """Return whether an order that the scheduler could not carry out may succeed now.
+
+        That is when it has an idle node that it had not, or the job has another state there.
+        """
+        if restart.error_code not in ("no_spare", "suspended"):
+            return False
+        schedulers = self._nodes.schedulers
+        scheduled = schedulers.job(state)
+        if scheduled is None or scheduled.state not in ("running", "pending", "failed"):
+            return False
+        offer = schedulers.offer(state)
+        # A node that was taken since, and is idle again, is a new offer.
+        restart.offered = tuple(node for node in restart.offered if node in offer)
+        is_new = restart.error_code == "suspended" or not offer.issubset(restart.offered)
+        return is_new and now >= restart.outcome_t + REPEAT_SECONDS
+
+    def _holds(self, state: JobState, now: float) -> ActionRefusal | None:
+        """Return what would refuse an operator's restart of a job."""
+        fault = "job.planned_stop"
+        if mode_of(self._policy, fault, [state]) == "observe":
+            return OBSERVED
+        request = OrderRequest(
+            action="restart", incident="", fault=fault, jobs=[state], is_commanded=True
+        )
+        return self._gate.limiter.refusal(request, now)

@@ -1,0 +1,587 @@
+"""Derive the state of a job, and its next step, from what is known about it now.
+
+`RULES` is an ordered table, and the first rule that applies gives the state. No rule looks at the
+state before, so the result does not depend on the order in which the facts became known.
+docs/explanation/job-states.md shows the states.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from detectors.core.cluster.job_stops import pause_seconds
+from detectors.core.leader.council_state import NewestRestart
+from detectors.core.leader.scheduler_view import ScheduledJob
+from outrider.config.policy import Policy
+from outrider.incidents import (
+    OUTAGE_FAULT,
+    PROGRAM_FAILED,
+    RESTARTING,
+    STORAGE_HANGS,
+    UNSEEN,
+    JobCondition,
+    JobStop,
+    Lifecycle,
+)
+from outrider.outage_text import restart_advice
+from outrider.parsers.text.hostlist import compress
+from outrider.refusals import ActionRefusal, RefusalKind
+from outrider.shell_commands import outrider_command
+
+#: Views that arrive within this time of a decision may be older than it.
+VIEW_LAG_SECONDS: Final = 1.0
+#: How long the cause of a failed rank may take to be confirmed: the life of a vote.
+CAUSE_SECONDS: Final = 10.0
+#: Ranks that are stopped within this time of a refused restart were stopped for the same fault.
+TEARDOWN_SECONDS: Final = 15.0
+#: How long some pods of a job may hold their GPUs while others wait for a node, before operators
+#: are notified. A drained pod is replaced within seconds, or after the pull of an image.
+PARTIAL_SECONDS: Final = 300.0
+#: A job without a step time is not reported as down before this time, however fast it has started.
+SLOW_START_SECONDS: Final = 180.0
+#: Refusals that do not pass by themselves.
+_FINAL_REFUSALS: Final = frozenset({RefusalKind.CRASH_LOOP, RefusalKind.APPROVAL})
+#: A restart has had no effect if no attempt starts within so many deadlines of an action after it
+#: was accepted: Slurm holds a requeued job for two minutes.
+EFFECT_DEADLINES: Final = 3
+#: Least time before an order is repeated, seconds. It doubles with each order without effect.
+REPEAT_SECONDS: Final = 30.0
+#: How long launchers that get no order take to restart a job or to end it, seconds.
+LAUNCHER_SECONDS: Final = 30.0
+#: How long a job may be down before a person is woken, seconds. Launchers or schedulers often
+#: bring it back within this time, whatever has become of Outrider's order.
+SELF_RECOVERY_SECONDS: Final = 60.0
+#: Why an order fails if it has to wait for a node, and why it would fail again.
+_WAITS: Final = frozenset({"no_spare", "pending", "suspended"})
+_HOPELESS: Final = frozenset({"no_target", "job_failed", "foreign_job", "not_supported"})
+
+
+class ControllerStep(Enum):
+    """What the controller does next for a job."""
+
+    NOTHING = auto()
+    RESTART = auto()
+    GIVE_UP = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WantedRestart:
+    """A restart that an open incident asks for, as it would be planned now.
+
+    Attributes:
+        refusal: why it would be refused; None: it is allowed.
+        is_new: its incident, or one of that incident's nodes, has not had this answer yet.
+        differs: its nodes are not those of the last order.
+        has_lost_spare: that order names a spare that is unfit by now.
+        lacking: nodes that the job must leave, and for which no spare is known.
+    """
+
+    refusal: ActionRefusal | None
+    differs: bool
+    is_new: bool = False
+    has_lost_spare: bool = False
+    lacking: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobFacts:
+    """All that is known of the present attempt of a job. Times are the leader's clock, seconds.
+
+    Attributes:
+        job: how a command names it.
+        since: when it last trained, or started.
+        stop: why it makes no progress, as most witnesses see it; None: they see no reason.
+        is_down: it has an outage; `is_given_up`: no one wants this attempt back.
+        is_starting: it has not finished a step yet.
+        should_step: it is in no phase that pauses its steps, such as an evaluation.
+        lacks_nodes_until: until when the description that names its nodes is waited for.
+        phase_seconds: the limit of its present phase.
+        start_seconds: its slowest start so far; None: unknown, or it neither starts nor trains.
+        scheduled: what its scheduler reports; None: nothing.
+        restart: the last decision on its restart; `is_saving`: that waits for a snapshot.
+        effect_due_t: by when an ordered restart must have started the next attempt.
+        offer_has_changed: its scheduler has other nodes to offer than when that order failed.
+        wanted: None if no open incident asks for a restart.
+        storage: the file system that hangs under it; empty: none does.
+        fault: the class of the confirmed cause of its stop; empty: there is none.
+        holds: the refusal that an operator's restart would get.
+        is_program_error: every confirmed cause of its stop is an error of its own.
+        is_left_to_owner: it has not asked to be restarted after that, or was given up for it.
+        approval_t: when the approval that its restart waits for expires; None: never.
+        is_stopped_by_outrider: it runs on a node that is quarantined, or has launchers: then
+            Outrider's own actions end its ranks.
+    """
+
+    job: str
+    launch: str
+    attempt: int
+    now: float
+    since: float
+    policy: Policy
+    stop: JobStop | None = None
+    is_down: bool = False
+    is_given_up: bool = False
+    is_starting: bool = False
+    should_step: bool = False
+    lacks_nodes_until: float = 0.0
+    phase_seconds: float = 0.0
+    start_seconds: float | None = None
+    scheduled: ScheduledJob | None = None
+    restart: NewestRestart | None = None
+    is_saving: bool = False
+    effect_due_t: float = 0.0
+    offer_has_changed: bool = False
+    wanted: WantedRestart | None = None
+    storage: str = ""
+    fault: str = ""
+    holds: ActionRefusal | None = None
+    is_program_error: bool = False
+    is_left_to_owner: bool = False
+    approval_t: float | None = None
+    has_launchers: bool = False
+    is_stopped_by_outrider: bool = False
+
+    @property
+    def scheduler_state(self) -> str:
+        """The state of the job in its scheduler; empty: unknown."""
+        return self.scheduled.state if self.scheduled is not None else ""
+
+    @property
+    def scheduler_failure(self) -> str:
+        """Why its scheduler has ended it for good; empty: it has not, or does not list the job."""
+        job = self.scheduled
+        return job.reason if job is not None and job.state == "gone" else ""
+
+    @property
+    def keeps_launchers(self) -> bool:
+        """Whether its scheduler still runs launchers of it, which may wait for each other."""
+        return self.has_launchers and self.scheduler_state in ("running", "partial")
+
+    @property
+    def order(self) -> NewestRestart | None:
+        """The last decision on its restart, unless that was a refusal."""
+        return self.restart if self.restart is not None and self.restart.refusal is None else None
+
+    @property
+    def advice(self) -> str:
+        """What brings the job back, if nothing more specific is known."""
+        order = self.order
+        if self.scheduler_state == "gone" or (order and order.error_code == "job_failed"):
+            return "submit it again"
+        return restart_advice(self.job, "", self.holds)
+
+
+def is_outage(facts: JobFacts, stop: JobStop) -> bool:
+    """Return whether a stop that a witness reports is one that operators must learn of."""
+    overdue = 0 < facts.policy.queue_seconds < stop.seconds
+    match facts.scheduler_state:
+        case "cancelled":
+            return False
+        case "suspended" | "held" if facts.order is None:
+            return overdue
+        case "ending" if facts.order is None and stop.kind in ("stopped", "quiet"):
+            return stop.seconds > PARTIAL_SECONDS
+    if stop.kind == "finished":
+        return bool(stop.ranks_left) and stop.seconds > facts.phase_seconds
+    if stop.kind not in ("stopped", "quiet", "cancelled") or facts.scheduler_failure:
+        return True
+    if stop.kind != "cancelled" and _was_stopped_for_a_fault(facts, stop):
+        return True
+    if facts.scheduler_state == "partial" or (stop.kind == "stopped" and facts.keeps_launchers):
+        return stop.seconds > PARTIAL_SECONDS
+    if facts.scheduler_state == "pending":
+        return overdue
+    return stop.kind == "quiet" and _is_slower_than_its_starts(facts, stop)
+
+
+def _is_slower_than_its_starts(facts: JobFacts, stop: JobStop) -> bool:
+    """Return whether a job has made no progress for several times as long as it takes to start."""
+    if facts.start_seconds is None or stop.is_unseen:
+        return False
+    usual_seconds = max(facts.start_seconds, stop.step_seconds)
+    return stop.seconds > max(SLOW_START_SECONDS, pause_seconds(facts.policy, usual_seconds))
+
+
+def _was_stopped_for_a_fault(facts: JobFacts, stop: JobStop) -> bool:
+    """Return whether ranks were stopped because of a fault, and so must come back."""
+    restart = facts.restart
+    if restart is None:
+        return False
+    stopped_t = facts.now - stop.seconds
+    if stop.kind == "quiet":
+        # If the witnesses report a hang by then, their time of its start is more accurate.
+        hung_seconds = pause_seconds(facts.policy, stop.step_seconds) + VIEW_LAG_SECONDS
+        return stop.seconds > hung_seconds and stopped_t <= restart.decided_t + VIEW_LAG_SECONDS
+    if restart.refusal is None:
+        is_open = restart.outcome is None or restart.error_code == "no_spare"
+        return is_open or stopped_t <= facts.effect_due_t
+    return facts.is_stopped_by_outrider and stopped_t <= restart.decided_t + TEARDOWN_SECONDS
+
+
+@dataclass(frozen=True, slots=True)
+class JobAssessment:
+    """The answer of a rule: a `JobCondition` without the facts, and the next step."""
+
+    state: Lifecycle
+    reason_code: str = ""
+    why: str = ""
+    advice: str = ""
+    until: float | None = None
+    step: ControllerStep = ControllerStep.NOTHING
+
+
+_ORDER: Final = JobAssessment(
+    Lifecycle.RECOVERING, RESTARTING, "A restart is under way", step=ControllerStep.RESTART
+)
+_PROGRAM_FAILED: Final = JobAssessment(
+    Lifecycle.FAILED,
+    PROGRAM_FAILED,
+    "Its program has failed, and Outrider does not start it again",
+    "fix the program and submit it again",
+)
+
+
+# --- people and schedulers win ---
+
+
+def _cancelled(facts: JobFacts) -> JobAssessment | None:
+    if facts.is_given_up and facts.is_left_to_owner:
+        return _PROGRAM_FAILED
+    if facts.is_given_up:
+        return JobAssessment(Lifecycle.FINISHED, "cancelled", "It was cancelled or given up")
+    if facts.scheduler_state != "cancelled":
+        return None
+    return JobAssessment(
+        Lifecycle.FINISHED, "cancelled", "It was cancelled or given up", step=ControllerStep.GIVE_UP
+    )
+
+
+def _suspended(facts: JobFacts) -> JobAssessment | None:
+    state = facts.scheduler_state
+    order = facts.order
+    is_held_for_order = order is not None and (order.outcome != "done" or _is_under_way(facts))
+    if state != "suspended" and (state != "held" or is_held_for_order):
+        return None
+    reason = facts.scheduled.reason if facts.scheduled else ""
+    why = f"It is {state} in its scheduler{f' ({reason})' if reason else ''}"
+    return JobAssessment(Lifecycle.SUSPENDED, state, why, "resume it there", _queue_limit(facts))
+
+
+# --- a fault asks for a restart ---
+
+
+def _is_asked_for(facts: JobFacts) -> JobAssessment | None:
+    """Get an order or a refusal for each cause; a second one amends the restart under way."""
+    is_useless = facts.storage or (facts.is_down and facts.scheduler_failure)
+    return _ORDER if facts.wanted and facts.wanted.is_new and not is_useless else None
+
+
+def _program_has_failed(facts: JobFacts) -> JobAssessment | None:
+    """Leave a program's error to its owner, unless a restart is still to come."""
+    if not (facts.is_down and facts.is_program_error) or _is_under_way(facts):
+        return None
+    refusal = facts.wanted.refusal if facts.wanted else None
+    is_final = refusal is not None and refusal.kind in (*_FINAL_REFUSALS, RefusalKind.OBSERVE)
+    # An attempt that its scheduler has started can fail before any agent sees it.
+    was_started = facts.order and facts.order.outcome == "done" and not facts.has_launchers
+    may_restart = facts.wanted is not None and not (is_final or was_started)
+    has_ended = facts.scheduler_state in (
+        ("gone",) if may_restart else ("gone", "failed", "completed")
+    )
+    return _PROGRAM_FAILED if has_ended or facts.is_left_to_owner else None
+
+
+def _observed_only(facts: JobFacts) -> JobAssessment | None:
+    is_observed = facts.holds is not None and facts.holds.kind is RefusalKind.OBSERVE
+    if not facts.is_down or facts.order is not None or not is_observed:
+        return None
+    return JobAssessment(
+        Lifecycle.FAILED, "observe", "Outrider does not restart it (mode observe)", facts.advice
+    )
+
+
+def _restart_under_way(facts: JobFacts) -> JobAssessment | None:
+    wanted = facts.wanted
+    if not _is_under_way(facts) or (wanted and wanted.has_lost_spare and not wanted.refusal):
+        return None
+    if facts.order is not None and facts.order.repeats:  # operators were paged for the first
+        why = "Its restart has had no effect, and is ordered again"
+        return JobAssessment(Lifecycle.RECOVERING, "no_effect", why, until=facts.effect_due_t)
+    if facts.is_saving:
+        why = "A restart is under way, and waits for the snapshot"
+        return JobAssessment(Lifecycle.SAVING, RESTARTING, why, until=facts.effect_due_t)
+    return JobAssessment(
+        Lifecycle.RECOVERING, RESTARTING, "A restart is under way", until=facts.effect_due_t
+    )
+
+
+def _cannot_be_started(facts: JobFacts) -> JobAssessment | None:
+    if not facts.is_down or not facts.scheduler_failure:
+        return None
+    why = f"Its scheduler has ended it for good ({facts.scheduler_failure})"
+    return JobAssessment(Lifecycle.FAILED, "job_failed", why, facts.advice)
+
+
+def _storage_hangs(facts: JobFacts) -> JobAssessment | None:
+    if not facts.storage or not (facts.is_down or facts.wanted):
+        return None
+    why = f"It keeps its nodes and waits for storage that hangs ({facts.storage})"
+    advice = "repair the storage, and the job continues by itself"
+    return JobAssessment(Lifecycle.WAITING, STORAGE_HANGS, why, advice, _wait_limit(facts))
+
+
+def _needs_an_order(facts: JobFacts) -> JobAssessment | None:
+    """Order a restart that nothing refuses: at once if something has changed, or after a pause."""
+    wanted = facts.wanted
+    if wanted is None or (wanted.refusal is not None and facts.restart is not None):
+        return None
+    if (order := facts.order) is None:
+        return _ORDER
+    differs = wanted.has_lost_spare if order.outcome == "done" else wanted.differs
+    return _ORDER if differs or facts.offer_has_changed or is_repeat_due(facts) else None
+
+
+def is_repeat_due(facts: JobFacts) -> bool:
+    """Return whether an order has had no effect for so long that it is given again."""
+    order = facts.order
+    if order is None or order.error_code in _WAITS | _HOPELESS:
+        return False
+    if (
+        facts.scheduler_state not in ("", "running", "failed")
+        or 0 < facts.policy.job_restarts_max <= order.repeats + 1
+    ):
+        return False
+    return facts.now >= facts.effect_due_t + REPEAT_SECONDS * 2.0**order.repeats
+
+
+def _restart_refused(facts: JobFacts) -> JobAssessment | None:
+    restart = facts.restart
+    if restart is None or (refusal := restart.refusal) is None or not facts.is_down:
+        return None
+    kind = refusal.kind
+    advice = facts.advice
+    if facts.wanted and not facts.holds and kind in (RefusalKind.ADVISE, RefusalKind.MAINTENANCE):
+        advice = restart_advice(facts.job, restart.incident, refusal)
+    why = f"Its restart was refused ({refusal.text})"
+    if kind in _FINAL_REFUSALS:
+        return JobAssessment(Lifecycle.FAILED, kind.value, why, advice)
+    return JobAssessment(
+        Lifecycle.WAITING, kind.value, why, advice, facts.approval_t or _wait_limit(facts)
+    )
+
+
+def _no_node_is_free(facts: JobFacts) -> JobAssessment | None:
+    order = facts.order
+    if order is None or order.error_code not in ("no_spare", "pending"):
+        return None
+    lacking = facts.wanted.lacking if facts.wanted else ()
+    advice = "free a node for it, and it starts by itself"
+    if lacking:
+        release = outrider_command("release", lacking[0])
+        advice = f"repair {lacking[0]} and run `{release}`, or free another node for it"
+    if len(lacking) > 1:
+        advice += f"; it lacks {len(lacking)} nodes ({compress(lacking)})"
+    if order.error_code == "pending":
+        why = f"It waits in its scheduler's queue ({order.error})"
+        return JobAssessment(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
+    why = f"It keeps its other nodes, and waits for a free one ({order.error})"
+    return JobAssessment(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
+
+
+def _order_has_failed(facts: JobFacts) -> JobAssessment | None:
+    order = facts.order
+    if order is None or not facts.is_down:
+        return None
+    advice = facts.advice
+    if order.outcome in ("failed", "timed_out"):
+        error = order.error or order.outcome.replace("_", " ")
+        why = f"Its restart was ordered and failed ({error})"
+        return JobAssessment(
+            Lifecycle.FAILED, "no_effect" if order.repeats else "failed", why, advice
+        )
+    status = "accepted" if order.outcome == "done" else "ordered"
+    why = f"Its restart was {status}, and no new attempt has started"
+    advice = f"look for it in the scheduler's queue, or {advice}"
+    return JobAssessment(Lifecycle.FAILED, "no_effect", why, advice)
+
+
+# --- no fault is known ---
+
+
+def _waits_in_scheduler(facts: JobFacts) -> JobAssessment | None:
+    job = facts.scheduled
+    if job is None or job.state not in ("pending", "partial"):
+        return None
+    reason = f" ({job.reason})" if job.reason else ""
+    advice = "free a node for it, and it starts by itself"
+    if job.state == "pending":
+        why = f"It waits in its scheduler's queue{reason}"
+        return JobAssessment(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
+    why = f"It keeps its other nodes, and waits for a free one{reason}"
+    return JobAssessment(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
+
+
+def _ends(facts: JobFacts) -> JobAssessment | None:
+    stop = facts.stop
+    if stop is None or stop.kind != "finished":
+        return None
+    if not stop.ranks_left:
+        return JobAssessment(Lifecycle.FINISHED, "finished", "All of its ranks have ended well")
+    why = "Its training is over, but not all of its ranks have exited"
+    advice = "end it in its scheduler, unless its program still works"
+    return JobAssessment(
+        Lifecycle.FINISHING, "finishing", why, advice, facts.since + facts.phase_seconds
+    )
+
+
+def _is_down(facts: JobFacts) -> JobAssessment | None:
+    if not facts.is_down:
+        return None
+    if facts.stop is not None and facts.stop.kind in ("hang", "quiet"):
+        limit_t = facts.since + facts.phase_seconds
+        if facts.now < limit_t + TEARDOWN_SECONDS:
+            why = "Outrider waits for the limit of its phase before a restart: it may only be slow"
+            if facts.stop.kind == "quiet":
+                why = f"It takes much longer than its earlier starts. {why}"
+            return JobAssessment(Lifecycle.STALLED, "waiting", why, facts.advice, limit_t)
+    elif not facts.fault and facts.now < facts.since + CAUSE_SECONDS:
+        why = "Its witnesses are confirming the cause"
+        return JobAssessment(
+            Lifecycle.RECOVERING, RESTARTING, why, until=facts.since + CAUSE_SECONDS
+        )
+    elif facts.now < facts.lacks_nodes_until:
+        why = "Its witnesses are finding out on which nodes it ran"
+        return JobAssessment(Lifecycle.RECOVERING, RESTARTING, why, until=facts.lacks_nodes_until)
+    elif (
+        facts.has_launchers
+        and facts.is_program_error
+        and facts.now < facts.since + LAUNCHER_SECONDS
+    ):
+        why = "Its launchers decide whether to try again"
+        return JobAssessment(
+            Lifecycle.RECOVERING, RESTARTING, why, until=facts.since + LAUNCHER_SECONDS
+        )
+    why = f"No restart is ordered for {facts.fault}" if facts.fault else ""
+    return JobAssessment(
+        Lifecycle.FAILED, "not_ordered", why or "No open incident asks for a restart", facts.advice
+    )
+
+
+def _was_stopped(facts: JobFacts) -> JobAssessment | None:
+    if facts.stop is None or facts.stop.kind not in ("stopped", "cancelled"):
+        return None
+    if facts.stop.kind == "stopped" and facts.keeps_launchers:
+        why = "Its ranks were stopped, and its scheduler still runs it"
+        return JobAssessment(Lifecycle.WAITING, "stopped", why, until=facts.since + PARTIAL_SECONDS)
+    return JobAssessment(Lifecycle.FINISHED, "stopped", "Its scheduler or a person has stopped it")
+
+
+def _is_quiet(facts: JobFacts) -> JobAssessment | None:
+    """Note a pause within the limit of its phase, so that the scheduler is asked about it."""
+    if facts.stop is None or facts.is_starting:
+        return None
+    if facts.stop.is_unseen:
+        return JobAssessment(
+            Lifecycle.TRAINING, UNSEEN, "Its agents are silent, so its steps cannot be seen"
+        )
+    state = Lifecycle.STALLED if facts.should_step else Lifecycle.TRAINING
+    return JobAssessment(state, "quiet", "It has made no step for a while")
+
+
+def _starts(facts: JobFacts) -> JobAssessment | None:
+    limit_t = facts.since + facts.phase_seconds
+    if not facts.is_starting or facts.now >= limit_t:
+        return None
+    return JobAssessment(
+        Lifecycle.STARTING, "starting", "It has not finished a step yet", until=limit_t
+    )
+
+
+RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
+    _cancelled,
+    _suspended,
+    _is_asked_for,
+    _program_has_failed,
+    _observed_only,
+    _restart_under_way,
+    _cannot_be_started,
+    _storage_hangs,
+    _needs_an_order,
+    _restart_refused,
+    _no_node_is_free,
+    _waits_in_scheduler,
+    _order_has_failed,
+    _ends,
+    _is_down,
+    _was_stopped,
+    _is_quiet,
+    _starts,
+)
+
+
+def derive(facts: JobFacts) -> tuple[JobCondition, ControllerStep]:
+    """Return the state of a job and its next step. A state that outlasts its limit is `failed`."""
+    found = next(filter(None, (rule(facts) for rule in RULES)), JobAssessment(Lifecycle.TRAINING))
+    is_overdue = found.until is not None and facts.now > found.until + TEARDOWN_SECONDS
+    condition = JobCondition(
+        state=Lifecycle.FAILED if is_overdue else found.state,
+        launch=facts.launch,
+        attempt=facts.attempt,
+        reason_code=found.reason_code,
+        why=found.why,
+        advice=found.advice,
+        since=facts.since,
+        until=None if is_overdue else found.until,
+        needs_person=_needs_person(facts, found, is_overdue),
+    )
+    return condition, found.step
+
+
+def _needs_person(facts: JobFacts, found: JobAssessment, is_overdue: bool) -> bool:
+    """Return whether a job is down and will not come back by itself."""
+    if (
+        not facts.is_down
+        or found.reason_code == PROGRAM_FAILED
+        or found.state is Lifecycle.FINISHED
+    ):
+        return False
+    rule = facts.policy.faults.get(OUTAGE_FAULT)
+    if rule is not None and rule.response in ("ignore", "watch"):
+        return False  # the site wants no pages for outages
+    if found.reason_code == RESTARTING or found.state is Lifecycle.STALLED:
+        return is_overdue
+    is_stall = facts.stop is not None and facts.stop.kind in ("hang", "quiet")
+    may_be_slow = is_stall and found.reason_code == "observe" and facts.wanted is None
+    seconds = max(SELF_RECOVERY_SECONDS, facts.phase_seconds if may_be_slow else 0.0)
+    since = facts.since
+    if found.state is Lifecycle.QUEUED and facts.order is not None:
+        since = facts.order.decided_t
+    return facts.now >= since + seconds
+
+
+def is_pending(restart: NewestRestart, policy: Policy, now: float) -> bool:
+    """Return whether a restart is ordered and has no outcome yet: another order would not help."""
+    is_open = restart.refusal is None and restart.outcome is None
+    return is_open and now < effect_due_t(restart, policy)
+
+
+def effect_due_t(restart: NewestRestart, policy: Policy) -> float:
+    """Return by when an ordered restart must have started the next attempt."""
+    # An order without an outcome may still wait for its snapshot.
+    waits_until = restart.decided_t + policy.snapshot_wait_seconds_max
+    since = waits_until if restart.outcome is None else max(restart.decided_t, restart.outcome_t)
+    return since + EFFECT_DEADLINES * policy.action_deadline_seconds
+
+
+def _is_under_way(facts: JobFacts) -> bool:
+    order = facts.order
+    return order is not None and order.outcome in (None, "done") and facts.now < facts.effect_due_t
+
+
+def _wait_limit(facts: JobFacts) -> float:
+    return facts.since + facts.policy.wait_seconds
+
+
+def _queue_limit(facts: JobFacts) -> float | None:
+    return facts.since + facts.policy.queue_seconds if facts.policy.queue_seconds else None

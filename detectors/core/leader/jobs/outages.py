@@ -1,0 +1,391 @@
+"""Ensure that every job that is down has an open incident and exactly one alert.
+
+An outage begins when a majority of witnesses report a stop that `job_states.is_outage` accepts. It
+lasts until a majority see the job progress or end on purpose, or another attempt starts. Usually
+the outage is attached to the open incident of its cause. If there is none, for whatever reason, a
+`job.standing` incident is opened: suspected at once, and confirmed when the job has had time for a
+step. If attempts fail before their first step, the outage stays with the first incident.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from detectors.core.cluster.job_stops import pause_seconds
+from detectors.core.cluster.state import JobState
+from detectors.core.leader.council_state import Outage
+from detectors.core.leader.incidents.causality import is_exit
+from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
+from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, VIEW_LAG_SECONDS
+from detectors.core.leader.orders.action_limits import mode_of
+from outrider.catalogue.faults import with_symptom
+from outrider.incidents import (
+    CONFIRMED,
+    OUTAGE_FAULT,
+    PROGRAM_FAILED,
+    RESTARTING,
+    Decision,
+    Incident,
+    JobCondition,
+    JobOutage,
+    JobStop,
+    OutageChange,
+    State,
+    vote_key,
+)
+from outrider.job_keys import name_of
+from outrider.signals import Subject
+
+#: Faults of a job that does not run.
+STOP_FAULTS: Final = with_symptom("stall", "exit", "stop")
+STALL_FAULTS: Final = with_symptom("stall")
+#: How long a job that hangs gets no incident after an operator called `job.standing` a false alarm.
+DISMISSED_SECONDS: Final = 60.0
+_WORDS: Final = {
+    "hang": "it makes no progress",
+    "failed": "a rank has failed",
+    "dead": "its ranks have ended after a failure",
+    "stopped": "its ranks were stopped, and it was not started again",
+    "cancelled": "its ranks were stopped, and it was not started again",
+    "finished": "its training is over, and some ranks do not exit",
+}
+
+#: Whether a stop that a witness reports is an outage.
+StopTest = Callable[[JobStop], bool]
+
+
+class Outages:
+    """The jobs that are down.
+
+    Attributes:
+        jobs: by key.
+    """
+
+    def __init__(self, lifecycle: IncidentLifecycle) -> None:
+        self.jobs = lifecycle.store.known.outages
+        self._lifecycle = lifecycle
+        self._quorum = lifecycle.quorum
+        self._store = lifecycle.store
+        self._known = lifecycle.store.known
+        self._policy = lifecycle.store.policy
+
+    def of(self, state: JobState) -> Outage | None:
+        """Return the outage of a job's present attempt, also one that was given up."""
+        outage = self.jobs.get(state.key)
+        return outage if outage is not None and outage.incarnation == state.incarnation else None
+
+    def is_down(self, state: JobState) -> bool:
+        """Return whether a job's present attempt is down, and is wanted back."""
+        return (outage := self.of(state)) is not None and not outage.given_up
+
+    def is_given_up(self, state: JobState) -> bool:
+        """Return whether no one wants a job's present attempt back."""
+        return (outage := self.of(state)) is not None and outage.given_up
+
+    def causes_of_attempt(self, state: JobState) -> list[Incident]:
+        """Return the confirmed causes of this attempt's stop."""
+        own = (cause for cause in self._causes(state) if cause.jobs[state.key] >= state.attempt)
+        return [cause for cause in own if cause.fault != OUTAGE_FAULT]
+
+    def job_over(self, job: str, reason: str, now: float) -> list[Decision]:
+        """Forget a job's outage."""
+        return self._end(job, reason, now) if job in self.jobs else []
+
+    def give_up(self, job: str, reason: str, now: float) -> list[Decision]:
+        """Note that no one wants the present attempt of a job back."""
+        state = self._store.cluster.jobs.get(job)
+        if state is None:
+            return []
+        left_t = outage.left_to_owner_t if (outage := self.of(state)) else None
+        decisions = self.job_over(job, reason, now)
+        self.jobs[job] = Outage(
+            incarnation=state.incarnation,
+            kind="dead",
+            since=now,
+            given_up=True,
+            left_to_owner_t=left_t,
+        )
+        return decisions
+
+    def request_restart(self, state: JobState) -> None:
+        """Undo `give_up`: an operator has asked for a restart."""
+        if self.is_given_up(state):
+            del self.jobs[state.key]
+
+    def dismissed(self, incident: Incident, now: float) -> list[Decision]:
+        """Handle a false alarm: one of `job.standing` gives up a job that has no ranks left."""
+        job = str(incident.subject.job)
+        outage = self.jobs.get(job)
+        if incident.fault != OUTAGE_FAULT or outage is None:
+            return []
+        if outage.kind in ("dead", "stopped"):
+            return self.give_up(job, "", now)
+        outage.quiet_until = now + DISMISSED_SECONDS
+        return []
+
+    def displaced_by(self, state: JobState) -> list[str]:
+        """Return the dead jobs whose GPUs a job that starts has got: their allocation is over."""
+        dead = {
+            name
+            for name, outage in self.jobs.items()
+            if outage.kind == "dead" and not outage.given_up
+        } - {state.key}
+        if not dead:
+            return []
+        cluster = self._store.cluster
+        beside = {name for node in state.node_ranks for name in cluster.node_jobs.get(node, ())}
+        found = []
+        for other in (cluster.jobs[name] for name in sorted(dead & beside)):
+            restart = self._known.job(other.key).restart_of(other.attempt)
+            is_queued = restart is not None and restart.refusal is None
+            if not is_queued and not set(other.slots).isdisjoint(state.slots):
+                found.append(other.key)
+        return found
+
+    # --- whether a job is down ---
+
+    def follow(self, state: JobState, is_outage: StopTest, now: float) -> list[Decision]:
+        """Begin or end a job's outage by the witnesses' views, and have an incident carry it."""
+        decisions: list[Decision] = []
+        outage = self.jobs.get(state.key)
+        if outage is not None and (reason := self._why_over(state, outage, is_outage, now)):
+            decisions += self._end(state.key, reason, now)
+            outage = None
+        stop = self._agreed_outage(state, is_outage, now)
+        if outage is None:
+            # While monitoring is blind, steps are as invisible as heartbeats.
+            if (
+                stop is None
+                or state.ended
+                or (stop.kind == "hang" and self._known.recovery.guard.blind)
+            ):
+                return decisions
+            outage = self.jobs[state.key] = Outage(
+                incarnation=state.incarnation, kind=stop.kind, since=now - stop.seconds
+            )
+        if outage.given_up:
+            return decisions
+        if stop is not None and stop.kind != outage.kind:
+            outage.kind = stop.kind
+        return decisions + self._cover(state, outage, is_outage, now)
+
+    def agreed_stop(self, state: JobState, now: float) -> JobStop | None:
+        """Return why a job makes no progress, if most witnesses see a reason."""
+        return self._most_informative(self._stops(state, now))
+
+    def _agreed_outage(
+        self, state: JobState, is_outage: StopTest, now: float, since: float = float("-inf")
+    ) -> JobStop | None:
+        """Return how a job is down, if most witnesses agree in views that came after `since`."""
+        stop = self._most_informative(list(filter(is_outage, self._stops(state, now, since))))
+        if stop is None or stop.kind != "quiet":
+            return stop
+        restart = self._known.job(state.key).restart_of(state.attempt)
+        seconds = min(stop.seconds, now - restart.decided_t) if restart else stop.seconds
+        return msgspec.structs.replace(stop, kind="hang", seconds=seconds)
+
+    def _most_informative(self, stops: list[JobStop]) -> JobStop | None:
+        if len(stops) < self._quorum.needed:
+            return None
+        return max(stops, key=lambda stop: (stop.kind != "quiet", stop.seconds))
+
+    def _stops(self, state: JobState, now: float, since: float = float("-inf")) -> list[JobStop]:
+        """Return what fresh views report of the job's present attempt, as of now."""
+        return [
+            msgspec.structs.replace(stop, seconds=stop.seconds + now - received.arrived)
+            for witness, received in self._quorum.views.items()
+            if (stop := received.view.stops.get(state.key)) is not None
+            and stop.incarnation == state.incarnation
+            and received.arrived > since
+            and self._quorum.is_up(witness, now)
+        ]
+
+    def _why_over(self, state: JobState, outage: Outage, is_outage: StopTest, now: float) -> str:
+        """Return why a job's outage is over; empty: it is not, or nothing is known."""
+        if state.incarnation != outage.incarnation:
+            return f"{state.name} was started again"
+        if outage.given_up:
+            return ""
+        needed = self._quorum.needed
+        moving = sum(
+            state.key in received.view.moving and self._quorum.is_up(witness, now)
+            for witness, received in self._quorum.views.items()
+        )
+        if moving >= needed:
+            return "the job moves again"
+        wanted = [stop.kind for stop in self._stops(state, now) if not is_outage(stop)]
+        if len(wanted) >= needed:
+            return "the job has moved since" if "quiet" in wanted else f"{state.name} has ended"
+        return ""
+
+    def _end(self, job: str, reason: str, now: float) -> list[Decision]:
+        outage = self.jobs.pop(job)
+        decisions = _withdrawn(job, outage, now)
+        incident = self._store.open.get(outage.incident)
+        if incident is not None and incident.fault == OUTAGE_FAULT:
+            end = State.REFUTED if incident.state is State.SUSPECTED else State.RESOLVED
+            decisions += self._store.close(incident, end, reason, now)
+        return decisions
+
+    # --- its incident ---
+
+    def _cover(
+        self, state: JobState, outage: Outage, is_outage: StopTest, now: float
+    ) -> list[Decision]:
+        """See to it that an open incident carries an outage."""
+        own = self._store.open.get(outage.incident)
+        if own is not None and own.state in CONFIRMED:
+            return []
+        if (cause := self._cause(state)) is not None:
+            return self._hand_over(state.key, outage, cause, now)
+        if outage.uncovered_t is None:
+            outage.uncovered_t = now
+        stop = self._agreed_outage(state, is_outage, now, outage.uncovered_t + VIEW_LAG_SECONDS)
+        is_unseen = stop is not None and stop.kind == "hang" and self._known.recovery.guard.blind
+        if stop is None or is_unseen or now < outage.quiet_until:
+            return []
+        if own is None:
+            reason = f"{state.name} is down: {_WORDS[stop.kind]}"
+            own = self._store.open_suspected(
+                OUTAGE_FAULT, Subject(job=state.key), "page", reason, now
+            )
+            own.votes = {
+                witness: "faulty"
+                for witness, received in sorted(self._quorum.views.items())
+                if state.key in received.view.stops
+            }
+            outage.incident = own.id
+            return [own.change(now, "suspected", response="watch")]
+        if now < outage.uncovered_t + self._grace_seconds(stop):
+            return []
+        # A hang that was merged into the closed cause is a fault of its own, and is restarted.
+        decisions = self._lifecycle.revive(self._hang_keys(state), now)
+        if (cause := self._cause(state)) is not None:
+            return decisions + self._hand_over(state.key, outage, cause, now)
+        outage.uncovered_t = None
+        own.response = self._response()
+        self._store.confirm(own, now)
+        return decisions
+
+    def _hand_over(self, job: str, outage: Outage, cause: Incident, now: float) -> list[Decision]:
+        """Let a confirmed incident carry an outage, in place of a suspected one."""
+        decisions: list[Decision] = []
+        if (own := self._store.open.get(outage.incident)) is not None:
+            own.merged_into = cause.id
+            reason = f"{cause.fault} ({cause.id}) is open for {name_of(job)}"
+            decisions += self._store.close(own, State.REFUTED, reason, now)
+        outage.incident = cause.id
+        outage.uncovered_t = None
+        return decisions
+
+    def first_cause(self, state: JobState) -> Incident | None:
+        """Return the incident that ended an earlier attempt, if the job has made no step since."""
+        first_step = self._known.job(state.key).failures.first_step
+        trained_in = first_step.attempt if first_step else 0
+        earlier = (
+            incident
+            for incident in self._causes(state)
+            if trained_in <= incident.jobs[state.key] < state.attempt
+        )
+        return next(earlier, None)
+
+    def _cause(self, state: JobState) -> Incident | None:
+        """Return the incident that should carry a job's outage."""
+        restart = self._known.job(state.key).restart_of(state.attempt)
+        found = self._causes(state)
+        decided = (incident for incident in found if restart and incident.id == restart.incident)
+        return self.first_cause(state) or next(decided, found[0] if found else None)
+
+    def _causes(self, state: JobState) -> list[Incident]:
+        """Return the confirmed incidents that are about the job's stop and notify operators."""
+        of_job = f"|job={state.name}"
+        return [
+            incident
+            for incident in self._store.open_on_job(state.key)
+            if incident.state in CONFIRMED
+            and incident.response in ("page", "drain", "restart")
+            and (
+                incident.asked == "restart"
+                or incident.fault in STOP_FAULTS
+                or is_exit(incident)
+                or any(
+                    key.partition("|")[0] in STOP_FAULTS and of_job in key for key in incident.keys
+                )
+            )
+        ]
+
+    def _hang_keys(self, state: JobState) -> list[str]:
+        subject = Subject(job=state.key)
+        return [vote_key(fault, subject, state.incarnation) for fault in sorted(STALL_FAULTS)]
+
+    def _grace_seconds(self, stop: JobStop) -> float:
+        """Return how long a job may go without a confirmed incident: its cause may be repaired."""
+        if stop.kind != "hang":
+            return CAUSE_SECONDS
+        return pause_seconds(self._policy, stop.step_seconds)
+
+    def _response(self) -> str:
+        """Return whether the site wants pages for outages: `page`, or `watch`."""
+        rule = self._policy.faults.get(OUTAGE_FAULT)
+        return "watch" if rule is not None and rule.response in ("ignore", "watch") else "page"
+
+    # --- what operators see ---
+
+    def show(self, state: JobState, condition: JobCondition, now: float) -> list[Decision]:
+        """Return the change of the incident's note on a job that is down, if there is one."""
+        outage = self.of(state)
+        if outage is None or outage.given_up:
+            return []
+        incident = self._store.open.get(outage.incident)
+        shown = JobOutage(
+            job=state.name,
+            launch=state.launch,
+            attempt=state.attempt,
+            gpus=state.size,
+            since=outage.since,
+            reason_code=condition.reason_code,
+            why=condition.why + self._newest_failure(state, outage),
+            advice=condition.advice,
+            incident=incident.id if incident is not None and incident.state in CONFIRMED else "",
+            state=condition.state,
+            until=condition.until,
+        )
+        if shown == outage.shown:
+            return []
+        outage.shown = shown
+        if incident is None or not shown.incident:
+            return []
+        is_observed = (
+            mode_of(self._policy, OUTAGE_FAULT, [state]) == "observe" and not self._policy.notify
+        )
+        # Without any restart, the incident's own page has told the owner.
+        is_known = shown.reason_code == PROGRAM_FAILED and incident.details.left_to_owner
+        should_page = (
+            shown.reason_code != RESTARTING
+            and self._response() == "page"
+            and not (is_observed or is_known)
+        )
+        return [
+            OutageChange(
+                t=now, incident=shown.incident, job=state.key, standstill=shown, pages=should_page
+            )
+        ]
+
+    def _newest_failure(self, state: JobState, outage: Outage) -> str:
+        """Return a sentence on the failure of this attempt, if the carrier is about an earlier."""
+        for incident in self._store.open_on_job(state.key):
+            is_later = incident.details.outage == outage.incident
+            if is_later and incident.jobs[state.key] == state.attempt:
+                errors = (piece.text for piece in incident.evidence if piece.kind == "rank_error")
+                error = next((text for text in errors if text not in incident.explanation), "")
+                text = f"{incident.explanation.rstrip('.')}{f' ({error})' if error else ''}"
+                return f". Attempt {state.attempt} has failed too: {text}"
+        return ""
+
+
+def _withdrawn(job: str, outage: Outage, now: float) -> list[Decision]:
+    """Return the change by which an incident stops reporting that a job is down."""
+    if outage.shown is None or not outage.shown.incident:
+        return []
+    return [OutageChange(t=now, incident=outage.shown.incident, job=job)]

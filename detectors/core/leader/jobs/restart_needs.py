@@ -1,0 +1,179 @@
+"""Find which incidents call for a restart of a job's present attempt, and what it would be."""
+
+from collections.abc import Mapping
+
+from detectors.core.cluster.state import JobState
+from detectors.core.leader.incidents.causality import is_commanded, is_exit
+from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
+from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, WantedRestart
+from detectors.core.leader.jobs.outages import Outages
+from detectors.core.leader.jobs.restart_plans import RestartPlan, RestartPlanner
+from detectors.core.leader.nodes.node_table import NodeTable
+from detectors.core.leader.orders.gate import OrderGate
+from detectors.core.leader.orders.requests import OrderRequest
+from outrider.catalogue import FAULTS
+from outrider.incidents import CONFIRMED, Incident, nodes_to_remove, still_faulty
+from outrider.refusals import ActionRefusal, RefusalKind, parse_refusal
+
+
+def calls_for_restart(incident: Incident) -> bool:
+    """Return whether an incident's response is a restart. That of a rack needs a lost job."""
+    has_effect = incident.fault != "domain.lost" or bool(nodes_to_remove(incident))
+    is_wanted = incident.response == "restart" and not incident.details.left_to_owner
+    return is_wanted and has_effect and incident.state in CONFIRMED
+
+
+class RestartNeeds:
+    """Answers from the present state; asking changes nothing."""
+
+    def __init__(
+        self, lifecycle: IncidentLifecycle, gate: OrderGate, nodes: NodeTable, outages: Outages
+    ) -> None:
+        self.planner = RestartPlanner(lifecycle.store, nodes)
+        self._store = lifecycle.store
+        self._votes = lifecycle.vote_table
+        self._policy = lifecycle.store.policy
+        self._quarantined = lifecycle.store.known.recovery.quarantined
+        self._gate = gate
+        self._nodes = nodes
+        self._outages = outages
+
+    def asks(self, incident: Incident, state: JobState, now: float) -> bool:
+        """Return whether an incident wants a job's present attempt ended.
+
+        It is about that attempt, or about one of its nodes that is leaving service.
+        """
+        if (
+            not calls_for_restart(incident)
+            or state.is_inactive
+            or self._may_have_left(state, incident, now)
+        ):
+            return False
+        if incident.jobs.get(state.key, -1) >= state.attempt:
+            return True
+        held = state.node_ranks.keys() & still_faulty(incident)
+        if not held or state.job.attempt != state.attempt:  # or else its nodes are not known yet
+            return False
+        is_out = not self._quarantined.keys().isdisjoint(held)
+        return is_out or self.refusal(self.request(incident, state), now) is None
+
+    def asking_incident(self, state: JobState, now: float) -> Incident | None:
+        """Return an incident that `asks`, if possible that of the last decision."""
+        restart = self.planner.newest_restart(state)
+        decided = self._store.open.get(restart.incident) if restart else None
+        if decided is not None and self.asks(decided, state, now):
+            return decided
+        incidents = self._store.open_on_job(state.key)
+        return next((found for found in incidents if self.asks(found, state, now)), None)
+
+    def request(
+        self, incident: Incident, state: JobState, plan: RestartPlan | None = None
+    ) -> OrderRequest:
+        """Return the request for a restart. With a plan, the modes of its spares apply too."""
+        restart = self.planner.newest_restart(state)
+        spares = {move.to for move in plan.replace if move.to} if plan else ()
+        short = incident.details.short_of_spares if incident.fault == "domain.lost" else None
+        return OrderRequest(
+            action="restart",
+            incident=incident.id,
+            fault=incident.fault,
+            about=state.key,
+            attempt=state.attempt,
+            jobs=[state],
+            nodes=[*incident.nodes, *sorted(spares)],
+            takes_nodes=any(node not in self._quarantined for node in still_faulty(incident)),
+            is_commanded=is_commanded(incident),
+            is_amended=restart is not None and bool(restart.causes),
+            objection=parse_refusal(short) if short else None,
+        )
+
+    def refusal(self, request: OrderRequest, now: float) -> ActionRefusal | None:
+        """Return why a restart would be refused now; None: it is allowed."""
+        if self.planner.is_crash_loop(request.about):
+            why = f"it failed {self.planner.failure_count(request.about)} times without progress"
+            return ActionRefusal(RefusalKind.CRASH_LOOP, why)
+        return self._gate.limiter.refusal(request, now)
+
+    def is_new(self, incident: Incident, request: OrderRequest, now: float) -> bool:
+        """Return whether no order covers an incident, and asking would get a new answer."""
+        (state,) = request.jobs
+        restart = self.planner.newest_restart(state)
+        # One that was refused needs no order once another has got one, unless it discards steps.
+        keeps_steps = self.planner.resume_rule(state.key, incident) != "last_good"
+        has_waited = keeps_steps and self._gate.answer_to(request) is not None
+        if restart and (incident.id in restart.causes or (has_waited and not restart.refusal)):
+            held = state.node_ranks.keys() & still_faulty(incident)
+            if held <= {move.from_ for move in restart.moves}:
+                return False
+        return not self._gate.is_refused_as_before(request, self.refusal(request, now))
+
+    def wanted(
+        self,
+        incident: Incident,
+        state: JobState,
+        now: float,
+        taken: Mapping[str, str] | None = None,
+    ) -> tuple[WantedRestart, RestartPlan]:
+        """Return the restart that an incident asks for. `taken`: as in `RestartPlanner.plan`."""
+        unfit = self._nodes.unfit_for(incident, [state], now)
+        plan = self.planner.plan(state, incident, unfit, now, taken)
+        request = self.request(incident, state, plan)
+        restart = self.planner.newest_restart(state)
+        ordered = self.planner.ordered_moves(state)
+        wanted = WantedRestart(
+            refusal=self.refusal(request, now),
+            is_new=self.is_new(incident, request, now),
+            differs=set(plan.replace) != set(ordered)
+            or plan.shrinks != bool(restart and restart.shrinks),
+            has_lost_spare=any(move.to in unfit for move in ordered),
+            lacking=tuple(dict.fromkeys(move.from_ for move in plan.replace if not move.to)),
+        )
+        return wanted, plan
+
+    def missing_spares(
+        self, incident: Incident, jobs: list[JobState], now: float
+    ) -> tuple[int, int] | None:
+        """Return how many spares a lost rack needs and how many are free; None: enough are."""
+        unfit = self._nodes.unfit_for(incident, jobs, now)
+        own = {name for state in jobs for name in state.job.spares} - unfit
+        free = len(own.union(self._nodes.free_spares(unfit)))
+        moved = {move.from_ for state in jobs for move in self.planner.ordered_moves(state)}
+        need = sum(node not in moved for node in incident.details.members or ()) or 1
+        return (need, free) if need > free else None
+
+    def hanging_storage(self, job: str, now: float) -> str:
+        """Return the file system that hangs under a job, as long as the job waits for it.
+
+        A job leaves a node whose own client hangs, and does not wait. Nor does it wait on a rank's
+        error alone: no reading would show when that storage is back.
+        """
+        for incident in self._store.open_on_job(job):
+            if (
+                "failed_start" in FAULTS[incident.fault].explains
+                and incident.state in CONFIRMED
+                and not nodes_to_remove(incident)
+                and not is_exit(incident)
+                and now < incident.opened_t + self._policy.wait_seconds
+                and self._votes.is_suspected(incident.keys[0], now)
+            ):
+                return incident.subject.mount or incident.subject.server or incident.explanation
+        return ""
+
+    def _may_have_left(self, state: JobState, incident: Incident, now: float) -> bool:
+        """Return whether a job runs on other nodes than an incident's, or may do so.
+
+        Its launchers can have moved it while the site was down. The ranks of the new attempt are
+        then often heard before its description, which names their nodes.
+        """
+        if not (nodes := nodes_to_remove(incident)):
+            return False
+        if state.job.attempt != state.attempt:
+            return now < description_due_t(state)
+        has_order = self.planner.newest_restart(state) is not None  # it may move to these nodes
+        is_elsewhere = state.node_ranks.keys().isdisjoint(nodes)
+        return is_elsewhere and not has_order and not self._outages.is_down(state)
+
+
+def description_due_t(state: JobState) -> float:
+    """Return until when the nodes of a job's present attempt are waited for; 0: they are known."""
+    return 0.0 if state.job.attempt == state.attempt else state.began_t + CAUSE_SECONDS

@@ -1,0 +1,1 @@
+"""The node controller, and the table of node states that everything else reads."""

@@ -1,0 +1,341 @@
+"""The reconciliation loop that makes the scheduler's view of each node follow its state.
+
+It is level-triggered. It asks for a broken node's removal until that is done, whatever refuses or
+loses the order and whatever becomes of the jobs; then for its repair; and for its release until
+that is done too.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from detectors.core.cluster.state import JobState
+from detectors.core.leader.council_state import Answer, OrderedAction, WantedRelease
+from detectors.core.leader.incidents.causality import is_commanded, is_program_error
+from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
+from detectors.core.leader.nodes.node_states import NodeStateKeeper, broken_nodes
+from detectors.core.leader.nodes.node_table import NodeTable
+from detectors.core.leader.nodes.repairs import repair_for, wanted_repairs
+from detectors.core.leader.orders.action_limits import HOUR
+from detectors.core.leader.orders.gate import OrderGate
+from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
+from outrider.incidents import (
+    CONFIRMED,
+    Action,
+    ActionName,
+    ActionResult,
+    Decision,
+    Incident,
+    NodeTarget,
+    State,
+    nodes_to_remove,
+    not_released,
+)
+from outrider.rank_environment import first_attempt_in, start_of_attempt
+from outrider.refusals import ActionRefusal, RefusalKind
+
+#: A job that starts on a node so long after it was drained did not start there by chance: the
+#: scheduler has received the order by then.
+RETURNED_SECONDS: Final = 180.0
+#: Earlier actions on a node that its release waits for: the newest ones.
+AFTER_MAX: Final = 8
+#: A failed order is repeated after this time, which doubles up to an hour.
+REPEAT_SECONDS: Final = 120.0
+#: Failures that show that no scheduler has the node.
+_NOTHING_TO_TELL: Final = frozenset({"no_target", "no_such_node", "not_supported"})
+_REMOVALS: Final = ("quarantine", "drain")
+
+
+class NodeController:
+    """Follows all nodes of a council."""
+
+    def __init__(self, lifecycle: IncidentLifecycle, gate: OrderGate) -> None:
+        self.table = NodeTable(lifecycle.store, gate.limiter)
+        self.states = NodeStateKeeper(lifecycle, gate, self.table)
+        self._lifecycle = lifecycle
+        self._store = lifecycle.store
+        self._known = lifecycle.store.known
+        self._ordered = self._known.recovery
+        self._gate = gate
+
+    # --- what is wanted ---
+
+    def wanted_orders(self, incident: Incident, now: float) -> list[WantedOrder]:
+        """Return what the nodes of an incident need."""
+        if (
+            incident.fault == "agent.lost"
+            and incident.response == "page"
+            and incident.state in CONFIRMED
+        ):
+            requests = (
+                OrderRequest(
+                    action="agent_restart",
+                    incident=incident.id,
+                    fault=incident.fault,
+                    about=node,
+                    nodes=[node],
+                )
+                for node in incident.nodes
+            )
+            return [
+                WantedOrder(request, NodeTarget(node=request.about), incident.explanation)
+                for request in requests
+                if self._gate.is_open(request, now)
+            ]
+        faults = self._known.node_faults
+        nodes = (node for node in broken_nodes(incident) if incident.id in faults.get(node, ()))
+        return list(filter(None, (self._removal(node, incident, now) for node in nodes)))
+
+    def _removal(self, node: str, incident: Incident, now: float) -> WantedOrder | None:
+        cluster = self._store.cluster
+        ordered = self._ordered
+        jobs = cluster.jobs_on(node)
+        # A quarantine stops the node's ranks. Jobs that came after the incident may finish.
+        stops_ranks = incident.response == "restart" and (incident.state in CONFIRMED or not jobs)
+        action: ActionName = "quarantine" if stops_ranks or node in ordered.quarantined else "drain"
+        removed_by = (ordered.quarantined if action == "quarantine" else ordered.drained).get(node)
+        answer = self._gate.answer(incident.id, action, node)
+        if removed_by == incident.id and not (answer and _is_due_again(answer, now)):
+            return None
+        # A second fault of a node that is out gets one order, which tells the scheduler of it.
+        is_told = answer is not None and answer.refused is None
+        if removed_by not in (None, incident.id) and (
+            is_told or (action == "quarantine" and not stops_ranks)
+        ):
+            return None
+        is_new = incident.id not in (ordered.quarantined.get(node), ordered.drained.get(node))
+        needs_spare = action == "drain" and bool(jobs) and is_new
+        request = OrderRequest(
+            action=action,
+            incident=incident.id,
+            fault=incident.fault,
+            about=node,
+            jobs=jobs,
+            nodes=incident.nodes if node in incident.nodes else [*incident.nodes, node],
+            hit_jobs=[] if jobs else self._jobs_without_ranks_on(node, incident),
+            takes_nodes=removed_by != incident.id,
+            objection=self._lack_of_spares(node, incident, now) if needs_spare else None,
+        )
+        if request.objection and self._gate.limiter.refusal(request, now) is request.objection:
+            incident.details.short_of_spares = request.objection.text
+        times = self._gate.limiter.times_removed(node, now) + self._is_in_service(node)
+        again = f"; taken out {times} times recently" if times > 1 else ""
+        reason = incident.explanation + again
+        return WantedOrder(request, NodeTarget(node=node), reason, times_removed=times)
+
+    def _is_in_service(self, node: str) -> bool:
+        return node not in self._ordered.quarantined and node not in self._ordered.drained
+
+    def _jobs_without_ranks_on(self, node: str, incident: Incident) -> list[JobState]:
+        """Return the jobs that have left a node for an incident, or hold it as a spare."""
+        jobs = self._store.cluster.jobs.values() if self._store.policy.selected_jobs else ()
+        return [job for job in jobs if job.key in incident.jobs or node in job.job.spares]
+
+    def _lack_of_spares(self, node: str, incident: Incident, now: float) -> ActionRefusal | None:
+        """Object to the drain of a working node while the site has spares but none is free.
+
+        Drains that have had to wait follow one for each spare.
+        """
+        spares = self.table.spares.names
+        if not (self._store.policy.drain_needs_spare and spares):
+            return None
+        free = len(self.table.free_spares(self.table.unfit(spares, now)))
+        if free and incident.details.short_of_spares is not None:
+            free -= sum(bool(self._store.cluster.jobs_on(other)) for other in self._ordered.drained)
+        why = f"no spare is left, and {node} still works"
+        return None if free > 0 else ActionRefusal(RefusalKind.LIMIT, why)
+
+    def wanted_repairs(self, now: float) -> list[WantedOrder]:
+        """Return the repairs that can begin."""
+        return wanted_repairs(self._store, self._gate.limiter, now)
+
+    def wanted_releases(self, now: float) -> Iterator[WantedOrder]:
+        """Yield the releases that the scheduler has to be told of."""
+        for node, release in self._known.releases.items():
+            answer = self._gate.answer(release.incident, "release", node)
+            if answer is None or _is_due_again(answer, now):
+                request = OrderRequest(
+                    action="release", incident=release.incident, fault="", about=node
+                )
+                after = tuple(self._removals_of(node))[-AFTER_MAX:]
+                yield WantedOrder(request, NodeTarget(node=node), release.reason, after)
+
+    def _removals_of(self, node: str) -> dict[str, OrderedAction]:
+        actions = self._ordered.actions.items()
+        return {
+            name: action
+            for name, action in actions
+            if action.about == node and action.action in _REMOVALS
+        }
+
+    # --- what came of it ---
+
+    def note_order(self, action: Action, node: str) -> None:
+        """Record an action on a node that the gate has allowed."""
+        ordered = self._ordered
+        if action.action in _REMOVALS:
+            if self._is_in_service(node):
+                self._gate.limiter.count_offence(node, action.t)
+            (ordered.quarantined if action.action == "quarantine" else ordered.drained)[node] = (
+                action.incident
+            )
+            self._known.releases.pop(node, None)
+            self._known.incidents[action.incident].details.short_of_spares = None
+        elif action.action == "repair":
+            self._known.repairs[node].ordered = True
+            # Also a node that was only drained: its reboot must open no incident.
+            ordered.quarantined.setdefault(node, action.incident)
+        elif action.action == "release":
+            ordered.released_fence[node] = action.fence
+
+    def note_result(self, action: OrderedAction, result: ActionResult, now: float) -> None:
+        """Record the outcome of any order: a restart may have found spares unfit."""
+        ordered = self._ordered
+        node = action.about
+        is_done = result.outcome == "done"
+        if result.outcome == "failed" and result.detail.reason_code == "spare_unfit":
+            for spare in action.spares:
+                if result.detail.nodes is None or spare in result.detail.nodes:
+                    self.reject_spare(spare)
+        elif action.fence < ordered.released_fence.get(node, 0):
+            return
+        elif action.action == "release" and (
+            is_done or result.detail.reason_code in _NOTHING_TO_TELL
+        ):
+            self._known.releases.pop(node, None)
+        elif action.action in _REMOVALS and is_done:
+            if result.detail.result in ("done", "already"):
+                ordered.confirmed_t[node] = now
+            incident = self._known.incidents.get(action.incident)
+            if incident and (repair := repair_for(node, incident, self._store.policy)):
+                self._known.repairs.setdefault(node, repair)
+
+    def reject_spare(self, node: str) -> None:
+        """Give a node that has failed its check no slot until it is released."""
+        self._ordered.claimed.pop(node, None)
+        if node not in self._ordered.safety.unfit_spares:
+            self._ordered.safety.unfit_spares.append(node)
+
+    def cancel_repairs(self, incident: str) -> None:
+        """Forget the repairs of an incident that was a false alarm."""
+        repairs = self._known.repairs.items()
+        self._known.repairs = {
+            node: repair for node, repair in repairs if repair.incident != incident
+        }
+
+    # --- releases ---
+
+    def release(self, node: str, who: str, reason: str, now: float) -> list[Decision]:
+        """Return a node to service, and close the incidents that no job waits for."""
+        store = self._store
+        about = (found.id for found in reversed(store.incidents.values()) if node in found.nodes)
+        self._end_faults(node, self.table.of(node).incident or next(about, ""), who, reason, now)
+        for incident in store.incidents.values():
+            vacated = (incident.details.members or ()) if is_commanded(incident) else ()
+            if not_released(incident, [node]) and node in (
+                *incident.nodes,
+                *nodes_to_remove(incident),
+                *vacated,
+            ):
+                incident.details.released = [*(incident.details.released or ()), node]
+        # Votes on a node out of service open no incident; from now on they may.
+        self._lifecycle.recount_at.update(dict.fromkeys(self._lifecycle.vote_table.ballots, now))
+        decisions: list[Decision] = []
+        for incident in store.open_on_node(node):
+            is_alone = incident.nodes == [node] and (
+                incident.response != "restart" or not incident.jobs
+            )
+            if is_alone and incident.state in CONFIRMED and not is_program_error(incident):
+                decisions += store.close(
+                    incident, State.RESOLVED, f"{node} was released by {who}", now
+                )
+        return decisions + self.states.refresh([node], now)
+
+    def _end_faults(self, node: str, incident: str, who: str, reason: str, now: float) -> None:
+        known = self._known
+        ordered = self._ordered
+        ordered.released_t[node] = now
+        for table in (
+            ordered.quarantined,
+            ordered.drained,
+            ordered.confirmed_t,
+            known.node_checks,
+            known.repairs,
+            known.node_faults,
+        ):
+            table.pop(node, None)
+        if node in ordered.safety.unfit_spares:
+            ordered.safety.unfit_spares.remove(node)
+        for record in filter(None, (job.first_failures for job in known.jobs.values())):
+            record.forget(node)
+        if self._store.policy.refill_spares:
+            self.table.spares.refill(node, incident)
+        if not self._store.moving_to(node):
+            self.table.spares.end_claim(node)
+        known.orders_of(incident).answers.pop(f"release {node}", None)
+        known.releases[node] = WantedRelease(
+            incident, f"released by {who}" + (f": {reason}" if reason else "")
+        )
+
+    def follow_schedulers(self, now: float) -> list[Decision]:
+        """Release the nodes that someone has put back into service in their scheduler."""
+        decisions: list[Decision] = []
+        for node, read_t in sorted(self.table.schedulers.returned.items()):
+            repair = self._known.repairs.get(node)  # once ordered, its check decides on the release
+            if self._ordered.confirmed_t.get(node, read_t) < read_t and not (
+                repair and repair.ordered
+            ):
+                decisions += self.release(node, "the scheduler", "it is in service there", now)
+        return decisions
+
+    def follow_start(self, state: JobState, now: float) -> list[Decision]:
+        """Release the nodes on which a scheduler starts a job long after it has taken them out.
+
+        An administrator has returned them there. As long as they counted as out of service, their
+        next fault would open no incident.
+        """
+        if state.job.launcher and state.attempt != first_attempt_in(
+            start_of_attempt(state.attempt)
+        ):
+            return []
+        decisions: list[Decision] = []
+        for node, row in self.table.among(state.node_ranks.keys()).items():
+            removed_t = max((action.t for action in self._removals_of(node).values()), default=now)
+            answers = (self._gate.answer(row.incident, action, node) for action in _REMOVALS)
+            is_owed = any(answer and _is_due_again(answer, float("inf")) for answer in answers)
+            if row.is_removed and not is_owed and now - removed_t >= RETURNED_SECONDS:
+                decisions += self.release(
+                    node, "the scheduler", f"{state.name} was started there", now
+                )
+        return decisions
+
+    def note_closed(self, incident: Incident, now: float) -> None:
+        """Release the node that a job left for a rerun, unless something is known against it.
+
+        Until then the job's launchers do not use it, not even as a spare.
+        """
+        node = incident.details.replay.node if incident.details.replay else None
+        if (
+            node is None
+            or node in self._ordered.quarantined
+            or self._gate.limiter.maintained((), [node])
+        ):
+            return
+        has_left = any(
+            action.spares
+            for action in filter(None, map(self._ordered.actions.get, incident.actions))
+        )
+        others = self._store.open_on_node(node)
+        if has_left and not any(other.response in ("drain", "restart") for other in others):
+            self._end_faults(node, incident.id, "the replay", "nothing was found against it", now)
+
+
+def _is_due_again(answer: Answer, now: float) -> bool:
+    """Return whether an order has had no effect, and its pause is over."""
+    if answer.refused is not None:
+        return True
+    has_failed = (
+        answer.outcome in ("failed", "timed_out") and answer.error_code not in _NOTHING_TO_TELL
+    )
+    return has_failed and now >= answer.t + min(
+        HOUR, REPEAT_SECONDS * 2.0 ** min(answer.repeats, 8)
+    )

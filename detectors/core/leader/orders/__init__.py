@@ -1,0 +1,1 @@
+"""The gate that every wanted order passes: modes, limits, approvals and fences."""

@@ -1,0 +1,148 @@
+"""The one way to an order: ask both controllers what is needed, and pass that through the gate.
+
+    incidents ──> node controller ──> table of nodes ──> job controller
+                        └─────────── wanted orders ───────────┘
+                                          v
+                                        gate ──> actions
+
+Orders name the incident that they serve, so the controllers are asked incident by incident: at once
+when one is confirmed or gets an answer, and for all of them in every pass.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from detectors.core.leader.incidents.incident_store import IncidentStore
+from detectors.core.leader.incidents.lifecycle import HOST_OUTAGE_FAULTS
+from detectors.core.leader.jobs.job_controller import JobController
+from detectors.core.leader.jobs.restart_needs import calls_for_restart
+from detectors.core.leader.nodes.node_controller import NodeController
+from detectors.core.leader.nodes.node_states import broken_nodes
+from detectors.core.leader.orders.gate import OrderGate
+from detectors.core.leader.orders.pages import wanted_page
+from detectors.core.leader.orders.requests import WantedOrder
+from outrider.incidents import CONFIRMED, Decision, Incident, State
+
+#: Incidents in one pass. After a mass failure the others follow with the next passes.
+INCIDENTS_AT_ONCE: Final = 500
+
+
+class Reconciler:
+    """Runs the controllers."""
+
+    def __init__(
+        self, store: IncidentStore, gate: OrderGate, nodes: NodeController, jobs: JobController
+    ) -> None:
+        self._store = store
+        self._known = store.known
+        self._gate = gate
+        self._nodes = nodes
+        self._jobs = jobs
+        self._queue: deque[str] = deque()
+
+    def start_over(self) -> None:
+        """Begin the next pass with the most urgent incidents: a hold on them has ended."""
+        self._queue.clear()
+
+    def run_pass(self, now: float) -> list[Decision]:
+        """Compare what is with what should be, for all nodes and jobs."""
+        store = self._store
+        states = self._nodes.states
+        decisions = states.refresh(sorted(states.without_faults(now)), now)
+        decisions += self._jobs.observe(now)
+        decisions += self.settle(now)
+        if not self._queue:
+            faults = (name for names in self._known.node_faults.values() for name in names)
+            names = dict.fromkeys([*store.open, *faults])
+            self._queue += sorted(
+                names, key=lambda name: not calls_for_restart(store.incidents[name])
+            )
+        due = [self._queue.popleft() for _ in range(min(INCIDENTS_AT_ONCE, len(self._queue)))]
+        decisions += self.settle(now, filter(None, map(store.incidents.get, due)))
+        for repair in self._nodes.wanted_repairs(now):
+            decisions += self._submit([repair], now)
+        return decisions + self._jobs.publish(now) + self.settle(now)
+
+    def settle(self, now: float, woken: Iterable[Incident] = ()) -> list[Decision]:
+        """Look at the incidents that have changed, and at those that an event has `woken`."""
+        store = self._store
+        decisions: list[Decision] = []
+        waiting = deque(woken)
+        while store.unannounced or store.just_closed or waiting:
+            if store.unannounced:
+                decisions += self._announce(*store.unannounced.pop(0), now)
+            elif store.just_closed:
+                incident = store.just_closed.pop()
+                self._nodes.note_closed(incident, now)
+                decisions += self._refresh_nodes(incident, now)
+            elif (incident := waiting.popleft()).confirmed_t is not None:
+                decisions += self._reconcile(incident, now)
+        for release in self._nodes.wanted_releases(now):
+            decisions += self._submit([release], now)
+        return decisions
+
+    def _announce(
+        self, incident: Incident, consequences: list[Incident], now: float
+    ) -> list[Decision]:
+        if incident.state not in CONFIRMED:
+            return []
+        follow_ups = self._jobs.note_incident(incident, now)
+        return [
+            incident.change(now, "confirmed"),
+            *self._reconcile(incident, now, is_announced=True),
+            *self._store.close_consequences(incident, consequences, now),
+            *follow_ups,
+        ]
+
+    def _reconcile(
+        self, incident: Incident, now: float, *, is_announced: bool = False
+    ) -> list[Decision]:
+        if incident.state in CONFIRMED and incident.merged_into is None:
+            self._nodes.states.note_incident(incident, now)
+        decisions = self._refresh_nodes(incident, now)
+        wanted = self._nodes.wanted_orders(incident, now) + self._jobs.orders.wanted(incident, now)
+        if is_announced:
+            self._known.orders_of(incident.id).is_page_due = self._needs_page(incident, wanted)
+        if actions := self._submit(wanted + wanted_page(incident, self._store), now):
+            decisions += actions + self._refresh_nodes(incident, now)
+        if incident.state in CONFIRMED:
+            decisions += self._jobs.follow_incident(incident, now)
+        return decisions
+
+    def _refresh_nodes(self, incident: Incident, now: float) -> list[Decision]:
+        nodes = dict.fromkeys([*incident.nodes, *(incident.details.members or ())])
+        return self._nodes.states.refresh(nodes, now) if incident.confirmed_t is not None else []
+
+    def _needs_page(self, incident: Incident, wanted: Sequence[WantedOrder]) -> bool:
+        """Return whether the controllers leave something of an incident to people."""
+        if incident.response in ("ignore", "watch") or incident.details.outage is not None:
+            return False  # the first incident of an outage has the alert
+        if incident.fault in HOST_OUTAGE_FAULTS and self._gate.answer(incident.id, "page", ""):
+            return True  # they were told of a milder diagnosis
+        if not calls_for_restart(incident):
+            return not (incident.response == "drain" and broken_nodes(incident))
+        restarted = {order.request.about for order in wanted if order.request.action == "restart"}
+        restarted.update(incident.restarted)
+        jobs = self._jobs.orders.affected_jobs(incident)
+        return not (wanted or restarted) or any(state.key not in restarted for state in jobs)
+
+    def _submit(self, wanted: Sequence[WantedOrder], now: float) -> list[Decision]:
+        """Pass one incident's orders through the gate; with the first of them it is `acting`."""
+        actions = self._gate.submit(wanted, now) if wanted else []
+        for action in actions:
+            if action.job_key is not None:
+                self._jobs.orders.note_action(action, action.job_key)
+            elif action.refusal is not None:
+                continue
+            elif action.node is not None:
+                self._nodes.note_order(action, action.node)
+            else:
+                self._known.orders_of(action.incident).is_page_due = False
+        acting = (
+            action.incident
+            for action in actions
+            if action.is_carried_out and action.action != "repair"
+        )
+        incident = self._store.open.get(next(acting, ""))
+        return [*actions, *(self._store.progress(incident, State.ACTING, now) if incident else ())]

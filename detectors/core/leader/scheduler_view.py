@@ -1,0 +1,91 @@
+"""The schedulers' latest reports on nodes, and on jobs that are not training.
+
+The deliverer polls each scheduler and stores its newest report in the ledger. A report is a
+complete state, not a delta, so one that is lost or repeated does no harm.
+"""
+
+from collections.abc import Iterable
+from typing import Literal
+
+import msgspec
+
+from detectors.core.cluster.state import JobState
+from outrider.job_keys import from_short_form
+
+#: `partial`: some of its pods run, and hold their GPUs while the others wait. `cancelled`: by a
+#: person, a time limit or a deletion. `gone`: the scheduler has forgotten it, or cannot start it
+#: again. `ending`: its processes are being ended, and the scheduler does not yet show why.
+SchedulerState = Literal[
+    "running",
+    "pending",
+    "partial",
+    "held",
+    "suspended",
+    "cancelled",
+    "completed",
+    "failed",
+    "gone",
+    "ending",
+]
+
+
+class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
+    """A job in its scheduler.
+
+    Attributes:
+        reason: why it waits, in the scheduler's words.
+        launch, attempt: the submission and attempt that the scheduler was asked about.
+    """
+
+    state: SchedulerState
+    reason: str = ""
+    launch: str = ""
+    attempt: int = 0
+
+
+class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer of one scheduler.
+
+    Attributes:
+        drained: node that someone other than Outrider has drained -> the reason.
+        returned: node that Outrider has drained, and that is in service -> when that was read,
+            seconds on the ledger's clock.
+        down: broken nodes that get no job there, for whatever reason.
+        idle: some nodes that are in service and have no work, as far as the scheduler reports.
+    """
+
+    drained: dict[str, str] = {}
+    returned: dict[str, float] = {}
+    down: tuple[str, ...] = ()
+    idle: tuple[str, ...] = ()
+    jobs: dict[str, ScheduledJob] = {}
+
+
+class SchedulerViews:
+    """The answers of all schedulers together; an event for the council."""
+
+    def __init__(self, views: Iterable[SchedulerView] = ()) -> None:
+        self.drained: dict[str, str] = {}
+        self.returned: dict[str, float] = {}
+        self.down: set[str] = set()
+        self.idle: set[str] = set()
+        self._jobs: dict[str, ScheduledJob] = {}
+        for view in views:
+            self.drained |= view.drained
+            self.returned |= view.returned
+            self.down.update(view.down)
+            self.idle.update(view.idle)
+            for form, job in view.jobs.items():
+                key = from_short_form(form, job.launch)
+                if job.state != "gone" or key not in self._jobs:  # it may be another scheduler's
+                    self._jobs[key] = job
+
+    def job(self, state: JobState) -> ScheduledJob | None:
+        """Return what its scheduler reports of a job's present attempt; None: nothing."""
+        job = self._jobs.get(state.key)
+        return job if job is not None and job.attempt == state.attempt else None
+
+    def offer(self, state: JobState) -> set[str]:
+        """Return what decides whether a scheduler can place a job: idle nodes, and its queue."""
+        job = self.job(state)
+        return self.idle | ({"(pending)"} if job is not None and job.state == "pending" else set())

@@ -1,0 +1,1 @@
+"""Computations on ranks, step times and losses that the rules use."""

@@ -1,0 +1,1 @@
+"""The side of each witness: run the rules on signals, and vote."""

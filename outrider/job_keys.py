@@ -1,0 +1,62 @@
+"""The key of a job: its scheduler's id, qualified by its name. Standard library only.
+
+The id is Slurm's job id, a Kubernetes uid, or one that `outrider run` makes; messages call it
+`launch`. Ids are only compared for equality. The name is part of the key because one allocation
+can run several trainings, and because some jobs have no id. Tables inside a witness use keys. What
+leaves it, such as a webhook or an order, has the name and the id as two fields.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import TypeVar
+
+_Row = TypeVar("_Row")
+
+
+def job_key(name: str, job_id: object = None) -> str:
+    """Return `llm@4711`, or `llm` for a job without an id."""
+    if not job_id and "@" not in name:
+        return name
+    return f"{name}@{str(job_id or '').replace('%', '%25').replace('@', '%40')}"
+
+
+def name_of(key: str) -> str:
+    """Return the name of a job."""
+    return key.rpartition("@")[0] if "@" in key else key
+
+
+def id_of(key: str) -> str:
+    """Return the id of a job; empty: it has none."""
+    return key.rpartition("@")[2].replace("%40", "@").replace("%25", "%") if "@" in key else ""
+
+
+def may_be_same(key: str, other: str) -> bool:
+    """Return whether two keys can mean one job: without an id, any of that name is meant."""
+    return key == other or (name_of(key) == name_of(other) and not (id_of(key) and id_of(other)))
+
+
+def short_forms(keys: Iterable[str]) -> dict[str, str]:
+    """Return key -> the job's name if no other of these jobs has it, and else the key.
+
+    Stored tables use this form, because releases up to 0.3 look a job up by its name.
+    """
+    names = {key: name_of(key) for key in keys}
+    counts = Counter(names.values())
+    return {
+        key: name if counts[name] == 1 and "@" not in name else key for key, name in names.items()
+    }
+
+
+def from_short_form(form: str, job_id: str) -> str:
+    """Return the key of the job with this id that a stored table lists as `form`."""
+    return form if "@" in form and id_of(form) == job_id else job_key(form, job_id)
+
+
+def by_key(table: Mapping[str, _Row], id_in: Callable[[_Row], str]) -> dict[str, _Row]:
+    """Return a stored table of jobs with their keys."""
+    return {from_short_form(form, id_in(row)): row for form, row in table.items()}
+
+
+def by_name(table: Mapping[str, _Row]) -> dict[str, _Row]:
+    """Return a table of jobs as it is stored; see `short_forms`."""
+    return {form: table[key] for key, form in short_forms(table).items()}

@@ -1,0 +1,128 @@
+"""A node's state follows from its faults, its scheduler and the operators, whatever jobs do."""
+
+import json
+
+import pytest
+from support.councils import state_of_version_4
+
+from detectors.core.leader.scheduler_view import SchedulerView, SchedulerViews
+from detectors.core.leader.stored_state import encode_state
+from detectors.ledger.views import read_leader_state
+from drills.harness.core_cluster import Cluster
+from outrider.config.policy import Policy
+from outrider.node_conditions import IN_SERVICE
+
+
+def running(**policy):
+    cluster = Cluster(policy=Policy(**{"mode": "act"} | policy))
+    cluster.submit("17")
+    cluster.run(10)
+    return cluster
+
+
+def with_lost_gpu(**policy):
+    cluster = running(**policy)
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.kill(1)
+    cluster.run(5)
+    return cluster
+
+
+def move_to_spare(cluster):
+    cluster.attempt, cluster.stepping = 2, True
+    slots = [[node, 0] for node in ("n1", "n5", "n3", "n4")]
+    cluster.signal("job", job="j1", value=2, data=cluster.start() | {"slots": slots})
+    cluster.run(5)
+
+
+def row(cluster, node="n2"):
+    return cluster.council.nodes.table.of(node)
+
+
+def orders(cluster):
+    return [action.action for action in cluster.actions() if action.is_carried_out]
+
+
+@pytest.mark.parametrize(
+    ("mode", "removal"),
+    [("observe", "observed"), ("advise", "awaits_approval"), ("act", "ordered")],
+)
+def test_a_node_stays_broken_after_its_job_has_recovered_until_its_release(mode, removal):
+    cluster = with_lost_gpu(mode=mode)
+    move_to_spare(cluster)
+    cluster.change_leader()
+    cluster.run(100)
+    assert not cluster.council.open
+    shown = read_leader_state(encode_state(cluster.council.state)).node_statuses()["n2"]
+    assert (shown.state, shown.removal, shown.is_host_down) == ("broken", removal, False)
+    assert "outrider release n2" in shown.advice
+    cluster.release("n2")
+    assert row(cluster) == IN_SERVICE
+
+
+def test_a_late_approval_takes_the_node_out_and_leaves_the_job_alone():
+    cluster = with_lost_gpu(mode="advise")
+    move_to_spare(cluster)
+    cluster.command("approve", row(cluster).incident)
+    assert orders(cluster) == ["quarantine"]
+
+
+def test_a_pause_that_outlasts_the_job_does_not_lose_the_quarantine():
+    cluster = running()
+    cluster.command("pause")
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.run(2)
+    cluster.signal("job", job="j1", value=1, data=cluster.start() | {"over": True})
+    cluster.run(30)
+    cluster.command("resume")
+    cluster.run(2)
+    assert orders(cluster) == ["snapshot", "quarantine"]
+
+
+def test_a_node_that_an_administrator_drains_is_not_broken():
+    cluster = running()
+    for drained, state in (({"n2": "update"}, "no_new_jobs"), ({}, "in_service")):
+        cluster.council.observe(SchedulerViews([SchedulerView(drained=drained)]), cluster.now)
+        cluster.run(2)
+        assert (row(cluster).state, orders(cluster)) == (state, [])
+
+
+@pytest.mark.parametrize("codes", [(64, 79), (79, 64)])
+@pytest.mark.parametrize("seconds", [5, 200])
+def test_two_faults_are_one_removal_and_no_reboot_replaces_a_card(codes, seconds):
+    cluster = running()
+    for gpu, code in enumerate(codes):
+        cluster.signal("xid", node="n5", gpu=gpu, value=code)
+        cluster.run(seconds)
+    assert row(cluster, "n5").repair == "replace_part"
+    assert cluster.council.gate.limiter.times_removed("n5", cluster.now) == 1
+
+
+@pytest.mark.parametrize("mode", ["observe", "act"])
+def test_a_reboot_is_one_incident_whose_diagnosis_changes(mode):
+    cluster = running(mode=mode)
+    cluster.silence("n5")
+    for answer, seconds in (("refused", 20), ("silent", 70), ("refused", 20)):
+        cluster.answers["n5"] = answer
+        cluster.run(seconds)
+    assert row(cluster, "n5").is_host_down or mode == "observe"
+    for seq in range(20):
+        cluster.signal("heartbeat", node="n5", data={"seq": seq, "boot": "next", "start": 1})
+        cluster.run(1)
+    assert len(set(cluster.confirmed())) > 1
+    assert len({change.incident for change in cluster.changes("confirmed")}) == 1
+    assert not row(cluster, "n5").is_host_down
+
+
+@pytest.mark.parametrize("mode", ["advise", "act"])
+def test_a_recovery_continues_from_a_state_of_version_4(mode):
+    cluster = with_lost_gpu(mode=mode)
+    cluster.out.clear()
+    cluster.change_leader(json.dumps(state_of_version_4(f"lost_gpu_{mode}")).encode())
+    cluster.run(3)
+    assert (row(cluster).state, orders(cluster), cluster.changes()) == ("broken", [], [])
+    assert list(cluster.council.state.jobs) == ["j1@17"]
+    cluster.command("approve", row(cluster).incident)
+    assert orders(cluster) == (["snapshot", "quarantine", "restart"] if mode == "advise" else [])
+    move_to_spare(cluster)
+    assert not cluster.council.open and row(cluster).is_removed

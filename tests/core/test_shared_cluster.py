@@ -1,0 +1,214 @@
+"""Jobs of several users on one cluster: their keys, their own failures, and what stays of them."""
+
+import msgspec
+import pytest
+
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
+from drills.harness.core_cluster import Cluster, small_fleet
+from outrider.config.policy import Policy
+from outrider.incidents import ActionResult, OperatorEvent, ResultDetail, State
+from outrider.job_keys import by_key, by_name, id_of, job_key, name_of
+from outrider.signals import Subject
+
+
+def site(**policy):
+    fleet = msgspec.structs.replace(small_fleet(gpus=2), jobs=())
+    cluster = Cluster(fleet, msgspec.convert({"mode": "act"} | policy, Policy))
+    cluster.stepping = False
+    cluster.run(5)
+    return cluster
+
+
+def send(cluster, kind, job_id, value, rank=None, source="agent", **data):
+    data |= {"launch": job_id, "attempt": 1}
+    cluster.signal(kind, job="train", value=value, rank=rank, source=source, data=data)
+
+
+def start(cluster, job_id, *nodes, **data):
+    send(cluster, "job", job_id, 1, slots=[[node, 0] for node in nodes], **data)
+
+
+def restarted(cluster):
+    return [
+        action.job_key
+        for action in cluster.actions()
+        if action.action == "restart" and not action.refusal
+    ]
+
+
+@pytest.mark.parametrize("name", ["llm", "llm@7", "@", "a%40"])
+@pytest.mark.parametrize("job_id", ["", "8", "a@b%40"])
+def test_a_key_gives_back_its_name_and_id_also_from_a_stored_table(name, job_id):
+    key = job_key(name, job_id)
+    assert (name_of(key), id_of(key)) == (name, job_id)
+    table = {key: job_id, "llm@7": "7"}
+    assert by_key(by_name(table), str) == table
+
+
+@pytest.mark.parametrize(("node", "job"), [("n1", "train@9"), ("n2", "train@3")])
+def test_a_fault_restarts_only_its_own_job_among_those_of_one_name(node, job):
+    cluster = site()
+    start(cluster, "9", "n1")
+    start(cluster, "3", "n2")
+    cluster.signal("xid", node=node, gpu=0, value=79)
+    cluster.run(3)
+    assert restarted(cluster) == [job]
+
+
+@pytest.mark.parametrize(
+    ("source", "policy", "is_restarted"),
+    [
+        ("processes", {}, False),
+        ("agent", {}, True),
+        ("launcher", {}, True),
+        ("processes", {"jobs": {"train": {}}}, True),
+        (
+            "processes",
+            {"mode": "observe", "selected_jobs": [{"mode": "act", "accounts": ["lab"]}]},
+            True,
+        ),
+        (
+            "agent",
+            {"mode": "observe", "selected_jobs": [{"mode": "act", "accounts": ["other"]}]},
+            False,
+        ),
+    ],
+)
+def test_a_program_is_restarted_after_its_own_error_only_if_that_was_asked_for(
+    source, policy, is_restarted
+):
+    cluster = site(**policy)
+    start(cluster, "9", "n1", source=source, owner={"account": "lab"})
+    send(cluster, "process_exit", "9", 1, rank=0)
+    cluster.run(5)
+    assert bool(restarted(cluster)) is is_restarted
+    assert cluster.council.state.recovery.guard.removal_times == []
+
+
+def test_the_owner_of_a_failed_program_is_told_once_and_nothing_stays():
+    cluster = site()
+    start(cluster, "9", "n1", source="processes")
+    send(cluster, "process_exit", "9", 1, rank=0)
+    cluster.run(90)
+    assert [action.action for action in cluster.actions()].count("page") == 1
+    assert not cluster.council.open and not any(
+        getattr(found, "pages", False) for found in cluster.out
+    )
+    known = cluster.council.state
+    assert known.conditions["train@9"].reason_code == "program_failed"
+    send(cluster, "job", "9", 1, over=True)
+    assert (
+        known.jobs == known.conditions == known.outages == cluster.engines["w1"].cluster.jobs == {}
+    )
+    cluster.run(30)
+    assert cluster.council.state.incidents == {}
+
+
+@pytest.mark.parametrize("early", [0, 1])
+def test_a_job_of_which_one_rank_ends_early_has_not_finished(early):
+    cluster = site()
+    start(cluster, "9", "n1", "n2")
+    for rank in (0, 1):
+        send(cluster, "phase", "9", "train", rank)
+    send(cluster, "phase", "9", "end", early)
+    send(cluster, "phase", "9", "end", 1 - early, situation="exception")
+    send(cluster, "process_exit", "9", 0, early)
+    send(cluster, "process_exit", "9", 1, 1 - early)
+    cluster.run(3)
+    [failure] = cluster.changes("confirmed")
+    assert f"rank {early} had ended without an error" in failure.explanation
+
+
+def test_of_old_incidents_only_those_of_broken_nodes_are_kept_whole():
+    cluster = site(mode="observe")
+    cluster.signal("xid", node="n1", gpu=0, value=79)
+    cluster.run(2)
+    store = cluster.council.store
+    for number in range(400):
+        store.open_confirmed("node.reported", Subject(node=f"x{number}"), "watch", "", cluster.now)
+    for incident in list(store.open.values()):
+        store.close(incident, State.RESOLVED, "", cluster.now)
+    cluster.run(2)
+    known = cluster.council.state
+    assert len(known.incidents) <= 300 and len(known.incidents) + len(known.past) == 401
+    assert known.nodes["n1"].incident in known.incidents
+
+
+@pytest.mark.parametrize("hangs", [True, False])
+def test_the_rank_that_has_ended_early_is_named_when_its_peer_loses_it(hangs):
+    cluster = site(train_seconds=20.0)
+    start(cluster, "9", "n1", "n2")
+    send(cluster, "phase", "9", "train", 0)
+    send(cluster, "step", "9", 1, 0)
+    send(cluster, "process_exit", "9", 0, 1)
+    if not hangs:
+        send(cluster, "collective_error", "9", None, 0)
+        send(cluster, "process_exit", "9", 1, 0)
+    cluster.run(25 if hangs else 2)
+    assert "rank 1 had ended without an error" in cluster.changes("confirmed")[0].explanation
+
+
+def test_a_job_that_asked_for_restarts_and_has_failed_for_good_keeps_one_warning_for_a_while(
+    monkeypatch,
+):
+    monkeypatch.setattr("detectors.core.leader.jobs.job_controller.WARNING_SECONDS", 100.0)
+    gone = ScheduledJob(state="gone", launch="9", attempt=1)
+    cluster = site(faults={"job.rank_exit": {"response": "page"}})
+    start(cluster, "9", "n1")
+    send(cluster, "process_exit", "9", 1, rank=0)
+    cluster.council.observe(SchedulerViews([SchedulerView(jobs={"train": gone})]), cluster.now)
+    cluster.run(90)
+    pages = [
+        found.standstill.reason_code for found in cluster.out if getattr(found, "pages", False)
+    ]
+    assert pages == ["program_failed"] and cluster.council.open
+    cluster.run(20)
+    assert not cluster.council.open
+
+
+def command(cluster, kind, target):
+    cluster.council.observe(OperatorEvent(kind=kind, target=target, who="sre"), cluster.now)
+
+
+@pytest.mark.parametrize("event", ["release", "reboot"])
+def test_what_happens_to_its_node_later_does_not_concern_a_failed_program(event):
+    cluster = site()
+    start(cluster, "9", "n1", source="processes")
+    send(cluster, "process_exit", "9", 1, rank=0)
+    cluster.run(5 if event == "release" else 100)
+    if event == "release":
+        command(cluster, "release", "n1")
+    for seq in range(60):
+        if event == "reboot":
+            cluster.signal("heartbeat", node="n1", data={"seq": seq, "boot": "second", "start": 1})
+        cluster.run(1)
+    assert [
+        change.fault for change in cluster.changes("confirmed") if change.response != "watch"
+    ] == ["job.rank_exit"]
+
+
+def test_the_spare_of_a_job_that_was_cancelled_meanwhile_is_free_again():
+    cluster = site()
+    start(cluster, "9", "n1")
+    cluster.signal("xid", node="n1", gpu=0, value=79)
+    cluster.run(3)
+    assert cluster.council.state.recovery.claimed
+    [order] = [action for action in cluster.actions() if action.action == "restart"]
+    over = ActionResult(
+        decision_id=order.decision_id, outcome="done", detail=ResultDetail(result="job_over")
+    )
+    cluster.council.observe(over, cluster.now)
+    assert not cluster.council.state.recovery.claimed
+
+
+def test_the_mode_of_a_fault_does_not_act_on_a_job_that_is_selected_to_be_observed():
+    cluster = site(
+        selected_jobs=[{"mode": "observe", "names": ["train"]}],
+        faults={"gpu.fallen_off_bus": {"mode": "act"}},
+    )
+    start(cluster, "9", "n1")
+    cluster.signal("xid", node="n1", gpu=0, value=79)
+    cluster.run(3)
+    command(cluster, "pause", "")
+    cluster.run(3)
+    assert not restarted(cluster) and cluster.council.state.nodes["n1"].removal == "observed"

@@ -1,0 +1,64 @@
+"""Jobs that share a name: in commands, in the ledger, and on a node."""
+
+import json
+import os
+
+import pytest
+
+from collectors.agent.job_owners import JobOwners
+from detectors.ledger.views import JobStatus, SiteStatus
+from detectors.witness.api.operators import Refusal, find_job
+from detectors.witness.api.teams import JobScope
+from detectors.witness.job_entries import JobEntries
+from detectors.witness.recent_state import RecentState
+from outrider.fleet import Fleet
+from outrider.signals import Signal
+from outrider.system.clock import SystemClock
+
+
+def found(given, *states):
+    jobs = [
+        JobStatus(name="llm", id=str(number), state=state) for number, state in enumerate(states, 7)
+    ]
+    return find_job(SiteStatus(jobs={f"llm@{job.id}": job for job in jobs}), given, JobScope()).id
+
+
+def test_a_command_finds_its_job_by_id_key_or_unambiguous_name():
+    assert found("8", "running", "running") == found("llm@8", "running", "running") == "8"
+    assert found("llm", "ended", "running", "failed") == "8"
+    with pytest.raises(Refusal, match="llm@7, llm@8"):
+        found("llm", "running", "running")
+
+
+def test_only_one_job_has_the_entry_that_earlier_releases_read():
+    live = {"llm@7", "llm@8"}
+    entries = JobEntries(live)
+    assert [entries.claim(job) for job in ("llm@7", "llm@8", "llm@7")] == ["llm", "llm@8", "llm"]
+    assert entries.ending("llm@8") == ["llm@8"]
+    assert entries.note("llm", "llm@8") == "llm@7", "another witness has chosen differently"
+    assert entries.claim("llm@7") == "llm@7"
+
+
+def test_a_restarted_witness_lists_the_job_that_runs_by_its_name():
+    recent = RecentState(Fleet(), SystemClock())
+    for launch in ("7", "8"):
+        data = {"launch": launch, "slots": [["n1", 0]]}
+        recent.on_signal(Signal(t=0.0, kind="job", job="llm", value=1, data=data))
+    recent.pass_on_names({"llm@7"})
+    assert {label: job.id for label, job in recent.job_states().items()} == {
+        "llm@7": "7",
+        "llm": "8",
+    }
+
+
+def test_each_id_has_its_own_owner_on_a_node(tmp_path):
+    owners = JobOwners("boot", lambda: 0.0, tmp_path / "owners.json")
+    owners.add("llm@7", 1000, os.getpid(), is_rank=True)
+    restarted = JobOwners("boot", lambda: 0.0, tmp_path / "owners.json")
+    assert [restarted.users(job) for job in ("llm@7", "llm@8", "llm")] == [[1000], [], [1000]]
+
+
+def test_owners_of_format_1_keep_their_jobs(tmp_path):
+    stored = {"format": 1, "boot": "boot", "jobs": {"llm": {"users": [1000], "seen_t": 0}}}
+    (tmp_path / "owners.json").write_text(json.dumps(stored))
+    assert JobOwners("boot", lambda: 0.0, tmp_path / "owners.json").users("llm@7") == [1000]
