@@ -1,7 +1,8 @@
 """Find rank processes without the SDK, and report their exits and their kernel state.
 
 A rank is recognized by the environment that its launcher sets (Outrider's launcher, torchrun,
-Slurm, Kubernetes), and distinguished from its helpers by `process_tree`. A pidfd reports its exit
+Slurm, Kubernetes), and distinguished from its helpers by `process_tree`. In a pod it belongs to the
+pod's owner, which a witness looks up. A pidfd reports its exit
 at once, whichever process its parent is. The agent reports the exits of ranks that use the SDK;
 here only their state is read.
 Faults: `job.rank_exit`, `job.oom`, `node.hung`. Cost: the environment of each new process, and one
@@ -23,7 +24,13 @@ from typing import ClassVar
 
 from collectors.runtime.files import read_text
 from collectors.runtime.pidfd import open_pidfd, read_exit_code
-from collectors.runtime.process_tree import ProcessInfo, ProcessTree, RankProcess, identify_rank
+from collectors.runtime.process_tree import (
+    ProcessInfo,
+    ProcessTree,
+    RankProcess,
+    identify_rank,
+    with_pod_job,
+)
 from collectors.runtime.types import (
     CallTracker,
     ChangeFilter,
@@ -38,7 +45,14 @@ from collectors.runtime.types import (
 )
 from outrider.job_keys import job_key, may_be_same
 from outrider.parsers.text.hostlist import expand
-from outrider.rank_environment import OWNER_VARIABLES, RANK_VARIABLES, WORLD_MAX, owner_of, world_of
+from outrider.rank_environment import (
+    OWNER_VARIABLES,
+    RANK_VARIABLES,
+    RUN_DIR,
+    WORLD_MAX,
+    owner_of,
+    world_of,
+)
 from outrider.signals import Signal
 from outrider.system.linux import pidfd_open
 
@@ -322,6 +336,8 @@ class Processes(Collector):
         return self._epoll.fileno()
 
     def on_update(self, update: RankUpdate) -> None:
+        if update.pods != self._update.pods:
+            self._discovered_at = float("-inf")
         self._update = update
         self._note_sdk_ranks()
 
@@ -357,7 +373,9 @@ class Processes(Collector):
             MetricSample("outrider_rank_processes", float(counts.get(state, 0)), {"state": state})
             for state in ("running", "disk", "stopped", "zombie")
         ]
-        return Readings(signals=signals, samples=samples, ranks=list(self._found_ranks()))
+        pods = sorted({process.pod for process in self._known.values() if process.pod})
+        ranks = list(self._found_ranks())
+        return Readings(signals=signals, samples=samples, ranks=ranks, pods=pods)
 
     def _found_ranks(self) -> Iterator[FoundRank]:
         for root, rank in self._ranks.items():
@@ -440,7 +458,7 @@ class Processes(Collector):
         node, only_socket = self.context.node, self.context.section.ranks_of_socket
         self._exclude(pid for pid, process in self._known.items() if self._is_left_behind(process))
         processes = (
-            process
+            with_pod_job(process, self._update.pods)
             if belongs_to_node(process, node, only_socket)
             else replace(process, environment={})
             for process in self._known.values()
@@ -470,7 +488,7 @@ class Processes(Collector):
 
     def _is_left_behind(self, process: ProcessInfo) -> bool:
         """Return whether a process is older than the exit of its rank, and is not a new start."""
-        rank = identify_rank(process) if self._exits else None
+        rank = identify_rank(with_pod_job(process, self._update.pods)) if self._exits else None
         ended = self._exits.get((rank.job_key, rank.attempt, rank.rank)) if rank else None
         if ended is None or process.pid in self._ranks or process.start_ticks > ended.ticks:
             return False
@@ -524,7 +542,22 @@ class Processes(Collector):
             cpu_ticks=cpu_ticks,
             is_launcher=is_launcher,
             is_excluded=bool(before and before.is_excluded and before.environment == environment),
+            pod="" if is_launcher else self._deciding_pod(pid, environment),
         )
+
+    def _deciding_pod(self, pid: int, environment: Mapping[str, str]) -> str:
+        """Return the uid of a process's pod, unless the SDK or a launcher may name its job.
+
+        Their name for it is that of its snapshots, and must not depend on a witness's answer.
+        """
+        names_itself = not {"OUTRIDER_AGENT", "OUTRIDER_LAUNCHER", "SLURM_JOB_ID"}.isdisjoint(
+            environment
+        )
+        if "KUBERNETES_SERVICE_HOST" not in environment or names_itself:
+            return ""
+        pod = pod_uid(read_text(f"{self._proc}/{pid}/cgroup") or "")
+        is_own = pod == pod_uid(read_text(f"{self._proc}/self/cgroup") or "")
+        return "" if is_own or os.path.exists(f"{self._proc}/{pid}/root{RUN_DIR}") else pod
 
     def _user_of(self, pid: int) -> int:
         """Return the real user, who has started the process: a setuid program is not root's."""
@@ -555,7 +588,7 @@ class Processes(Collector):
         self._changes.retain(set(jobs))
         signals = []
         for job, ranks in sorted(jobs.items()):
-            environment = self._known[ranks[0].pid].environment
+            environment = with_pod_job(self._known[ranks[0].pid], self._update.pods).environment
             attempt = max(rank.attempt for rank in ranks)
             current = {rank.rank: rank.gpu or 0 for rank in ranks if rank.attempt == attempt}
             data: dict[str, object] = {

@@ -5,7 +5,6 @@ them from a witness, ahead of time, so that a job also starts while no witness a
 """
 
 import contextlib
-import http.client
 import math
 import threading
 from collections.abc import Callable
@@ -13,10 +12,9 @@ from typing import Final
 
 import msgspec
 
+from collectors.agent.witness_requests import REQUEST_ERRORS, get
 from outrider.config.witness import Member
-from outrider.errors import InputError
 from outrider.protocol.credentials import AgentCredential, job_secret, launcher_key, unwrap_keys
-from outrider.protocol.wire import UNREADABLE
 
 #: Time between two requests: after an answer, without one, and while a launcher waits. Seconds.
 REFRESH_SECONDS: Final = 3600.0
@@ -66,10 +64,9 @@ class LauncherKeys:
             self._asking.start()
 
     def _ask(self) -> None:
-        errors = (OSError, ValueError, InputError, http.client.HTTPException, *UNREADABLE)
         has_answer = False
         for witness in self._witnesses:
-            with contextlib.suppress(*errors):
+            with contextlib.suppress(*REQUEST_ERRORS):
                 if keys := self._request(witness):
                     self._keys = keys
                     return
@@ -79,21 +76,10 @@ class LauncherKeys:
 
     def _request(self, witness: Member) -> tuple[bytes, ...]:
         """Return a witness's keys; none if it does not have the route."""
-        target = (witness.address, witness.http_port)
-        trust = witness.trust(as_node=True)
-        connection = (
-            http.client.HTTPConnection(*target, timeout=ANSWER_SECONDS)
-            if trust is None
-            else http.client.HTTPSConnection(*target, timeout=ANSWER_SECONDS, context=trust)
-        )
         credential = self._credential
-        with contextlib.closing(connection):
-            headers = {"Authorization": f"Bearer {credential.token}"}
-            connection.request("GET", "/v1/launcher-keys", headers=headers)
-            answer = connection.getresponse()
-            body = answer.read(_ANSWER_BYTES_MAX)
-        if answer.status in (404, 405):  # the console has a route for other methods on any path
+        body = get(
+            witness, credential.token, "/v1/launcher-keys", ANSWER_SECONDS, _ANSWER_BYTES_MAX
+        )
+        if body is None:
             return ()
-        if answer.status != 200:
-            raise http.client.HTTPException(f"status {answer.status}")
         return unwrap_keys(msgspec.json.decode(body, type=_Answer).keys, credential.keys[0])

@@ -27,6 +27,7 @@ from collectors.agent.metrics import MetricFamily, MetricsExposition, metric_fam
 from collectors.agent.metrics_server import MetricsServer
 from collectors.agent.outgoing import OutgoingSignals
 from collectors.agent.partner import PartnerCopies, PartnerSettings
+from collectors.agent.pod_jobs import PodJobLookup
 from collectors.agent.rank_stacks import StackSampler
 from collectors.agent.ranks import RankManager
 from collectors.agent.slots import NodeSlots
@@ -199,6 +200,7 @@ class Agent:
             self._on_collector_signal,
         )
         self.supervisor.on_rank = self._on_rank_found
+        self.supervisor.on_pods = self._on_pods_found
         self.reports = CollectorReports(node, self.supervisor.states, self.spool.add)
         self.exposition.sources.append(self.supervisor.families)
 
@@ -267,6 +269,7 @@ class Agent:
         #: Job -> its users, as the collectors have them.
         self._users: dict[str, list[int]] = {}
         self.launcher_keys = LauncherKeys(credential, members, clock.monotonic)
+        self._pods = PodJobLookup(credential.token, members)
         self.ranks = RankManager(
             loop=self.loop,
             node=self.node,
@@ -358,6 +361,10 @@ class Agent:
     def _on_rank_found(self, rank: FoundRank) -> None:
         self.ranks.claim_job(rank.job, rank.uid, rank.pid, is_rank=True)
 
+    def _on_pods_found(self, pods: list[str]) -> None:
+        if self._pods.update(pods):
+            self._on_ranks_changed()
+
     def _on_collector_signal(self, signal: Signal) -> None:
         if self.ranks.on_collector_signal(signal):
             self.outgoing.add(signal)
@@ -368,7 +375,9 @@ class Agent:
         self.jobs.observe(signal)
 
     def _on_ranks_changed(self) -> None:
-        self.supervisor.notify(RankUpdate(ranks=self.ranks.local(), users=self._users))
+        self.supervisor.notify(
+            RankUpdate(ranks=self.ranks.local(), users=self._users, pods=self._pods.jobs)
+        )
 
     def _refresh_owners(self) -> None:
         if (users := self.owners.refresh()) != self._users:
@@ -428,6 +437,7 @@ class Agent:
                 RankUpdate(
                     ranks=self.ranks.local(),
                     users=self._users,
+                    pods=self._pods.jobs,
                     suspected_job=order.job,
                     stalled=order.stalled,
                 )

@@ -259,6 +259,7 @@ class Supervisor:
         self.fork_server_restarts = 0
         #: Called with each rank that a collector has found, before the signals of that reading.
         self.on_rank: Callable[[FoundRank], object] = lambda rank: None
+        self.on_pods: Callable[[list[str]], object] = lambda pods: None
         self.on_read: Callable[[ReadResult], None] = lambda result: None
 
     def start(self) -> None:
@@ -378,6 +379,8 @@ class Supervisor:
         if isinstance(result.outcome, Readings):
             for rank in result.outcome.ranks:
                 self.on_rank(rank)
+            if result.outcome.pods is not None:
+                self.on_pods(result.outcome.pods)
         for signal in state.update(result):
             self._emit(signal)
         self.on_read(result)

@@ -9,11 +9,12 @@ A process that starts ranks is none itself, and neither are its other children.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from outrider.job_keys import job_key
+from outrider.protocol.pod_jobs import PodJob
 from outrider.rank_environment import (
     RANK_VARIABLES,
     job_name,
@@ -24,6 +25,7 @@ from outrider.rank_environment import (
     restarts_differ_by_node,
     restarts_of,
     start_of,
+    torchrun_name,
 )
 
 #: Programs that only run others, and so never show which job a rank belongs to. One that is missing
@@ -71,6 +73,8 @@ class ProcessInfo:
     is_launcher: bool = False
     #: It was found to be no rank. It stays so when the process that showed this has ended.
     is_excluded: bool = False
+    #: Uid of its pod, if that decides which job it belongs to: it cannot name its job itself.
+    pod: str = ""
 
     @property
     def may_be_rank(self) -> bool:
@@ -121,6 +125,21 @@ class RankProcess:
     def root(self) -> int:
         """The pid whose end is the rank's exit."""
         return self.wrapper or self.pid
+
+
+def with_pod_job(process: ProcessInfo, pods: Mapping[str, PodJob]) -> ProcessInfo:
+    """Return a process with the variables that its pod's job implies; none until that is known."""
+    if not process.pod:
+        return process
+    if (job := pods.get(process.pod)) is None:
+        return replace(process, environment={})
+    own = {name: value for name, value in process.environment.items() if name != "HOSTNAME"}
+    implied = {
+        "OUTRIDER_JOB": job.name or job_name(own) or torchrun_name(own),
+        "OUTRIDER_LAUNCH": job.launch,
+        "POD_NAMESPACE": job.namespace,
+    }
+    return replace(process, environment=implied | own)
 
 
 def identify_rank(process: ProcessInfo) -> RankProcess | None:

@@ -14,6 +14,7 @@ import msgspec
 
 from outrider.config.catalogue import CatalogueSection
 from outrider.config.collectors import CollectorsSection
+from outrider.protocol.pod_jobs import PodJob
 from outrider.signals import Signal
 
 #: The group that runs in a thread of the agent: for collectors that read the kernel's memory only,
@@ -49,12 +50,14 @@ class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):
 
     `samples` replace the collector's previous ones; None keeps them (a reading of events only).
     `ranks` tell the agent whose jobs run here. `note` names a source that replaces the usual one.
+    `pods`: uids of the pods whose jobs the agent is to look up; None: the collector has none.
     """
 
     signals: list[Signal] = []
     samples: list[MetricSample] | None = None
     ranks: list[FoundRank] = []
     note: str = ""
+    pods: list[str] | None = None
 
 
 class NoData(msgspec.Struct, frozen=True, tag="no_data"):
@@ -95,12 +98,14 @@ class RankUpdate(msgspec.Struct, frozen=True, kw_only=True):
 
     `stalled`: False if the job may well be running, and only one of its nodes is late.
     `users`: job -> the users whose processes may be its ranks; a job that is missing has no owner.
+    `pods`: uid -> job, for those of `Readings.pods` that a witness has answered about.
     """
 
     ranks: list[LocalRank] = []
     suspected_job: str | None = None
     stalled: bool = True
     users: dict[str, list[int]] = {}
+    pods: dict[str, PodJob] = {}
 
 
 class CollectorContext(msgspec.Struct, frozen=True, kw_only=True):

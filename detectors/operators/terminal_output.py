@@ -91,15 +91,14 @@ def print_status(status: StatusView) -> None:
         Text(f"{counted(status.nodes, 'node')}, free spares {spares}, deliverer {deliverer}")
     )
     for job, line in status.jobs.items():
-        text = (
-            f"job {job}: attempt {line.attempt}, {counted(line.ranks, 'rank')}, {_job_state(line)}"
-        )
+        shown = f"{line.owner.namespace}/{line.name}" if line.owner.namespace else job
+        text = f"job {shown}: attempt {line.attempt}, {counted(line.ranks, 'rank')}, {_job_state(line)}"
         if line.goodput is not None:
             text += f", goodput {100 * line.goodput:.1f} %"
         whose = (
             f"id {line.id}" if line.id else "",
             line.owner.job_name if line.owner.job_name != line.name else "",
-            line.owner.namespace or line.owner.user,
+            "" if line.owner.namespace else line.owner.user,
             line.mode and f"mode {line.mode}",
         )
         if any(whose):

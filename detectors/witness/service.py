@@ -49,6 +49,7 @@ from detectors.witness.api import (
     coverage,
     enrollment,
     operators,
+    pod_jobs,
     reports,
     teams,
     trial_heartbeats,
@@ -414,6 +415,7 @@ class Witness:
         self.routes.add("GET", HEALTH_PATH, self._health_page, Role.VIEWER)
         reports.add_routes(self.routes)
         coverage.add_route(self.routes)
+        pod_jobs.add_route(self.routes, self.routes.config.get(AlertsConfig).kubernetes)
         trial_heartbeats.add_route(self.routes, self._trial_outcome)
         account = self.config.get(SecuritySection).enroll_account
         if account and self.node_keys is not None:

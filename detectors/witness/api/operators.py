@@ -498,7 +498,7 @@ def find_job(status: SiteStatus, given: str, scope: JobScope) -> JobStatus:
     jobs = [job for job in status.jobs.values() if scope.has_job(job.name)]
     found = [job for job in jobs if job.id and job.key == given]
     found = found or [job for job in jobs if job.name == given]
-    found = found or [job for job in jobs if job.id == given]
+    found = found or [job for job in jobs if given in (job.id, f"{job.owner.namespace}/{job.name}")]
     found = found or [job for job in jobs if job.owner.job_name == given]
     live = [job for job in found if not job.is_over]
     if len(live) > 1:
