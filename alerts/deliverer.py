@@ -480,10 +480,9 @@ class Deliverer:
             done = await self.launchers.restart(row)
             if isinstance(done, Attempt):
                 return done
-            attempt = await route.sender.send(done, time.time())
-            if attempt.reason_code == "no_spare":
+            if isinstance(route.sender, SchedulerSender):
                 await self.launchers.wait_for_nodes(row)
-            return attempt
+            return await route.sender.send(done, time.time())
         except LedgerError:
             raise  # not the target's failure
         except Exception as error:  # a bug in one kind of target must not stop the others

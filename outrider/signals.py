@@ -820,6 +820,7 @@ class JobPayload(Payload):
         over: whether the job has ended.
         user: number of the user that it runs as; the agent has it from the kernel.
         nodes_min: with how few nodes its launchers can continue; 0: it needs all.
+        requests_nodes: its launchers ask the scheduler for a node in place of one that they lose.
     """
 
     slots: tuple[tuple[str, int], ...] | None = None
@@ -835,6 +836,7 @@ class JobPayload(Payload):
     user: int | None = None
     owner: JobOwner | None = None
     nodes_min: int = 0
+    requests_nodes: bool = False
 
 
 class RankErrorPayload(Payload):

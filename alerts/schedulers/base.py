@@ -143,15 +143,6 @@ class JobReader(Protocol):
         ...
 
 
-@runtime_checkable
-class PinningScheduler(Protocol):
-    """A scheduler in which a restart ties a job to certain nodes. This is optional."""
-
-    async def unpin(self, launch: str) -> None:
-        """Let a job that was queued again since its restart, as by pre-emption, take any nodes."""
-        ...
-
-
 class SchedulerSender:
     """One scheduler behind the deliverer. Checks spares before a restart uses them."""
 

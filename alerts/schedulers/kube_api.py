@@ -129,8 +129,12 @@ class KubeApi:
         """Create an object. Raises Conflict if it exists."""
         await self._request("POST", path, body=body)
 
-    async def delete(self, path: str, uid: str, grace_seconds: int) -> None:
-        """Delete the object with this uid, not a later one of the same name."""
+    async def delete(self, path: str, uid: str, grace_seconds: int | None) -> None:
+        """Delete the object with this uid, not a later one of the same name.
+
+        Args:
+            grace_seconds: None: its own.
+        """
         body = {
             "apiVersion": "v1",
             "kind": "DeleteOptions",

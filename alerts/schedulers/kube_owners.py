@@ -1,4 +1,4 @@
-"""Determine how a job's controller treats terminated pods, and whether they restarted. No I/O.
+"""Determine how a job's controller treats terminated pods. No I/O.
 
 Sources: Kubernetes, "Jobs" (pod failure policy, suspending a Job); JobSet 0.12,
 `pkg/controllers/failure_policy.go`; Training Operator 1.9, `pkg/core/status.go`; Volcano 1.15,
@@ -20,8 +20,6 @@ SUSPENDABLE: Final = {
     PYTORCH_JOB: "pytorchjobs",
 }
 _VOLCANO_RETRIES: Final = 3
-#: A container that waits for one of these reasons is on its way.
-_STARTING: Final = ("ContainerCreating", "PodInitializing")
 
 
 def way_to_restart(
@@ -49,12 +47,24 @@ def way_to_restart(
             )
             raise SchedulerError(reason, "not_supported", again=False)
         return "volcano"
-    # A suspension begins a Job's deadline again.
-    has_deadline = "activeDeadlineSeconds" in (chain[0].body.get("spec") or {})
+    # A suspension begins a deadline again, that of a TrainJob too.
+    has_deadline = any("activeDeadlineSeconds" in (link.body.get("spec") or {}) for link in chain)
     prefers_eviction = (keeps_quota or has_deadline) and _ignores_evictions(chain[0])
     if top.group_kind not in SUSPENDABLE or prefers_eviction:
         return "evict"
     return "suspend"
+
+
+def can_replace_pods(chain: Sequence[Owner], pods: Sequence[JsonObject]) -> bool:
+    """Return whether single pods of these owners come back with their index, on any node.
+
+    Kueue's topology-aware scheduling gives a new pod the node of the one before.
+    """
+    spec = chain[0].body.get("spec") or {}
+    is_tied = any(
+        "kubernetes.io/hostname" in (pod["spec"].get("nodeSelector") or {}) for pod in pods
+    )
+    return chain[0].group_kind == JOB and spec.get("completionMode") == "Indexed" and not is_tied
 
 
 def _ignores_evictions(owner: Owner) -> bool:
@@ -73,63 +83,3 @@ def suspend_patch(owner: Owner, suspended: bool) -> JsonObject:
     """Return the `spec` that suspends or resumes a job."""
     change = {"suspend": suspended}
     return {"runPolicy": change} if owner.group_kind == PYTORCH_JOB else change
-
-
-def is_suspended(body: JsonObject) -> bool:
-    """Return whether a job is suspended, by Outrider or by another."""
-    spec = body.get("spec") or {}
-    return bool(spec.get("suspend") or (spec.get("runPolicy") or {}).get("suspend"))
-
-
-def why_ended(body: JsonObject) -> tuple[bool, str] | None:
-    """Return whether a job has failed, and its controller's words; None: it has not ended."""
-    status = body.get("status") or {}
-    for condition in status.get("conditions") or ():
-        kind = condition.get("type")
-        ended = ("Failed", "FailureTarget", "Complete", "Completed", "Succeeded")
-        if kind in ended and condition.get("status") == "True":
-            return kind.startswith("Fail"), _condition_text(condition) or kind
-    state = status.get("state") or {}  # Volcano's
-    if state.get("phase") in ("Failed", "Aborted", "Terminated", "Completed"):
-        return state["phase"] != "Completed", _condition_text(state) or state["phase"]
-    return None
-
-
-def why_waiting(pod: JsonObject) -> str:
-    """Return what keeps a pod from running; empty: it runs, or is on its way."""
-    status = pod.get("status") or {}
-    if status.get("phase") in ("Running", "Succeeded"):
-        return ""
-    if not pod["spec"].get("nodeName"):
-        conditions = status.get("conditions") or ()
-        scheduled = (
-            _condition_text(condition)
-            for condition in conditions
-            if condition.get("type") == "PodScheduled"
-        )
-        return next(scheduled, "") or "it has no node"
-    for kind in ("initContainerStatuses", "containerStatuses"):
-        for container in status.get(kind) or ():
-            waiting = (container.get("state") or {}).get("waiting")
-            if waiting and waiting.get("reason") not in _STARTING:
-                return _condition_text(waiting)
-    return ""
-
-
-def why_not_admitted(workload: JsonObject) -> str:
-    """Return why Kueue keeps a job in its queue; empty: it gives no reason."""
-    conditions = (workload.get("status") or {}).get("conditions") or ()
-    waiting = (condition for condition in conditions if condition.get("status") == "False")
-    return next(
-        (
-            _condition_text(condition)
-            for condition in waiting
-            if condition.get("type") == "QuotaReserved"
-        ),
-        "",
-    )
-
-
-def _condition_text(condition: JsonObject) -> str:
-    parts = filter(None, (condition.get("reason"), condition.get("message")))
-    return " ".join(": ".join(map(str, parts)).split())[:300]

@@ -12,21 +12,21 @@ from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
 from alerts.schedulers.kube_identity import has_launch, is_uid
 from alerts.schedulers.kube_objects import Owner, Owners
-from alerts.schedulers.kube_owners import (
-    SUSPENDABLE,
+from alerts.schedulers.kube_owners import SUSPENDABLE, suspend_patch
+from alerts.schedulers.kube_states import (
+    SUSPENDED,
     is_suspended,
-    suspend_patch,
+    pod_phase,
     why_ended,
     why_not_admitted,
     why_waiting,
 )
-from detectors.core.leader.scheduler_view import ScheduledJob
 from outrider.protocol.wire import JsonObject
 
 #: How long pods may take to end, seconds; then the call fails and the next attempt continues.
 POD_END_SECONDS: Final = 60.0
-#: Label of a job while Outrider has suspended it, with its name: it has no pods to be found by.
-SUSPENDED: Final = "outrider.dev/suspended"
+#: By this finalizer a Job counts a pod that ends.
+_TRACKING: Final = "batch.kubernetes.io/job-tracking"
 #: Pauses between two lists of a job's pods grow from the first to the second, seconds.
 _PAUSE_SECONDS: Final = (0.1, 3.0)
 
@@ -74,6 +74,31 @@ class JobPods:
         for error in await asyncio.gather(*ends, return_exceptions=True):
             if isinstance(error, BaseException):
                 raise error
+
+    async def replace(self, pods: list[JsonObject], lost: set[str]) -> None:
+        """Delete pods of a Job as it does itself when it is suspended: it does not count them.
+
+        So it makes new ones at once, whatever its `backoffLimit` and its failure policy are.
+        """
+        for pod in pods:
+            meta = pod["metadata"]
+            path = f"/api/v1/namespaces/{meta['namespace']}/pods/{meta['name']}"
+            # Through the status, because the right to patch pods would allow far more.
+            untracked = {
+                "resourceVersion": meta["resourceVersion"],
+                "$deleteFromPrimitiveList/finalizers": [_TRACKING],
+            }
+            try:
+                if _TRACKING in (meta.get("finalizers") or ()):
+                    await self._api.patch_status(path, {"metadata": untracked})
+                is_lost = pod["spec"].get("nodeName") in lost
+                await self._api.delete(path, meta["uid"], 0 if is_lost else None)
+            except Missing:
+                continue
+            except Conflict:
+                raise SchedulerError(
+                    f"pod {meta['name']} has changed", "busy", again=True
+                ) from None
 
     async def end_lost(self, pods: list[JsonObject], lost: set[str], job: str) -> None:
         """Wait until the job's controller has deleted its pods; finish that on lost nodes.
@@ -170,9 +195,9 @@ class JobPods:
             pods[:] = [
                 pod
                 for pod in await self.list_all(owner.namespace, job)
-                if not pod["metadata"].get("deletionTimestamp") and _phase(pod) != "Failed"
+                if not pod["metadata"].get("deletionTimestamp") and pod_phase(pod) != "Failed"
             ]
-            running = all(_phase(pod) in ("Running", "Succeeded") for pod in pods)
+            running = all(pod_phase(pod) in ("Running", "Succeeded") for pod in pods)
             return ended is not None or (running and len(pods) >= max(1, count))
 
         if await _until(have_started, seconds):
@@ -184,9 +209,12 @@ class JobPods:
             why = why_not_admitted(await self._api.get(workload.path)) if workload else ""
             why = why or f"{len(pods)} of {count} pods exist; `kubectl describe` says why"
         else:
-            return f"{sum(_phase(pod) == 'Pending' for pod in pods)} pods are still being created"
+            return (
+                f"{sum(pod_phase(pod) == 'Pending' for pod in pods)} pods are still being created"
+            )
         reason = f"{owner.kind} {owner.name} has not started again after {seconds:g} s: {why}"
-        raise SchedulerError(reason, "pending", again=False)
+        keeps_nodes = any(pod_phase(pod) == "Running" for pod in pods)
+        raise SchedulerError(reason, "no_spare" if keeps_nodes else "pending", again=False)
 
     async def _end(self, pod: JsonObject, lost: bool) -> None:
         """Evict a pod; on a lost node, do what its kubelet would have done, and delete it.
@@ -227,29 +255,6 @@ class JobPods:
             is_new = error.code == "refused" and "uid" in error.reason
             if not is_new and (error.code != "unauthorised" or pod["metadata"].get("finalizers")):
                 raise
-
-
-def scheduled_job(owner: Owner, pods: list[JsonObject]) -> ScheduledJob:
-    """Return the state of a job from its owner and its pods (pure)."""
-    if owner.body["metadata"].get("deletionTimestamp"):
-        return ScheduledJob(state="cancelled")
-    if (ended := why_ended(owner.body)) is not None:
-        has_failed, words = ended
-        if words.startswith("DeadlineExceeded"):
-            return ScheduledJob(state="cancelled", reason=words)
-        return ScheduledJob(state="gone" if has_failed else "completed", reason=words)
-    if is_suspended(owner.body):
-        is_ours = SUSPENDED in (owner.body["metadata"].get("labels") or {})
-        return ScheduledJob(state="pending" if is_ours else "suspended")
-    live = [pod for pod in pods if _phase(pod) not in ("Succeeded", "Failed")]
-    if reason := next(filter(None, map(why_waiting, live)), ""):
-        runs = any(_phase(pod) == "Running" for pod in live)
-        return ScheduledJob(state="partial" if runs else "pending", reason=reason)
-    return ScheduledJob(state="running")
-
-
-def _phase(pod: JsonObject) -> str:
-    return str((pod.get("status") or {}).get("phase", "Pending"))
 
 
 async def _until(holds: Callable[[], Awaitable[bool]], seconds: float) -> bool:

@@ -1,40 +1,35 @@
 """Kubernetes: cordon and taint nodes, end a job's pods so that they restart elsewhere.
 
 Works with plain Jobs, JobSet, Kubeflow Trainer (TrainJob, PyTorchJob) and Volcano; kinds are found
-by API discovery. Jobs admitted by Kueue are restarted through their Workload (`kueue.py`). Others
+by API discovery. Where launchers run, only the pods of the nodes that a job leaves are replaced.
+Otherwise, jobs admitted by Kueue are restarted through their Workload (`kueue.py`), and others
 are suspended and resumed as a rule, which they do not count as a failure (`kube_owners.py`).
 
 Rank and slot are the pod's completion index, which the job's controller keeps. The job's topmost
 owner carries fence and attempt as annotations; they are written at the version that was read, as
 a compare-and-swap. Only pods up to the newest one of the old attempt are ended, so that a repeat
-after a crash leaves the next attempt's pods alone. Nodes are cordoned before any pod is ended;
+after a crash leaves the next attempt's pods alone. Nodes are marked before any pod is ended;
 otherwise the controller could place its replacement there again.
 """
 
 import re
-from collections.abc import Callable
-from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from dataclasses import dataclass
 from typing import Final
-
-import msgspec
 
 from alerts.schedulers.base import (
     Done,
-    NodeState,
     SchedulerError,
     order_job,
-    order_node,
     still_needed,
 )
 from alerts.schedulers.drain_reason import reason_text
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
 from alerts.schedulers.kube_identity import are_of_another_launch, has_launch, is_later_job, is_uid
+from alerts.schedulers.kube_nodes import KubeNodes
 from alerts.schedulers.kube_objects import (
     ATTEMPT,
     FENCE,
     INCIDENT,
-    REASON,
     VOLCANO_JOB,
     Owner,
     Owners,
@@ -42,8 +37,9 @@ from alerts.schedulers.kube_objects import (
     read_number,
     write_map,
 )
-from alerts.schedulers.kube_owners import SUSPENDABLE, way_to_restart, why_ended
-from alerts.schedulers.kube_pods import SUSPENDED, JobPods, scheduled_job
+from alerts.schedulers.kube_owners import SUSPENDABLE, can_replace_pods, way_to_restart
+from alerts.schedulers.kube_pods import JobPods
+from alerts.schedulers.kube_states import SUSPENDED, is_live, is_suspended, scheduled_job, why_ended
 from alerts.schedulers.kueue import Kueue, workload_state
 from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
@@ -52,16 +48,15 @@ from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import JsonObject
 
-TAINT: Final = "outrider.dev/quarantined"
 #: Creation time of the newest pod of the attempt that is being ended.
 UP_TO: Final = "outrider.dev/ended-up-to"
 #: `ending`, then `ended` when all of these pods are deleted.
 STAGE: Final = "outrider.dev/stage"
-CONDITION: Final = "OutriderHealthy"
-#: Marks a node that was cordoned before Outrider's order: a release keeps it cordoned.
-CORDONED: Final = "outrider.dev/cordoned-before"
 #: How many pods the attempt had that is being ended.
 PODS: Final = "outrider.dev/pods"
+#: Fence of the newest order that has replaced single pods, and the creation time of the newest.
+REPLACED_FENCE: Final = "outrider.dev/replaced-fence"
+REPLACED_UP_TO: Final = "outrider.dev/replaced-up-to"
 #: Value of a label. Source: Kubernetes, "Labels and Selectors", syntax and character set.
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")
 #: Submissions that are remembered as found.
@@ -77,13 +72,13 @@ class EndingAttempt:
     pods: int
 
 
-class KubernetesScheduler:
+class KubernetesScheduler(KubeNodes):
     """See `alerts.schedulers.base.Scheduler`."""
 
     def __init__(self, target: KubernetesTarget, api: KubeApi | None = None) -> None:
         self.name = target.name
         self._target = target
-        self._api = api or KubeApi(target)
+        super().__init__(api or KubeApi(target), no_execute=target.no_execute)
         self._owners = Owners(self._api)
         self._kueue = Kueue(self._api, self._owners, target.job_label)
         self._job_pods = JobPods(self._api, self._owners, target.job_label)
@@ -96,92 +91,28 @@ class KubernetesScheduler:
     async def close(self) -> None:
         await self._api.close()
 
-    async def nodes(self) -> dict[str, NodeState]:
-        items, _ = await self._api.list("/api/v1/nodes")
-        return {item["metadata"]["name"]: _node_state(item) for item in items}
-
-    async def node(self, name: str) -> NodeState | None:
-        try:
-            node = await self._api.get(f"/api/v1/nodes/{name}")
-        except Missing:
-            return None
-        selector = f"spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed"
-        pods, _ = await self._api.list("/api/v1/pods", fieldSelector=selector)
-        state = _node_state(node)
-        # Those who cordoned it first (an operator, NVSentinel) may be repairing it themselves.
-        ours = state.ours and CORDONED not in node["metadata"]["annotations"]
-        return replace(state, ours=ours, busy=any(map(_is_workload, pods)))
-
     async def job(self, name: str, launch: str) -> ScheduledJob | None:
         if not LABEL_VALUE.fullmatch(name):
             return None
         found = await self._job_pods.find(self._target.namespaces, name, launch)
-        if found is None:
-            return ScheduledJob(state="cancelled") if (name, launch) in self._seen else None
+        if found is None and (name, launch) in self._seen:
+            return ScheduledJob(state="cancelled")
+        if found is None:  # whether it was deleted depends on its namespace
+            searched = self._target.namespaces
+            return ScheduledJob(state="unknown", absent_from=searched) if is_uid(launch) else None
         self._note_seen(name, launch)
-        return scheduled_job(*found)
+        return scheduled_job(found[0].body, found[1])
 
     def _note_seen(self, job: str, launch: str) -> None:
         self._seen[job, launch] = None
         if len(self._seen) > SEEN_MAX:
             del self._seen[next(iter(self._seen))]
 
-    async def quarantine(self, order: Data) -> Done:
-        effect = "NoExecute" if self._target.no_execute else "NoSchedule"
-        return await self._cordon_and_taint(order, effect)
-
-    async def drain(self, order: Data) -> Done:
-        return await self._cordon_and_taint(order, "NoSchedule")
-
-    async def release(self, order: Data) -> Done:
-        name = order_node(order)
-        unchanged: list[Done] = []
-
-        def make_patch(node: JsonObject) -> JsonObject | None:
-            annotations = node["metadata"].get("annotations") or {}
-            if FENCE not in annotations:
-                note = f"{name} was not taken out of service by Outrider"
-                unchanged[:] = [Done(status="already", note=note)]
-                return None
-            if read_number(annotations, FENCE, -1) > order.fence:
-                note = f"{name} was taken out again, with fence {annotations[FENCE]}"
-                unchanged[:] = [Done(status="old_fence", note=note)]
-                return None
-            spec: JsonObject = {"taints": _other_taints(node) or None}
-            if CORDONED not in annotations:
-                spec["unschedulable"] = None
-            removed = {FENCE: None, INCIDENT: None, REASON: None, CORDONED: None}
-            return {"metadata": {"annotations": removed}, "spec": spec}
-
-        node = await self._change_node(name, make_patch)
-        if node is None:
-            return unchanged[0]
-        await self._set_condition(name, True, "Released", "released by Outrider")
-        if (node["spec"] or {}).get("unschedulable"):
-            note = f"{name} is released; it stays cordoned, as it was before"
-        else:
-            note = f"{name} is in service again"
-        return Done(status="done", note=note)
-
-    async def remove_taints(self) -> list[str]:
-        """Remove Outrider's taint from all nodes, and return those that had it."""
-
-        def make_patch(node: JsonObject) -> JsonObject | None:
-            others = _other_taints(node)
-            is_tainted = len(others) < len(node["spec"].get("taints") or ())
-            return {"spec": {"taints": others or None}} if is_tainted else None
-
-        nodes, _ = await self._api.list("/api/v1/nodes")
-        tainted = sorted(node["metadata"]["name"] for node in nodes if make_patch(node))
-        for name in tainted:
-            await self._change_node(name, make_patch)
-        return tainted
-
     async def restart(self, order: Data) -> Done:
         job = order_job(order)
         labelled = await self._pods(job)
         pods = await self._choose_pods(labelled, order)
-        seen = pods or [pod for found in labelled.values() for pod in found if _is_live(pod)]
+        seen = pods or [pod for found in labelled.values() for pod in found if is_live(pod)]
         submitted_again = Done(status="job_over", note=f"{job} was submitted again since")
         if are_of_another_launch(seen, order.launch):
             return submitted_again
@@ -196,29 +127,60 @@ class KubernetesScheduler:
         owner = chain[-1]
         if (ended := why_ended(owner.body)) is not None:
             return _ended(owner, *ended)
+        if read_number(owner.annotations, REPLACED_FENCE, -1) > order.fence:
+            return Done(status="old_fence", note="a later order has replaced pods")
+        try:
+            if _keeps_other_pods(order, chain, pods):
+                return await self._replace_pods(order, owner, pods)
+            return await self._restart_all(order, chain, workload, pods)
+        except Missing as missing:
+            if missing.path != owner.path:
+                raise
+            return Done(status="job_over", note=f"{job} was deleted")
+
+    async def _replace_pods(self, order: Data, owner: Owner, pods: list[JsonObject]) -> Done:
+        """Replace the pods of the nodes that a job leaves. Its other launchers wait for the new."""
+        if read_number(owner.annotations, FENCE, -1) > order.fence:
+            return Done(status="old_fence", note="a later order has restarted all pods")
+        left = {item.from_ for item in order.replace}
+        up_to = max(pod["metadata"]["creationTimestamp"] for pod in pods)
+        if read_number(owner.annotations, REPLACED_FENCE, -1) == order.fence:
+            up_to = owner.annotations[REPLACED_UP_TO]  # a new pod may have got the same node
+        marks = {REPLACED_FENCE: str(order.fence), REPLACED_UP_TO: up_to}
+        await self._api.patch(owner.path, {"metadata": {"annotations": marks}})
+        old = [
+            pod
+            for pod in pods
+            if pod["spec"].get("nodeName") in left and pod["metadata"]["creationTimestamp"] <= up_to
+        ]
+        async with self.avoiding(order, left):
+            await self._job_pods.replace(old, order.faulty_nodes())
+            late = await self._watch_start(owner, None, order_job(order), len(pods))
+        note = f"{owner.kind} {owner.name}: {len(old)} of {len(pods)} pods replaced"
+        return Done(
+            status="done",
+            note=f"{note}; {late}" if late else note,
+            detail=ResultDetail(kind=owner.kind, pods=len(old)),
+        )
+
+    async def _restart_all(
+        self, order: Data, chain: list[Owner], workload: Owner | None, pods: list[JsonObject]
+    ) -> Done:
+        """End all pods of a job, which gives all its nodes back to the cluster."""
+        owner = chain[-1]
         is_begun = read_number(owner.annotations, FENCE, -1) >= order.fence
         way = self._restart_method(chain, workload, is_begun=is_begun)
         ending = await self._mark_ending(owner, order, pods)
         if isinstance(ending, Done):
             if ending.status == "already":  # the deliverer may have ended while it watched
-                await self._watch_start(
-                    owner, workload, job, read_number(owner.annotations, PODS, 1)
-                )
+                count = read_number(owner.annotations, PODS, 1)
+                await self._watch_start(owner, workload, order_job(order), count)
             return ending
         left = order.suspects().union(item.from_ for item in order.replace)
-        left -= {item.to for item in order.replace}
-        cordoned = await self._cordon(order, left)
-        try:
-            return await self._replace_pods(order, owner, workload, way, pods, ending)
-        except Missing as missing:
-            if missing.path != owner.path:
-                raise
-            return Done(status="job_over", note=f"{job} was deleted")
-        finally:  # a healthy node was cordoned only so that the new pods go elsewhere
-            for name in sorted(cordoned - order.faulty_nodes()):
-                await self.release(msgspec.structs.replace(order, node=name))
+        async with self.avoiding(order, left - {item.to for item in order.replace}):
+            return await self._end_attempt(order, owner, workload, way, pods, ending)
 
-    async def _replace_pods(
+    async def _end_attempt(
         self,
         order: Data,
         owner: Owner,
@@ -257,77 +219,6 @@ class KubernetesScheduler:
             detail=ResultDetail(kind=owner.kind, pods=len(pods), kueue=workload is not None),
         )
 
-    # Nodes
-
-    async def _cordon_and_taint(self, order: Data, effect: str) -> Done:
-        name = order_node(order)
-        unchanged: list[Done] = []
-
-        def make_patch(node: JsonObject) -> JsonObject | None:
-            annotations = node["metadata"].get("annotations") or {}
-            before = read_number(annotations, FENCE, -1)
-            if before >= order.fence:
-                note = str(annotations.get(REASON))
-                if before > order.fence:
-                    unchanged[:] = [Done(status="old_fence", note=note)]
-                else:
-                    unchanged[:] = [Done(status="already", note=note)]
-                return None
-            taint = {"key": TAINT, "value": (order.fault or "unknown")[:63], "effect": effect}
-            new_annotations = {
-                FENCE: str(order.fence),
-                INCIDENT: str(order.incident),
-                REASON: reason_text(order),
-            }
-            if FENCE not in annotations and node["spec"].get("unschedulable"):
-                new_annotations[CORDONED] = "true"
-            spec = {"unschedulable": True, "taints": [*_other_taints(node), taint]}
-            return {"metadata": {"annotations": new_annotations}, "spec": spec}
-
-        if await self._change_node(name, make_patch) is None:
-            return unchanged[0]
-        reason = _camel_case(order.fault or "unknown")
-        await self._set_condition(name, False, reason, reason_text(order))
-        return Done(status="done", note=f"{name} is cordoned and tainted")
-
-    async def _change_node(
-        self, name: str, make_patch: Callable[[JsonObject], JsonObject | None]
-    ) -> JsonObject | None:
-        try:
-            return await self._api.change(f"/api/v1/nodes/{name}", make_patch)
-        except Missing:
-            raise SchedulerError(f"no node is called {name}", "no_such_node", again=False) from None
-
-    async def _set_condition(self, node: str, healthy: bool, reason: str, message: str) -> None:
-        now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        condition = {
-            "type": CONDITION,
-            "status": "True" if healthy else "False",
-            "reason": reason,
-            "message": message,
-            "lastHeartbeatTime": now,
-            "lastTransitionTime": now,
-        }
-        patch = {"status": {"conditions": [condition]}}
-        await self._api.patch_status(f"/api/v1/nodes/{node}", patch)
-
-    async def _cordon(self, order: Data, names: set[str]) -> set[str]:
-        """Cordon those nodes that the job leaves which are still in service, and return them."""
-        cordoned = set()
-        for name in sorted(names):
-            try:
-                node = await self._api.get(f"/api/v1/nodes/{name}")
-            except Missing:
-                continue
-            if _node_state(node).in_service:
-                await self._cordon_and_taint(
-                    msgspec.structs.replace(order, node=name), "NoSchedule"
-                )
-                cordoned.add(name)
-        return cordoned
-
-    # Jobs
-
     async def _pods(self, job: str) -> dict[str, list[JsonObject]]:
         """Return the pods with a job's label, for each namespace in which some have not ended."""
         # In a label selector `j1,app` would select other jobs' pods.
@@ -337,7 +228,7 @@ class KubernetesScheduler:
         pods: dict[str, list[JsonObject]] = {}
         for namespace in self._target.namespaces:
             found = await self._job_pods.list_all(namespace, job)
-            if any(map(_is_live, found)):
+            if any(map(is_live, found)):
                 pods[namespace] = found
         return pods
 
@@ -367,7 +258,7 @@ class KubernetesScheduler:
             raise _ambiguous(order_job(order), best)
         used = {*placed, *order.slots}
         return sorted(
-            filter(_is_live, labelled[best[0]]),
+            filter(is_live, labelled[best[0]]),
             key=lambda pod: (
                 not pod["metadata"].get("ownerReferences"),
                 pod["spec"].get("nodeName") not in used,
@@ -569,22 +460,16 @@ class KubernetesScheduler:
             return
 
 
-def _node_state(node: JsonObject) -> NodeState:
-    annotations = node["metadata"].get("annotations") or {}
-    conditions = (node.get("status") or {}).get("conditions") or ()
-    ready = [condition for condition in conditions if condition.get("type") == "Ready"]
-    # Other controllers uncordon nodes too, as the GPU operator does after a driver's upgrade.
-    is_tainted = len(_other_taints(node)) < len(node["spec"].get("taints") or ())
-    is_out = is_tainted or bool(node["spec"].get("unschedulable"))
-    return NodeState(
-        node=node["metadata"]["name"],
-        in_service=not is_out,
-        alive=bool(ready) and ready[0].get("status") == "True",
-        busy=False,
-        ours=FENCE in annotations,
-        reason=str(annotations.get(REASON, "")),
-        drained=is_out,
-    )
+def _keeps_other_pods(order: Data, chain: list[Owner], pods: list[JsonObject]) -> bool:
+    """Return whether an order can be carried out without ending all pods of its job (pure)."""
+    placement = order.placement
+    top = chain[-1]
+    is_ending = top.annotations.get(STAGE) == "ending" or is_suspended(top.body)
+    if placement is None or not (placement.has_launchers and pods) or is_ending:
+        return False
+    # Launchers that had the order and all their pods have failed to carry it out.
+    have_failed = placement.in_allocation and scheduled_job(top.body, pods).state == "running"
+    return not have_failed and can_replace_pods(chain, pods)
 
 
 def _has_later_order(owner: JsonObject, order: Data) -> bool:
@@ -599,26 +484,6 @@ def _ended(owner: Owner, has_failed: bool, words: str) -> Done:
     return Done(status="job_over", note=f"{owner.kind} {owner.name} has ended ({words})")
 
 
-def _is_live(pod: JsonObject) -> bool:
-    return (pod.get("status") or {}).get("phase") not in ("Succeeded", "Failed")
-
-
 def _ambiguous(job: str, namespaces: list[str]) -> SchedulerError:
     reason = f"the namespaces {', '.join(namespaces)} each have a job {job}: rename one"
     return SchedulerError(reason, "ambiguous", again=False)
-
-
-def _is_workload(pod: JsonObject) -> bool:
-    """Return whether `kubectl drain` would wait for a pod: it does not belong to its node."""
-    owners = pod["metadata"].get("ownerReferences") or ()
-    return not any(owner["kind"] in ("DaemonSet", "Node") for owner in owners)
-
-
-def _other_taints(node: JsonObject) -> list[JsonObject]:
-    """Return the taints of a node without Outrider's."""
-    return [taint for taint in node["spec"].get("taints") or () if taint["key"] != TAINT]
-
-
-def _camel_case(fault: str) -> str:
-    """Return `NodeLost` for `node.lost`: the reason of a condition is one CamelCase word."""
-    return "".join(part.capitalize() for part in fault.replace(".", "_").split("_"))

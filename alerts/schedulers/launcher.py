@@ -2,8 +2,8 @@
 
 This is faster than any scheduler: the allocation stays, and ranks start from warm processes. So it
 comes first wherever the job's controller has planned it. The schedulers get all other orders, and
-those for which the launchers start no attempt in time. If no scheduler has a node either, the
-launchers end the attempt and wait for one.
+those for which the launchers start no attempt in time. Launchers that need a new node end the
+attempt and wait for it; some request it themselves.
 """
 
 import time
@@ -75,7 +75,7 @@ class LauncherRestarts:
             while not known.is_after(order):
                 left = deadline - time.monotonic()
                 if left <= 0:
-                    return for_scheduler
+                    return _waits_for_request(order) or for_scheduler
                 await self._ledger.changed(min(left, 1.0))
                 known = await self._next_attempt(order, known) or known
         return Attempt(
@@ -86,14 +86,19 @@ class LauncherRestarts:
         )
 
     async def wait_for_nodes(self, row: OutboxRow) -> None:
-        """Pass on an order for which no node is free: its launchers must not start on the old ones.
+        """Pass on an order that needs new nodes: its launchers must not start on the old ones.
 
-        A job that still trains is left alone.
+        A job that still trains is left alone, and so is one that may stay on its nodes.
         """
-        order = read_message(row.body).data
+        try:
+            order = read_message(row.body).data
+        except UNREADABLE:
+            return  # the sender reports what is wrong
+        placement = order.placement
+        if placement is None or placement.graceful or set(_left_nodes(order)) <= order.suspects():
+            return
         known = await self._next_attempt(order, None)
-        is_failed = order.placement is not None and not order.placement.graceful
-        if is_failed and known and known.launcher:
+        if known and known.launcher:
             await self._ledger.put_orders(_orders(row, order, known))
 
     async def _next_attempt(self, order: Data, known: "LedgerJob | None") -> "LedgerJob | None":
@@ -143,6 +148,19 @@ class LedgerJob:
         fence = order.placement.attempt_fence if order.placement is not None else 0
         is_later = self.attempt > (order.attempt or 0) or 0 < fence < self.fence
         return is_later and not set(_left_nodes(order)) & set(self.nodes)
+
+
+def _waits_for_request(order: Data) -> Attempt | None:
+    """Return the outcome of an order whose launchers wait for a node that they have requested."""
+    placement = order.placement or Placement()
+    if not placement.in_allocation or placement.shrinks or all(move.to for move in order.replace):
+        return None
+    return Attempt(
+        outcome="refused",
+        reason="its launchers have requested one from the scheduler",
+        reason_code="no_spare",
+        detail=ResultDetail(reason_code="no_spare", result="failed"),
+    )
 
 
 def _left_nodes(order: Data) -> tuple[str, ...]:

@@ -99,7 +99,7 @@ async def read_kubernetes(target: KubernetesTarget) -> AsyncIterator[NodeConditi
 
 async def read_slurm(target: SlurmTarget) -> AsyncIterator[NodeConditionReport]:
     """Yield the reasons of nodes. One that is not known as a failure may be planned work."""
-    api = make_api(target)
+    api = make_api(target, is_poll=True)
     await api.open()
     try:
         for node in await api.nodes():

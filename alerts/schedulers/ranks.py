@@ -1,10 +1,11 @@
 """Rank maps: a slot keeps its rank whichever node it runs on.
 
-Three files describe the next attempt of a job:
+These files describe the next attempt of a job:
 
 - `<job>.ranks.json`: `{"job", "attempt", "fence", "ranks": [{"rank", "slot", "node"}, ..]}`.
 - `<job>.hosts`: one node a line in rank order, for `srun --distribution=arbitrary`
-  (SLURM_HOSTFILE) and `mpirun`.
+  (SLURM_HOSTFILE) and `mpirun`. It is absent while the scheduler has yet to choose a node.
+- `<job>.slots`: the same, but always there. A slot that gets a new node has its former one.
 - `<job>.env`: variables that are equal for all ranks, for a shell's `.` or systemd's
   `EnvironmentFile=`.
 """
@@ -124,21 +125,30 @@ def replace_nodes(
     Raises:
         SchedulerError: a slot does not exist, or there is no node for it.
     """
-    result = list(nodes)
+    result = with_named_nodes(nodes, replace)
+    taken = set(result)
+    unused = (node for node in free if node not in taken)
     chosen: dict[str, str] = {}
+    for item in replace:
+        if item.to is None and result[item.slot] == item.from_:
+            if not (target := chosen.get(item.from_) or next(unused, None)):
+                raise SchedulerError(f"no free node for slot {item.slot}", "no_spare", again=False)
+            result[item.slot] = chosen[item.from_] = target
+    return result
+
+
+def with_named_nodes(nodes: Sequence[str], replace: Sequence[Replace]) -> list[str]:
+    """Return the node of each slot after those replacements that name a node (pure).
+
+    Raises:
+        SchedulerError: a slot does not exist.
+    """
+    result = list(nodes)
     for item in replace:
         if item.slot >= len(result):
             raise SchedulerError(f"the job has no slot {item.slot}", "strange_answer", again=False)
-        if result[item.slot] != item.from_:
-            continue
-        target = item.to or chosen.get(item.from_)
-        if target is None:
-            taken = {*result, *chosen.values()}
-            target = next((node for node in free if node not in taken), None)
-            if target is None:
-                raise SchedulerError(f"no free node for slot {item.slot}", "no_spare", again=False)
-        chosen[item.from_] = target
-        result[item.slot] = target
+        if item.to and result[item.slot] == item.from_:
+            result[item.slot] = item.to
     return result
 
 
@@ -163,8 +173,11 @@ def file_name(job: str) -> str:
     return safe_name(job, r"[A-Za-z0-9_-][A-Za-z0-9._-]*", r"[^a-z0-9._-]+", 200)
 
 
-def write_map(folder: Path, ranks: RankMap) -> Path:
-    """Write the three files and return the path of the rank map.
+def write_map(folder: Path, ranks: RankMap, *, is_final: bool = True) -> Path:
+    """Write the files and return the path of the rank map.
+
+    Args:
+        is_final: False if the scheduler has yet to replace some of its nodes.
 
     Raises:
         UnwritableError: the folder is not writable.
@@ -175,7 +188,11 @@ def write_map(folder: Path, ranks: RankMap) -> Path:
     hosts = "".join(f"{node}\n" for node in ranks.nodes)
     path = folder / f"{name}.ranks.json"
     write_file(folder / f"{name}.env", environment.encode())
-    write_file(folder / f"{name}.hosts", hosts.encode())
+    write_file(folder / f"{name}.slots", hosts.encode())
+    if is_final:
+        write_file(folder / f"{name}.hosts", hosts.encode())
+    else:  # some batch scripts use any host file that they find
+        (folder / f"{name}.hosts").unlink(missing_ok=True)
     write_file(path, msgspec.json.format(msgspec.json.encode(ranks), indent=1) + b"\n")
     return path
 

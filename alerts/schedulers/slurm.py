@@ -1,18 +1,20 @@
-"""Slurm: drain nodes with a reason, and requeue jobs onto a new set of nodes.
+"""Slurm: drain nodes with a reason, and requeue jobs without the nodes that they leave.
+
+Slurm places the job. It is asked for the nodes that an order names, and fills the other slots
+itself. A job that it leaves waiting gets any nodes, and keeps its place in the queue.
 
 A job's attempt is its restart count plus one. Slurm requeues a job by itself when it finds a node
 down, so the job is held first (`requeuehold`); a job that is already pending is used as it is. The
 job's comment carries fence and stage, as a compare-and-swap.
 
-A host file keeps the order of the ranks. The batch script `deploy/slurm/train.sbatch` reads it if
-it belongs to the same submission and allocation, and sets `OUTRIDER_ATTEMPT` to
-`$((SLURM_RESTART_COUNT + 1))`.
+The rank map keeps the order of the ranks. The batch script `deploy/slurm/train.sbatch` reads it if
+it belongs to the same submission, and sets `OUTRIDER_ATTEMPT` to `$((SLURM_RESTART_COUNT + 1))`.
 """
 
 import asyncio
 import re
 import time
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Set
 from pathlib import Path
 from typing import Final
 
@@ -35,7 +37,7 @@ from alerts.schedulers.ranks import (
     nodes_before,
     read_hosts,
     read_map,
-    replace_nodes,
+    with_named_nodes,
     write_map,
 )
 from alerts.schedulers.slurm_api import (
@@ -66,19 +68,18 @@ from outrider.job_keys import id_of, name_of
 STEPS_END_SECONDS: Final = 3.0
 #: How long a job's placement is not saved again, seconds: when all nodes of a switch are drained.
 JOBS_SECONDS: Final = 2.0
-#: How often a job is checked while it ends or starts, seconds.
+#: Pause between two readings of a job that ends or starts, seconds. It grows to ten times that.
 POLL_SECONDS: Final = 0.2
+#: So many nodes are read one by one, and more in one request for all.
+FEW_NODES: Final = 4
 #: Pause between the end of one attempt and the start of the next, seconds. A node refuses a job
 #: whose credential was made in the second in which it ended the job's steps before ("Job credential
 #: revoked"), and the job then fails.
 CREDENTIAL_SECONDS: Final = 1.1
-#: States of a node that takes no work, and of one that is not for every job. scontrol's lines and
-#: its JSON spell some of them differently (`NODE_STATES` in Slurm's data parser).
+#: States of a node that takes no work. scontrol's lines and its JSON spell some of them
+#: differently (`NODE_STATES` in Slurm's data parser).
 _OUT: Final = frozenset(
     {"DRAIN", "DOWN", "FAIL", "MAINT", "MAINTENANCE", "POWERED_DOWN", "NOT_RESPONDING", "FUTURE"}
-)
-_UNAVAILABLE_STATES: Final = frozenset(
-    {"RESERVED", "PLANNED", "BLOCKED", "INVALID_REG", "REBOOT_REQUESTED"}
 )
 
 
@@ -86,6 +87,7 @@ class SlurmScheduler:
     """See `alerts.schedulers.base.Scheduler`.
 
     Args:
+        polls: the client for what is read at intervals; by default `api`.
         sleep, clock: replaced in tests.
     """
 
@@ -95,10 +97,12 @@ class SlurmScheduler:
         api: SlurmApi,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         clock: Callable[[], float] = time.monotonic,
+        polls: SlurmApi | None = None,
     ) -> None:
         self.name = target.name
         self._target = target
         self._api = api
+        self._polls = polls or api
         self._sleep = sleep
         self._clock = clock
         self._folder = Path(target.rank_map_dir)
@@ -110,13 +114,15 @@ class SlurmScheduler:
         self._releasing = asyncio.Lock()
 
     async def open(self) -> None:
-        await self._api.open()
+        for api in {self._api, self._polls}:
+            await api.open()
 
     async def close(self) -> None:
-        await self._api.close()
+        for api in {self._api, self._polls}:
+            await api.close()
 
     async def nodes(self) -> dict[str, NodeState]:
-        return {node.name: _node_state(node) for node in await self._api.nodes()}
+        return {node.name: _node_state(node) for node in await self._polls.nodes()}
 
     async def node(self, name: str) -> NodeState | None:
         try:
@@ -130,30 +136,20 @@ class SlurmScheduler:
         if (number := self._number(name, launch)) is None:
             return None
         try:
-            job = await self._api.job(number)
+            job = await self._polls.job(number)
         except SchedulerError as error:
             if error.code != "no_such_job":
                 raise
             return ScheduledJob(state="gone")
+        # A pre-emption queues a job again with the nodes that its last restart asked for.
+        is_ordered = any(job.job_id == ordered for ordered, _ in self._under_way)
+        if job.required and _is_released(job) and _is_passed_over(job) and not is_ordered:
+            await self._take_any_nodes(job, set(job.excluded))
         return _scheduled(job)
 
     def _number(self, name: str, launch: str) -> int | None:
         number = job_id_of(launch) or str(self._target.jobs.get(name, name))
         return int(number) if number.isdecimal() else None
-
-    async def unpin(self, launch: str) -> None:
-        number = job_id_of(launch)
-        if not number.isdecimal():
-            return
-        job = await self._api.job(int(number))
-        is_ordered = any(job.job_id == ordered for ordered, _ in self._under_way)
-        if is_ordered or not ("PENDING" in job.states and job.required and _is_released(job)):
-            return
-        # Until its begin time it waits anyway, and its former nodes may still have its copies.
-        if _is_held_by_slurm(job) or not (job.held or job.reason == "BeginTime"):
-            await self._api.update(f"JobId={job.reference}", "ReqNodeList=")
-            if job.held:
-                await self._release(job)
 
     async def quarantine(self, order: Data) -> Done:
         return await self.drain(order)
@@ -198,7 +194,7 @@ class SlurmScheduler:
             raise SchedulerError(reason, "foreign_job", again=False)
         if (done := _already_done(job, order)) is not None:
             if done.status == "already" and "PENDING" in job.states:
-                await self._watch_start(job, order, [])
+                await self._watch_start(job, order)
             return done
         if _is_elsewhere(job, order) and not self._has_run_there(job, order):
             reason = f"job {job.job_id} has none of the nodes on which {order.job} ran"
@@ -231,7 +227,8 @@ class SlurmScheduler:
 
     async def _requeue(self, job: SlurmJob, order: Data) -> Done:
         _check_can_be_requeued(job)
-        nodes, problem = await self._next_nodes(job, order)
+        nodes, problem = self._next_slots(job, order)
+        await self._check_nodes(job, order)
         if job.states & RUNNING:
             job = await self._hold(job)  # has no effect if the job has ended since it was read
         if "COMPLETING" in job.states and not _is_requeued(job):
@@ -246,15 +243,16 @@ class SlurmScheduler:
         if self._has_later_order(job, order):
             return superseded
         attempt = job.restarts + 1
+        # Open slots keep their former node in the rank map, until Slurm has chosen.
+        left = order.suspects().union(item.from_ for item in order.replace if item.to is None)
+        ranks = make_map(order_job(order), attempt, order.fence, nodes, str(job.job_id))
         if nodes:
-            name, launch = order_job(order), str(job.job_id)
-            write_map(self._folder, make_map(name, attempt, order.fence, nodes, launch))
-        if not await self._start(job, order, nodes):
+            write_map(self._folder, ranks, is_final=left.isdisjoint(nodes))
+        if not await self._start(job, order, [node for node in nodes if node not in left]):
             return superseded
-        if placed := await self._watch_start(job, order, nodes):
-            nodes = _placed_on(nodes, placed)
-            if nodes:
-                write_map(self._folder, make_map(name, attempt, order.fence, nodes, launch))
+        nodes = _placed_on(nodes, await self._watch_start(job, order))
+        if nodes:
+            write_map(self._folder, make_map(ranks.job, attempt, order.fence, nodes, ranks.launch))
         placement = ",".join(nodes) or "nodes that Slurm chooses"
         note = f"job {job.job_id} starts attempt {attempt} on {placement}{problem}"
         return Done(
@@ -324,10 +322,10 @@ class SlurmScheduler:
         chosen = choose_job(jobs, nodes | set(nodes_before(order)))
         return await self._api.job(chosen.job_id)  # another job's comment can forge a listed one
 
-    async def _next_nodes(self, job: SlurmJob, order: Data) -> tuple[list[str], str]:
-        """Return the node of each slot in the next attempt, and a note for operators.
+    def _next_slots(self, job: SlurmJob, order: Data) -> tuple[list[str], str]:
+        """Return the node of each slot with the order's spares, and a note for operators.
 
-        The list is empty if the placement of the ranks is unknown; Slurm then chooses the nodes.
+        The list is empty if the placement of the ranks is unknown.
         """
         note = ""
         try:
@@ -339,38 +337,43 @@ class SlurmScheduler:
             if saved is not None and saved.fence >= order.fence:
                 return list(saved.nodes), note
             slots = self._current_slots(saved, job, order)
-        if not slots:
-            return [], note
-        nodes = await self._api.nodes()
-        unknown = {item.to for item in order.replace if item.to} - {node.name for node in nodes}
-        if unknown:
+        return with_named_nodes(slots, order.replace) if slots else [], note
+
+    async def _check_nodes(self, job: SlurmJob, order: Data) -> None:
+        """Raise SchedulerError if a spare does not exist, or if the job had better keep its nodes.
+
+        A job that can do without a new node gives up its allocation only if some node is idle.
+        Whether it may have that one, only Slurm knows.
+        """
+        await self._read_nodes({item.to for item in order.replace if item.to})
+        can_stay = order.placement is not None and order.placement.can_stay
+        if can_stay and job.states & RUNNING and any(item.to is None for item in order.replace):
+            nodes = await self._api.nodes()
+            if not any(
+                "IDLE" in node.states and "DRAIN" not in node.states
+                for node in nodes
+                if job.partition in node.partitions
+            ):
+                reason = f"no node of the partition {job.partition} is idle"
+                raise SchedulerError(reason, "no_spare", again=False)
+
+    async def _read_nodes(self, names: Set[str]) -> list[SlurmNode]:
+        """Return these nodes. Raises SchedulerError for one that Slurm does not have."""
+        if len(names) <= FEW_NODES:
+            return [await self._api.node(name) for name in sorted(names)]
+        nodes = [node for node in await self._api.nodes() if node.name in names]
+        if unknown := names - {node.name for node in nodes}:
             reason = f"no node is called {', '.join(sorted(unknown))}"
             raise SchedulerError(reason, "no_such_node", again=False)
-        states = [_node_state(node) for node in nodes if job.partition in node.partitions]
-        taken = {
-            node.name for node in nodes if node.states & _UNAVAILABLE_STATES
-        } | _excluded_by_user(job)
-        free = sorted(
-            {state.node for state in states if state.in_service and not state.busy} - taken
-        )
-        free.sort(key=order.suspects().__contains__)
-        slots = replace_nodes(slots, order.replace, free)
-        # An administrator may have drained a node meanwhile: pinned to it, the job would wait.
-        drained = [state.node for state in states if not state.in_service and state.node in slots]
-        suspects = sorted(order.suspects().intersection(slots))
-        unused = (node for node in free if node not in slots)
-        moved = dict(zip(dict.fromkeys([*drained, *suspects]), unused, strict=False))
-        return [moved.get(node, node) for node in slots], note
+        return nodes
 
     @staticmethod
     def _current_slots(saved: RankMap | None, job: SlurmJob, order: Data) -> list[str]:
         placed = nodes_before(order)
         allocation = _allocation(job)
-        is_current = order.attempt == job.restarts + 1
-        if placed and is_current and set(job.nodes) - set(placed):
-            return placed  # the other nodes of the allocation are spares of `outrider run`
-        if placed and order.placement is not None and (is_current or not allocation):
-            return placed  # launchers choose the slots themselves, whatever a saved map contains
+        # The order has what agents and launchers saw; a saved map has only what was planned.
+        if placed and (order.attempt == job.restarts + 1 or (order.placement and not allocation)):
+            return placed
         if saved is not None:
             known = set(saved.nodes)
             if known == set(allocation) or (not allocation and known >= set(job.nodes)):
@@ -427,24 +430,31 @@ class SlurmScheduler:
         Raises:
             SchedulerError: they did not end in time; the next attempt continues from here.
         """
-        waited = 0.0
         was_set_down = False
-        while "COMPLETING" in job.states or not job.states & {"PENDING", *ENDED, *FAILED}:
-            if waited >= self._target.settle_seconds:
-                reason = f"job {job.job_id} is still {'+'.join(sorted(job.states))}"
-                raise SchedulerError(reason, "busy", again=True)
+        async for waited, now in self._follow(job, self._target.settle_seconds):
+            if "COMPLETING" not in now.states and now.states & {"PENDING", *ENDED, *FAILED}:
+                return now
             if waited >= STEPS_END_SECONDS and not was_set_down:
                 was_set_down = True
                 reason = f"Reason={reason_text(order)}"
                 for name in sorted(order.faulty_nodes()):
                     await self._api.update(f"NodeName={name}", "State=DOWN", reason)
-            await self._sleep(POLL_SECONDS)
-            waited += POLL_SECONDS
-            job = await self._api.job(job.job_id)
-        return job
+            job = now
+        reason = f"job {job.job_id} is still {'+'.join(sorted(job.states))}"
+        raise SchedulerError(reason, "busy", again=True)
+
+    async def _follow(self, job: SlurmJob, seconds: float) -> AsyncIterator[tuple[float, SlurmJob]]:
+        """Yield a job as it is given and then ever more rarely, each time with the wait so far."""
+        waited = 0.0
+        yield waited, job
+        while waited < seconds:
+            pause = min(max(POLL_SECONDS, waited / 5), 10 * POLL_SECONDS)
+            await self._sleep(pause)
+            waited += pause
+            yield waited, await self._api.job(job.job_id)
 
     async def _start(self, job: SlurmJob, order: Data, nodes: list[str]) -> bool:
-        """Pin the job to its nodes and release it; False: that is left to a later order.
+        """Ask for these nodes and release the job; False: that is left to a later order.
 
         The comment is written before each step, so that a repeat continues where this call ended.
         """
@@ -452,7 +462,9 @@ class SlurmScheduler:
         required = ",".join(dict.fromkeys(nodes))
         users = _excluded_by_user(job)
         left = order.suspects().union(item.from_ for item in order.replace)
-        ours = await self._not_drained(left - set(nodes) - users)
+        # A drained node gets no job anyway, and would stay excluded after its repair.
+        leaving = await self._read_nodes(left - set(nodes) - users)
+        ours = {node.name for node in leaving if "DRAIN" not in node.states}
         excluded = ",".join(sorted(users | ours))
         await self._api.update(
             name,
@@ -479,24 +491,21 @@ class SlurmScheduler:
             if changes:
                 await self._api.update(name, *changes)  # it has started already
 
-    async def _watch_start(self, job: SlurmJob, order: Data, nodes: list[str]) -> tuple[str, ...]:
-        """Watch the job until it runs; return its nodes if Slurm has chosen some of them.
-
-        Only Slurm has all constraints on a node: reservations, features, the topology. So a job
-        that waits is first freed of its replacements, and then of all nodes.
+    async def _watch_start(self, job: SlurmJob, order: Data) -> tuple[str, ...]:
+        """Watch the job until it runs, and return its nodes; none if they are not known.
 
         Raises:
             SchedulerError: it stays in the queue; or its nodes refused it, and the next attempt
                 requeues it again.
         """
         number = job.job_id
-        stayed = set(nodes_before(order) or job.nodes) - {item.from_ for item in order.replace}
-        required = [[node for node in dict.fromkeys(nodes) if node in stayed], []]
-        polls = max(3, round(self._target.start_seconds / POLL_SECONDS))
-        seen_running = 0
-        for poll in range(1, polls + 1):
-            await self._sleep(POLL_SECONDS)
-            job = await self._api.job(number)
+        seconds = max(3 * POLL_SECONDS, self._target.start_seconds)
+        has_run = False
+        has_wishes = True
+        async for waited, now in self._follow(job, seconds):
+            if not waited:
+                continue  # as it was before its release
+            job = now
             if job.states & FAILED:
                 reason = f"job {number} did not start: {'+'.join(sorted(job.states))}"
                 raise SchedulerError(reason, "busy", again=True)
@@ -505,32 +514,21 @@ class SlurmScheduler:
                 raise SchedulerError(reason, "job_over", again=False)
             if read_fence(job.comment) != order.fence:
                 return ()
-            seen_running += "RUNNING" in job.states
-            if seen_running > 1:  # nodes refuse a job within milliseconds
-                return job.nodes if len(required) < 2 else ()
-            may_go = not job.held or _is_held_by_slurm(job)
-            if "PENDING" in job.states and may_go and required and poll % (polls // 3) == 0:
-                await self._require(job, order, required.pop(0))
+            if has_run and "RUNNING" in job.states:  # nodes refuse a job within milliseconds
+                return job.nodes
+            has_run = "RUNNING" in job.states
+            if has_wishes and waited >= seconds / 3 and _is_passed_over(job):
+                has_wishes = False
+                kept = _excluded_by_user(job) | (set(job.excluded) - order.suspects())
+                await self._take_any_nodes(job, kept)
         if "PENDING" not in job.states:
             return ()  # its nodes are booting, or it was requeued again
         reason = f"job {number} waits in the queue for any nodes: {job.reason or 'no reason given'}"
         raise SchedulerError(reason, "pending", again=False)
 
-    async def _not_drained(self, nodes: Set[str]) -> set[str]:
-        """Return the nodes to exclude. A drained one gets no job, and would stay excluded."""
-        drained = {node.name for node in await self._api.nodes() if "DRAIN" in node.states}
-        return set(nodes) - drained
-
-    async def _require(self, job: SlurmJob, order: Data, nodes: list[str]) -> None:
-        """Require only these nodes of a job that waits.
-
-        With none, it may also have nodes that are only suspected, but none that the order replaces.
-        """
-        changes = [f"ReqNodeList={','.join(nodes)}"]
-        if not nodes:
-            replaced = await self._not_drained({item.from_ for item in order.replace})
-            excluded = _excluded_by_user(job) | (replaced & set(job.excluded))
-            changes.append(f"ExcNodeList={','.join(sorted(excluded))}")
+    async def _take_any_nodes(self, job: SlurmJob, excluded: Set[str]) -> None:
+        """Let a job that waits have any nodes but the excluded ones."""
+        changes = ("ReqNodeList=", f"ExcNodeList={','.join(sorted(excluded))}")
         try:
             await self._api.update(f"JobId={job.reference}", *changes)
             if job.held:
@@ -562,13 +560,23 @@ def _is_held_by_slurm(job: SlurmJob) -> bool:
     return job.held and (job.reason == UNFIT_NODES or (job.reason == FAILED_PROLOG and is_pinned))
 
 
+def _is_passed_over(job: SlurmJob) -> bool:
+    """Return whether a job waits for nodes.
+
+    Until its begin time it waits anyway, and its former nodes may still have its copies.
+    """
+    is_waiting = _is_held_by_slurm(job) or not (job.held or job.reason == "BeginTime")
+    return "PENDING" in job.states and is_waiting
+
+
 def _placed_on(slots: list[str], allocation: tuple[str, ...]) -> list[str]:
     """Return the node of each slot as `deploy/slurm/train.sbatch` places them in an allocation."""
-    planned = list(dict.fromkeys(slots))
-    if set(planned) <= set(allocation):
-        return slots
-    moved = dict(zip(planned, allocation, strict=False))
-    return [moved[node] for node in slots] if len(moved) == len(planned) else []
+    allocated = set(allocation)
+    planned = set(slots)
+    lost = [node for node in dict.fromkeys(slots) if node not in allocated]
+    new = [node for node in allocation if node not in planned]
+    moved = dict(zip(lost, new, strict=False))
+    return [moved.get(node, node) for node in slots] if len(moved) == len(lost) else []
 
 
 def _allocation(job: SlurmJob) -> tuple[str, ...]:
@@ -662,12 +670,12 @@ def _excluded_by_user(job: SlurmJob) -> set[str]:
     return set(job.excluded) - set(((found and found["without"]) or "").split(","))
 
 
-def _scheduled(job: SlurmJob) -> ScheduledJob | None:
+def _scheduled(job: SlurmJob) -> ScheduledJob:
     state = job_state(job.states)
     if state == "pending" and job.held and not _is_held_by_slurm(job):
         state = "held"
     if state is None:
-        return None
+        return ScheduledJob(state="unknown", reason="+".join(sorted(job.states)))
     return ScheduledJob(state=state, reason=job.reason if state in ("pending", "held") else "")
 
 
@@ -686,4 +694,4 @@ def _node_state(node: SlurmNode) -> NodeState:
 
 def make_scheduler(target: SlurmTarget) -> SlurmScheduler:
     """Return the scheduler of a table; this is the kind's entry point."""
-    return SlurmScheduler(target, make_api(target))
+    return SlurmScheduler(target, make_api(target), polls=make_api(target, is_poll=True))

@@ -7,16 +7,20 @@ HTTP 200, in `errors`.
 
 import asyncio
 import json
+import os
+import pwd
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Protocol, TypeVar
+from urllib.parse import quote
 
 import aiohttp
 
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.drain_reason import read_fence
+from alerts.schedulers.slurm_rate import RequestBudget, RequestLimit, parse_limit
 from alerts.schedulers.slurm_states import ENDED, FAILED_PROLOG, RUNNING
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
@@ -71,6 +75,8 @@ _KEYS: Final = {
     "ReqNodeList": "required_nodes",
     "NTasksPerN:B:S:C": "tasks_per_node",
 }
+#: Target and user -> the requests that Slurm allows; None: any number.
+_BUDGETS: Final[dict[tuple[str, str], RequestBudget | None]] = {}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,17 +161,24 @@ class SlurmApi(Protocol):
         ...
 
 
-def make_api(target: SlurmTarget) -> SlurmApi:
-    """Return a client for slurmrestd if an address is configured, else for scontrol."""
-    return RestApi(target) if target.url else ScontrolApi(target)
+def make_api(target: SlurmTarget, *, is_poll: bool = False) -> SlurmApi:
+    """Return a client for slurmrestd if an address is configured, else for scontrol.
+
+    Args:
+        is_poll: its requests give way to those of orders.
+    """
+    return (RestApi if target.url else ScontrolApi)(target, is_poll=is_poll)
 
 
 class ScontrolApi:
     """Reads and changes through `scontrol`."""
 
-    def __init__(self, target: SlurmTarget) -> None:
+    def __init__(self, target: SlurmTarget, *, is_poll: bool = False) -> None:
+        self._name = target.name
         self._program = target.scontrol
         self._seconds = target.timeout_seconds
+        self._is_poll = is_poll
+        self._reading_limit = asyncio.Lock()
         self._json = True
 
     async def open(self) -> None:
@@ -209,7 +222,26 @@ class ScontrolApi:
                 self._json = False  # scontrol was built without JSON
         return parse_lines(await self._run("--oneliner", "show", what, *names))
 
+    async def _wait_for_turn(self, user: str, requests: int) -> None:
+        """Wait until slurmctld's rate limit allows a user so many more requests."""
+        if user == "root":
+            return
+        key = (self._name, user)
+        async with self._reading_limit:
+            if key not in _BUDGETS:
+                limit: RequestLimit | None = RequestLimit()
+                if self._program:
+                    limit = parse_limit(await self._call("show", "config"), user)
+                _BUDGETS.setdefault(key, RequestBudget(limit) if limit else None)
+        if (budget := _BUDGETS[key]) is not None:
+            await budget.take(requests, is_poll=self._is_poll)
+
     async def _run(self, *words: str) -> str:
+        # Besides what it is asked for, scontrol may read the job, or the partitions of a node.
+        await self._wait_for_turn(_own_user(), 2)
+        return await self._call(*words)
+
+    async def _call(self, *words: str) -> str:
         """Run scontrol with our time-out; its own is far longer if slurmctld is down."""
         if not self._program:
             reason = f"slurmrestd does not support {words[0]!r}, and scontrol is not configured"
@@ -245,8 +277,8 @@ class RestApi(ScontrolApi):
     No version of slurmrestd supports all changes.
     """
 
-    def __init__(self, target: SlurmTarget) -> None:
-        super().__init__(target)
+    def __init__(self, target: SlurmTarget, *, is_poll: bool = False) -> None:
+        super().__init__(target, is_poll=is_poll)
         self._url = target.url.rstrip("/")
         self._user = target.user
         self._token_file = target.token_file
@@ -261,12 +293,19 @@ class RestApi(ScontrolApi):
             await self._session.close()
 
     async def node(self, name: str) -> SlurmNode:
+        try:
+            return await super().node(name)
+        except SchedulerError as error:
+            if error.code != "strange_answer":
+                raise
+        # For a node that does not exist, slurmrestd 24.11 gives an error without a cause.
         nodes = [node for node in await self.nodes() if node.name == name]
         return _first(nodes, f"no node is called {name}", "no_such_node")
 
     async def _show(self, what: str, key: str, *names: str) -> list[JsonObject]:
         version = await self._newest_version()
-        path = f"{what}/{names[0]}" if names else f"{what}s"
+        path = f"{what}/{quote(names[0], safe='')}" if names else f"{what}s"
+        await self._wait_for_turn(self._user, 2 if what == "node" else 1)
         return read_records(await self._get(f"/slurm/{version}/{path}"), key, "slurmrestd")
 
     async def _newest_version(self) -> str:
@@ -309,6 +348,14 @@ class RestApi(ScontrolApi):
             reason = f"slurmrestd: {status} {text[:200].strip()}"
             raise SchedulerError(reason, "strange_answer", again=status >= 500)
         return text
+
+
+def _own_user() -> str:
+    """Return the name of the user that scontrol runs as, or the number of one without a name."""
+    try:
+        return pwd.getpwuid(os.geteuid()).pw_name
+    except KeyError:
+        return str(os.geteuid())
 
 
 # Parsing. Pure.

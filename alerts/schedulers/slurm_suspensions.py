@@ -38,7 +38,7 @@ class SuspensionReporter:
         self._target = target
         self._ledger = ledger
         self._report = report
-        self._api = api or make_api(target)
+        self._api = api or make_api(target, is_poll=True)
         self._answered = 0
 
     async def run(self) -> None:

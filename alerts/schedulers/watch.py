@@ -11,13 +11,13 @@ from typing import Final
 import msgspec
 import structlog
 
-from alerts.schedulers.base import JobReader, NodeState, PinningScheduler, Scheduler, SchedulerError
+from alerts.schedulers.base import JobReader, NodeState, Scheduler, SchedulerError
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW, Control, Ledger, LedgerError
 from detectors.ledger.views import CouncilView, read_leader_state
 from outrider.errors import InputError
 from outrider.incidents import PROGRAM_FAILED, JobCondition, Lifecycle
-from outrider.job_keys import by_name, name_of
+from outrider.job_keys import by_key, by_name, name_of
 
 #: Interval of the questions about jobs, seconds.
 POLL_SECONDS: Final = 5.0
@@ -25,9 +25,8 @@ POLL_SECONDS: Final = 5.0
 WAITING_SECONDS: Final = 15.0
 #: How long an answer counts if no deliverer renews it, seconds.
 KEPT_SECONDS: Final = 300.0
-#: Jobs asked about in one turn, those with most idle GPUs first; idle nodes that are named.
+#: Jobs asked about in one turn, those with most idle GPUs first.
 JOBS_MAX: Final = 32
-IDLE_MAX: Final = 64
 #: A job that was stopped is asked about for this long: it may be queued again, seconds.
 STOPPED_SECONDS: Final = 120.0
 
@@ -71,7 +70,6 @@ class SchedulerWatch:
         if any(now - self._nodes_t >= seconds for seconds in intervals):
             await self._read_nodes(now)
         nodes = self._nodes
-        idle = (name for name, node in sorted(nodes.items()) if node.in_service and not node.busy)
         view = SchedulerView(
             drained={
                 name: node.reason for name, node in nodes.items() if node.drained and not node.ours
@@ -86,7 +84,6 @@ class SchedulerWatch:
                 for name, row in council.nodes.items()
                 if row.incident and name in nodes and not nodes[name].in_service
             ),
-            idle=tuple(idle)[:IDLE_MAX],
             jobs=await self._read_jobs(council, now),
         )
         if view != self._written[0] or now - self._written[1] >= KEPT_SECONDS / 3:
@@ -122,17 +119,22 @@ class SchedulerWatch:
             return -down[key].gpus if key in down else 0, -condition.since
 
         found = {}
+        problem = ""
+        before = by_key(self._written[0].jobs, lambda job: job.launch)
         for key, condition in sorted(asked, key=urgency)[:JOBS_MAX]:
+            job = None
             try:
-                job = await scheduler.job(name_of(key), condition.launch)
-                if job and job.state == "pending" and isinstance(scheduler, PinningScheduler):
-                    await scheduler.unpin(condition.launch)
+                job = None if problem else await scheduler.job(name_of(key), condition.launch)
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
-                return self._written[0].jobs
+                problem = str(error)
+            if problem:  # its last report of this attempt still holds
+                job = before.get(key)
+                if job is None or job.attempt != condition.attempt:
+                    job = ScheduledJob(state="unknown")
             if job is not None:
                 found[key] = msgspec.structs.replace(
-                    job, launch=condition.launch, attempt=condition.attempt
+                    job, launch=condition.launch, attempt=condition.attempt, problem=problem
                 )
         return by_name(found)
 

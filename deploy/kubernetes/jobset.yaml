@@ -17,6 +17,7 @@ spec:
           completions: 16
           completionMode: Indexed
           backoffLimit: 20 # pods that were killed, for example at their memory limit
+          backoffLimitPerIndex: 20 # an evicted pod's delay then doubles only for its own index
           podFailurePolicy:
             rules:
               - action: Ignore # an eviction does not count as a failure

@@ -21,6 +21,7 @@ spec:
                 trainer.kubeflow.org/trainjob-ancestor-step: trainer
             spec:
               backoffLimit: 20 # pods that were killed, for example at their memory limit
+              backoffLimitPerIndex: 20 # an evicted pod's delay then doubles only for its own index
               podFailurePolicy:
                 rules:
                   - action: Ignore # an eviction does not count as a failure

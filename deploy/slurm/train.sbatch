@@ -25,22 +25,26 @@ fi
 export OUTRIDER_SNAPSHOTS=/shared/snapshots
 ranks=/shared/outrider/ranks/$OUTRIDER_JOB
 # Outrider writes one node a line, in rank order, and what is the same for all ranks (fence,
-# MASTER_ADDR, WORLD_SIZE). Both count for this submission only. Where Slurm has chosen other nodes,
-# the ranks are placed in their order.
+# WORLD_SIZE). Both count for this submission only.
 how=
-if grep -qsx "OUTRIDER_LAUNCH=$SLURM_JOB_ID" "$ranks.env"; then
+MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
+if grep -qsx "OUTRIDER_LAUNCH=$SLURM_JOB_ID" "$ranks.env" && [ -e "$ranks.slots" ]; then
     launch=${OUTRIDER_LAUNCH:-$SLURM_JOB_ID}
     set -a
     . "$ranks.env"
     set +a
     OUTRIDER_LAUNCH=$launch
-    if cmp -s <(sort -u "$ranks.hosts") <(scontrol show hostnames "$SLURM_JOB_NODELIST" | sort -u); then
-        export SLURM_HOSTFILE=$ranks.hosts
-        how=--distribution=arbitrary
-    fi
-fi
-if [ -z "$how" ]; then
-    MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
+    SLURM_HOSTFILE=$(mktemp)
+    export SLURM_HOSTFILE
+    trap 'rm -f "$SLURM_HOSTFILE"' EXIT
+    # Ranks stay on the nodes that the job has again. Its new nodes take the others' ranks.
+    scontrol show hostnames "$SLURM_JOB_NODELIST" | awk '
+        !pass { nodes[NR] = $0; place[$0] = $0; next }
+        pass == 1 { planned[$0]; next }
+        !($0 in place) { while (nodes[++i] in planned); place[$0] = nodes[i] }
+        { print place[$0] }' - pass=1 "$ranks.slots" pass=2 "$ranks.slots" > "$SLURM_HOSTFILE"
+    MASTER_ADDR=$(head -n 1 "$SLURM_HOSTFILE")
+    how=--distribution=arbitrary
 fi
 export MASTER_ADDR
 # Slurm may have requeued the job by itself since: its own count holds.

@@ -534,7 +534,7 @@ class CouncilView(msgspec.Struct):
     def is_training(self, job: str) -> bool:
         """Return whether a job makes steps, and needs nothing from its controller."""
         return all(
-            condition.state is Lifecycle.TRAINING
+            condition.state is Lifecycle.TRAINING and condition.reason_code != UNSEEN
             for key, condition in self.conditions.items()
             if may_be_same(key, job)
         )

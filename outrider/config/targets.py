@@ -141,8 +141,8 @@ class SlurmTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     #: Seconds to wait until the processes of the previous attempt have ended.
     settle_seconds: float = 60.0
     #: Seconds for which a restarted job may wait in the queue. After a third of this time, Slurm
-    #: may choose the replacement nodes. After two thirds, it may choose all nodes. After the full
-    #: time, the restart counts as failed, and the alert includes Slurm's reason.
+    #: may choose all its nodes. After the full time, the job is shown as queued, with Slurm's
+    #: reason. It keeps its place in the queue.
     start_seconds: float = 30.0
     #: Values of a node's `Reason` in Slurm that indicate a failure; `*` matches any text. Nodes
     #: with other reasons are only excluded from use as spares.

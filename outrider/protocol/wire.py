@@ -107,6 +107,10 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             broken and still in service.
         in_allocation: whether the launchers carry the order out; None from a site before 0.4.
         shrinks: no node is to be had, so the job continues with fewer at once.
+        has_launchers: they outlive the nodes that the job leaves, and take in new ones. So a
+            scheduler that can replace single nodes need not end the others.
+        can_stay: the job can go on without a new node: it still trains, leaves only suspects, or
+            may shrink. That is better than to give up its nodes and wait.
     """
 
     moves: dict[str, str] = {}
@@ -118,6 +122,8 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     unwanted: tuple[str, ...] = ()
     in_allocation: bool | None = None
     shrinks: bool = False
+    has_launchers: bool = False
+    can_stay: bool = False
 
 
 class RerunPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

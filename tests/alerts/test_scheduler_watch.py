@@ -34,11 +34,7 @@ async def test_nodes_are_told_apart_by_who_has_drained_them(leader, council, tmp
     await slurm.adapter().quarantine(Data(fence=1, node="n2"))
     council.recovery.confirmed_t.update(n2=0.0, n3=0.0)
     view = await view_after_a_turn(leader, slurm)
-    assert (view.drained, list(view.returned), view.idle) == (
-        {"n1": "maintenance"},
-        ["n3"],
-        ("n3",),
-    )
+    assert (view.drained, list(view.returned)) == ({"n1": "maintenance"}, ["n3"])
 
 
 async def test_only_a_job_that_does_not_train_is_asked_about(leader, council, tmp_path):
@@ -51,4 +47,5 @@ async def test_only_a_job_that_does_not_train_is_asked_about(leader, council, tm
     job = (await view_after_a_turn(leader, slurm)).jobs["llm"]
     assert (job.state, job.reason, job.attempt) == ("pending", "Resources", 3)
     slurm.is_down = True
-    assert (await view_after_a_turn(leader, slurm)).jobs == {}, "silence is no answer"
+    job = (await view_after_a_turn(leader, slurm)).jobs["llm"]
+    assert job.state == "unknown" and "Unable to contact" in job.problem

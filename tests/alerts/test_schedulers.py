@@ -4,6 +4,7 @@ import json
 import re
 import sys
 from collections.abc import AsyncIterator, Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -41,6 +42,7 @@ from outrider.config.alerts import SpareCheck
 from outrider.config.targets import HostsTarget, KubernetesTarget, SlurmTarget
 from outrider.incidents import Replace
 from outrider.parsers.text.hostlist import expand
+from outrider.protocol.wire import Placement
 from testbed.deliveries import row
 
 NODES = ("n1", "n2", "n3", "n9")
@@ -139,9 +141,14 @@ class FakeSlurm:
             return
         self.one = replace(self.one, comment=values.get("Comment", self.one.comment))
         if "ReqNodeList" in values:
-            self.asked = tuple(values["ReqNodeList"].split(","))
+            self.asked = tuple(filter(None, values["ReqNodeList"].split(",")))
+        if "ExcNodeList" in values:
+            self.one = replace(self.one, excluded=tuple(expand(values["ExcNodeList"])))
         if values.get("StartTime") == "now" and not self.one.held:
-            self.one = replace(self.one, states=frozenset({"RUNNING"}), nodes=self.asked)
+            out = {name for name in NODES if "DRAIN" in self.states[name]} | {*self.one.excluded}
+            others = [name for name in NODES if name not in (*self.asked, *out)]
+            nodes = sorted([*self.asked, *others][:3])
+            self.one = replace(self.one, states=frozenset({"RUNNING"}), nodes=tuple(nodes))
 
     async def command(self, *words: str) -> None:
         self._try()
@@ -828,7 +835,7 @@ async def test_a_drain_comes_first_and_reads_only_its_own_jobs(tmp_path):
     [
         ("JobState=PREEMPTED", "cancelled", "job_over"),
         ("JobState=OUT_OF_MEMORY", "failed", "done"),
-        ("JobState=NEW_WORD", None, "strange_answer"),
+        ("JobState=NEW_WORD", "unknown", "strange_answer"),
         ("HetJobId=7 HetJobOffset=0 JobState=RUNNING", "running", "not_supported"),
         ("JobState=RUNNING Comment=x HetJobId=7", "running", "done"),
     ],
@@ -864,7 +871,6 @@ async def test_only_a_prologs_hold_of_a_restart_is_ended(tmp_path, reason, is_re
     world.one = parse_job(held | {"comment": comment} | reason)
     scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
     assert (await scheduler.job("j1", "7")).state == shown
-    await scheduler.unpin("7")
     assert world.one.held == (shown == "held")
 
 
@@ -876,6 +882,40 @@ async def test_an_uncordon_alone_returns_no_broken_node(stage: Stage) -> None:
     assert not (await stage.scheduler.nodes())["n2"].in_service
     spec["taints"] = []
     assert (await stage.scheduler.nodes())["n2"].in_service
+
+
+async def test_slurm_fills_an_open_slot_and_no_host_file_names_a_lost_node(tmp_path):
+    world = FakeSlurm(tmp_path)
+    write_map(tmp_path, make_map("j1", 1, 0, NODES[:3], "7"))
+    update = world.update
+    at_start = []
+
+    async def note_files(*words):
+        if "StartTime=now" in words:
+            at_start.extend(sorted(path.suffix for path in tmp_path.iterdir()))
+        await update(*words)
+
+    world.update, world.nodes = note_files, None
+    world.node = FakeSlurm(tmp_path).node
+    scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
+    done = await scheduler.restart(
+        order(job="j1", attempt=1, replace=(Replace(slot=1, from_="n2"),))
+    )
+    assert (world.asked, world.one.excluded) == (("n1", "n3"), ("n2",))
+    assert at_start == [".env", ".json", ".slots"]
+    assert done.detail.nodes == world.placed() == ("n1", "n9", "n3")
+
+
+@pytest.mark.parametrize(("can_stay", "restarts"), [(True, 0), (False, 1)])
+async def test_a_job_that_can_stay_keeps_its_nodes_on_a_full_cluster(tmp_path, can_stay, restarts):
+    world = FakeSlurm(tmp_path)
+    world.states["n9"] = {"ALLOCATED"}
+    scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
+    move = (Replace(slot=1, from_="n2"),)
+    restart = order(job="j1", attempt=1, replace=move, placement=Placement(can_stay=can_stay))
+    with pytest.raises(SchedulerError, match="is idle") if can_stay else nullcontext():
+        await scheduler.restart(restart)
+    assert world.restarts() == restarts
 
 
 async def test_refuses_job_submitted_with_no_requeue(tmp_path: Path) -> None:

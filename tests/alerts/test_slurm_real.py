@@ -6,6 +6,7 @@ The tests run on the installed Slurm, and on the one in the folder `OUTRIDER_TES
 import asyncio
 import contextlib
 import os
+import re
 import shutil
 import tempfile
 import time
@@ -29,11 +30,13 @@ from testbed.deliveries import until
 
 pytestmark = pytest.mark.real
 
-SCRIPT = """#!/bin/bash
-export OUTRIDER_ATTEMPT=$((SLURM_RESTART_COUNT + 1))
-test -e {ranks}/j1.hosts && export SLURM_HOSTFILE={ranks}/j1.hosts && how=--distribution=arbitrary
-srun $how bash -c 'echo $SLURMD_NODENAME > {out}/$OUTRIDER_ATTEMPT-$SLURM_PROCID; exec sleep 300'
-"""
+
+def script_text(ranks: Path, out: Path, job: str = "j1") -> str:
+    """Return the shipped batch script, with a rank that writes down its node."""
+    shipped = (Path(__file__).parents[2] / "deploy/slurm/train.sbatch").read_text()
+    rank = f"echo $SLURMD_NODENAME > {out}/$OUTRIDER_ATTEMPT-$SLURM_PROCID; exec sleep 300"
+    text = re.sub("#SBATCH.*\n", "", shipped).replace("exec python train.py", rank)
+    return text.replace("/shared/outrider/ranks/$OUTRIDER_JOB", f"{ranks}/{job}")
 
 
 @contextlib.contextmanager
@@ -97,7 +100,7 @@ async def test_job_moves_to_spare_with_same_rank_order(
 ) -> None:
     out = tmp_path
     script = slurm.folder / "job.sh"
-    script.write_text(SCRIPT.format(ranks=slurm.folder / "ranks", out=out))
+    script.write_text(script_text(ranks=slurm.folder / "ranks", out=out))
     job = slurm.sbatch(
         "-N3",
         "--ntasks-per-node=2",
@@ -161,7 +164,7 @@ async def test_job_leaves_a_node_whose_xid_comes_during_its_restart(
     slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path, late_seconds: float | None
 ) -> None:
     script = slurm.folder / "job.sh"
-    script.write_text(SCRIPT.format(ranks=slurm.folder / "ranks", out=tmp_path))
+    script.write_text(script_text(ranks=slurm.folder / "ranks", out=tmp_path))
     options = ("-N2", "--ntasks-per-node=1", "-wgpu[0-1]", "--requeue", "--job-name=j1")
     job = slurm.sbatch(*options, f"--output={tmp_path}/log", str(script))
     try:
@@ -398,7 +401,7 @@ async def test_slurm_chooses_where_the_first_choice_does_not_fit(
     good = "gpu[0,3]" if fits else "gpu0"
     slurm.scontrol("update", f"NodeName={good}", "AvailableFeatures=fast", "ActiveFeatures=fast")
     script = slurm.folder / "job.sh"
-    script.write_text(SCRIPT.format(ranks=tmp_path, out=tmp_path))
+    script.write_text(script_text(ranks=tmp_path, out=tmp_path))
     options = ("-wgpu0", "-Cfast", "-xgpu1", "--comment=paper run 7", "--requeue", "--job-name=j2")
     job = slurm.sbatch("-N1", *options, f"--output={tmp_path}/log", str(script))
     restart = order(5, job=str(job), attempt=1, replace=(Replace(slot=0, from_="gpu0", to=None),))
@@ -424,13 +427,39 @@ async def test_slurm_chooses_where_the_first_choice_does_not_fit(
         )
 
 
+@pytest.mark.parametrize("scheduler", ["scontrol"], indirect=True)
+async def test_a_job_waits_in_the_queue_for_a_node_of_its_reservation(slurm, scheduler, tmp_path):
+    scheduler._target = msgspec.structs.replace(scheduler._target, start_seconds=1)
+    when = ("StartTime=now", "Duration=60", "Users=root")
+    slurm.scontrol("create", "ReservationName=big", "Nodes=gpu[0-2]", *when)
+    options = ("--reservation=big", "--requeue", f"--output={tmp_path}/log")
+    other = slurm.sbatch("-wgpu2", "--exclusive", *options, "--wrap=sleep 300")
+    script = tmp_path / "job.sh"
+    script.write_text(script_text(slurm.folder / "ranks", tmp_path))
+    job = slurm.sbatch("-N2", "--ntasks-per-node=1", "-wgpu[0-1]", *options, str(script))
+    move = (Replace(slot=0, from_="gpu0"),)
+    try:
+        await until(lambda: places(tmp_path, 1) == ["gpu0", "gpu1"], 90)
+        with pytest.raises(SchedulerError, match="waits in the queue"):
+            await scheduler.restart(order(5, job="j1", launch=str(job), attempt=1, replace=move))
+        _cancel(slurm, other)
+        await until(lambda: places(tmp_path, 2) == ["gpu2", "gpu1"], 90)
+    finally:
+        _cancel(slurm, other)
+        _cancel(slurm, job)
+        shutil.rmtree(slurm.folder / "ranks", ignore_errors=True)
+        await until(lambda: not slurm.call("squeue", "--noheader"), 90)
+        slurm.scontrol("delete", "ReservationName=big")
+        await until(lambda: slurm.are_idle(4), 90)
+
+
 @pytest.mark.parametrize("slurm", ["newer"], indirect=True)
 async def test_reserved_nodes_are_no_replacements(
     slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path
 ) -> None:
     """The first two idle nodes are reserved: one for maintenance, one for another user."""
     script = slurm.folder / "job.sh"
-    script.write_text(SCRIPT.format(ranks=tmp_path, out=tmp_path))
+    script.write_text(script_text(ranks=tmp_path, out=tmp_path))
     reservations = {"gpu0": ("Flags=MAINT",), "gpu1": ()}
     for node, flags in reservations.items():
         when = ("StartTime=now", "Duration=60", "Users=nobody")
@@ -444,7 +473,6 @@ async def test_reserved_nodes_are_no_replacements(
         done = await scheduler.restart(order(5, job=str(job), attempt=1, replace=replace))
         assert (done.status, done.detail.nodes) == ("done", ("gpu3",))
         await until(lambda: places(tmp_path, 2) == ["gpu3"], 90)
-        assert "ReqNodeList=gpu3" in slurm.scontrol("show", "job", str(job)), "the first choice"
     finally:
         _cancel(slurm, job)
         for node in reservations:
@@ -469,7 +497,7 @@ async def test_a_job_that_is_queued_again_is_not_tied_to_the_nodes_of_its_last_r
         await until(lambda: shows("JobState=PENDING"), 90)
         slurm.scontrol("update", f"JobId={job}", "StartTime=now")
         await until(lambda: shows("JobState=PENDING") and not shows("Reason=BeginTime"), 90)
-        await scheduler.unpin(str(job))
+        assert (await scheduler.job("j", str(job))).state == "pending"
         await until(lambda: shows("JobState=RUNNING", "Restarts=2", "ReqNodeList=(null)"), 90)
     finally:
         _cancel(slurm, job)
@@ -513,7 +541,7 @@ async def test_a_job_runs_again_within_one_block(
         drained = "gpu5" if has_room else "gpu[4-5]"
         slurm.scontrol("update", f"NodeName={drained}", "State=DRAIN", "Reason=new disk")
         script = tmp_path / "job.sh"
-        script.write_text(SCRIPT.format(ranks=tmp_path, out=tmp_path))
+        script.write_text(script_text(tmp_path / "ranks", tmp_path, "j2"))
         options = ("-N2", "--ntasks-per-node=1", "-wgpu[6-7]", "--requeue", "--job-name=j2")
         job = slurm.sbatch(*options, f"--output={tmp_path}/log", str(script))
         replace = (Replace(slot=1, from_="gpu7", to=None),)

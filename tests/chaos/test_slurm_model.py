@@ -117,11 +117,8 @@ async def test_a_job_and_its_nodes_go_through_the_same_states(slurm):
         (False, True, True),
         (False, False, False),
     ]
-    assert await restart(3, 1, "gpu1") == "no_spare"
+    assert await restart(4, 1, "gpu1") == "pending"
     slurm.drain("gpu2", False)
-    while not (await scheduler.node("gpu2")).in_service:
-        await asyncio.sleep(0.1)
-    assert await restart(4, 1, "gpu1") == "done"
     job = await becomes("running")
     assert (job.nodes, job.restarts, job.excluded) == (("gpu0", "gpu2"), 1, ())
     assert await restart(3, 1, "gpu1") == "old_fence"

@@ -13,7 +13,7 @@ from detectors.core.leader.stored_state import encode_state
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import FaultRule, Policy, ScopeRule
 from outrider.incidents import Lifecycle, OperatorEvent, OutageChange, Vote
-from outrider.signals import Signal
+from outrider.signals import JobOwner, Signal
 
 
 def running(spares=2, **policy):
@@ -132,10 +132,11 @@ def test_a_failure_that_follows_the_ranks_names_the_program():
     )
 
 
-@pytest.mark.parametrize(("idle", "expected"), [((), {}), (("n9",), {"n2": None})])
-def test_without_spares_a_suspect_is_left_only_if_the_scheduler_has_an_idle_node(idle, expected):
+@pytest.mark.parametrize(("has_scheduler", "expected"), [(False, {}), (True, {"n2": None})])
+def test_without_spares_only_a_scheduler_is_asked_to_replace_a_suspect(has_scheduler, expected):
     cluster = running(spares=0)
-    scheduler_says(cluster, idle=idle)
+    if has_scheduler:
+        scheduler_says(cluster)
     fail_twice_on_n2(cluster)
     assert moves(cluster) == expected
 
@@ -158,8 +159,7 @@ def test_a_spare_is_used_although_the_file_system_is_full_for_all_nodes():
     assert moves(cluster) == {"n2": "n5"}
 
 
-@pytest.mark.parametrize("relief", ["release", "idle node"])
-def test_a_job_without_a_node_waits_and_comes_back_without_a_command(relief):
+def test_a_job_without_a_node_waits_and_comes_back_without_a_command():
     cluster = running(spares=0)
     lose_gpu(cluster)
     cluster.result(restarts(cluster)[-1], "failed", reason_code="no_spare", error="no free node")
@@ -168,13 +168,9 @@ def test_a_job_without_a_node_waits_and_comes_back_without_a_command(relief):
     assert (waiting.state, len(restarts(cluster))) == (Lifecycle.WAITING, 1)
     assert waiting.until == pytest.approx(10 + 3600, abs=1)
     assert "`outrider release n2`" in waiting.advice
-    if relief == "release":
-        cluster.release("n2")
-        cluster.run(2)
-    else:
-        scheduler_says(cluster, "running", idle=("n9",))
-    assert len(restarts(cluster)) == 2
-    assert moves(cluster) == ({} if relief == "release" else {"n2": None})
+    cluster.release("n2")
+    cluster.run(2)
+    assert (len(restarts(cluster)), moves(cluster)) == (2, {})
 
 
 def test_a_wait_that_outlasts_its_limit_is_a_failure():
@@ -281,7 +277,7 @@ def test_a_move_that_fails_leaves_the_job_training(error):
     event = OperatorEvent(kind="move", target="j1", node="n3", who="ann")
     cluster.out += cluster.council.observe(event, cluster.now)
     cluster.result(restarts(cluster)[-1], "failed", reason_code=error)
-    scheduler_says(cluster, "running", idle=("n9",))
+    scheduler_says(cluster, "running")
     cluster.run(60)
     assert (len(restarts(cluster)), condition(cluster), cluster.council.open) == (1, None, {})
     cluster.command("restart", "j1")
@@ -366,35 +362,25 @@ def without_a_node(error="no_spare", **view):
 
 
 @pytest.mark.parametrize(
-    ("error", "state", "idle", "is_repeated"),
+    ("error", "state", "is_repeated"),
     [
-        ("no_spare", "running", ("n8", "n9"), True),
-        ("no_spare", "failed", ("n9",), True),
-        ("no_spare", "pending", (), True),
-        ("no_spare", "running", ("n8",), False),
-        ("no_spare", "partial", ("n9",), False),
-        ("no_spare", None, ("n9",), False),
-        ("suspended", "running", (), True),
-        ("no_target", "running", ("n9",), False),
+        ("no_spare", "running", False),
+        ("no_spare", "partial", False),
+        ("pending", "pending", False),
+        ("suspended", "running", True),
+        ("suspended", None, False),
+        ("no_target", "running", False),
     ],
 )
-def test_a_failed_order_is_repeated_only_for_a_new_offer_and_not_at_once(
-    error, state, idle, is_repeated
+def test_only_an_order_for_a_job_that_was_resumed_is_repeated_and_not_at_once(
+    error, state, is_repeated
 ):
-    cluster = without_a_node(error, idle=("n8",))
-    scheduler_says(cluster, state, idle=idle)
+    cluster = without_a_node(error)
+    scheduler_says(cluster, state)
     cluster.run(26)
     assert len(restarts(cluster)) == 1
     cluster.run(4)
     assert len(restarts(cluster)) == 1 + is_repeated
-
-
-def test_a_node_that_was_taken_and_is_idle_again_is_a_new_offer():
-    cluster = without_a_node(idle=("n8",))
-    scheduler_says(cluster, "running")
-    scheduler_says(cluster, "running", idle=("n8",))
-    cluster.run(30)
-    assert len(restarts(cluster)) == 2
 
 
 def test_a_job_saves_until_its_snapshot_is_answered_and_then_recovers():
@@ -601,7 +587,7 @@ def test_the_stored_state_changes_with_a_condition_and_not_at_every_turn():
 
 def test_the_next_leader_does_not_try_again_to_leave_a_suspect_for_which_no_node_was_free():
     cluster = running(spares=0)
-    scheduler_says(cluster, idle=("n9",))
+    scheduler_says(cluster)
     fail_twice_on_n2(cluster)
     for _ in range(2):
         cluster.result(restarts(cluster)[-1], "failed", reason_code="no_spare")
@@ -609,7 +595,7 @@ def test_the_next_leader_does_not_try_again_to_leave_a_suspect_for_which_no_node
     assert (len(restarts(cluster)), moves(cluster)) == (3, {})
     cluster.change_leader()
     describe(cluster, slots=[[f"n{number}", 0] for number in range(1, 5)])
-    scheduler_says(cluster, idle=("n9",))
+    scheduler_says(cluster)
     assert len(restarts(cluster)) == 3
 
 
@@ -961,3 +947,16 @@ def test_an_operator_is_not_advised_to_order_a_restart_that_would_only_be_observ
     cluster.kill(1)
     cluster.run(3)
     assert "with its scheduler" in condition(cluster).advice
+
+
+@pytest.mark.parametrize(("namespace", "is_over"), [("training", True), ("other", False)])
+def test_a_job_that_its_namespace_no_longer_has_is_over(namespace, is_over):
+    cluster = without_a_node()
+    job_state(cluster).owner = JobOwner(namespace=namespace)
+    job = ScheduledJob(
+        state="unknown", launch=cluster.launch, attempt=cluster.attempt, absent_from=("training",)
+    )
+    views = SchedulerViews([SchedulerView(jobs={"j1": job})])
+    cluster.out += cluster.council.observe(views, cluster.now)
+    cluster.run(2)
+    assert (condition(cluster).state is Lifecycle.FINISHED) == is_over

@@ -45,8 +45,8 @@ def at(now):
     return {"now": now}
 
 
-def scheduler(state, reason=""):
-    return {"scheduled": ScheduledJob(state=state, reason=reason)}
+def scheduler(state, reason="", problem=""):
+    return {"scheduled": ScheduledJob(state=state, reason=reason, problem=problem)}
 
 
 def stop(kind, seconds=5.0, **details):
@@ -97,6 +97,24 @@ STATES = {
         "suspended",
         "suspended",
         None,
+    ),
+    "pods start after a wait": (
+        DOWN | stop("stopped") | order("failed", "no_spare") | wanted() | scheduler("starting"),
+        "recovering",
+        "pods_starting",
+        WAIT_END,
+    ),
+    "no answer from the scheduler": (
+        DOWN | order("timed_out") | wanted() | scheduler("unknown", problem="refused") | at(1060.0),
+        "waiting",
+        "unreachable",
+        WAIT_END,
+    ),
+    "no answer, but the launchers may do it": (
+        DOWN | order() | wanted() | scheduler("unknown", problem="refused"),
+        "recovering",
+        "restarting",
+        EFFECT_DUE,
     ),
     "held by a person": (scheduler("held"), "suspended", "held", QUEUE_END),
     "held by an order": (scheduler("held") | order("done"), "recovering", "restarting", EFFECT_DUE),
@@ -227,9 +245,7 @@ RESTARTS = {
     "first refusal is to be recorded": wanted("limit: j1"),
     "refusal has passed": refused("limit: j1") | wanted(),
     "other nodes after a failure": order("failed", "no_spare") | wanted(differs=True),
-    "other offer after a failure": order("failed", "no_spare")
-    | wanted()
-    | {"offer_has_changed": True},
+    "resumed after a failure": order("failed", "suspended") | wanted() | scheduler("running"),
     "spare lost under way": order() | wanted(differs=True, has_lost_spare=True),
     "spare lost after acceptance": order("done") | wanted(has_lost_spare=True),
 }

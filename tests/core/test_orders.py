@@ -196,7 +196,6 @@ def test_a_lost_node_leads_to_a_snapshot_a_quarantine_and_a_restart_on_a_spare()
 
 def test_orders_are_remembered_with_their_incident():
     site = Site()
-    site.nodes.schedulers = SchedulerViews([SchedulerView(idle=("own", "idle"))])
     cause = lost("n2")
     actions = site.act(cause)
     ids = [action.decision_id for action in actions]
@@ -211,7 +210,6 @@ def test_orders_are_remembered_with_their_incident():
         decision_id=ids[2],
         causes=(cause.id,),
         moves=actions[2].replace,
-        offered=("idle", "own"),
     )
 
 

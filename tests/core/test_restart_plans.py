@@ -166,36 +166,39 @@ def test_the_node_of_a_replay_is_left_only_for_a_spare(spares, moves):
 
 
 @pytest.mark.parametrize(
-    ("idle", "left"),
+    ("launcher", "cause", "moves", "can_stay"),
     [
-        ((), []),
-        (("x1",), []),
-        (("x1", "x2"), ["n2"]),
-        (("x1", "x2", "x3"), ["n2", "n3"]),
-        (("x1", "n1", "n2"), []),
+        (True, incident(), {"n2": "s1", "n3": None}, True),
+        (False, incident(), {"n2": "s1", "n3": None}, False),
+        (True, lost("n1"), {"n1": "s1", "n2": None, "n3": None}, False),
     ],
 )
-def test_suspects_are_left_for_the_idle_nodes_that_faulty_ones_do_not_need(idle, left):
-    site = Site(spares=())
-    site.suspect("n2", "n3", "n4")
-    site.scheduler_reports(idle=idle)
-    assert site.moves(lost("n1")) == dict.fromkeys(["n1", *left])
-
-
-def test_a_spare_that_the_scheduler_lists_as_idle_is_not_counted_twice():
-    site = Site(spares=("s1",))
+def test_the_scheduler_is_asked_for_the_suspects_that_get_no_spare(
+    launcher, cause, moves, can_stay
+):
+    site = Site(spares=("s1",), launcher=launcher)
     site.suspect("n2", "n3")
-    site.scheduler_reports(idle=("s1",))
-    assert site.moves(incident()) == {"n2": "s1"}
-    site.scheduler_reports(idle=("s1", "x1"))
-    assert site.moves(incident()) == {"n2": "s1", "n3": None}
+    site.scheduler_reports()
+    assert (site.moves(cause), site.plan(cause).placement.can_stay) == (moves, can_stay)
+
+
+def test_launchers_that_request_nodes_keep_their_allocation_until_an_operator_restarts_them():
+    site = Site(spares=("s1",), launcher=True)
+    site.job.requests_nodes = True
+    site.scheduler_reports()
+    site.suspect("n3")
+    plan = site.plan(lost("n2"))
+    assert (site.moves(lost("n2")), plan.placement.in_allocation) == ({"n2": None}, True)
+    command = incident("job.planned_stop", reason_code="command", members=["n2"])
+    assert site.moves(command) == {"n2": "s1", "n3": None}
+    assert not site.plan(command).placement.in_allocation
 
 
 @pytest.mark.parametrize(("attempt", "moves"), [(1, {"n2": None}), (2, {})])
 def test_a_suspect_is_kept_once_the_scheduler_had_too_few_nodes_for_this_restart(attempt, moves):
     site = Site(spares=())
     site.suspect("n2")
-    site.scheduler_reports(idle=("x1",))
+    site.scheduler_reports()
     site.restart(attempt=attempt).lacks_nodes = True
     assert site.moves(incident()) == moves
     assert site.plan(incident()).placement == Placement(suspects=("n2",), in_allocation=False)
@@ -207,7 +210,7 @@ def test_a_move_by_an_operator_is_graceful_and_avoids_its_node_until_a_release()
         "job.planned_stop", reason_code="command", members=["n2", "n3"], released=["n3"]
     )
     assert site.plan(command).placement == Placement(
-        moves={"n2": "s1"}, avoided=("n2",), graceful=True, in_allocation=False
+        moves={"n2": "s1"}, avoided=("n2",), graceful=True, in_allocation=False, can_stay=True
     )
     assert site.moves(incident(members=["n2"])) == {}
 
@@ -219,7 +222,12 @@ def test_launchers_get_what_they_cannot_learn_from_the_agents_of_quarantined_nod
     site.suspect("n1", "n3", "n4")
     site.known.job("j1").failures = FailureCount(failures=2)
     assert site.plan(lost("n1"), unfit={"own1", "s2"}).placement == Placement(
-        moves={"n1": "s1"}, avoided=("n2",), suspects=("n3", "n4"), failures=2, in_allocation=False
+        moves={"n1": "s1"},
+        avoided=("n2",),
+        suspects=("n3", "n4"),
+        failures=2,
+        in_allocation=False,
+        has_launchers=True,
     )
 
 
@@ -227,7 +235,9 @@ def test_launchers_get_what_they_cannot_learn_from_the_agents_of_quarantined_nod
 def test_launchers_get_the_fence_of_the_attempt_to_end_if_it_is_known(described_attempt, fence):
     site = Site(launcher=True)
     site.job.described = DescribedStart(attempt=described_attempt, fence=9)
-    assert site.plan(incident()).placement == Placement(attempt_fence=fence, in_allocation=True)
+    assert site.plan(incident()).placement == Placement(
+        attempt_fence=fence, in_allocation=True, has_launchers=True
+    )
 
 
 @pytest.mark.parametrize(

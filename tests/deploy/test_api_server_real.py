@@ -26,6 +26,7 @@ from alerts.schedulers.kube_api import KubeApi
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.schedulers.node_reports import read_kubernetes
 from alerts.webhook_schema import Data
+from collectors.agent.pod_jobs import PodJobLookup
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import OutboxRow
 from detectors.witness.api.client import Client
@@ -38,8 +39,11 @@ from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.targets import KubernetesTarget, NodeRepairTarget
+from outrider.config.witness import WitnessSection
 from outrider.errors import InputError, OutriderError
 from outrider.incidents import Replace
+from outrider.protocol.pod_jobs import PodJob
+from outrider.protocol.wire import Placement
 from outrider.system import pod_api
 from outrider.topology.in_cluster import enroll
 
@@ -273,6 +277,11 @@ async def test_witnesses_learn_from_kubernetes_whose_a_pod_is(
         await asyncio.to_thread(enroll, config, tmp_path / "own")
         token = config.get(SecuritySection).agent_credential("gpu-7").token
         assert witness.node_keys.node_of(token) == "gpu-7"
+        uid = upgraded.shell("kubectl get pod rank -o jsonpath={.metadata.uid}").strip()
+        lookup = PodJobLookup(token, config.get(WitnessSection).members)
+        while not lookup.update([uid, "gone"]):
+            await asyncio.sleep(0.05)
+        assert lookup.jobs == {uid: PodJob(name="llm", namespace="default"), "gone": PodJob()}
         await asyncio.to_thread(Client(config).post, "/v1/revoke", {"node": "gpu-7"})
         while witness.node_keys.node_of(token) or not witness.routes.namespaces:
             await asyncio.sleep(0.05)
@@ -353,14 +362,16 @@ class RunningJob:
                         await self.api.patch_status(path, {"status": {"phase": "Running"}})
             await asyncio.sleep(0.1)
 
-    async def lose_a_node(self, start_seconds: float = 240) -> Any:
+    async def lose_a_node(self, start_seconds: float = 240, fence: int = 5, **more: Any) -> Any:
         """Lose a node, and order a restart with the chart's rights."""
         slots = await self.nodes()
-        self.lost.add(slots[1])
+        if not more.get("placement", Placement()).suspects:
+            self.lost.add(slots[1])
         target = msgspec.structs.replace(self.cluster.target, start_seconds=start_seconds)
         scheduler = KubernetesScheduler(target)
         order = Data(
-            fence=5,
+            **more,
+            fence=fence,
             incident="i",
             fault="node.lost",
             job=self.name,
@@ -416,7 +427,32 @@ async def test_a_job_that_finds_no_node_is_reported_in_the_schedulers_words(
     await job.submit(2, 2)
     with pytest.raises(SchedulerError, match=r"Unschedulable: 0/\d+ nodes are available") as caught:
         await job.lose_a_node(start_seconds=8)
-    assert (caught.value.code, caught.value.again) == ("pending", False)
+    assert (caught.value.code, caught.value.again) == ("no_spare", False)
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [{"backoffLimit": 0}, {"backoffLimitPerIndex": 0, "podFailurePolicy": {"rules": [FAIL]}}],
+)
+async def test_launchers_keep_their_pods_and_the_job_counts_no_failure(job: RunningJob, spec):
+    await job.submit(6, 3, **spec)
+    for fence in (5, 6, 7):
+        before = {pod["metadata"]["uid"] for pod in await job.pods()}
+        done = await job.lose_a_node(fence=fence, placement=Placement(has_launchers=True))
+        assert done.status == "done" and job.lost.isdisjoint(await job.nodes())
+        assert len(before & {pod["metadata"]["uid"] for pod in await job.pods()}) == 2
+    assert not (await job.status()).get("failed")
+
+
+@pytest.mark.parametrize(("nodes", "stays"), [(3, False), (2, True)])
+async def test_a_suspect_is_left_for_a_free_node_without_a_cordon(job: RunningJob, nodes, stays):
+    await job.submit(nodes, 2)
+    suspect = (await job.nodes())[1]
+    path = f"/api/v1/nodes/{suspect}"
+    await job.lose_a_node(placement=Placement(has_launchers=True, suspects=(suspect,)))
+    assert (suspect in await job.nodes()) == stays
+    node = await job.api.get(path)
+    assert not node["spec"].get("taints") and "conditions" not in node["status"]
 
 
 class ModelledJob:

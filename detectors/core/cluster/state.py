@@ -290,6 +290,7 @@ class JobState:
         #: What its launchers have reported; see `JobPayload`.
         self.batch_host = ""
         self.nodes_min = 0
+        self.requests_nodes = False
         #: In the council: the step of its newest snapshot; -1: none is known.
         self.committed_step = -1
         self.set_members(job)
@@ -683,6 +684,7 @@ class ClusterState:
             state.described = DescribedStart(attempt, payload.fence or state.described.fence)
             state.batch_host = payload.batch_host
             state.nodes_min = payload.nodes_min
+            state.requests_nodes = payload.requests_nodes
         if payload.user is not None:
             state.user = payload.user
         state.owner = payload.owner or state.owner

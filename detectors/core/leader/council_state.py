@@ -185,7 +185,6 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
         causes: the incidents for which a restart of this attempt was ordered, now or before.
         moves, shrinks: what the last order for this attempt does.
         lacks_nodes: no scheduler had enough nodes for an order for this attempt.
-        offered: the scheduler's idle nodes and the job's state there, when it was ordered.
         repeats: how often the same order was given before without effect.
     """
 
@@ -202,7 +201,6 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
     moves: tuple[Replace, ...] = ()
     shrinks: bool = False
     lacks_nodes: bool = False
-    offered: tuple[str, ...] = ()
     repeats: int = 0
 
 

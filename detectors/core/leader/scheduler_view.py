@@ -15,6 +15,8 @@ from outrider.job_keys import from_short_form
 #: `partial`: some of its pods run, and hold their GPUs while the others wait. `cancelled`: by a
 #: person, a time limit or a deletion. `gone`: the scheduler has forgotten it, or cannot start it
 #: again. `ending`: its processes are being ended, and the scheduler does not yet show why.
+#: `starting`: nothing keeps its pods from running, but not all run yet. `unknown`: the scheduler
+#: has not answered, or with a state that Outrider does not know.
 SchedulerState = Literal[
     "running",
     "pending",
@@ -26,6 +28,8 @@ SchedulerState = Literal[
     "failed",
     "gone",
     "ending",
+    "starting",
+    "unknown",
 ]
 
 
@@ -35,12 +39,16 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         reason: why it waits, in the scheduler's words.
         launch, attempt: the submission and attempt that the scheduler was asked about.
+        problem: why the scheduler cannot be asked now; the state is then its last answer.
+        absent_from: the namespaces that have no job with this uid.
     """
 
     state: SchedulerState
     reason: str = ""
     launch: str = ""
     attempt: int = 0
+    problem: str = ""
+    absent_from: tuple[str, ...] = ()
 
 
 class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,13 +59,11 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
         returned: node that Outrider has drained, and that is in service -> when that was read,
             seconds on the ledger's clock.
         down: broken nodes that get no job there, for whatever reason.
-        idle: some nodes that are in service and have no work, as far as the scheduler reports.
     """
 
     drained: dict[str, str] = {}
     returned: dict[str, float] = {}
     down: tuple[str, ...] = ()
-    idle: tuple[str, ...] = ()
     jobs: dict[str, ScheduledJob] = {}
 
 
@@ -68,24 +74,23 @@ class SchedulerViews:
         self.drained: dict[str, str] = {}
         self.returned: dict[str, float] = {}
         self.down: set[str] = set()
-        self.idle: set[str] = set()
+        self.has_scheduler = False
         self._jobs: dict[str, ScheduledJob] = {}
         for view in views:
             self.drained |= view.drained
             self.returned |= view.returned
             self.down.update(view.down)
-            self.idle.update(view.idle)
+            self.has_scheduler = True
             for form, job in view.jobs.items():
                 key = from_short_form(form, job.launch)
-                if job.state != "gone" or key not in self._jobs:  # it may be another scheduler's
+                is_found = job.state not in ("gone", "unknown")  # it may be another scheduler's
+                if is_found or key not in self._jobs:
                     self._jobs[key] = job
 
     def job(self, state: JobState) -> ScheduledJob | None:
         """Return what its scheduler reports of a job's present attempt; None: nothing."""
         job = self._jobs.get(state.key)
-        return job if job is not None and job.attempt == state.attempt else None
-
-    def offer(self, state: JobState) -> set[str]:
-        """Return what decides whether a scheduler can place a job: idle nodes, and its queue."""
-        job = self.job(state)
-        return self.idle | ({"(pending)"} if job is not None and job.state == "pending" else set())
+        if job is None or job.attempt != state.attempt:
+            return None
+        is_deleted = state.owner.namespace in job.absent_from
+        return msgspec.structs.replace(job, state="cancelled") if is_deleted else job

@@ -221,7 +221,8 @@ class KubernetesModel:
     def submit(self, submission: Submission) -> None:
         self.cancel(submission.name)
         self._submissions[submission.name] = submission
-        self.create(JOBS, {"metadata": {"name": submission.name}, "spec": {}, "status": {}})
+        spec = {"completionMode": "Indexed", "parallelism": JOB_NODES}
+        self.create(JOBS, {"metadata": {"name": submission.name}, "spec": spec, "status": {}})
 
     def cancel(self, job: str) -> None:
         self.objects[JOBS].pop(job, None)

@@ -6,7 +6,6 @@ from detectors.core.leader.incidents.causality import is_commanded, is_program_e
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.attempt_progress import AttemptProgress
 from detectors.core.leader.jobs.job_states import (
-    REPEAT_SECONDS,
     JobFacts,
     WantedRestart,
     effect_due_t,
@@ -80,7 +79,6 @@ class FactFinder:
             restart=restart,
             is_saving=restart is not None and self._is_saving(state, restart),
             effect_due_t=effect_due_t(restart, self._policy) if restart else 0.0,
-            offer_has_changed=restart is not None and self._offer_has_changed(state, restart, now),
             wanted=wanted,
             storage=self._needs.hanging_storage(state.key, now) if waits_for_storage else "",
             fault=causes[0].fault if causes else "",
@@ -126,23 +124,6 @@ class FactFinder:
     def _is_saving(self, state: JobState, restart: NewestRestart) -> bool:
         answer = self._gate.answer(restart.incident, "snapshot", state.key, state.attempt)
         return bool(answer and answer.decision_id and not (answer.outcome or restart.outcome))
-
-    def _offer_has_changed(self, state: JobState, restart: NewestRestart, now: float) -> bool:
-        """Return whether an order that the scheduler could not carry out may succeed now.
-
-        That is when it has an idle node that it had not, or the job has another state there.
-        """
-        if restart.error_code not in ("no_spare", "suspended"):
-            return False
-        schedulers = self._nodes.schedulers
-        scheduled = schedulers.job(state)
-        if scheduled is None or scheduled.state not in ("running", "pending", "failed"):
-            return False
-        offer = schedulers.offer(state)
-        # A node that was taken since, and is idle again, is a new offer.
-        restart.offered = tuple(node for node in restart.offered if node in offer)
-        is_new = restart.error_code == "suspended" or not offer.issubset(restart.offered)
-        return is_new and now >= restart.outcome_t + REPEAT_SECONDS
 
     def _holds(self, state: JobState, now: float) -> ActionRefusal | None:
         """Return what would refuse an operator's restart of a job."""

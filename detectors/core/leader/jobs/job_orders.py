@@ -228,7 +228,6 @@ class JobOrders:
         restart.decision_id = action.decision_id
         restart.moves = target.replace
         restart.shrinks = bool(target.placement and target.placement.shrinks)
-        restart.offered = tuple(sorted(self._nodes.schedulers.offer(state)))
         restart.repeats = before.repeats + 1 if before and is_repeated else 0
         self._known.incidents[action.incident].restarted[state.key] = state.attempt
         spares = self._nodes.spares

@@ -52,6 +52,7 @@ LAUNCHER_SECONDS: Final = 30.0
 #: How long a job may be down before a person is woken, seconds. Launchers or schedulers often
 #: bring it back within this time, whatever has become of Outrider's order.
 SELF_RECOVERY_SECONDS: Final = 60.0
+PODS_STARTING: Final = "pods_starting"
 #: Why an order fails if it has to wait for a node, and why it would fail again.
 _WAITS: Final = frozenset({"no_spare", "pending", "suspended"})
 _HOPELESS: Final = frozenset({"no_target", "job_failed", "foreign_job", "not_supported"})
@@ -101,7 +102,6 @@ class JobFacts:
         scheduled: what its scheduler reports; None: nothing.
         restart: the last decision on its restart; `is_saving`: that waits for a snapshot.
         effect_due_t: by when an ordered restart must have started the next attempt.
-        offer_has_changed: its scheduler has other nodes to offer than when that order failed.
         wanted: None if no open incident asks for a restart.
         storage: the file system that hangs under it; empty: none does.
         fault: the class of the confirmed cause of its stop; empty: there is none.
@@ -131,7 +131,6 @@ class JobFacts:
     restart: NewestRestart | None = None
     is_saving: bool = False
     effect_due_t: float = 0.0
-    offer_has_changed: bool = False
     wanted: WantedRestart | None = None
     storage: str = ""
     fault: str = ""
@@ -145,7 +144,8 @@ class JobFacts:
     @property
     def scheduler_state(self) -> str:
         """The state of the job in its scheduler; empty: unknown."""
-        return self.scheduled.state if self.scheduled is not None else ""
+        job = self.scheduled
+        return job.state if job is not None and job.state != "unknown" else ""
 
     @property
     def scheduler_failure(self) -> str:
@@ -156,7 +156,7 @@ class JobFacts:
     @property
     def keeps_launchers(self) -> bool:
         """Whether its scheduler still runs launchers of it, which may wait for each other."""
-        return self.has_launchers and self.scheduler_state in ("running", "partial")
+        return self.has_launchers and self.scheduler_state in ("running", "partial", "starting")
 
     @property
     def order(self) -> NewestRestart | None:
@@ -301,6 +301,23 @@ def _observed_only(facts: JobFacts) -> JobAssessment | None:
     )
 
 
+def _scheduler_is_unreachable(facts: JobFacts) -> JobAssessment | None:
+    order = facts.order
+    problem = facts.scheduled.problem if facts.scheduled else ""
+    if not (problem and facts.is_down) or order is None or order.outcome == "done":
+        return None
+    is_recent = facts.now < order.decided_t + TEARDOWN_SECONDS  # its launchers may carry it out
+    if (
+        is_recent
+        or order.error_code in _WAITS | _HOPELESS
+        or (facts.wanted and facts.wanted.differs)
+    ):
+        return None
+    why = f"Its restart waits for its scheduler, which cannot be reached ({problem})"
+    advice = "bring the scheduler back, and the restart follows by itself"
+    return JobAssessment(Lifecycle.WAITING, "unreachable", why, advice, _wait_limit(facts))
+
+
 def _restart_under_way(facts: JobFacts) -> JobAssessment | None:
     wanted = facts.wanted
     if not _is_under_way(facts) or (wanted and wanted.has_lost_spare and not wanted.refusal):
@@ -339,7 +356,12 @@ def _needs_an_order(facts: JobFacts) -> JobAssessment | None:
     if (order := facts.order) is None:
         return _ORDER
     differs = wanted.has_lost_spare if order.outcome == "done" else wanted.differs
-    return _ORDER if differs or facts.offer_has_changed or is_repeat_due(facts) else None
+    is_resumed = (
+        order.error_code == "suspended"
+        and facts.scheduler_state in ("running", "pending", "failed")
+        and facts.now >= order.outcome_t + REPEAT_SECONDS
+    )
+    return _ORDER if differs or is_resumed or is_repeat_due(facts) else None
 
 
 def is_repeat_due(facts: JobFacts) -> bool:
@@ -371,6 +393,20 @@ def _restart_refused(facts: JobFacts) -> JobAssessment | None:
     )
 
 
+def _pods_are_starting(facts: JobFacts) -> JobAssessment | None:
+    job = facts.scheduled
+    if (
+        job is None
+        or job.state != "starting"
+        or facts.stop is None
+        or facts.stop.kind == "finished"
+    ):
+        return None
+    why = f"Its pods are starting ({job.reason})"
+    advice = "wait, or see what holds them up with `kubectl describe`"
+    return JobAssessment(Lifecycle.RECOVERING, PODS_STARTING, why, advice, _wait_limit(facts))
+
+
 def _no_node_is_free(facts: JobFacts) -> JobAssessment | None:
     order = facts.order
     if order is None or order.error_code not in ("no_spare", "pending"):
@@ -383,7 +419,7 @@ def _no_node_is_free(facts: JobFacts) -> JobAssessment | None:
     if len(lacking) > 1:
         advice += f"; it lacks {len(lacking)} nodes ({compress(lacking)})"
     if order.error_code == "pending":
-        why = f"It waits in its scheduler's queue ({order.error})"
+        why = f"It has given all its nodes back, and waits in its scheduler's queue ({order.error})"
         return JobAssessment(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
     why = f"It keeps its other nodes, and waits for a free one ({order.error})"
     return JobAssessment(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
@@ -504,11 +540,13 @@ RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _is_asked_for,
     _program_has_failed,
     _observed_only,
+    _scheduler_is_unreachable,
     _restart_under_way,
     _cannot_be_started,
     _storage_hangs,
     _needs_an_order,
     _restart_refused,
+    _pods_are_starting,
     _no_node_is_free,
     _waits_in_scheduler,
     _order_has_failed,
@@ -554,6 +592,8 @@ def _needs_person(facts: JobFacts, found: JobAssessment, is_overdue: bool) -> bo
     is_stall = facts.stop is not None and facts.stop.kind in ("hang", "quiet")
     may_be_slow = is_stall and found.reason_code == "observe" and facts.wanted is None
     seconds = max(SELF_RECOVERY_SECONDS, facts.phase_seconds if may_be_slow else 0.0)
+    if found.reason_code == PODS_STARTING:
+        seconds = PARTIAL_SECONDS
     since = facts.since
     if found.state is Lifecycle.QUEUED and facts.order is not None:
         since = facts.order.decided_t

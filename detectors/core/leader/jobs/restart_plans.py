@@ -120,23 +120,28 @@ class RestartPlanner:
         shared = {**self._spares_of_other_jobs(state, incident), **(taken or {})}
         restart = self.newest_restart(state)
         lacks_nodes = restart is not None and restart.lacks_nodes
+        rule = self.resume_rule(state.key, incident)
+        has_launchers = state.job.launcher and not self._loses_batch_host(state, causes)
+        # An operator's restart is the way out for a job that has waited too long for its request.
+        requests_nodes = has_launchers and state.requests_nodes and not is_commanded(incident)
+        # Only launchers that get the order discard the newest steps, and those restart in place.
+        asks_scheduler = self._nodes.schedulers.has_scheduler and not (
+            lacks_nodes or requests_nodes or (has_launchers and rule == "last_good")
+        )
 
         def choose(leaving: set[str]) -> dict[str, str | None]:
-            moves = self._moves(state, unusable, leaving | rerun_nodes, incident.id, shared)
-            return (
-                moves
-                if lacks_nodes
-                else moves | self._for_idle_nodes(state, suspects, unusable, moves)
+            leaving = leaving | rerun_nodes
+            moves = self._moves(
+                state, unusable, leaving, incident.id, shared, own_only=requests_nodes
             )
+            staying = sorted(suspects & state.node_ranks.keys()) if asks_scheduler else []
+            return moves | {node: None for node in staying if node not in moves}
 
         moves = choose(suspects)
         missing = sum(spare not in state.job.spares for spare in moves.values())
-        has_launchers = state.job.launcher and not self._loses_batch_host(state, causes)
-        shrinks = (
-            bool(has_launchers and missing and lacks_nodes)
-            and 0 < state.nodes_min <= len(state.node_ranks) - missing
-        )
-        in_allocation = has_launchers and (shrinks or not missing)
+        may_shrink = has_launchers and 0 < state.nodes_min <= len(state.node_ranks) - missing
+        shrinks = may_shrink and lacks_nodes and missing > 0
+        in_allocation = has_launchers and (shrinks or requests_nodes or not missing)
         if in_allocation:
             moves = {
                 node: spare if spare in state.job.spares else None for node, spare in moves.items()
@@ -166,6 +171,7 @@ class RestartPlanner:
             quarantined = (
                 faulty | rerun_nodes | (self._known.recovery.quarantined.keys() & allocation)
             )
+            only_suspects = has_launchers and unusable.isdisjoint(moves)
             placement = Placement(
                 moves={node: spare for node, spare in moves.items() if spare},
                 avoided=tuple(sorted((unusable & allocation) - quarantined)),
@@ -173,6 +179,9 @@ class RestartPlanner:
                 unwanted=tuple(sorted(unwanted - quarantined)),
                 in_allocation=in_allocation,
                 shrinks=shrinks,
+                has_launchers=has_launchers,
+                can_stay=not in_allocation
+                and (may_shrink or is_planned(incident) or only_suspects),
                 failures=self.failure_count(state.key),
                 graceful=is_planned(incident),
                 attempt_fence=state.described.fence
@@ -180,7 +189,6 @@ class RestartPlanner:
                 else 0,
             )
         checked = tuple(sorted(spare for spare in moves.values() if spare in self._nodes.checks))
-        rule = self.resume_rule(state.key, incident)
         return RestartPlan(replace, rule, rerun, placement, checked)
 
     def _loses_batch_host(self, state: JobState, causes: Sequence[Incident]) -> bool:
@@ -190,18 +198,6 @@ class RestartPlanner:
             FAULTS[cause.fault].loses_host and host in cause.nodes for cause in causes
         )
 
-    def _for_idle_nodes(
-        self,
-        state: JobState,
-        suspects: set[str],
-        unusable: set[str],
-        moves: Mapping[str, str | None],
-    ) -> dict[str, str | None]:
-        """Return the suspects without a spare that are left for idle nodes of the scheduler."""
-        staying = sorted((suspects & state.node_ranks.keys()) - moves.keys())
-        idle = self._nodes.schedulers.idle.difference(unusable, suspects, moves.values())
-        return dict.fromkeys(staying[: max(0, len(idle) - [*moves.values()].count(None))])
-
     def _moves(
         self,
         state: JobState,
@@ -209,19 +205,23 @@ class RestartPlanner:
         suspects: set[str],
         incident: str,
         taken: Mapping[str, str],
+        *,
+        own_only: bool,
     ) -> dict[str, str | None]:
         """Return the nodes that a job leaves, each with its spare; None: the scheduler chooses.
 
         A node that waits in the job's own allocation comes first: its launchers restart the job
-        there without the scheduler.
+        there without the scheduler. With `own_only`, the site's spares are not used.
         """
         moved = self.ordered_moves(state)
         ordered = {move.from_: move.to for move in moved if move.from_ in state.node_ranks}
         leaving = sorted((unusable | suspects) & state.node_ranks.keys())
         nodes = dict.fromkeys([*ordered, *leaving])
         own = self._nodes.best_first(name for name in state.job.spares if name not in unusable)
-        shared = {} if own else {node: taken[node] for node in nodes if node in taken}
-        of_site = [*self._left_over(incident), *self._nodes.free_spares(unusable)]
+        shared = {} if own or own_only else {node: taken[node] for node in nodes if node in taken}
+        of_site = (
+            [] if own_only else [*self._left_over(incident), *self._nodes.free_spares(unusable)]
+        )
         spares = [
             *own,
             *filter(None, ordered.values()),

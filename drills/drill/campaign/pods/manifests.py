@@ -22,6 +22,7 @@ _JOB_LABEL: Final = {"outrider.dev/job": JOB}
 #: As in `deploy/kubernetes/jobset.yaml`; a test compares the two.
 FAILURE_POLICY: Final = {
     "backoffLimit": 20,
+    "backoffLimitPerIndex": 20,
     "podFailurePolicy": {
         "rules": [
             {

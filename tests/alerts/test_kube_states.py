@@ -1,0 +1,51 @@
+"""The state of a job in Kubernetes, from its owner and its pods."""
+
+import pytest
+
+from alerts.schedulers.kube_states import KUEUE_QUEUE, scheduled_job
+
+
+def pod(phase, node="n1", waiting=None, **metadata):
+    containers = [{"state": {"waiting": {"reason": waiting}}}] if waiting else []
+    status = {"phase": phase, "containerStatuses": containers}
+    return {"metadata": metadata, "spec": {"nodeName": node}, "status": status}
+
+
+def condition(kind, status="True", **more):
+    return {"status": {"conditions": [{"type": kind, "status": status, **more}]}}
+
+
+RUNNING = pod("Running")
+JOBSET = {"replicatedJobs": [{"replicas": 3, "template": {"spec": {"parallelism": 1}}}]}
+
+
+@pytest.mark.parametrize(
+    ("job", "second_pod", "state"),
+    [
+        ({}, RUNNING, "running"),
+        ({}, pod("Succeeded"), "running"),
+        ({}, pod("Pending", waiting="ContainerCreating"), "starting"),
+        ({}, pod("Failed"), "starting"),
+        ({}, pod("Running", deletionTimestamp="now"), "starting"),
+        ({"spec": JOBSET}, RUNNING, "starting"),
+        ({}, pod("Pending", waiting="ImagePullBackOff"), "partial"),
+        ({}, pod("Pending", node=None), "partial"),
+        ({}, pod("Unknown"), "unknown"),
+        ({}, pod("Hibernating"), "unknown"),
+        ({"spec": {"suspend": True}}, RUNNING, "suspended"),
+        (
+            {"spec": {"suspend": True}, "metadata": {"labels": {KUEUE_QUEUE: "q"}}},
+            RUNNING,
+            "pending",
+        ),
+        (condition("SuccessCriteriaMet"), RUNNING, "completed"),
+        (condition("FailureTarget"), RUNNING, "gone"),
+        (condition("Failed", "False"), RUNNING, "running"),
+        (condition("Failed", reason="DeadlineExceeded"), RUNNING, "cancelled"),
+        ({"status": {"state": {"phase": "Aborting"}}}, RUNNING, "ending"),
+        ({"status": {"state": {"phase": "Dozing"}}}, RUNNING, "unknown"),
+    ],
+)
+def test_only_a_job_whose_pods_all_run_is_running(job, second_pod, state):
+    job = {"metadata": {}, "spec": {"parallelism": 2}} | job
+    assert scheduled_job(job, [RUNNING, second_pod]).state == state
