@@ -92,7 +92,8 @@ def print_status(status: StatusView) -> None:
     )
     for job, line in status.jobs.items():
         shown = f"{line.owner.namespace}/{line.name}" if line.owner.namespace else job
-        text = f"job {shown}: attempt {line.attempt}, {counted(line.ranks, 'rank')}, {_job_state(line)}"
+        ranks = counted(line.ranks, "rank")
+        text = f"job {shown}: attempt {line.attempt}, {ranks}, {_job_state(line)}"
         if line.goodput is not None:
             text += f", goodput {100 * line.goodput:.1f} %"
         whose = (

@@ -114,7 +114,7 @@ PUT_BACK = [
     (requeue_a_suspended_job, "no decision of a person undone", 64),
     (count_evictions_as_failures, "every page is true", 124),
     (start_ranks_on_a_quarantined_node, "no start on a bad node", 4),
-    (page_no_one_about_a_broken_node, "trains again", 196),
+    (page_no_one_about_a_broken_node, "trains again", 14),
 ]
 
 
