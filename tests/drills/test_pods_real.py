@@ -15,12 +15,11 @@ pytestmark = [
     pytest.mark.real,
     pytest.mark.skipif(bool(MISSING), reason=f"needs {', '.join(MISSING)}"),
 ]
-#: Fault -> its incident, and whether the job gets new pods. After Xid 79 the node still runs, so
-#: its pod ends by Outrider's restart alone.
+#: Fault -> its incident. The job never gives its nodes back: only a broken node's pod is replaced.
 EXPECTED = {
-    "rank-killed": ("job.rank_exit", False),
-    "power-lost": ("node.lost", True),
-    "xid-79": ("gpu.fallen_off_bus", True),
+    "rank-killed": "job.rank_exit",
+    "power-lost": "node.lost",
+    "xid-79": "gpu.fallen_off_bus",
 }
 SECONDS = 900
 
@@ -43,7 +42,6 @@ def test_a_job_with_default_settings_recovers_with_equal_losses(
     assert (result["passed"], result["differences"]) == (len(EXPECTED), [])
     assert result["steps"] > 30
     outcomes = result["outcomes"]
-    assert {
-        outcome["kind"]: (outcome["incident"], outcome["requeued"]) for outcome in outcomes
-    } == EXPECTED
+    assert {outcome["kind"]: outcome["incident"] for outcome in outcomes} == EXPECTED
+    assert not any(outcome["requeued"] for outcome in outcomes)
     assert all(outcome["restarts"] == 1 and outcome["lost_steps"] <= 1 for outcome in outcomes)
