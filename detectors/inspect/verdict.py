@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Final
 
 from detectors.inspect.answer import FilesVerdict, is_unhealthy
 from detectors.inspect.context import Context
@@ -17,14 +18,20 @@ from detectors.inspect.input.unknown_lines import (
 )
 from detectors.inspect.input.unread import Unread, last_cut_traceback, unread_finding
 from detectors.inspect.joining import join_findings
-from detectors.inspect.kernel.unknown_lines import errors_of_tools, unknown_of_kernel
+from detectors.inspect.kernel.unknown_lines import (
+    errors_of_tools,
+    is_about_device,
+    unknown_of_kernel,
+)
 from outrider.errors import InputError
 from outrider.parsers.training.trailing_errors import (
     is_diagnostic,
     is_only_a_notice,
-    reports_failure,
 )
 from outrider.signals import Subject
+
+#: Unknown failures that are quoted after the first.
+_MORE_QUOTED: Final = 2
 
 
 def judge(batches: Sequence[FileBatch], context: Context, *, is_kind_guessed: bool) -> FilesVerdict:
@@ -64,9 +71,7 @@ def judge(batches: Sequence[FileBatch], context: Context, *, is_kind_guessed: bo
                 # That note says that nothing has failed.
                 findings = [found for found in findings if found.fault != "job.planned_stop"]
     if unknown:
-        source, line = unknown[0]
-        why = f"line {line.line} reports a failure that Outrider does not know: {line.text[:200]!r}"
-        return FilesVerdict(findings, InputError(why, file=source.name))
+        return FilesVerdict(findings, _unknown_failure(unknown))
     has_only_notes = all(found.data.message and not found.severity for found in findings)
     if is_understood or not has_only_notes or any(source.is_cut_off for source in sources):
         return FilesVerdict(findings, None)
@@ -85,10 +90,21 @@ def unjudged_scrapes(batches: Sequence[FileBatch], *, is_kind_guessed: bool) -> 
     ]
 
 
-def _failed_commands(errors: list[EvidenceLine], context: Context) -> list[Finding]:
-    """Return a finding about the commands that have given up beside the kernel's lines."""
-    lines = [line for line in errors if reports_failure(line.text)]
-    if not lines:
+def _unknown_failure(unknown: list[tuple[Source, EvidenceLine]]) -> InputError:
+    """Return the error that quotes the first unknown lines of the first file that has some."""
+    source = unknown[0][0]
+    first, *rest = dict.fromkeys(line for other, line in unknown if other is source)
+    why = f"line {first.line} reports a failure that Outrider does not know: {first.text[:200]!r}"
+    why += "".join(
+        f"; so does line {line.line}: {line.text[:200]!r}" for line in rest[:_MORE_QUOTED]
+    )
+    more = len(rest) - _MORE_QUOTED
+    return InputError(why + (f"; and {more} more" if more > 0 else ""), file=source.name)
+
+
+def _failed_commands(lines: list[EvidenceLine], context: Context) -> list[Finding]:
+    """Return a finding about the commands beside the kernel's lines, if one reports a device."""
+    if not any(map(is_about_device, lines)):
         return []
     headline = "A command has failed with an error that Outrider does not know"
     why = f"{headline}. The kernel's lines beside it show no fault."

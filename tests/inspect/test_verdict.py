@@ -92,6 +92,41 @@ def test_fatal_line_of_a_command_beside_kernel_lines_is_not_healthy(
     assert status(f"{line}\n{KERNEL * 3}") == expected
 
 
+@pytest.mark.parametrize("above", [KERNEL * 3, steps(1, 60)], ids=["kernel", "job"])
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("12 passed, 0 failed", 0),
+        ("Tests: 0 failed, 12 passed", 0),
+        ("checked 40 files (0 corrupted, 0 lost)", 0),
+        ("12 passed, 2 failed", 2),
+        ("10 failed, 0 passed", 2),
+        ("0 failures, 3 timed out", 2),
+        ("rank 0 failed", 2),
+        ("node 0 failure", 2),
+    ],
+)
+def test_count_of_zero_is_no_failure_and_excuses_no_other(
+    above: str, line: str, expected: int
+) -> None:
+    assert status(f"{above}{line}\n") == expected
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "cp: cannot stat '/mnt/nvme0/a': No such file or directory",
+        "tar: a.bin: Cannot write: No space left on device",
+        "rsync: connection unexpectedly closed",
+        "fetch: fatal: the index is gone",
+    ],
+)
+def test_error_of_a_command_beside_kernel_lines_is_quoted_and_no_incident(line: str) -> None:
+    log = f"{KERNEL * 3}sync: error: nothing to do here\n{line}\n"
+    assert status(log) == 2
+    assert line in str(run(log).exception)
+
+
 def test_verbose_says_why_a_finding_was_dropped() -> None:
     log = steps(1, 20) + "".join(f"step {n}/60 loss nan\n" for n in range(21, 27)) + "KeyError: 1\n"
     reason = "job.app_error (line 27) is dropped: it follows from the wrong results"

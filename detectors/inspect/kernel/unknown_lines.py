@@ -37,10 +37,16 @@ PROBING_SECONDS: Final = 60.0
 EXCERPT_LINES_MAX: Final = 100
 
 _BOOT: Final = "Linux version "
-#: Parts whose errors count during a boot too: accelerators, RDMA cards, NVMe and shared storage.
-_MAIN_PART: Final = re.compile(
+#: Accelerators, RDMA cards and NVMe.
+_MAIN_DEVICE: Final = (
     r"nvrm|nvidia|nvswitch|amdgpu|\bkfd|ascend|devdrv|habana|\baccel\d|neuron|\bmlx\d|\bib[_\d]"
-    r"|infiniband|\bhfi1|\befa\b|\bcxi|\bnvme|lustre|\blnet|gpfs|mmfs|beegfs|weka|\[error\]"
+    r"|infiniband|\bhfi1|\befa\b|\bcxi|\bnvme"
+)
+#: Parts whose errors count during a boot too: those devices, and shared storage.
+_MAIN_PART: Final = re.compile(rf"{_MAIN_DEVICE}|lustre|\blnet|gpfs|mmfs|beegfs|weka|\[error\]")
+#: What a command's error is about, unless it is in a path or in `No space left on device`.
+_DEVICE: Final = re.compile(
+    rf"(?<![\w/.-])(?:{_MAIN_DEVICE}|(?<!left on )(?:device|adapter|hca|gpu)s?\b)"
 )
 #: Any device on the PCI bus, and the layers for disks, networks and memory.
 _OTHER_PART: Final = re.compile(
@@ -168,6 +174,11 @@ def errors_of_tools(
             if reports_fatal_end(text) or not is_harmless:
                 errors.append(line)
     return errors
+
+
+def is_about_device(line: EvidenceLine) -> bool:
+    """Return whether a command's error is evidence about the machine's hardware."""
+    return _DEVICE.search(line.text.lower()) is not None
 
 
 def _sampled_lines(source: Source, forms: Sequence[EvidenceLine]) -> list[EvidenceLine]:

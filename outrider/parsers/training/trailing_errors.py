@@ -89,10 +89,15 @@ _TYPE: Final = re.compile(
     r"|\b[Ee]xception\b[^:]{0,40}(?::\d{1,4})?: \S"
 )
 _ERRNO: Final = re.compile(r"(?<!\wError: )\[Errno (\d{1,3})\] ")
+#: A tally's item that counts nothing: `12 passed, 0 failed`. In `rank 0 failed`, 0 is a name.
+_ZERO_COUNT: Final = re.compile(
+    r"(^\W*|[a-z%][,;] | [|/] |[a-z] \(|[a-z] (?:and|with) |(?:s|summary|result|total): "
+    r"|\d (?:passed|succeeded|ok) )0(?: [a-z]+){1,2}(?:, 0(?: [a-z]+){1,2})*"
+)
 #: What healthy programs and machines print, settings, fields and source code.
 _HARMLESS: Final = re.compile(
     r"harmless|ignor(?:ed|ing)|fall(?:ing|s)? ?back|deprecat|will retry|retrying|warn|\binfo\b"
-    r"|\bdebug\b|(?:^|\[|: )[wi]\d{0,4} |(?:\bno (?:\w+ ){0,2}|\b0 |without )(?:error|failure)"
+    r"|\bdebug\b|(?:^|\[|: )[wi]\d{0,4} |(?:\bno (?:\w+ ){0,2}|without )(?:error|failure)"
     r"|(?:error|fail\w*)\"? ?[:=] ?(?:0\b|none|null|false)|command line:|not a git repo|^wandb: "
     r"|: (?:no|n/a|0)\s*$|best[ _]\w+\W+nan|taint|\bacpi\b|apparmor|\baudit\b|\busb \d|rc = -2$"
     r"|\bdev(?:ice)? (?:fd|sr|loop)\d|write_(?:zeroes|same)|\(discard\)|invalid subnqn"
@@ -144,7 +149,9 @@ def is_own_failure(line: str) -> bool:
 
 
 def _normalized(line: str) -> str:
-    return without_mentions(line[:LINE_CHARS_MAX]).lower()
+    """Return what a line asserts, in lower case: no mentions of errors, and no counts of 0."""
+    message = without_mentions(line[:LINE_CHARS_MAX]).lower()
+    return _ZERO_COUNT.sub(r"\1", message) if "0 " in message else message
 
 
 def entry_of_trailing_error(line: str, book: MessageBook) -> KnownMessage | None:
