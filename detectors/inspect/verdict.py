@@ -27,6 +27,7 @@ from outrider.errors import InputError
 from outrider.parsers.training.trailing_errors import (
     is_diagnostic,
     is_only_a_notice,
+    reports_failure,
 )
 from outrider.signals import Subject
 
@@ -103,8 +104,8 @@ def _unknown_failure(unknown: list[tuple[Source, EvidenceLine]]) -> InputError:
 
 
 def _failed_commands(lines: list[EvidenceLine], context: Context) -> list[Finding]:
-    """Return a finding about the commands beside the kernel's lines, if one reports a device."""
-    if not any(map(is_about_device, lines)):
+    """Return a finding about the commands beside the kernel's lines, if a device has failed."""
+    if not any(reports_failure(line.text) and is_about_device(line) for line in lines):
         return []
     headline = "A command has failed with an error that Outrider does not know"
     why = f"{headline}. The kernel's lines beside it show no fault."

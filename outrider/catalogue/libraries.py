@@ -23,14 +23,6 @@ class HandledTracebacks(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     warnings: tuple[str, ...]
 
 
-class TrainingFeature(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A pattern for a frame's `PATH:FUNCTION`, the words for that location, and what to do."""
-
-    frame: str
-    place: str
-    step: str
-
-
 class HiddenNan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How a trainer prints a step that is not finite, where no rule for step lines sees it.
 
@@ -49,10 +41,6 @@ class Libraries(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of `libraries.toml`, whose comments describe the fields."""
 
     handled_tracebacks: HandledTracebacks
-    distributions: dict[str, str]
-    successors: dict[str, dict[str, str]]
-    phases: tuple[TrainingFeature, ...]
-    components: tuple[TrainingFeature, ...]
     hidden_nans: tuple[HiddenNan, ...]
 
 

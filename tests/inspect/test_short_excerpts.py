@@ -30,7 +30,6 @@ EXCERPTS = {
         "RuntimeError: NCCL Error 4: invalid argument",
         "assert: an illegal memory access was encountered\nsum: 0",
         "EOFError: Ran out of input",
-        'File "zero/stage3.py", line 9, in defragment\n    assert len(tensors) == 1',
         "CUDA error 3 in file a.cpp line 9: initialization error",
         "infiniband efa_0: Failed to register mr [-12]\n" + EXIT,
         "amdgpu 0000:46:00.0: amdgpu: [gfxhub0] no-retry page fault (src_id:0)\n" + EXIT,

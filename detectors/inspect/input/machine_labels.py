@@ -136,8 +136,6 @@ class MachineLabels:
         self.hosts: dict[str, None] = {}
         self._unnamed: dict[str, None] = {}
         self.spellings = Spellings()
-        #: The first few labels of any kind.
-        self.seen: dict[str, None] = {}
         #: The current block, its lines once they are needed, and the number of the first.
         self._block = b""
         self._lines: list[bytes] = []
@@ -200,8 +198,6 @@ class MachineLabels:
         label = label._replace(
             host=self.spellings.host(label.host) if label.host and is_named else None
         )
-        if len(self.seen) <= _LABELS_SHOWN:
-            self.seen[label.host or label.text] = None
         if label.host is not None:
             self.hosts[label.host] = None
         elif len(self._unnamed) <= _LABELS_SHOWN:

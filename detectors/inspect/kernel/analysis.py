@@ -16,7 +16,6 @@ from detectors.inspect.findings import EvidenceLine, Finding, finding, message_f
 from detectors.inspect.input.machine_labels import NO_NAMES, MachineLabels
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unread import Unread
-from detectors.inspect.kernel.address_ranges import unassigned_ranges
 from detectors.inspect.kernel.advice import with_advice
 from detectors.inspect.kernel.boots import Boots, report_date, without_explained_reboots
 from detectors.inspect.kernel.gpu_faults import (
@@ -236,8 +235,6 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
         for name, machine in machines.items()
         for found in _analyze_machine(alone or full_names.get(name or "", name), machine, context)
     ]
-    if not found and len(sources) == 1 and is_chosen:
-        found = unassigned_ranges(sources[0], context)
     signals = (pair for machine in machines.values() for pair in machine.signals)
     found = without_secondary_errors(
         found, {line: signal for signal, line in signals if signal.kind == "xid"}

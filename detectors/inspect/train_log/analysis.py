@@ -16,7 +16,6 @@ from detectors.inspect.train_log.candidate_ranking import rank_candidates
 from detectors.inspect.train_log.candidates import Candidates, find_candidates
 from detectors.inspect.train_log.first_failure import work_back
 from detectors.inspect.train_log.log_ends import (
-    ends_with_full_bar,
     find_silent_exit,
     with_fatal_signal,
 )
@@ -71,7 +70,7 @@ def _parse(sources: Sequence[Source], context: Context, earlier: TrainingLog | N
     log = read_log(sources, context, earlier.metrics if earlier else None)
     settle_episodes(log, context)
     for source in sources:
-        if source.name in log.understood or ends_with_full_bar(source) or ends_with_results(source):
+        if source.name in log.understood or ends_with_results(source):
             log.understood.add(source.name)
     return log
 
@@ -82,7 +81,7 @@ def _find_incidents(candidates: Candidates, log: TrainingLog, context: Context) 
     if not (candidates.unread.job.count or any(found.needs_operator for found in findings)):
         findings = with_fatal_signal(findings, log, context) or find_silent_exit(log, context)
     if any(found.severity for found in findings):
-        for note in log.machines.notes(is_node_known=context.node is not None):
+        for note in log.machines.labels.notes(is_node_known=context.node is not None):
             log.sources[0].note(note)
     return [work_back(found, log) for found in findings]
 

@@ -30,7 +30,7 @@ def rank_candidates(candidates: Candidates, log: TrainingLog, context: Context) 
     ):
         reason = "it follows from the wrong results"
         findings = drop(findings, lambda found: found.fault in _FOLLOW_A_NAN, reason, context)
-    return _drop_minor_findings(_join_repetitions(findings + results, context), context)
+    return _join_repetitions(findings + results, context)
 
 
 def _with_tool_reports(candidates: Candidates, log: TrainingLog, context: Context) -> list[Finding]:
@@ -43,32 +43,8 @@ def _with_tool_reports(candidates: Candidates, log: TrainingLog, context: Contex
     reports = drop(reports, lambda _: log.success is not None, "the run reached its goal", context)
     if not (failures or log.metrics.has_steps() or log.has_ended_well()):
         return reports
-    is_unexplained = bool(failures) and all(map(_lacks_cause, failures))
-    may_lack_gpus = is_unexplained and not log.metrics.has_steps()
-    causes = [found for found in reports if may_lack_gpus and found.fault == "gpu.missing"]
-    background = [
-        lower(found, "watch", "it only describes the machine of a job", context)
-        for found in reports
-        if not (may_lack_gpus and found.fault == "gpu.missing")
-    ]
-    return causes + failures + background
-
-
-def _lacks_cause(found: Finding) -> bool:
-    is_plain_exit = found.is_vague and found.fault == "job.rank_exit"
-    return is_plain_exit or found.data.message == "pod_cannot_be_placed"
-
-
-def _drop_minor_findings(findings: list[Finding], context: Context) -> list[Finding]:
-    """Drop what has healed, and a job's lesser signs, beside a finding that needs an operator."""
-    if not any(found.needs_operator for found in findings):
-        return findings
-
-    def is_minor(found: Finding) -> bool:
-        is_over_or_of_job = found.state == "resolved" or found.fault.startswith("job")
-        return found.response == "watch" and is_over_or_of_job
-
-    return drop(findings, is_minor, "another finding needs an operator", context)
+    reason = "it only describes the machine of a job"
+    return failures + [lower(found, "watch", reason, context) for found in reports]
 
 
 def _join_repetitions(findings: list[Finding], context: Context) -> list[Finding]:

@@ -21,21 +21,18 @@ from detectors.inspect.findings import (
     undecided,
 )
 from detectors.inspect.input.unknown_lines import failures_before
-from detectors.inspect.train_log.features import advice_on_feature
 from detectors.inspect.train_log.frame_advice import (
     advice_in_message,
     advice_on_packages,
 )
-from detectors.inspect.train_log.missing_names import advice_on_names
 from detectors.inspect.train_log.records import (
     EXITS,
     FRAMES,
     ErrorEpisode,
     LogRecord,
     TrainingLog,
-    rank_of_file,
 )
-from outrider.catalogue.message_book import MESSAGES, KnownMessage
+from outrider.catalogue.message_book import KnownMessage
 from outrider.parsers.text.prefixes import Stamp, seconds_between
 from outrider.parsers.training.tracebacks import TracebackFrame
 from outrider.signals import Subject
@@ -119,24 +116,6 @@ def has_crashed(event: LogRecord) -> bool:
     No launcher and no watchdog sends these signals.
     """
     return exit_code(event) in CRASHES
-
-
-#: An exception as a program prints it. PyTorch puts `[rankN]: ` before one that nothing caught.
-_PRINTED_EXCEPTION: Final = re.compile(r"[\w.]+(?:Error|Exception)\b")
-
-
-def may_be_caught(event: LogRecord) -> bool:
-    """Return whether a record is an exception in a rank's error file, without PyTorch's prefix.
-
-    Such a file has no steps that would show whether the rank continued.
-    """
-    file = event.file or ""
-    is_own_file = rank_of_file(file) is not None and "err" in file.rpartition("/")[2]
-    return (
-        is_own_file
-        and cause_strength(event) == CauseStrength.NAMES_CAUSE
-        and bool(_PRINTED_EXCEPTION.match(event.record.text))
-    )
 
 
 def first_cause(causes: list[LogRecord]) -> LogRecord:
@@ -289,13 +268,6 @@ _FOLLOWS_SECONDS_MAX: Final = 2.5 * 3600
 _QUOTED_CHARS_MAX: Final = 200
 #: Libraries state the condition or the choices at the end of a long message.
 _EXCEPTION_CHARS_MAX: Final = 400
-#: Entries whose first step the names in the message make exact.
-_MISSING_NAME_ENTRIES: Final = ("module_missing", "library_has_other_interface")
-#: Entries whose advice is to study the line that raised, which helps little inside a library.
-_SOURCE_LINE_ENTRIES: Final = (
-    *("attribute_missing", "key_missing", "index_out_of_range", "assertion_failed"),
-    *("value_is_none", "value_has_other_type", "exception_in_own_code", "exception_not_known"),
-)
 _ERRORS_OF_SAVES: Final = ("RuntimeError", "OSError", "PermissionError", "CheckpointException")
 
 
@@ -413,21 +385,10 @@ def _can_follow(cause: LogRecord, other: LogRecord) -> bool:
 
 def _advice(entry: KnownMessage, message: str, frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
     """Return the advice of a general entry with what the exception and its frames add to it."""
-    known = MESSAGES.named(entry.name)
-    is_of_site = known is None or known.advice != entry.advice
-    if entry.name in _MISSING_NAME_ENTRIES and not is_of_site:
-        named = advice_on_names(message, frames)
-        return (
-            (*named, *entry.advice[1:]) if named else (*advice_in_message(message), *entry.advice)
-        )
     if not entry.is_catch_all and entry.name != "value_is_none":
         return entry.advice
-    of_feature = advice_on_feature(frames)
     of_packages = advice_on_packages(frames) if entry.fault == "job.app_error" else ()
-    is_internal = any("/torch/_" in frame.path for frame in frames[:1])
-    if (is_internal or entry.name in _SOURCE_LINE_ENTRIES) and not is_of_site:
-        return (*advice_in_message(message), *of_feature, *entry.advice, *of_packages)
-    return (*advice_in_message(message), *entry.advice, *of_feature, *of_packages)
+    return (*advice_in_message(message), *entry.advice, *of_packages)
 
 
 def outcome_finding(

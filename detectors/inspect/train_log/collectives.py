@@ -146,7 +146,7 @@ def find_hang(episode: ErrorEpisode, log: TrainingLog, context: Context) -> Find
         return _no_suspect(
             waits, evidence or [event.evidence() for event in stuck[:4]], log, context
         )
-    lines = [*_last_phases(suspects, log), *episode.records, *episode.progress]
+    lines = [*episode.records, *episode.progress]
     own = [
         event.evidence()
         for event in lines
@@ -154,9 +154,7 @@ def find_hang(episode: ErrorEpisode, log: TrainingLog, context: Context) -> Find
     ]
     if _reason(own) is None and waits:
         own += last_lines(log, suspects[0], waits[0])
-    blamed = _blame(suspects, how, evidence, own, context)
-    hint = "" if _reason(own) else _hint(waits)
-    return replace(blamed, explanation=blamed.explanation + hint)
+    return _blame(suspects, how, evidence, own, context)
 
 
 def _collective_waits(
@@ -206,16 +204,6 @@ def _reason(own: list[EvidenceLine]) -> tuple[str, Culprit, Repair, str] | None:
             if words.search(line.text):
                 return fault, culprit, repair, why
     return None
-
-
-def _last_phases(suspects: list[int], log: TrainingLog) -> list[LogRecord]:
-    """Return the last phase that each suspect reported before the trouble.
-
-    A phase of which the end was reported too is left out.
-    """
-    last = {event.record.rank: event for event in log.progress if event.record.rank in suspects}
-    ended = ("saved", "resumed", "attempt", "fresh_start")
-    return [event for event in last.values() if event.kind not in ended]
 
 
 def _suspects(
@@ -314,22 +302,7 @@ def _no_suspect(
     } and not log.metrics.has_steps()
     inside = f" They waited in {operations.most_common(1)[0][0]}." if operations else ""
     name = "first_collective_timed_out" if is_first else "collective_timed_out"
-    return outcome_finding(name, context.job_subject, evidence, context, inside + _hint(waits))
-
-
-def _hint(waits: list[LogRecord]) -> str:
-    """Return what the sizes of the collectives that timed out suggest, as a further sentence."""
-    sizes = {
-        event.details.numel_in
-        for event in waits
-        if event.details.op == "ALLREDUCE" and event.details.numel_in is not None
-    }
-    if sizes != {1}:
-        return ""
-    return (
-        " The collective has one element, as a barrier does: there ranks often wait for one"
-        " that prepares data, evaluates or saves."
-    )
+    return outcome_finding(name, context.job_subject, evidence, context, inside)
 
 
 def _blame(

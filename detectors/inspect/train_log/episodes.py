@@ -64,8 +64,8 @@ _BREAKDOWNS: Final = (
     "monitor_timeout",
     "abort",
 )
-#: NCCL's result if a socket, a device or shared memory cannot be set up.
-_SYSTEM_ERROR: Final = ("system", "SystemError")
+#: NCCL's results if a socket, a device or shared memory cannot be set up.
+_SETUP_ERRORS: Final = ("system", "SystemError", "internal")
 _CUDA_ERROR: Final = "nccl_met_cuda_error"
 _HIP_ERROR: Final = "rccl_met_hip_error"
 _AMD_LIBRARY: Final = re.compile(r"(?i:rccl|rocm)|hipify|/hip/")
@@ -280,10 +280,7 @@ def _survived(
         why = "A process printed an error, and the job went on."
         return replace(cause, response="ignore", state="resolved", explanation=why)
     is_noise = log.has_ended_well() or all(_WARNING.search(event.record.text) for event in causes)
-    if (is_noise or episode.is_of_preparation()) and cause.culprit not in (
-        *MACHINE_PARTS,
-        "storage",
-    ):
+    if is_noise and cause.culprit not in (*MACHINE_PARTS, "storage"):
         return replace(cause, response="ignore", state="resolved", explanation=why)
     return replace(cause, response="watch", state="resolved", explanation=why)
 
@@ -367,10 +364,7 @@ def _failed_setup(episode: ErrorEpisode, log: TrainingLog, context: Context) -> 
         failed += episode.of("nccl_error", "exception", "store_lost")
     elif not episode.of("teardown"):
         failed += [
-            event for event in episode.of("nccl_error") if event.details.code in _SYSTEM_ERROR
-        ]
-        failed += [
-            event for event in episode.of("nccl_error") if _is_internal_of_setup(event, episode)
+            event for event in episode.of("nccl_error") if event.details.code in _SETUP_ERRORS
         ]
     if not failed or log.metrics.has_steps():
         return None
@@ -382,12 +376,6 @@ def _failed_setup(episode: ErrorEpisode, log: TrainingLog, context: Context) -> 
         name = _runtime_error(episode) if is_of_cuda else "nccl_failed_without_reason"
         return outcome_finding(name, context.job_subject, evidence, context, quote)
     return start_finding(failed[0], context.job_subject, evidence, context)
-
-
-def _is_internal_of_setup(event: LogRecord, episode: ErrorEpisode) -> bool:
-    """Return whether NCCL has met an internal error, and gives no reason such as a lost peer."""
-    is_of_test = "NCCL failure " in event.record.text
-    return event.details.code == "internal" and (is_of_test or not episode.of("nccl_warn"))
 
 
 def _stall(episode: ErrorEpisode, log: TrainingLog, context: Context) -> Finding | None:

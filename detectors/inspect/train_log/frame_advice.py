@@ -15,11 +15,6 @@ _INSTRUCTION: Final = re.compile(
     r"|You (?:can|should|must|need to|have to|may (?:need|want)))\b"
     r"(?! (?:report|file|open|submit|contact|see|refer|not)\b)(?:(?![.?!] +[A-Z]).){8,300}[.?!]?)"
 )
-#: Source lines that raise: with the start of a message in a string, and by an assertion.
-_RAISE: Final = re.compile(
-    r"""raise (?P<type>[\w.]{1,80})\(f?(?P<quote>["'])(?P<message>(?:(?!(?P=quote)).){8,})"""
-)
-_ASSERT: Final = re.compile(r"""assert .*?(?:, f?(?P<quote>["'])(?P<message>.*?)(?P=quote)?)?""")
 
 
 def where_raised(frames: Sequence[TracebackFrame]) -> str:
@@ -35,15 +30,6 @@ def where_raised(frames: Sequence[TracebackFrame]) -> str:
     if own is not last and own.code:
         sentence += f" The program's own line is `{own.code}`."
     return sentence
-
-
-def exception_of(frame: TracebackFrame) -> str | None:
-    """Return the exception that a frame's source line raises, as Python would print it."""
-    if raised := _RAISE.match(frame.code):
-        return f"{raised['type']}: {raised['message']}"
-    if asserted := _ASSERT.fullmatch(frame.code):
-        return ": ".join(filter(None, ("AssertionError", asserted["message"])))
-    return None
 
 
 def advice_in_message(message: str) -> tuple[str, ...]:

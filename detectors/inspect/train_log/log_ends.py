@@ -13,18 +13,13 @@ from detectors.inspect.train_log.causes import signal_finding
 from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.planned_stops import PLANS, hangup_finding
 from detectors.inspect.train_log.records import TrainingLog
-from outrider.parsers.text.prefixes import origin, visible_text
+from outrider.parsers.text.prefixes import origin
 from outrider.parsers.text.shell_reports import fatal_signal
 from outrider.parsers.training.scanner import parse_line
 from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX
 
 #: Lines with text that may follow the shell's report: a prompt, or the rest of the job script.
 _LINES_AFTER_MAX: Final = 5
-#: A full bar of tqdm, unless its title names something else than the training.
-_FULL_BAR: Final = re.compile(
-    r"(?:(?i:epoch|train|step|iter)[^|]{0,60})? {0,8}100%\|[^|]{0,400}\| (\d{1,12})/\1 "
-    r"\[[^\]]{1,60}(?:it/s|s/it)[^\]]{0,400}\]"
-)
 #: Python's resource tracker prints this when all processes that it served have gone.
 _LEAKED: Final = re.compile(r"_tracker: There appear to be \d{1,9} leaked (?:semaphore|shared_mem)")
 #: A step of the Trainer of transformers, which prints a summary at every regular end.
@@ -123,9 +118,3 @@ def _leak_after_steps(log: TrainingLog) -> EvidenceLine | None:
     if step > number or not (is_of_trainer or (last[-1][0] <= step and log.has_work_left())):
         return None
     return EvidenceLine(line=number, text=text[-LINE_CHARS_MAX:].strip(), file=source.file)
-
-
-def ends_with_full_bar(source: Source) -> bool:
-    """Return whether a log's last line is the progress bar of a loop that has run to its end."""
-    last = next((text for _, text in source.last_lines() if text.strip()), "")
-    return _FULL_BAR.fullmatch(visible_text(last).strip()) is not None

@@ -1,12 +1,9 @@
 """Re-evaluate suspected loss regressions by how the run ended and how much progress it kept.
 
-During a run it is unknown how far the loss will rise; at its end that is known. A small rise may
-come from a change of schedule, data or augmentation, or from worse weights: an evaluation
-distinguishes the two.
+During a run it is unknown how far the loss will rise; at its end that is known.
 """
 
 import math
-from collections import deque
 from dataclasses import replace
 from enum import Enum, auto
 from statistics import median
@@ -21,10 +18,6 @@ LEVEL_REPORTS: Final = 16
 LOST_SHARE_MAX: Final = 0.25
 #: A loss below this share of its first value has fitted its data, and may be rounded to 0.
 FITTED_SHARE: Final = 0.005
-#: Levels whose median the run has held, and the fewest of a run in which a dip is distinguished
-#: from a fall.
-HELD_LEVELS: Final = 5
-LONG_RUN_LEVELS: Final = 20
 #: Reasons of votes that take another sign for a NaN.
 _INFERRED_NAN: Final = ("zero", "loss_missing")
 _COMPARE_SNAPSHOTS_ADVICE: Final = (
@@ -48,10 +41,6 @@ class Levels:
         self._block: list[float] = []
         self.first = math.nan
         self.best = math.inf
-        #: The lowest level that the run has held, and how many levels came before that.
-        self._held = (math.inf, 0)
-        self._newest_levels: deque[float] = deque(maxlen=HELD_LEVELS)
-        self._count = 0
         #: The first loss, and the newest one that is not 0.
         self._start = math.nan
         self._newest = math.nan
@@ -70,14 +59,6 @@ class Levels:
                 self._start = self._block[0]
             self._block.clear()
             self.best = min(self.best, level)
-            self._newest_levels.append(level)
-            self._count += 1
-            self._held = min(self._held, (median(self._newest_levels), self._count))
-
-    def is_near_held_level(self, last: float) -> bool:
-        """Return whether a long run is at the best level that it has held, but for short dips."""
-        held, count = self._held
-        return count >= LONG_RUN_LEVELS and last - held <= LASTING_RISE * abs(held)
 
     def keeps_most_progress(self, last: float) -> bool:
         """Return whether a loss that ends at the level `last` has kept most of its fall."""
@@ -110,8 +91,6 @@ def as_usual(found: Finding, levels: Levels, last: float) -> Finding | None:
     before = levels.epoch_before
     if before is not None and last - before <= LASTING_RISE * abs(before):
         return _note(found, "But the epoch before ended as high, as with sorted data or a sum.")
-    if levels.is_near_held_level(last):
-        return _note(found, "But it was lower only for a few batches, as on repetitive data.")
     return None
 
 

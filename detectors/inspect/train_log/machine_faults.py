@@ -46,7 +46,7 @@ def kernel_findings(log: TrainingLog, context: Context) -> tuple[list[Finding], 
             continue  # a program quotes a line that the log has from the kernel itself
         nodes[node].append((line, file, text))
     found: list[Finding] = []
-    if len(nodes) == 1 and log.machines.names(next(iter(nodes))):
+    if len(nodes) == 1 and next(iter(nodes)) in log.machines.labels.hosts:
         nodes = {None: nodes.popitem()[1]}  # one prompt may be a container's
     for node, lines in nodes.items():
         from detectors.inspect.kernel.analysis import analyze_kernel_logs  # seldom needed

@@ -28,8 +28,6 @@ def compare_ranks(
         if record.record.rank is not None and record.kind not in EXITS and is_trouble(record):
             firsts.setdefault(record.record.rank, record)
     found = replace(found, failure=replace(found.failure, ranks=tuple(sorted(firsts))))
-    if found.fault == "job.hang" and found.subject.rank is None and found.culprit == "none":
-        return _with_silent_ranks(found, firsts.keys(), log, context)
     if found.fault not in _COMPARED or found.state != "open":
         return found
     if named := episode.of("absent_rank"):
@@ -63,17 +61,6 @@ def _silent_ranks(reporting: Set[int], log: TrainingLog, context: Context) -> li
     """Return the ranks that are known to exist, and have reported no trouble."""
     below = range(min(max(reporting, default=0), 2 * len(reporting)))
     return sorted({*context.ranks, *log.ranks, *below} - reporting)
-
-
-def _with_silent_ranks(
-    found: Finding, reporting: Set[int], log: TrainingLog, context: Context
-) -> Finding:
-    """Name the few ranks without a time-out, but blame none: they may have been stopped first."""
-    silent = _silent_ranks(reporting, log, context)
-    if not 0 < len(silent) <= len(reporting) // _MAJORITY_MIN:
-        return found
-    named = _with_suspects(found, silent, "reported no time-out, unlike the others", context)
-    return replace(named, subject=found.subject, next_steps=found.next_steps)
 
 
 def signature(record: LogRecord) -> tuple[str, ...]:

@@ -31,7 +31,6 @@ from detectors.inspect.train_log.epochs import is_next_epoch, with_epoch_heading
 from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.machines import Machines
 from detectors.inspect.train_log.step_metrics import FILES_MAX, LogStepMetrics, is_of_last_epoch
-from detectors.inspect.train_log.training_stages import with_headings
 from outrider.catalogue.message_book import MESSAGES, KnownMessage, MessageBook
 from outrider.parsers.kernel.kernel_log import new_filter, relevant_lines
 from outrider.parsers.kernel.service_messages import read_host_report
@@ -269,15 +268,6 @@ class ErrorEpisode:
     names_hardware: bool = False
     progress: list[LogRecord] = field(default_factory=list)
 
-    def is_of_preparation(self) -> bool:
-        """Return whether only a command of the job script has failed, before the first step."""
-        return self.is_at_start and all(
-            event.kind == "cause"
-            and event.cause is not None
-            and event.cause.fault == "job.app_error"
-            for event in self.records
-        )
-
     def add(self, event: LogRecord) -> None:
         """Keep a record, up to a limit for each kind."""
         self.counts[event.kind] += 1
@@ -328,8 +318,6 @@ class TrainingLog:
     records: int = 0
     #: The lines of each file's tracebacks that do not end their process.
     strays: dict[str | None, list[range]] = field(default_factory=dict)
-    #: The last traceback of each file.
-    last_tracebacks: dict[str | None, Traceback] = field(default_factory=dict)
     #: Whether the script reports its regular end in its own words, below its last progress.
     has_own_end: bool = False
 
@@ -653,7 +641,7 @@ class _Builder:
         if len(keep) < KEPT_PER_KIND:
             keep.append(event)
         if event.kind in STARTS:
-            self._log.metrics.started(event.kind, event.details.step, event.file)
+            self._log.metrics.started(event.kind, event.file)
 
     def _trouble(self, event: LogRecord) -> None:
         log = self._log
@@ -783,7 +771,7 @@ def _read(
     before = b""
     file = source.file
     hint = rank_of_file(source.name) if file else None
-    log.machines.begin_file(source.name)
+    log.machines.labels.begin_file(source.name)
     for number, block in source.numbered_blocks():
         log.machines.begin_block(number, block, before)
         records = scanner.feed(block, before)
@@ -801,8 +789,7 @@ def _read(
         }
         ignored = {offset for traceback in tracebacks for offset in traceback.ignored_lines}
         before = block
-        records = with_epoch_headings(block, outline, records)
-        for offset, record in with_headings(block, outline, records):
+        for offset, record in with_epoch_headings(block, outline, records):
             wall = record.wall
             if wall is not None:
                 if record.yearless:
@@ -817,16 +804,8 @@ def _read(
             if record.step is not None:
                 log.understood.add(source.name)
                 metrics.step(record, line, file)
-            elif record.kind == "stage":
-                metrics.heading(record, file)
-                continue
-            else:
-                if record.kind not in _NEUTRAL_KINDS:
-                    log.understood.add(source.name)
-                if record.kind in ("loss_line", "progress"):
-                    metrics.result(record, file)
-                else:
-                    log.machines.add(line, record)
+            elif record.kind not in _NEUTRAL_KINDS:
+                log.understood.add(source.name)
             placed = LogRecord(line, file, record, last)
             if tracebacks:
                 placed.frames = frames.get(offset, ())
@@ -839,10 +818,9 @@ def _read(
 def _keep_tracebacks(
     tracebacks: list[Traceback], first_line: int, file: str | None, log: TrainingLog
 ) -> None:
-    """Remember the last traceback of a block, and the lines of those that did no harm."""
+    """Remember the lines of a block's tracebacks that did no harm."""
     if not tracebacks:
         return
-    log.last_tracebacks[file] = max(tracebacks, key=lambda traceback: traceback.lines[-1])
     strays = log.strays.setdefault(file, [])
     harmless = (found for found in tracebacks if found.is_handled and not found.mentions_save)
     strays += (

@@ -15,7 +15,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Final, cast
 
-from msgspec import UNSET, structs
+from msgspec import structs
 
 from detectors.core.cluster.state import ClusterState
 from detectors.core.cluster.thresholds import HINDSIGHT
@@ -26,7 +26,6 @@ from detectors.core.rules.suspicions import SuspicionTable
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
 from detectors.inspect.train_log.epochs import is_next_epoch
-from detectors.inspect.train_log.evaluations import Evaluations, read_accuracy, read_result
 from detectors.inspect.train_log.loss_regressions import (
     Levels,
     RunEnding,
@@ -36,13 +35,12 @@ from detectors.inspect.train_log.loss_regressions import (
     refuted,
 )
 from detectors.inspect.train_log.step_times import StampedStepTimes
-from detectors.inspect.train_log.training_stages import StageBoundaries, StageStart
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Response
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job
 from outrider.incidents import Verdict, Vote
 from outrider.parsers.text.rules import Record
-from outrider.signals import MetricValue, Signal, SnapshotPayload, StepPayload, Subject
+from outrider.signals import MetricValue, Signal, StepPayload
 
 CORRUPTED_STEPS: Final = (
     "Stop before the next snapshot is written; later snapshots hold corrupted weights.",
@@ -81,9 +79,6 @@ _WITNESS: Final = "inspect"
 _NO_NODE: Final = ""
 _NO_JOB: Final = "(a job)"
 _EPOCH: Final = re.compile(r"(?i)epoch\W{0,4}(\d{1,9}) ?/ ?(\d{1,9})")
-#: A learning rate of 0 with a fixed number of decimals, and the last digit of the coarsest such.
-_FIXED_ZERO: Final = re.compile(r"(?i)(?:lr|rate)\W{1,4}0\.0{6,18}(?![\de])")
-_LAST_DIGIT: Final = 1e-6
 
 
 class LogStepMetrics:
@@ -118,25 +113,15 @@ class LogStepMetrics:
                     record.text
                 )
                 self.bad_evaluation = None if is_same else bad
-            self.result(record, file)
             return
         (self._files.get(file) or self._lines_of(file)).step(record, line, file)
 
-    def result(self, record: Record, file: str | None) -> None:
-        """Add a line that is no step of the training, and may have the loss of an evaluation."""
-        if file in self._files:
-            self._files[file].result(record)
-
-    def heading(self, record: Record, file: str | None) -> None:
-        """Add a line that names a stage, such as `Fold 2/5`."""
-        self._lines_of(file).heading(record)
-
-    def started(self, kind: str, step: int | None, file: str | None) -> None:
+    def started(self, kind: str, file: str | None) -> None:
         """Record that the job loaded a snapshot (`resumed`), or started in another way."""
         lines = self._lines_of(file)
         if kind == "resumed" and not lines.last_line and file in self._earlier:
             lines.continue_from(self._earlier.pop(file))
-        lines.started(step if kind == "resumed" else None)
+        lines.started()
 
     def _newest(self) -> "dict[str | None, StepLines]":
         return self._earlier | {
@@ -232,9 +217,8 @@ class StepLines:
         self._attempt = 1
         self._has_epoch_0 = False
         self._start_seen = False
-        #: Whether steps count again in a new stage, or without a line about a restart.
+        #: Whether steps count again without a line about a restart.
         self._is_unannounced = False
-        self._restored: int | None = None
         #: Last step of each rank in this attempt (None: the lines name no rank).
         self._last: dict[int | None, int] = {}
         self._stamped_times = StampedStepTimes()
@@ -242,10 +226,6 @@ class StepLines:
         self.printers: set[int | None] = set()
         self.bad_ranks: set[int | None] = set()
         self._newest: deque[tuple[Record, int, str | None]] = deque(maxlen=BLOCK_REPORTS)
-        self._stage_markers = StageBoundaries()
-        #: The stage that the last step line named, and whether the next one begins another.
-        self._stage_number: int | None = None
-        self._is_new_stage = False
         self.stamps: deque[float] = deque(maxlen=WINDOW)
         self._times: deque[float] = deque(maxlen=WINDOW)
         self._times_before: list[float] = []
@@ -254,11 +234,7 @@ class StepLines:
         policy = Policy().with_limits(self._context.reading_limits)
         self._rules = StepRules(RuleContext(self._cluster, self._suspicions, policy))
         self._votes: dict[str, Vote] = {}
-        #: Keys of the suspicions that are no evidence; neither is their healing.
-        self._dismissed: set[str] = set()
-        self._evaluations = Evaluations()
         self._levels = Levels()
-        self._stage: StageStart | None = None
 
     @property
     def last_line(self) -> int:
@@ -317,16 +293,10 @@ class StepLines:
             self._has_epoch_0 |= epoch is not None and int(epoch[1]) == 0
         if step is None:
             step = last + 1
-            self._is_new_stage |= self._stage_markers.counts_epochs_again(record.text)
-        if found.stage is not None and found.stage != self._stage_number:
-            self._stage_number = found.stage
-            self._is_new_stage = True
         if step < last or self._start_seen:
             is_epoch = bool(self._newest) and is_next_epoch(self._newest[-1][0].text, record.text)
             self._levels.epoch_before = self._level() if is_epoch else None
             self._next_attempt()
-        if self._is_new_stage:
-            self._next_stage()
         self._last[rank] = step
         if payload.step_s is not None:
             self._times.append(payload.step_s)
@@ -335,8 +305,6 @@ class StepLines:
             self.stamps.append(record.wall)
             if not self._times and not self._times_before and found.number is not None:
                 step_seconds = self._stamped_times.add(rank, found.number, record.wall)
-        if payload.lr == 0 and self._has_rate_faded(record):
-            payload.lr = UNSET
         self._newest.append((record, line, file))
         loss = payload.loss
         if type(loss) is float:
@@ -356,15 +324,6 @@ class StepLines:
             payload = structs.replace(payload, step_s=step_seconds)
         if self.judge(signal, payload):
             self._evidence[t] = _line(record, line, file)
-        if self._stage is not None and type(loss) is float and self._stage.add(loss):
-            self._judge_stage_alone()
-
-    def result(self, record: Record) -> None:
-        """See `LogStepMetrics.result`."""
-        if (result := read_result(record) or read_accuracy(record)) and (
-            level := self._level()
-        ) is not None:
-            self._evaluations.add(result, level)
 
     def _level(self) -> float | None:
         """Return the median of the newest finite losses; None: there are none."""
@@ -375,38 +334,10 @@ class StepLines:
         losses = (record.step.metrics.loss for record, _, _ in self._newest if record.step)
         return [loss for loss in losses if type(loss) is float and math.isfinite(loss)]
 
-    def _is_of_another_loop(self) -> bool:
-        """Return whether the newest line has only a time, in other words than those with a loss."""
-        *others, last = (record for record, _, _ in self._newest)
-        if last.step is None or last.step.metrics != StepPayload(
-            step_s=last.step.metrics.step_s,
-            total=last.step.metrics.total,
-            attempt=last.step.metrics.attempt,
-        ):
-            return False
-        usual = [
-            record.text
-            for record in others
-            if record.step and record.step.metrics.loss is not UNSET
-        ]
-        return bool(usual) and any(
-            word not in usual[-1].lower() for word in _words_before_loss(last.text)
-        )
-
-    def _has_rate_faded(self, record: Record) -> bool:
-        """Return whether a learning rate of 0 has only fallen below the last printed digit."""
-        before = self._newest[-1][0].step if self._newest else None
-        if before is None or not _FIXED_ZERO.search(record.text):
-            return False
-        rate = before.metrics.lr
-        return rate is UNSET or (isinstance(rate, float) and 0 < rate <= _LAST_DIGIT)
-
-    def judge(self, signal: Signal, payload: StepPayload | SnapshotPayload) -> bool:
-        """Apply the rules to a step or a restored snapshot; return whether a suspicion changed."""
+    def judge(self, signal: Signal, payload: StepPayload) -> bool:
+        """Apply the rules to a step; return whether a suspicion changed."""
         t = signal.t
-        if not isinstance(payload, StepPayload):
-            self._rules.snapshot(signal, payload, t)
-        elif (state := self._cluster.step(signal, payload, t)) is not None:
+        if (state := self._cluster.step(signal, payload, t)) is not None:
             self._rules.step_reported(state, signal, payload, t)
         if not self._suspicions.dirty:
             return False
@@ -415,25 +346,11 @@ class StepLines:
 
     def _collect_votes(self, t: float) -> None:
         for vote in self._suspicions.changed(t):
-            if self._dismiss(vote):
-                continue
             is_new = vote.key not in self._votes
             is_baseless = self._is_unannounced or vote.verdict is Verdict.CLEAR
             if not (vote.fault == "job.resume_mismatch" and is_new and is_baseless):
                 self._votes[vote.key] = self._reword_for_log(vote)
                 self._voted_t[vote.key] = t
-
-    def _dismiss(self, vote: Vote) -> bool:
-        """Return whether the words of its step line take the ground from a vote, and note that."""
-        known = self._votes.get(vote.key)
-        if known is not None and known.verdict is not Verdict.CLEAR:
-            return False
-        if vote.verdict is Verdict.CLEAR:
-            return vote.key in self._dismissed
-        if vote.reason_code == "loss_missing" and self._is_of_another_loop():
-            self._dismissed.add(vote.key)
-            return True
-        return False
 
     def _reword_for_log(self, vote: Vote) -> Vote:
         """Return a vote that speaks of no attempt unless the log has announced one."""
@@ -442,14 +359,9 @@ class StepLines:
             return structs.replace(vote, reason=why)
         return vote
 
-    def started(self, restored: int | None) -> None:
-        """Record that the job starts again.
-
-        `restored`: the step of the snapshot, if the log names it.
-        """
+    def started(self) -> None:
+        """Record that the job starts again."""
         self._start_seen = True
-        if restored is not None:
-            self._restored = restored
 
     def continue_from(self, earlier: "StepLines") -> None:
         """Take over the rules of an earlier attempt, which compare a resumed run with it."""
@@ -468,54 +380,10 @@ class StepLines:
     def _next_attempt(self) -> None:
         """Begin another attempt of the job with the next step."""
         self._attempt += 1
-        follows_a_stage = self._is_new_stage and bool(self._newest)
-        self._is_unannounced = self._source == "log" and (follows_a_stage or not self._start_seen)
-        self._stage = None
+        self._is_unannounced = self._source == "log" and not self._start_seen
         self._start_seen = False
         self._last.clear()
         self._stamped_times.restart()
-        if self._restored is not None:
-            self._t += 1e-6
-            signal = Signal(
-                t=self._t,
-                kind="snapshot",
-                job=self._job,
-                value=self._restored,
-            )
-            contents = {"state": "restored"}
-            self.judge(signal, SnapshotPayload(state="restored", contents=contents))
-            self._restored = None
-
-    # --- stages ---
-
-    def heading(self, record: Record) -> None:
-        """See `LogStepMetrics.heading`."""
-        self._is_new_stage |= self._stage_markers.is_new(record)
-
-    def _next_stage(self) -> None:
-        """Begin another stage with the next step. It explains no divergence that came before it."""
-        self._is_new_stage = False
-        level = self._level()
-        has_diverged = any(
-            vote.fault == "job.loss_spike"
-            and vote.verdict is Verdict.FAULTY
-            and vote.response == "page"
-            for vote in self._votes.values()
-        )
-        self._stage = None if level is None or has_diverged else StageStart(level)
-
-    def _judge_stage_alone(self) -> None:
-        """Take back the jump with which a stage began, and forget the losses before it."""
-        self._stage = None
-        state = self._cluster.jobs[self._job]
-        if not self.is_bad():
-            why = "another stage of the training began there, and its loss falls"
-            self._suspicions.retract_subject(
-                "job.loss_spike", Subject(job=self._job), self._t, why, state.incarnation
-            )
-            self._rules.loss.start_over(state, self._t)
-            self._levels = Levels()
-            self._collect_votes(self._t)
 
     # --- step times ---
 
@@ -557,7 +425,7 @@ class StepLines:
 
     def _by_result(self, vote: Vote, odd_rank: int | None, end: RunEnding) -> Finding:
         """Return the finding of a vote, as the rest of its run lets it appear."""
-        found = self._by_evaluations(self._finding(vote, odd_rank))
+        found = self._finding(vote, odd_rank)
         if found.fault == "job.straggler":
             return self._stamped_times.confirm(found, end)
         level = self._level()
@@ -572,23 +440,10 @@ class StepLines:
                 level = max(level, loss)  # it may have diverged in its last steps
             if found.fault == "job.loss_spike" and (usual := as_usual(found, self._levels, level)):
                 return usual
-            is_harm = self._evaluations.has_risen_with_loss(level) or (
-                self._evaluations.may_be_chance() and not self._levels.keeps_most_progress(level)
-            )
-            is_over = end is RunEnding.REACHED and not is_harm
+            is_over = end is RunEnding.REACHED
             return at_the_end(found, self._levels, level) if is_over else found
         is_real = self._real_t >= self._voted_t[vote.key] and level != 0
         return refuted(found, vote.reason_code, self._levels, has_real_losses=is_real)
-
-    def _by_evaluations(self, found: Finding) -> Finding:
-        """Resolve a lasting rise of the training loss that has left the model as good as it was."""
-        level = self._level()
-        if found.fault != "job.loss_spike" or found.state != "open" or level is None:
-            return found
-        if not (note := self._evaluations.why_rise_is_harmless(level)):
-            return found
-        why = f"{found.explanation} {note}"
-        return replace(found, explanation=why, response="watch", state="resolved", next_steps=())
 
     def _finding(self, vote: Vote, odd_rank: int | None) -> Finding:
         healed = vote.verdict is Verdict.CLEAR

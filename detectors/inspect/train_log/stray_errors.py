@@ -11,9 +11,6 @@ from detectors.inspect.input.sources import Source
 from detectors.inspect.train_log.causes import (
     CauseStrength,
     cause_strength,
-    exit_code,
-    has_crashed,
-    may_be_caught,
 )
 from detectors.inspect.train_log.records import (
     EXITS,
@@ -35,9 +32,6 @@ def settle_episodes(log: TrainingLog, context: Context) -> None:
     """Complete the episodes of a log that has been read to its end."""
     _drop_stray_errors(log, context)
     _join_across_late_steps(log.episodes)
-    for episode in log.episodes:
-        episode.records = _without_caught(episode)
-        episode.records = episode.records[_first_uncaught(episode.records, log) :]
 
 
 def _drop_stray_errors(log: TrainingLog, context: Context) -> None:
@@ -104,32 +98,3 @@ def _join_across_late_steps(episodes: list[ErrorEpisode]) -> None:
         end.records[:0] = before.records
         end.counts += before.counts
         del episodes[-2]
-
-
-def _without_caught(episode: ErrorEpisode) -> list[LogRecord]:
-    """Return the records without exceptions after which a rank lived until another one ended."""
-    uncaught = (
-        event for event in episode.of("gloo_closed") if event.record.text.startswith("[rank")
-    )
-    lost_peer_at = {event.file: event.line for event in uncaught}
-    exits = episode.of("elastic_exit")
-    was_one_killed = any(exit_code(event) == -9 or has_crashed(event) for event in exits)
-    stopped = {event.record.rank for event in exits if was_one_killed and exit_code(event) == -15}
-    return [
-        event
-        for event in episode.records
-        if not (event.line < lost_peer_at.get(event.file, 0) or event.record.rank in stopped)
-        or not may_be_caught(event)
-    ]
-
-
-def _first_uncaught(records: list[LogRecord], log: TrainingLog) -> int:
-    """Skip an exception without PyTorch's prefix if work, and then one with it, has followed."""
-    first = next((event for event in records if event.cause), None)
-    last = next((event for event in records if _UNCAUGHT.match(event.record.text)), None)
-    if not (first and first.is_program_error and first.record.rank is None and last and last.cause):
-        return 0
-    sources = (source for source in log.sources if source.file == first.file == last.file)
-    lines = (line for source in sources for line in source.last_lines())
-    has_worked = any(first.line < at < last.line and "100%|" in text for at, text in lines)
-    return records.index(last) if has_worked and not last.cause.is_general else 0

@@ -9,13 +9,9 @@ from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding, message_finding
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unknown_lines import unknown_before
-from detectors.inspect.input.unread import last_cut_traceback
-from detectors.inspect.train_log.frame_advice import exception_of
 from detectors.inspect.train_log.records import TrainingLog
-from outrider.parsers.text.prefixes import YEAR_UNKNOWN, origin
-from outrider.parsers.text.rules import first_record
-from outrider.parsers.training.job_messages import with_entry
-from outrider.parsers.training.scanner import GATES, parse_line
+from outrider.parsers.text.prefixes import origin
+from outrider.parsers.training.scanner import parse_line
 from outrider.parsers.training.trailing_errors import (
     LINE_CHARS_MAX,
     LINES_AFTER_FAILURE_MAX,
@@ -48,8 +44,6 @@ def with_known_trailing_errors(
         end, _ = next(source.last_lines(), (0, ""))
         if trailing := (
             _trailing_error_finding(source, end + 1, None, log, context)
-            or _above_cut_traceback(source, log, context)
-            or _raised_by_last_line(source, log, context)
             or _destructor_finding(source, log, context)
         ):
             return [trailing]
@@ -66,41 +60,6 @@ def _destructor_finding(source: Source, log: TrainingLog, context: Context) -> F
             line = EvidenceLine(line=number, text=record.text, file=source.file)
             return message_finding(record.entry, context.rank_subject(record.rank), [line])
     return None
-
-
-def _raised_by_last_line(source: Source, log: TrainingLog, context: Context) -> Finding | None:
-    """Return the finding of a traceback that is cut off right below the statement that raised."""
-    end, last = next(
-        (line for line in source.last_lines() if any(map(str.isalpha, line[1]))), (0, "")
-    )
-    rank = origin(last).rank
-    traceback = log.last_tracebacks.get(source.file)
-    cut = traceback.exceptions[-1] if traceback and traceback.exceptions else None
-    frames = cut.frames[::-1] if cut and not cut.type else []
-    if not frames or not (raised := exception_of(frames[0])):
-        return None
-    if frames[0].code.removesuffix(" ..") not in last:
-        return None
-    record = first_record(raised, GATES, YEAR_UNKNOWN)
-    record = with_entry(record, raised, log.messages, YEAR_UNKNOWN, lambda: last)
-    if record is None or record.entry is None or record.entry.role != "cause":
-        return None
-    line = EvidenceLine(line=end, text=last.strip()[:LINE_CHARS_MAX], file=source.file)
-    more = f" The traceback is cut off below `{frames[0].code}` in {frames[0].location}."
-    return message_finding(record.entry, context.rank_subject(rank), [line], more)
-
-
-def _above_cut_traceback(source: Source, log: TrainingLog, context: Context) -> Finding | None:
-    """Return the finding of a specific error report above a traceback that lacks its exception."""
-    lines = [event.evidence() for event in log.unread if event.file == source.file]
-    if (cut := last_cut_traceback(lines)) is None:
-        return None
-    trailing = _trailing_error_finding(source, cut.line, None, log, context)
-    entry = log.messages.named(trailing.data.message or "") if trailing else None
-    if trailing is None or entry is None or entry.is_general:
-        return None
-    why = f"{trailing.explanation} The traceback below it is cut off before its exception."
-    return replace(trailing, explanation=why, evidence=(*trailing.evidence, cut))
 
 
 def _by_trace(found: Finding, log: TrainingLog) -> Finding:

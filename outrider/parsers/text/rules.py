@@ -63,7 +63,6 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     ms: int | None = None
     nic: str | None = None
     number: int | None = None
-    numel_in: int | None = None
     numel_out: int | None = None
     op: str | None = None
     pci: str | None = None
@@ -103,14 +102,12 @@ class StepLine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     Attributes:
         number: the step; None: the line does not say.
         is_bare_count: no word says what the number counts; it may be batches or epochs.
-        stage: the number of the stage, task or fold that the line names.
     """
 
     number: int | None
     metrics: StepPayload
     is_evaluation: bool = False
     is_bare_count: bool = False
-    stage: int | None = None
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

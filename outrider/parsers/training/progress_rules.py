@@ -56,9 +56,6 @@ _AFTER_TIME: Final = re.compile(
 )
 #: A letter or digit before these makes another word; `global_step` and `train_step` are steps.
 _STEP_KEYS: Final = ("iteration", "step", "iter")
-#: Parts of a run with other data or another objective, the finest first.
-STAGE_WORDS: Final = ("stage", "phase", "task", "fold", "trial")
-_AFTER_STAGE: Final = re.compile(r"['\"]?[ :=#\[]{0,4}(?P<v>\d{1,12})(?![\w.])")
 _TIME_KEYS: Final = (
     "elapsed time",
     "timing in s",
@@ -175,7 +172,6 @@ _NAMES: Final = (
     "skipped",
     "nans",
     "step_s",
-    "stage",
 )
 #: The text of each; None: the line does not have it.
 _Values = tuple[str | None, ...]
@@ -263,8 +259,7 @@ def _find_metrics(low: str) -> _StepMetrics | None:
         found["step"] = _MetricSpan("step", *step.span("v"))
         if step["total"]:
             found["total"] = _MetricSpan("total", *step.span("total"))
-    stage = _first(low, STAGE_WORDS, _AFTER_STAGE, whole=True)
-    for key, match in (("loss", loss), ("grad_norm", grad), ("step_s", seconds), ("stage", stage)):
+    for key, match in (("loss", loss), ("grad_norm", grad), ("step_s", seconds)):
         if match:
             found[key] = _MetricSpan(key, *match.span("v"))
     for key, word in _FIELDS:
@@ -289,7 +284,7 @@ def _is_in_metrics(low: str, at: int) -> bool:
 
 
 def _step_record(line: str, values: _Values, year: int, form: _StepMetrics) -> Record:
-    number, total, loss, norm, rate, scale, skipped, nans, seconds, stage = values
+    number, total, loss, norm, rate, scale, skipped, nans, seconds = values
     metrics = StepPayload()
     if loss is not None:
         metrics.loss = float(loss)
@@ -321,7 +316,6 @@ def _step_record(line: str, values: _Values, year: int, form: _StepMetrics) -> R
             metrics=metrics,
             is_evaluation=form.is_evaluation,
             is_bare_count=form.is_bare_count,
-            stage=None if stage is None else int(stage),
         ),
     )
 
@@ -416,7 +410,7 @@ class StepParser:
             mantissa, exponent, power = line[start:end].partition(
                 "e" if "e" in line[start:end] else "E"
             )
-            whole = name in ("step", "total", "stage")
+            whole = name in ("step", "total")
             parts += [
                 _any_digits(line[at:start], 18),
                 "(",

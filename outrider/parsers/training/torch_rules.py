@@ -35,7 +35,7 @@ _WATCHDOG: Final[Gates] = (
             "watchdog_timeout",
             "collective operation timeout",
             _GROUP + r"WorkNCCL\((?:(?:SeqNum|OpId)=(?P<seq>\d{1,18}), )?OpType=(?P<op>\w{1,40})"
-            r"(?:, TensorShape=\[[\d, ]{0,200}\])?(?:, NumelIn=(?P<numel_in>\d{1,18}), NumelOut="
+            r"(?:, TensorShape=\[[\d, ]{0,200}\])?(?:, NumelIn=\d{1,18}, NumelOut="
             r"(?P<numel_out>\d{1,18}))?, Timeout\(ms\)=(?P<timeout_ms>\d{1,12})\)"
             r"(?: ran for (?P<elapsed_ms>\d{1,15}) milliseconds)?",
         ),

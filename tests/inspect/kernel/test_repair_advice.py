@@ -53,14 +53,6 @@ def test_internal_error_of_nccl_asks_for_its_reason_unless_that_follows() -> Non
     assert "n2: it failed first" in said
 
 
-def test_sizes_of_collectives_that_timed_out_give_a_hint() -> None:
-    barrier = TIMEOUT.format(1, 41, size=1)
-    large = TIMEOUT.format(0, 40, size=4096)
-    assert "as a barrier does" in answer(barrier)
-    assert "one element" not in answer(large, barrier)
-    assert "one element" not in answer(large)
-
-
 def test_error_inside_the_check_of_an_extension_is_read() -> None:
     assert "cuda_handle_of_other_gpu" in answer("cudaCheckError() failed : invalid resource handle")
     line = "Check failed: s == CURAND_STATUS_SUCCESS (201 vs. 0)  CURAND_STATUS_LAUNCH_FAILURE"

@@ -1,4 +1,4 @@
-"""Links without a cable or a bridge, and address ranges that a second attempt assigns."""
+"""Links without a cable or a bridge."""
 
 from pathlib import Path
 
@@ -11,7 +11,6 @@ BOOT = "[    0.000000] Linux version 6.8.0\n"
 LINK = "[ {}.000000] r8169 0000:03:00.0 enp3s0: Link is {}\n"
 UNPLUGGED = BOOT + LINK.format(20, "Down")
 NVLINK = BOOT + "GPU 0: NVIDIA {} (UUID: GPU-1)\nNVML: no information as all links are inActive\n"
-BAR = "[ 1.200000] pci 0000:21:00.0: BAR 1: {} [mem size 0x1000000000 64bit pref]\n"
 CASES = [
     (UNPLUGGED + LINK.format(900, "Down"), "nic.down", False),
     (UNPLUGGED + LINK.format(25, "Up") + LINK.format(900, "Down"), "nic.down", True),
@@ -20,9 +19,6 @@ CASES = [
     (NVLINK.format("A100 80GB PCIe"), "gpu.nvlink", False),
     (NVLINK.format("A100 80GB PCIe") + "Link 0: 25 GB/s\n", "gpu.nvlink", True),
     (NVLINK.format("H100 80GB HBM3"), "gpu.nvlink", True),
-    (BAR.format("failed to assign"), "Above 4G", True),
-    (BAR.format("failed to assign") + BAR.format("assigned"), "Above 4G", False),
-    (BOOT + BAR.format("failed to assign"), "Above 4G", False),
 ]
 
 

@@ -73,12 +73,6 @@ def test_setting_of_the_loss_shows_none(line: str) -> None:
     assert answer(line)[0] == 2
 
 
-def test_known_complaint_above_a_cut_traceback_is_named() -> None:
-    assert messages(f"ssh: Could not resolve hostname n1\n{CUT}") == [
-        "launcher_cannot_resolve_host"
-    ]
-
-
 @pytest.mark.parametrize(
     "error",
     [

@@ -28,18 +28,6 @@ def findings(text: str, *options: str) -> list[dict]:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        (frame("peft/a.py") + "ImportError: cannot import name 'A' from 'hub.b'", "hub that peft"),
-        (frame("hub/a.py") + "ModuleNotFoundError: No module named 'hub.b'", "copies of hub"),
-        (
-            frame("hub/a.py", "__getattr__") + "AttributeError: module 'hub' has no attribute 'b'",
-            "hub that the program",
-        ),
-        ("ImportError: cannot import name 'A' from 'hub' (unknown location)", "hides"),
-        ("ImportError: cannot import name 'A' from 'enum'", "the Python that"),
-        ("ModuleNotFoundError: No module named 'yaml'", "pyyaml"),
-        ("TypeError: load() got an unexpected keyword argument 'fast'", "rename `fast`"),
-        (frame("torch/_inductor/a.py") + frame("sympy/b.py") + "KeyError: 1", "torch.compile"),
-        (frame("deepspeed/runtime/zero/a.py") + "KeyError: 1", "ZeRO"),
         (frame("deepspeed/runtime/zero/a.py") + frame("net/a.py") + "KeyError: 1", "Print the"),
         (frame("b/cli.py", "<module>") + "KeyError: 1", "Print the"),
         ("ValueError: the table is full; try a larger table", "try a larger table"),

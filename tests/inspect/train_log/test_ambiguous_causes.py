@@ -102,12 +102,6 @@ def test_warning_of_pips_resolver_is_no_failure() -> None:
     assert answer(steps() + warning)[0] == 0
 
 
-def test_missing_driver_comes_before_an_unknown_exception() -> None:
-    failed = NO_DRIVER + TRACEBACK + "ProbeError: status 9\n"
-    assert answer(failed)[1].startswith("NVIDIA's driver is not loaded")
-    assert answer(steps() + failed)[1].startswith("A process ended with an exception")
-
-
 def test_only_an_unknown_warning_of_nccl_comes_before_a_cut_traceback() -> None:
     warning = "n1:7:9 [0] misc/topo.cc:9 NCCL WARN Could not find real path of /sys/a\n"
     assert "real path" not in answer(warning + TRACEBACK)[1]

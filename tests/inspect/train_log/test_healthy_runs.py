@@ -53,8 +53,6 @@ HEALTHY = {
         f"[1,0]<stdout>:{line}" for line in EPOCHS.splitlines(keepends=True)
     ),
     "a missing helper before epochs": MISSING_HELPER + EPOCHS,
-    "a missing helper before steps": MISSING_HELPER + STEPS,
-    "a missing helper before a resume": MISSING_HELPER + "Loaded checkpoint a.pt\n" + STEPS,
     "a second run without step numbers": trainer_run(40, 1e-5) + trainer_run(9, 4e-5),
     "a second run with step numbers": numbered_run(40, 1e-5) + numbered_run(9, 4e-5),
     "noise above a lucky level": noisy_steps(0.9),
@@ -62,6 +60,11 @@ HEALTHY = {
         f"2026-01-02 03:04:05,6 seg INFO: Iters: {n} Loss: 1.{999 - n}\n" for n in range(300)
     ),
 }
+
+
+@pytest.mark.parametrize("between", ["", "Loaded checkpoint a.pt\n"])
+def test_missing_helper_before_the_steps_leaves_a_run_healthy(between: str) -> None:
+    assert answer(MISSING_HELPER + between + STEPS)[0] == 0
 
 
 @pytest.mark.parametrize("text", HEALTHY.values(), ids=HEALTHY.keys())

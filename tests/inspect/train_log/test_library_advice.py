@@ -1,4 +1,4 @@
-"""Answers that name the successor of a removed name, or the reason for a loss of 0."""
+"""Answers about a loss of 0, a hidden NaN, and the ways in which libraries report a bad end."""
 
 import pytest
 from click.testing import CliRunner
@@ -15,18 +15,6 @@ def answer(text: str) -> tuple[int, str]:
 
 def step(loss: float) -> str:
     return f"{{'loss': {loss}, 'learning_rate': 1e-05, 'epoch': 0.1}}\n"
-
-
-@pytest.mark.parametrize(
-    ("name", "package", "words"),
-    [
-        ("AdamW", "transformers", "to use torch.optim.AdamW"),
-        ("cached_download", "huggingface_hub", "Install the older huggingface_hub"),
-        ("AdamW", "gadgets", "Use the version of gadgets"),
-    ],
-)
-def test_missing_name_gets_the_direction_of_its_repair(name: str, package: str, words: str) -> None:
-    assert words in answer(f"ImportError: cannot import name '{name}' from '{package}'\n")[1]
 
 
 def test_loss_of_zero_is_explained_by_dropped_labels() -> None:

@@ -75,13 +75,11 @@ def test_quoted_report_is_still_read(line: str) -> None:
 @pytest.mark.parametrize(
     ("files", "fault"),
     [
-        ({"rank_1.err": CAUGHT + LOST_PEER}, "job.rank_exit"),
-        ({"rank_1.err": CAUGHT, "job.log": EXITS.format(-9)}, "job.rank_exit"),
         ({"rank_1.err": CAUGHT, "job.log": EXITS.format(1)}, "job.app_error"),
         ({"rank_1.err": OOM + LOST_PEER}, "job.oom"),
     ],
 )
-def test_exception_that_its_rank_outlived_is_not_the_cause(
+def test_exception_in_a_ranks_error_file_is_the_cause(
     tmp_path: Path, files: dict[str, str], fault: str
 ) -> None:
     (found,) = findings(tmp_path, files | {"rank_1.out": steps(1, 9)})

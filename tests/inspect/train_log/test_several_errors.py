@@ -19,7 +19,6 @@ LAST = "[rank3]: RuntimeError: Already borrowed\n"
         (PIPE, "worker_pipe_closed"),
         (PIPE + CAUGHT, "key_missing"),
         (CAUGHT + PIPE, "key_missing"),
-        (CAUGHT + BAR + LAST, "tokenizer_shared_by_threads"),
         ("Training failed: [Errno 2] No such file or directory: 'a'\n", "path_not_usable"),
         ("Exception in device=TPU:0: invalid load key, 'v'.\n", "checkpoint_is_no_pickle"),
         (f"JobError: It failed with:\n{frame('a.py') * 20}KeyError: 1\n", "key_missing"),

@@ -3,7 +3,8 @@
 import pytest
 from inspect_cases import steps
 from test_abstaining import ask
-from test_training_stages import END, PAGE, RISING, evaluated, found, noisy
+from test_loss_rises import END, PAGE, found, noisy
+from test_loss_rises import steps as loss_lines
 
 EPOCHS = "".join(f"Epoch {n}/20, Train Loss: {2 / n:.4f}\n" for n in range(1, 21))
 LOSSES = "".join(f"Train Loss: {2 / n:.4f}\n" for n in range(1, 21))
@@ -50,18 +51,10 @@ def rising_to(level: float) -> list[float]:
 
 
 def test_small_setback_of_a_finished_run_is_shown_and_does_not_page() -> None:
-    lines = evaluated(rising_to(2), "", float)
+    lines = loss_lines(rising_to(2))
     assert found([*lines, END]) == [("job.loss_spike", "watch")]
     assert ask("\n".join([*lines, END]))[0] == 1
     assert found(lines) == PAGE
-    status, (far,), _ = ask("\n".join([*evaluated(rising_to(6), "", float), END]))
+    status, (far,), _ = ask("\n".join([*loss_lines(rising_to(6)), END]))
     assert (status, far["response"]) == (1, "watch")
     assert "may be of no use" in far["explanation"]
-    assert found([*evaluated(rising_to(2), "Validation loss: {:.4f}", float), END]) == PAGE
-
-
-def test_only_a_good_and_steady_accuracy_excuses_a_rise() -> None:
-    form = "Test accuracy: {:.2f}%"
-    assert found([*evaluated(RISING, form, lambda _: 91), END]) == []
-    assert found([*evaluated(RISING, form, lambda _: 10), END]) == PAGE
-    assert found([*evaluated(RISING, form, lambda loss: 91 / loss), END]) == PAGE

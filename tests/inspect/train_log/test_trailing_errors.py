@@ -113,18 +113,9 @@ def cut_below(code: str) -> str:
     )
 
 
-@pytest.mark.parametrize(
-    ("code", "expected"),
-    [
-        ('raise ValueError(f"Can\'t find a valid checkpoint at {path}")', "checkpoint_not_found"),
-        ("assert len(self.ckpt_list) > 0", "deepspeed_finds_no_checkpoint"),
-        ('assert size > 0, "no shards"', "assertion_failed"),
-        ("raise error", None),
-        ("return read(path)", None),
-    ],
-)
-def test_cut_traceback_is_read_by_the_statement_that_raised(code: str, expected: str) -> None:
-    assert messages(cut_below(code)) == [expected]
+@pytest.mark.parametrize("code", ['assert size > 0, "no shards"', "return read(path)"])
+def test_cut_traceback_is_reported_without_a_guess_at_its_exception(code: str) -> None:
+    assert messages(cut_below(code)) == [None]
 
 
 def test_statement_that_raised_is_no_cause_if_the_job_went_on() -> None:

@@ -100,15 +100,6 @@ def test_shell_error_after_the_regular_end_explains_the_exit() -> None:
     assert found["data"]["message"] == "script_line_not_continued"
 
 
-def test_rank_without_a_time_out_is_named_but_not_blamed() -> None:
-    timeout = (
-        "[Rank {}] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=8, "
-        "OpType=ALLREDUCE, Timeout(ms)=600000) ran for 600012 milliseconds before timing out.\n"
-    )
-    found = answer(STEPS + "".join(timeout.format(rank) for rank in (0, 1, 3, 4)))
-    assert "Rank 2 reported no time-out" in found["explanation"] and found["subject"] == {}
-
-
 def test_entry_hides_neither_the_message_nor_its_frame_nor_the_error_above() -> None:
     log = (
         "the frobnicator failed\n"
