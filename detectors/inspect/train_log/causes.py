@@ -169,7 +169,7 @@ def subject_of(event: LogRecord, episode: ErrorEpisode, context: Context) -> Sub
     """
     record = event.record
     rank = record.rank
-    node = record.node or _node_beside(event, episode) or context.node
+    node = record.node or context.node
     gpu = record.gpu
     if rank is None and record.pid is not None:
         twins = (other.record for other in episode.records if other.record.pid == record.pid)
@@ -185,20 +185,8 @@ def subject_of(event: LogRecord, episode: ErrorEpisode, context: Context) -> Sub
     return Subject(node=node, gpu=gpu) | known | Subject(node=record.node if is_node else None)
 
 
-#: Lines between what happened to a process and where it ran.
+#: Lines between two records of one traceback or report.
 _NEARBY_LINES: Final = 25
-
-
-def _node_beside(event: LogRecord, episode: ErrorEpisode) -> str | None:
-    """Return the machine that a launcher names in a line of its own near a record."""
-    near = [
-        other
-        for other in episode.of("process_place")
-        if other.file == event.file
-        and other.record.node
-        and abs(other.line - event.line) <= _NEARBY_LINES
-    ]
-    return min(near, key=lambda other: abs(other.line - event.line)).record.node if near else None
 
 
 #: A cause may be printed so much later than the complaints about it.

@@ -516,8 +516,6 @@ class _Builder:
         elif kind in PROGRESS:
             self._progress(event)
         else:
-            if kind == "done" and self._has_trained_on():
-                self._recover()  # that step was not a line printed late
             if kind == "elastic_root":
                 self._root_at = inf
             self._trouble(event)
@@ -641,7 +639,7 @@ class _Builder:
         if len(keep) < KEPT_PER_KIND:
             keep.append(event)
         if event.kind in STARTS:
-            self._log.metrics.started(event.kind, event.file)
+            self._log.metrics.started(event.kind, event.details.step, event.file)
 
     def _trouble(self, event: LogRecord) -> None:
         log = self._log

@@ -10,7 +10,6 @@ have any length.
 import math
 import re
 from collections import deque
-from dataclasses import replace
 from itertools import pairwise
 from statistics import median
 from typing import Final, cast
@@ -40,7 +39,7 @@ from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job
 from outrider.incidents import Verdict, Vote
 from outrider.parsers.text.rules import Record
-from outrider.signals import MetricValue, Signal, StepPayload
+from outrider.signals import MetricValue, Signal, SnapshotPayload, StepPayload
 
 CORRUPTED_STEPS: Final = (
     "Stop before the next snapshot is written; later snapshots hold corrupted weights.",
@@ -116,12 +115,12 @@ class LogStepMetrics:
             return
         (self._files.get(file) or self._lines_of(file)).step(record, line, file)
 
-    def started(self, kind: str, file: str | None) -> None:
+    def started(self, kind: str, step: int | None, file: str | None) -> None:
         """Record that the job loaded a snapshot (`resumed`), or started in another way."""
         lines = self._lines_of(file)
         if kind == "resumed" and not lines.last_line and file in self._earlier:
             lines.continue_from(self._earlier.pop(file))
-        lines.started()
+        lines.started(step if kind == "resumed" else None)
 
     def _newest(self) -> "dict[str | None, StepLines]":
         return self._earlier | {
@@ -219,6 +218,7 @@ class StepLines:
         self._start_seen = False
         #: Whether steps count again without a line about a restart.
         self._is_unannounced = False
+        self._restored: int | None = None
         #: Last step of each rank in this attempt (None: the lines name no rank).
         self._last: dict[int | None, int] = {}
         self._stamped_times = StampedStepTimes()
@@ -334,10 +334,12 @@ class StepLines:
         losses = (record.step.metrics.loss for record, _, _ in self._newest if record.step)
         return [loss for loss in losses if type(loss) is float and math.isfinite(loss)]
 
-    def judge(self, signal: Signal, payload: StepPayload) -> bool:
-        """Apply the rules to a step; return whether a suspicion changed."""
+    def judge(self, signal: Signal, payload: StepPayload | SnapshotPayload) -> bool:
+        """Apply the rules to a step or a restored snapshot; return whether a suspicion changed."""
         t = signal.t
-        if (state := self._cluster.step(signal, payload, t)) is not None:
+        if not isinstance(payload, StepPayload):
+            self._rules.snapshot(signal, payload, t)
+        elif (state := self._cluster.step(signal, payload, t)) is not None:
             self._rules.step_reported(state, signal, payload, t)
         if not self._suspicions.dirty:
             return False
@@ -359,9 +361,14 @@ class StepLines:
             return structs.replace(vote, reason=why)
         return vote
 
-    def started(self) -> None:
-        """Record that the job starts again."""
+    def started(self, restored: int | None) -> None:
+        """Record that the job starts again.
+
+        `restored`: the step of the snapshot, if the log names it.
+        """
         self._start_seen = True
+        if restored is not None:
+            self._restored = restored
 
     def continue_from(self, earlier: "StepLines") -> None:
         """Take over the rules of an earlier attempt, which compare a resumed run with it."""
@@ -384,6 +391,17 @@ class StepLines:
         self._start_seen = False
         self._last.clear()
         self._stamped_times.restart()
+        if self._restored is not None:
+            self._t += 1e-6
+            signal = Signal(
+                t=self._t,
+                kind="snapshot",
+                job=self._job,
+                value=self._restored,
+            )
+            contents = {"state": "restored"}
+            self.judge(signal, SnapshotPayload(state="restored", contents=contents))
+            self._restored = None
 
     # --- step times ---
 
@@ -429,8 +447,6 @@ class StepLines:
         if found.fault == "job.straggler":
             return self._stamped_times.confirm(found, end)
         level = self._level()
-        if found.fault == "job.loss_nan" and end is RunEnding.REACHED and self._attempt == 1:
-            found = replace(found, response="ignore") if found.state == "resolved" else found
         if found.state != "open" or level is None:
             return found
         last = self._newest[-1][0].step

@@ -57,7 +57,6 @@ def test_files_without_a_machine_are_reported(tmp_path: Path) -> None:
 
 
 JOB = "[rank0]: step 1 loss 2.5\n[rank0]: step 2 loss 2.4\n" * 4
-ECC = "RuntimeError: CUDA error: uncorrectable ECC error encountered\n"
 
 
 @pytest.mark.parametrize(
@@ -70,8 +69,8 @@ def test_labels_tell_machines_apart_in_a_jobs_log(label: str) -> None:
 
 @pytest.mark.parametrize(
     ("head", "line"),
-    [("", TIME + XID), (JOB, TIME + XID), (JOB, XID), (JOB, ECC), (JOB * 2000, TIME + XID)],
-    ids=["kernel", "job", "bare", "rank", "long"],
+    [("", TIME + XID), (JOB, TIME + XID), (JOB, XID), (JOB * 2000, TIME + XID)],
+    ids=["kernel", "job", "bare", "long"],
 )
 @pytest.mark.parametrize(
     "label",
