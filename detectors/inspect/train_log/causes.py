@@ -23,6 +23,7 @@ from detectors.inspect.findings import (
 from detectors.inspect.input.unknown_lines import failures_before
 from detectors.inspect.train_log.frame_advice import (
     advice_in_message,
+    advice_on_import,
     advice_on_packages,
 )
 from detectors.inspect.train_log.records import (
@@ -32,7 +33,7 @@ from detectors.inspect.train_log.records import (
     LogRecord,
     TrainingLog,
 )
-from outrider.catalogue.message_book import KnownMessage
+from outrider.catalogue.message_book import MESSAGES, KnownMessage
 from outrider.parsers.text.prefixes import Stamp, seconds_between
 from outrider.parsers.training.tracebacks import TracebackFrame
 from outrider.signals import Subject
@@ -373,6 +374,9 @@ def _can_follow(cause: LogRecord, other: LogRecord) -> bool:
 
 def _advice(entry: KnownMessage, message: str, frames: Sequence[TracebackFrame]) -> tuple[str, ...]:
     """Return the advice of a general entry with what the exception and its frames add to it."""
+    known = MESSAGES.named("module_missing")
+    if known and entry.advice == known.advice and (install := advice_on_import(message)):
+        return (install, *entry.advice[1:])  # a site's own advice is left as it is
     if not entry.is_catch_all and entry.name != "value_is_none":
         return entry.advice
     of_packages = advice_on_packages(frames) if entry.fault == "job.app_error" else ()

@@ -15,6 +15,7 @@ _INSTRUCTION: Final = re.compile(
     r"|You (?:can|should|must|need to|have to|may (?:need|want)))\b"
     r"(?! (?:report|file|open|submit|contact|see|refer|not)\b)(?:(?![.?!] +[A-Z]).){8,300}[.?!]?)"
 )
+_MISSING_PACKAGE: Final = re.compile(r"No module named '(?P<name>\w{1,80})'")
 
 
 def where_raised(frames: Sequence[TracebackFrame]) -> str:
@@ -36,6 +37,15 @@ def advice_in_message(message: str) -> tuple[str, ...]:
     """Return the sentence in which an exception explains how to avoid it, as a quotation."""
     found = _INSTRUCTION.search(message)
     return (f'Follow the message itself: "{found["said"].strip()}"',) if found else ()
+
+
+def advice_on_import(message: str) -> str | None:
+    """Return what to install if an exception names a package that is missing."""
+    found = _MISSING_PACKAGE.search(message)
+    return found and (
+        f"Install the package that has `{found['name']}` for the Python that the ranks run, or "
+        "put its folder on PYTHONPATH."
+    )
 
 
 def advice_on_packages(frames: Sequence[TracebackFrame]) -> tuple[str, ...]:

@@ -30,6 +30,7 @@ def findings(text: str, *options: str) -> list[dict]:
     [
         (frame("deepspeed/runtime/zero/a.py") + frame("net/a.py") + "KeyError: 1", "Print the"),
         (frame("b/cli.py", "<module>") + "KeyError: 1", "Print the"),
+        ("ModuleNotFoundError: No module named 'einops'", "the package that has `einops`"),
         ("ValueError: the table is full; try a larger table", "try a larger table"),
     ],
 )
