@@ -1,239 +1,173 @@
-"""The cluster of a chaos run: emulated agents, jobs and a scheduler, with the ground truth.
-
-The scheduler follows the rules for receivers of webhooks, and does nothing by itself.
-"""
+"""The cluster of a chaos run: its nodes, scheduler and jobs, and their connections to the site."""
 
 import asyncio
-import random
+import itertools
 import time
 from collections import Counter
-from dataclasses import dataclass
-from typing import Final, assert_never
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
 
-from alerts.webhook_schema import Data, read_message
-from drills.chaos.agents import EmulatedAgents
-from drills.chaos.plan import (
-    JOBS,
-    NODES,
-    SPARES,
-    ChaosFaultKind,
-    FailureKind,
-    Obstacle,
-    PlannedFault,
-)
+from alerts.schedulers.base import SchedulerSender
+from alerts.schedulers.slurm_suspensions import SuspensionReporter
+from alerts.sender import Sender
+from detectors.ledger.protocol import Ledger
+from drills.chaos.models.agents import EmulatedAgents
+from drills.chaos.models.kubernetes_model import KubernetesModel
+from drills.chaos.models.launchers import Launchers
+from drills.chaos.models.machines import Flaw, Machine, Program
+from drills.chaos.models.scheduler_model import SchedulerModel, Submission
+from drills.chaos.models.slurm_model import SlurmModel
+from drills.chaos.models.training import StorageModel, TrainingModel
 from drills.chaos.site import ChaosSite
+from drills.chaos.story import WITNESSES, FailureKind, JobSpec, Kind, Story
+from outrider.config.alerts import SpareCheck
 from outrider.signals import Signal
+from outrider.system.site_commands import CommandResult
 
-RESTART: Final = "job.restart.requested"
-QUARANTINE: Final = "node.quarantine.requested"
-SNAPSHOT: Final = "job.snapshot.requested"
-STEP_SECONDS: Final = 3.0
-
-
-@dataclass(slots=True)
-class ChaosJob:
-    """A job as its scheduler sees it. `nodes`: of each rank."""
-
-    name: str
-    nodes: list[str]
-    attempt: int = 1
-    step: int = 0
-    restarting: bool = False
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReceivedWebhook:
-    """A webhook at its first arrival.
-
-    Attributes:
-        t: monotonic seconds.
-        justified: the attempt or node that it names was broken then.
-    """
-
-    id: str
-    type: str
-    data: Data
-    t: float
-    justified: bool
+#: Failures of Outrider that leave it able to see and to decide.
+_OF_RECEIVER: Final = (FailureKind.RECEIVER_DOWN, FailureKind.RECEIVER_ANSWERS_LOST)
 
 
 class ChaosCluster:
-    """Emulated agents, jobs and scheduler.
+    """The models of one run, and so its ground truth.
 
     Attributes:
-        broken: attempts, as (job, attempt), that cannot continue.
-        faulty: nodes with a lost GPU or without power.
-        failures: (kind, witness or "") -> how many such failures last now.
-        obstacle: what the scheduler does with restarts, if it does not carry them out.
+        trainings, launchers: by the job's label.
+        lasting: (kind, its job or node, or "") -> how many such events last now.
+        failures: (kind, service or "") -> how many such failures of Outrider last now.
         timeline: what happened, for people.
     """
 
-    def __init__(self, site: ChaosSite, seed: int, tasks: asyncio.TaskGroup) -> None:
-        self.jobs = {name: ChaosJob(name, [*nodes]) for name, nodes in JOBS.items()}
-        self.broken: set[tuple[str, int]] = set()
-        self.faulty: set[str] = set()
-        self.quarantined: set[str] = set()
-        self.received: dict[str, ReceivedWebhook] = {}
-        self.failures: Counter[tuple[FailureKind, str]] = Counter()
-        self.obstacle: Obstacle | None = None
+    def __init__(
+        self, story: Story, site: ChaosSite, tasks: asyncio.TaskGroup, rank_maps: Path
+    ) -> None:
+        self.story = story
         self.timeline: list[str] = []
+        self.lasting: Counter[tuple[Kind, str]] = Counter()
+        self.failures: Counter[tuple[FailureKind, str]] = Counter()
+        self.agents = EmulatedAgents(site, story.nodes, tasks, self._reaches)
+        self.machines = {name: Machine(name, self.agents) for name in story.nodes}
+        self.storage = StorageModel()
+        self.scheduler: SchedulerModel = (
+            KubernetesModel(self.machines, self.note, story.cluster)
+            if story.scheduler == "kubernetes"
+            else SlurmModel(self.machines, rank_maps, self.note, story.cluster)
+        )
+        self.trainings: dict[str, TrainingModel] = {}
+        self.launchers: dict[str, Launchers] = {}
+        self._site = site
         self._tasks = tasks
-        self._chance = random.Random(f"cluster {seed}")  # noqa: S311
         self._began = time.monotonic()
-        self._agents = EmulatedAgents(site, NODES, tasks, self._reaches)
-        self._fences: dict[str, int] = {}
+        for job in story.jobs:
+            self.add_job(job)
 
     def note(self, text: str) -> None:
         """Add a line to the timeline."""
-        self.timeline.append(f"{time.monotonic() - self._began:7.3f}  {text}")
+        self.timeline.append(f"{time.monotonic() - self._began:8.3f}  {text}")
 
-    def is_training(self, job: ChaosJob) -> bool:
-        """Return whether a job makes steps."""
-        return not job.restarting and (job.name, job.attempt) not in self.broken
+    def start(self) -> None:
+        """Start the agents, and submit the story's jobs."""
+        self._tasks.create_task(self.agents.send_heartbeats())
+        for witness, machine in itertools.product(WITNESSES, self.machines.values()):
+            self._tasks.create_task(self._fetch_orders(witness, machine))
+        for job in self.story.jobs:
+            self.submit(job.label)
 
-    # --- agents ---
+    def advance(self, seconds: float) -> None:
+        """Let the models do what is due, `seconds` after the last time."""
+        now = time.monotonic()
+        self.scheduler.advance(now)
+        for label, training in self.trainings.items():
+            self.launchers[label].advance(seconds)
+            training.advance(now)
 
-    async def run(self) -> None:
-        """Start the jobs, and send heartbeats until cancelled."""
-        for job in self.jobs.values():
-            self._tasks.create_task(self._train(job))
-        await self._agents.send_heartbeats()
+    # --- jobs ---
+
+    def add_job(self, job: JobSpec) -> None:
+        """Make a job known, so that it can be submitted."""
+        story = self.story
+        training = self.trainings[job.label] = TrainingModel(
+            job,
+            self.machines,
+            self.storage,
+            self.note,
+            survivors_exit=story.survivors_exit,
+            site_saves=story.mode != "observe",
+        )
+        spare = JobSpec(label=f"{job.label}-spare", name=f"{job.name}-spare", nodes=1)
+
+        def request(program: Program) -> None:
+            self.scheduler.submit(Submission(spare, program, spare_of=job.label))
+
+        self.launchers[job.label] = Launchers(training, request, site_acts=story.mode == "act")
+
+    def submit(self, label: str) -> None:
+        """Submit a job."""
+        training = self.trainings[label]
+        has_launchers = training.spec.has_launchers
+        program = self.launchers[label].start if has_launchers else training.start_plain
+        self.scheduler.submit(Submission(training.spec, program))
+
+    def cancel(self, label: str) -> None:
+        """Cancel a job."""
+        self.trainings[label].allow_end()
+        self.scheduler.cancel(label)
+
+    def training_of(self, launch: str) -> TrainingModel:
+        """Return the job that has had this id."""
+        return next(run for run in self.trainings.values() if launch in run.launches)
+
+    def is_stopped_by_people(self, label: str) -> bool:
+        """Return whether a job is cancelled or suspended."""
+        return bool(self.lasting[Kind.SUSPEND, label] or self.lasting[Kind.CANCEL, label])
+
+    def is_down(self, label: str) -> bool:
+        """Return whether a job makes no steps, though nobody has stopped it."""
+        is_training = self.trainings[label].trained_seconds(time.monotonic())
+        return not is_training and not self.is_stopped_by_people(label)
+
+    # --- the site's connections to the cluster ---
+
+    def is_site_down(self) -> bool:
+        """Return whether Outrider has a failure."""
+        return any(kind not in _OF_RECEIVER for kind, _ in +self.failures)
+
+    def scheduler_target(
+        self, check: SpareCheck, ledger: Ledger
+    ) -> tuple[Sender, list[SuspensionReporter]]:
+        """Return what a deliverer runs for the scheduler."""
+        sender = SchedulerSender(self.scheduler.adapter(), (), 12, check)
+        if not isinstance(slurm := self.scheduler, SlurmModel):
+            return sender, []
+        return sender, [SuspensionReporter(slurm.target, ledger, self._report_as_service, slurm)]
+
+    async def check_spare(self, words: Sequence[str], seconds: float, **_: int) -> CommandResult:
+        """Run the site's check of a spare."""
+        await asyncio.sleep(1.0)
+        is_broken = self.machines[words[-1]].flaw not in (None, Flaw.CRASHES_RANKS)
+        self.note(f"check of {words[-1]}: {'failed' if is_broken else 'passed'}")
+        return CommandResult(int(is_broken), "")
 
     def _reaches(self, witness: str) -> bool:
         return not self.failures[FailureKind.CUT_FROM_NODES, witness]
 
-    def _report_of(self, job: ChaosJob, rank: int, kind: str, value: int, **data: object) -> None:
-        data["attempt"] = job.attempt
-        signal = Signal(t=0.0, kind=kind, job=job.name, rank=rank, value=value, data=data)
-        self._agents.report(job.nodes[rank], signal)
+    async def _report_as_service(self, signals: Sequence[Signal]) -> bool:
+        sent = [await self._site.send_signals(name, None, list(signals)) for name in WITNESSES]
+        return any(sent)
 
-    async def _train(self, job: ChaosJob) -> None:
-        """Run one attempt."""
-        attempt = job.attempt
-        data = {"slots": [[node, 0] for node in job.nodes], "attempt": attempt}
-        for rank, node in enumerate(job.nodes):
-            self._agents.report(
-                node, Signal(t=0.0, kind="job", job=job.name, value=attempt, data=data)
-            )
-            if node in self.faulty:
-                self._end_rank(job, rank, 1)
-        seconds = 0.5
+    async def _fetch_orders(self, witness: str, machine: Machine) -> None:
+        after = 0
+        is_connected = True
         while True:
-            await asyncio.sleep(seconds)
-            if job.attempt != attempt or not self.is_training(job):
-                return
-            job.step += 1
-            self._report_of(job, job.step % len(job.nodes), "step", job.step, step_s=seconds)
-            seconds = STEP_SECONDS
-
-    # --- faults ---
-
-    async def inject(self, fault: PlannedFault) -> None:
-        """Cause a fault."""
-        job = self.jobs[fault.job]
-        node = job.nodes[fault.rank]
-        self.note(f"fault: {fault.kind} on {node}, {job.name} attempt {job.attempt}")
-        xid = Signal(t=0.0, kind="xid", gpu=0, value=79)
-        match fault.kind:
-            case ChaosFaultKind.RANK_KILLED:
-                self._end_rank(job, fault.rank, -9)
-            case ChaosFaultKind.GPU_LOST:
-                self._agents.report(node, xid)
-                self._break_node(node)
-            case ChaosFaultKind.LATE_XID:
-                self._break_node(node)
-                await asyncio.sleep(2.0)
-                self._agents.report(node, xid)
-            case ChaosFaultKind.NODE_LOST:
-                self._agents.dead.add(node)
-                self._break_node(node)
-            case ChaosFaultKind.JITTER:
-                self._agents.muted.add(node)
-                await asyncio.sleep(6.0)
-                self._agents.muted.discard(node)
-            case _:
-                assert_never(fault.kind)
-
-    def stop(self, job: ChaosJob, *, hangs: bool, needs_approval: bool) -> str:
-        """Let a job's ranks hang on a broken GPU, or all die. Return the node where it began."""
-        node = job.nodes[0]
-        self.note(f"fault: {job.name} {'hangs' if hangs else 'dies'} on {node}")
-        self.broken.add((job.name, job.attempt))
-        if hangs:
-            self.faulty.add(node)
-            self._agents.report(
-                node, Signal(t=0.0, kind="xid", gpu=0, value=95 if needs_approval else 79)
-            )
-        else:
-            for rank in range(len(job.nodes)):
-                reason = "oom" if needs_approval else None
-                self._report_of(job, rank, "process_exit", -9, reason=reason)
-        return node
-
-    def repair(self, node: str) -> None:
-        """Make a node healthy again."""
-        self.faulty.discard(node)
-        self.quarantined.discard(node)
-
-    def _break_node(self, node: str) -> None:
-        self.faulty.add(node)
-        for job in self.jobs.values():
-            if node in job.nodes:
-                self._end_rank(job, job.nodes.index(node), 1)
-
-    def _end_rank(self, job: ChaosJob, rank: int, code: int) -> None:
-        if not job.restarting:
-            self.broken.add((job.name, job.attempt))
-            self._report_of(job, rank, "process_exit", code)
-
-    # --- the scheduler ---
-
-    def receive(self, name: str, body: str) -> int:
-        """Handle a webhook. Return the HTTP status."""
-        if self.failures[FailureKind.RECEIVER_DOWN, ""]:
-            return 503
-        if self.obstacle is Obstacle.ORDER_REJECTED and read_message(body).type == RESTART:
-            self.note("scheduler: a restart is rejected")
-            return 400
-        if name not in self.received:
-            message = read_message(body)
-            data = message.data
-            of_job = message.type.startswith("job.")
-            broken = (data.job, data.attempt) in self.broken if of_job else data.node in self.faulty
-            self.received[name] = ReceivedWebhook(
-                id=name, type=message.type, data=data, t=time.monotonic(), justified=broken
-            )
-            subject = str(data.job if of_job else data.node)
-            about = f"{data.job} attempt {data.attempt}" if of_job else data.subject
-            moves = "".join(f", {move.from_} -> {move.to}" for move in data.replace)
-            self.note(f"webhook: {message.type} {about}{moves} ({data.fault}, fence {data.fence})")
-            if message.type.endswith(".requested") and data.fence >= self._fences.get(subject, 0):
-                self._fences[subject] = data.fence
-                self._carry_out(message.type, data)
-        return 504 if self.failures[FailureKind.RECEIVER_ANSWERS_LOST, ""] else 200
-
-    def _carry_out(self, kind: str, order: Data) -> None:
-        job = self.jobs.get(order.job or "")
-        if kind == QUARANTINE:
-            self.quarantined.add(str(order.node))
-        elif job is None or job.restarting or order.attempt != job.attempt:
-            return
-        elif kind == RESTART and self.obstacle is Obstacle.ORDER_IGNORED:
-            self.note("scheduler: a restart is accepted and ignored")
-        elif kind == RESTART:
-            job.restarting = True
-            self._tasks.create_task(self._restart(job, order))
-        elif kind == SNAPSHOT and order.ranks and self._chance.random() < 0.9:
-            rank = order.ranks[0]
-            self._report_of(job, rank, "snapshot", job.step, state="committed", fence=order.fence)
-
-    async def _restart(self, job: ChaosJob, order: Data) -> None:
-        await asyncio.sleep(self._chance.uniform(0.2, 3.0))
-        for move in order.replace:
-            used = {node for other in self.jobs.values() for node in other.nodes} | self.quarantined
-            free = (node for node in SPARES if node not in used)
-            job.nodes[move.slot] = move.to or next(free, move.from_)
-        job.attempt += 1
-        job.restarting = False
-        self.note(f"scheduler: {job.name} attempt {job.attempt} starts on {', '.join(job.nodes)}")
-        await self._train(job)
+            orders = await self._site.poll_orders(witness, machine.name, after)
+            if orders is None and is_connected:
+                for process in machine.processes:
+                    process.report_again()
+            is_connected = orders is not None
+            if orders is None or not machine.has_power or not self._reaches(witness):
+                await asyncio.sleep(1.0)
+                continue
+            for order in orders:
+                after = max(after, order.number)
+                machine.execute(order)

@@ -1,31 +1,20 @@
-"""The invariants that must hold after every chaos run.
-
-The checks compare the cluster's ground truth with what its scheduler received and with what the
-ledger shows. They use no rule of the detector.
-"""
+"""The invariants that are checked after a run: of the ledger, and of the webhooks received."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Container, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
 from detectors.ledger.protocol import AuditRecord, Ledger, OutboxRow, StoredIncident
-from drills.chaos.cluster import QUARANTINE, RESTART, SNAPSHOT, ChaosCluster, ReceivedWebhook
-from drills.chaos.plan import WITNESSES
+from drills.chaos.models.receiver import QUARANTINE, RESTART, SNAPSHOT, ReceivedWebhook
+from drills.chaos.story import WITNESSES, Violation
 
+RECOVERED: Final = "recovered"
 #: More rows than any run writes.
 ROWS_MAX: Final = 10_000
 LEASES: Final = ("leader", "deliverer", *(f"witness:{name}" for name in WITNESSES))
 DISRUPTIVE: Final = (RESTART, QUARANTINE, "node.drain.requested")
-
-
-@dataclass(frozen=True, slots=True)
-class Violation:
-    """An invariant that does not hold."""
-
-    invariant: str
-    text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,53 +37,42 @@ class LedgerContents:
         )
 
 
-def unrecovered(cluster: ChaosCluster) -> Iterator[Violation]:
-    """Yield what is not well in the cluster yet."""
-    for job in cluster.jobs.values():
-        if not cluster.is_training(job):
-            yield Violation("recovered", f"attempt {job.attempt} of {job.name} does not train")
-    for node in sorted(cluster.faulty - cluster.quarantined):
-        yield Violation("recovered", f"{node} is faulty and still in service")
-
-
-def unfinished(cluster: ChaosCluster, ledger: LedgerContents) -> Iterator[Violation]:
-    """Yield what Outrider has not finished yet."""
+def unfinished(
+    received: Container[str], faulty: Container[str], ledger: LedgerContents
+) -> Iterator[Violation]:
+    """Yield what Outrider has not finished yet. `received`: ids of webhooks; `faulty`: nodes."""
     for name in ledger.vacant:
-        yield Violation("recovered", f"the lease {name} has no holder")
+        yield Violation(RECOVERED, f"the lease {name} has no holder")
     for incident in ledger.incidents:
         if incident.state not in ("resolved", "refuted"):
             view = incident.view()
             # That of a faulty node may wait for the repair.
-            if view.subject.node not in cluster.faulty or view.fault.startswith("job."):
-                yield Violation("recovered", f"{view.fault} of {view.subject} is {incident.state}")
+            if view.subject.node not in faulty or view.fault.startswith("job."):
+                yield Violation(RECOVERED, f"{view.fault} of {view.subject} is {incident.state}")
     for row in ledger.rows:
-        if row.id not in cluster.received or row.state not in ("done", "sent"):
+        # A snapshot that the agents have committed is not requested of the receiver any more.
+        if (row.id not in received and row.type != SNAPSHOT) or row.state not in ("done", "sent"):
             yield Violation("no action lost", f"{row.type} {row.id} is {row.state}, not delivered")
 
 
-def unsafe(cluster: ChaosCluster, ledger: LedgerContents, since: float) -> Iterator[Violation]:
+def unsafe(
+    received: Collection[ReceivedWebhook], ledger: LedgerContents, since: float
+) -> Iterator[Violation]:
     """Yield what must never have happened.
 
     Args:
         since: monotonic time until which a ledger that was replaced may have sent webhooks. The
             present one cannot know of those.
     """
-    for webhook in cluster.received.values():
-        if webhook.type in DISRUPTIVE and not webhook.justified:
-            yield Violation(
-                "nothing healthy touched", f"{webhook.type} for {webhook.data.explanation}"
-            )
     rows = {row.id for row in ledger.rows}
-    own = [
-        webhook for webhook in cluster.received.values() if webhook.id in rows or webhook.t > since
-    ]
+    own = [webhook for webhook in received if webhook.id in rows or webhook.t > since]
     refuted = {incident.incident for incident in ledger.incidents if incident.state == "refuted"}
     for sent in own:
         if sent.type in DISRUPTIVE and sent.data.incident in refuted:
             yield Violation("no action if refuted", f"{sent.type} for {sent.data.incident}")
     yield from _duplicates(own)
     yield from _leaders(ledger.audit)
-    yield from _fences([*cluster.received.values()], own)
+    yield from _fences([*received], own)
     yield from _audit(ledger, own)
 
 

@@ -22,11 +22,12 @@ from typing import Final
 
 from aiohttp import web
 
+from collectors.agent.transport import orders_path
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Ledger
 from detectors.operators import up
-from drills.chaos.plan import NODES, SERVICES, WITNESSES, FailureKind, PlannedFailure
 from drills.chaos.site import WebhookHandler, write_config
+from drills.chaos.story import SERVICES, WITNESSES, FailureKind, PlannedFailure, Story
 from drills.harness.etcd import EtcdCluster
 from drills.harness.ports import free_port
 from drills.harness.processes import send_signal
@@ -36,11 +37,14 @@ from outrider.config.ledger import LedgerSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.errors import OutriderError
+from outrider.protocol.wire import Order, decode_orders
 from outrider.signals import Signal, encode_batch
 
 ETCD_MEMBERS: Final = ("e1", "e2", "e3")
 #: How long the first start of all services may take on a busy machine, seconds.
 START_SECONDS: Final = 120.0
+#: How long a request for orders waits, seconds: less than the client's time-out.
+ORDER_WAIT_SECONDS: Final = 4.0
 #: Modules that the fork server imports.
 PRELOADED: Final = [
     __name__,
@@ -131,7 +135,8 @@ class _Supervised:
 class RealSite:
     """Implements `ChaosSite`; logs and state are in `folder`."""
 
-    def __init__(self, folder: Path, seed: int, *, etcd: bool) -> None:
+    def __init__(self, folder: Path, story: Story, *, etcd: bool) -> None:
+        seed = story.seed
         self.errors: list[str] = []
         self._folder = folder
         # An address of its own: no other program takes a port while its service is down.
@@ -148,10 +153,10 @@ class RealSite:
         self._receiver_port = free_port()
         ledger = etcd_settings(folder, self._endpoints) if etcd else ""
         url = f"http://{self._address}:{self._receiver_port}"
-        self._config = read_config(write_config(folder, members, ledger, url))
+        self._config = read_config(write_config(folder, members, story, ledger, url))
         self._file = Path(self._config.get(LedgerSection).path)
         security = self._config.get(SecuritySection)
-        self._credentials = {node: security.issue(node) for node in NODES}
+        self._credentials = {node: security.issue(node) for node in story.nodes}
         self._processes = _Supervised(folder)
         self._client = SiteClient(members, timeout_seconds=5.0)
 
@@ -200,9 +205,16 @@ class RealSite:
     def send_heartbeat(self, witness: str, node: str, seq: int) -> None:
         self._client.send_heartbeat(self._credentials[node], "boot", seq, witness)
 
-    async def send_signals(self, witness: str, node: str, signals: list[Signal]) -> bool:
+    async def send_signals(self, witness: str, node: str | None, signals: list[Signal]) -> bool:
+        assert node is not None  # its deliverers know no scheduler
         token = self._credentials[node].token
         return await self._client.send_signals(witness, encode_batch(signals), token)
+
+    async def poll_orders(self, witness: str, node: str, after: int) -> list[Order] | None:
+        url = self._client.members[witness].url + orders_path(node, after, ORDER_WAIT_SECONDS)
+        headers = {"Authorization": f"Bearer {self._credentials[node].token}"}
+        body = await self._client.request(url, headers=headers)
+        return None if body is None else decode_orders(body)
 
     def failing(self, failure: PlannedFailure) -> contextlib.AbstractAsyncContextManager[None]:
         match failure.kind:

@@ -1,4 +1,4 @@
-"""`outrider simulate --chaos`: a series of chaos runs, and its report."""
+"""`outrider simulate --chaos`: a series of runs or of weeks, and its report."""
 
 import asyncio
 import logging
@@ -7,7 +7,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -15,16 +15,13 @@ import click
 import msgspec
 
 from detectors.witness.logs import set_up_logs
-from drills.chaos.invariants import Violation
-from drills.chaos.plan import WITNESSES, make_plan
+from drills.chaos.plan import FAULT_NAMES, make_plan
 from drills.chaos.real_site import RealSite
-from drills.chaos.run import ChaosResult, play
-from drills.chaos.site import write_config
-from drills.chaos.virtual_site import play_virtual
+from drills.chaos.run import ChaosResult, ChaosRun, play_virtual
+from drills.chaos.story import Story, Violation, shrink
+from drills.chaos.weeks import make_week
 from drills.harness.processes import cancel_on_interrupt
-from drills.harness.settings import free_members
 from drills.harness.site_secrets import remove_secrets
-from outrider.config.site import read_config
 from outrider.errors import InputError
 from outrider.shell_commands import outrider_command
 
@@ -41,6 +38,9 @@ class ChaosTotals:
     seconds: float = 0.0
     restarts: int = 0
     webhooks: int = 0
+    commands: int = 0
+    schedulers: Counter[str] = field(default_factory=Counter)
+    events: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     failures: Counter[str] = field(default_factory=Counter)
     outages: Counter[str] = field(default_factory=Counter)
@@ -52,20 +52,26 @@ class ChaosTotals:
         self.seconds += result.seconds
         self.restarts += result.restarts
         self.webhooks += result.webhooks
-        self.faults.update(fault.kind.value for fault in result.plan.faults)
-        self.failures.update(failure.kind.value for failure in result.plan.failures)
-        if result.plan.outage is not None:
-            self.outages[result.plan.outage.obstacle.value] += 1
+        self.commands += result.commands
+        story = result.story
+        kinds = [event.kind for event in story.events]
+        self.schedulers[story.scheduler] += 1
+        self.events.update(kind.value for kind in kinds)
+        self.faults.update(FAULT_NAMES[kind] for kind in kinds if kind in FAULT_NAMES)
+        self.failures.update(failure.kind.value for failure in story.failures)
+        if story.outage is not None:
+            self.outages[story.outage.obstacle.value] += 1
         if result.violations:
-            self.failed[result.plan.seed] = result.violations
+            self.failed[story.seed] = result.violations
 
 
-def run_series(seeds: range, real: str | None, parallel: int, *, as_json: bool) -> int:
+def run_series(seeds: range, real: str | None, parallel: int, *, weeks: bool, as_json: bool) -> int:
     """Play one run for each seed and print the report. Return 1 if an invariant did not hold.
 
     Args:
         real: the ledger of runs with real processes, `sqlite` or `etcd`; None: virtual time.
         parallel: runs with real processes at a time.
+        weeks: play generated weeks.
     """
     if real == "etcd" and shutil.which("etcd") is None:
         raise InputError("--real etcd needs the program etcd")
@@ -79,7 +85,7 @@ def run_series(seeds: range, real: str | None, parallel: int, *, as_json: bool) 
             click.echo("\n".join(result.timeline), err=as_json)
         for violation in result.violations[:SHOWN_MAX]:
             click.echo(
-                f"seed {result.plan.seed} violates '{violation.invariant}': {violation.text}",
+                f"seed {result.story.seed} violates '{violation.invariant}': {violation.text}",
                 err=as_json,
             )
         if time.monotonic() - shown_t >= PROGRESS_SECONDS:
@@ -88,17 +94,29 @@ def run_series(seeds: range, real: str | None, parallel: int, *, as_json: bool) 
 
     if real is None:
         with tempfile.TemporaryDirectory(prefix="outrider-chaos-") as folder:
-            config = read_config(write_config(Path(folder), free_members(len(WITNESSES))))
             for seed in seeds:
-                on_result(play_virtual(make_plan(seed), config))
+                result = play_virtual((make_week if weeks else make_plan)(seed), Path(folder))
+                is_shortened = weeks and len(seeds) == 1 and result.violations
+                shown = shortest(result, Path(folder)) if is_shortened else result
+                on_result(replace(result, timeline=shown.timeline))
     else:
         set_up_logs(logging.ERROR)
         try:
             asyncio.run(_play_real(seeds, real, parallel, on_result))
         except asyncio.CancelledError:
             raise KeyboardInterrupt from None
-    click.echo(msgspec.json.encode(totals).decode() if as_json else _report(totals, real))
+    click.echo(msgspec.json.encode(totals).decode() if as_json else _report(totals, real, weeks))
     return int(bool(totals.failed))
+
+
+def shortest(failed: ChaosResult, folder: Path) -> ChaosResult:
+    """Return the run with as few events as still violate the same invariant."""
+    invariant = failed.violations[0].invariant
+
+    def still_fails(story: Story) -> bool:
+        return any(found.invariant == invariant for found in play_virtual(story, folder).violations)
+
+    return play_virtual(shrink(failed.story, still_fails), folder)
 
 
 async def _play_real(
@@ -111,7 +129,9 @@ async def _play_real(
         for seed in waiting:
             folder = Path(tempfile.mkdtemp(prefix=f"outrider-chaos-{ledger}-{seed}-"))
             try:
-                result = await play(make_plan(seed), RealSite(folder, seed, etcd=ledger == "etcd"))
+                story = make_plan(seed)
+                site = RealSite(folder, story, etcd=ledger == "etcd")
+                result = await ChaosRun(story, site, folder).play()
             finally:
                 remove_secrets(folder)
             on_result(result)
@@ -124,23 +144,42 @@ async def _play_real(
     await asyncio.gather(*(work() for _ in range(parallel)))
 
 
-def _report(totals: ChaosTotals, real: str | None) -> str:
+def _report(totals: ChaosTotals, real: str | None, weeks: bool) -> str:
+    rows = _rows_of_weeks(totals) if weeks else _rows_of_runs(totals, real)
+    width = 54 if weeks else 36
+    lines = [f"{name:<{width}}{count:>9,}" for name, count in rows]
+    if totals.failed and totals.runs > 1:
+        options = ({"real": real} if real else {}) | {"runs": 1, "seed": min(totals.failed)}
+        command = outrider_command(f"simulate --chaos{' --weeks' if weeks else ''}", **options)
+        lines.append(f"{'its shortest story' if weeks else 'replay'}: {command}")
+    return "\n".join(lines)
+
+
+def _rows_of_runs(totals: ChaosTotals, real: str | None) -> list[tuple[str, int]]:
     how = f"with real processes on {real}" if real else "in virtual time"
-    rows = [
+    return [
         (f"runs {how}", totals.runs),
         ("seconds played", round(totals.seconds)),
-        ("faults of the cluster", totals.faults.total()),
-        *((f"  {kind}", count) for kind, count in totals.faults.most_common()),
-        ("failures of Outrider", totals.failures.total()),
-        *((f"  {kind}", count) for kind, count in totals.failures.most_common()),
-        ("jobs left down", totals.outages.total()),
-        *((f"  {kind}", count) for kind, count in totals.outages.most_common()),
+        *_counted("faults of the cluster", totals.faults),
+        *_counted("failures of Outrider", totals.failures),
+        *_counted("jobs left down", totals.outages),
         ("webhooks received", totals.webhooks),
         ("jobs restarted", totals.restarts),
         ("runs with a violation", len(totals.failed)),
     ]
-    lines = [f"{name:<36}{count:>9,}" for name, count in rows]
-    if totals.failed and totals.runs > 1:
-        options = ({"real": real} if real else {}) | {"runs": 1, "seed": min(totals.failed)}
-        lines.append(f"replay: {outrider_command('simulate --chaos', **options)}")
-    return "\n".join(lines)
+
+
+def _rows_of_weeks(totals: ChaosTotals) -> list[tuple[str, int]]:
+    return [
+        ("weeks", totals.runs),
+        *((f"  on {name}", count) for name, count in totals.schedulers.most_common()),
+        ("seconds played", round(totals.seconds)),
+        *_counted("events", totals.events),
+        ("restarts", totals.restarts),
+        ("commands that pages asked for", totals.commands),
+        ("weeks with a violation", len(totals.failed)),
+    ]
+
+
+def _counted(title: str, counts: Counter[str]) -> list[tuple[str, int]]:
+    return [(title, counts.total()), *((f"  {kind}", n) for kind, n in counts.most_common())]

@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import Protocol
 
 from detectors.ledger.protocol import Ledger
-from drills.chaos.plan import NODES, RESTARTS_MAX, SPARES, PlannedFailure
+from drills.chaos.story import PlannedFailure, Story
 from drills.harness.settings import make_secrets, node_settings, watch_settings, webhook_settings
 from outrider.config.witness import Member
+from outrider.protocol.wire import Order
 from outrider.signals import Signal
 
 #: Takes a webhook's id and body, and returns the HTTP status.
@@ -32,8 +33,12 @@ class ChaosSite(Protocol):
         """Send one heartbeat, which may be lost."""
         ...
 
-    async def send_signals(self, witness: str, node: str, signals: list[Signal]) -> bool:
-        """Send signals with a node's credential. Return whether they were acknowledged."""
+    async def send_signals(self, witness: str, node: str | None, signals: list[Signal]) -> bool:
+        """Send signals as a node, or as a service. Return whether they were acknowledged."""
+        ...
+
+    async def poll_orders(self, witness: str, node: str, after: int) -> list[Order] | None:
+        """Wait for a node's orders, as its agent does; None: the witness does not answer."""
         ...
 
     def failing(self, failure: PlannedFailure) -> AbstractAsyncContextManager[None]:
@@ -53,31 +58,28 @@ class ChaosSite(Protocol):
         ...
 
 
-def write_config(folder: Path, members: Sequence[Member], ledger: str = "", url: str = "") -> Path:
+def write_config(
+    folder: Path, members: Sequence[Member], story: Story, ledger: str = "", url: str = ""
+) -> Path:
     """Write the site's configuration and secrets.
 
-    Leases, votes and heartbeats have their default times. The hard limit is shorter and polls are
-    rarer, so that runs are cheap. Only a planned outage meets the limit on restarts, or a fault
-    that needs an approval.
+    Leases, votes and heartbeats have their default times. Polls are rarer, so that runs are cheap.
 
     Args:
         ledger: more lines of `[ledger]`.
         url: of the receiver of webhooks.
     """
-    make_secrets(folder, NODES)
-    nodes = "".join(node_settings(node, gpus=1) for node in NODES)
+    make_secrets(folder, story.nodes)
     watch = watch_settings(folder, members, f"poll_seconds = 0.2\n{ledger}", own_credentials=True)
     ticks = "[witness]\ntick_seconds = 0.5\nstall_seconds = 1.0\njournal_bytes_max = 0\n"
     path = folder / "site.toml"
     path.write_text(
-        '[site]\nname = "chaos"\nmode = "act"\n[detection]\nhard_limit_seconds = 12.0\n'
-        f"[policy]\njob_restarts_max = {RESTARTS_MAX}\ncrash_loop_attempts = 0\n"
-        "node_failure_seconds = 0.0\n"
-        '[policy.faults."job.oom"]\nmode = "advise"\n'
-        '[policy.faults."gpu.ecc_uncontained"]\nmode = "advise"\n'
-        f"[fleet]\nspares = {[*SPARES]}\n{nodes}"
+        f'[site]\nname = "chaos"\nmode = "{story.mode}"\n{story.settings}'
+        f"[fleet]\nspares = {[*story.spares]}\n"
+        + "".join(node_settings(node, gpus=1) for node in story.nodes)
         + watch.replace("[witness]\n", ticks)
         + "[alerts]\npoll_seconds = 1.0\n"
+        + ('[alerts.spare_check]\ncommand = ["check", "{node}"]\n' if story.checks_spares else "")
         + (webhook_settings(folder, "scheduler", url) if url else "")
     )
     return path

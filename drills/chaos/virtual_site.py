@@ -9,7 +9,6 @@ import contextlib
 import contextvars
 import logging
 import random
-import shutil
 import sqlite3
 import time
 import traceback
@@ -32,9 +31,8 @@ from detectors.ledger.protocol import (
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.statements import prepare
 from detectors.witness.service import Witness
-from drills.chaos.plan import SERVICES, WITNESSES, ChaosPlan, FailureKind, PlannedFailure
-from drills.chaos.run import ChaosResult, play
 from drills.chaos.site import WebhookHandler
+from drills.chaos.story import SERVICES, WITNESSES, FailureKind, PlannedFailure
 from drills.harness.virtual_time import (
     START_SECONDS,
     THREAD_SECONDS,
@@ -46,7 +44,6 @@ from outrider.config.alerts import AlertsConfig
 from outrider.config.ledger import LedgerSection
 from outrider.config.site import Config
 from outrider.config.targets import Target
-from outrider.config.witness import WitnessSection
 from outrider.protocol.wire import FORMAT, Heartbeat, Order
 from outrider.signals import Signal, encode_batch
 
@@ -57,7 +54,6 @@ __all__ = [
     "VirtualLoop",
     "VirtualProcess",
     "VirtualSite",
-    "play_virtual",
 ]
 
 T = TypeVar("T")
@@ -70,15 +66,6 @@ class Service(Protocol):
     """Work of a deliverer's process besides its deliveries."""
 
     async def run(self) -> None: ...
-
-
-def play_virtual(plan: ChaosPlan, config: Config) -> ChaosResult:
-    """Carry out a plan in virtual time. The witnesses' folder is emptied first."""
-    shutil.rmtree(config.get(WitnessSection).state_dir, ignore_errors=True)
-    loop = VirtualLoop()
-    site = VirtualSite(config, loop, plan.seed)
-    with collecting_errors(site.errors):
-        return loop.run(play(plan, site))
 
 
 @contextlib.contextmanager
@@ -209,7 +196,6 @@ class VirtualSite:
         return not request.cancelled() and request.result()
 
     async def poll_orders(self, witness: str, node: str, after: int) -> list[Order] | None:
-        """Wait for a node's orders, as its agent does; None: the witness does not answer."""
         service = self._witnesses.get(witness)
         if service is None or self._processes[witness].killed:
             return None

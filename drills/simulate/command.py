@@ -181,14 +181,11 @@ def simulate(
     _check_chaos_options(chaos)
     if chaos:
         from drills.chaos.series import run_series
-        from drills.chaos.weeks.series import run_weeks
 
         seeds = range(options["seed"], options["seed"] + runs)
         if weeks and real:
             raise InputError("--weeks are played in virtual time, so --real has no effect")
-        if weeks:
-            return run_weeks(seeds, as_json=as_json)
-        return run_series(seeds, real, parallel, as_json=as_json)
+        return run_series(seeds, real, parallel, weeks=weeks, as_json=as_json)
     if list_mixes:
         click.echo("\n".join(mix_names()))
         return 0

@@ -25,11 +25,9 @@ from detectors.witness import leader
 from detectors.witness.ledger_writes import LedgerWrites
 from detectors.witness.local_state.acknowledged import AcknowledgedStore
 from drills.chaos import run
-from drills.chaos.plan import Obstacle, make_plan
-from drills.chaos.site import write_config
-from drills.chaos.virtual_site import play_virtual
-from drills.harness.settings import free_members
-from outrider.config.site import Config, read_config
+from drills.chaos.plan import make_plan
+from drills.chaos.run import play_virtual
+from drills.chaos.story import Obstacle
 from outrider.incidents import NodeTarget
 
 Patch = pytest.MonkeyPatch
@@ -46,42 +44,37 @@ FOUND = {
 }
 
 
-@pytest.fixture
-def config(tmp_path: Path) -> Config:
-    return read_config(write_config(tmp_path, free_members(3)))
-
-
 def simulate(*options: str) -> "subprocess.CompletedProcess[str]":
     command = [sys.executable, "-m", "outrider.cli.shell", "simulate", "--chaos", *options]
     return subprocess.run(command, capture_output=True, text=True, timeout=500)
 
 
 @pytest.mark.parametrize("seed", sorted({*range(1, 21), *FOUND}))
-def test_every_invariant_holds(config: Config, seed: int) -> None:
-    result = play_virtual(make_plan(seed), config)
+def test_every_invariant_holds(tmp_path: Path, seed: int) -> None:
+    result = play_virtual(make_plan(seed), tmp_path)
     assert result.violations == [], "\n".join([FOUND.get(seed, ""), *result.timeline])
     assert result.restarts >= 1
 
 
-def test_another_process_replays_a_seed_to_the_millisecond(config: Config) -> None:
+def test_another_process_replays_a_seed_to_the_millisecond(tmp_path: Path) -> None:
     done = simulate("--runs", "1", "--seed", "77")
     assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("\n".join(play_virtual(make_plan(77), config).timeline))
+    assert done.stdout.startswith("\n".join(play_virtual(make_plan(77), tmp_path).timeline))
 
 
 @pytest.mark.parametrize("hangs", [True, False])
 @pytest.mark.parametrize("obstacle", Obstacle)
 def test_a_job_stands_with_an_incident_behind_every_obstacle(
-    config: Config, obstacle: Obstacle, hangs: bool
+    tmp_path: Path, obstacle: Obstacle, hangs: bool
 ) -> None:
     plan = next(
         plan
         for plan in map(make_plan, range(1, 1000))
         if plan.outage and (plan.outage.obstacle, plan.outage.hangs) == (obstacle, hangs)
     )
-    result = play_virtual(plan, config)
+    result = play_virtual(plan, tmp_path)
     assert result.violations == [], "\n".join(result.timeline)
-    assert any("operator: restart" in line for line in result.timeline)
+    assert any("operator: outrider restart" in line for line in result.timeline)
 
 
 def overlook_jobs_that_stand(patch: Patch) -> None:
@@ -180,7 +173,7 @@ def fail_on_results(patch: Patch) -> None:
     ],
 )
 def test_each_invariant_catches_a_planted_bug(
-    config: Config,
+    tmp_path: Path,
     monkeypatch: Patch,
     plant: Callable[[Patch], None],
     invariant: str,
@@ -188,7 +181,7 @@ def test_each_invariant_catches_a_planted_bug(
 ) -> None:
     plant(monkeypatch)
     monkeypatch.setattr(run, "RECOVERY_SECONDS", 40.0)
-    results = (play_virtual(make_plan(seed), config) for seed in (likely_seed, *range(1, 201)))
+    results = (play_virtual(make_plan(seed), tmp_path) for seed in (likely_seed, *range(1, 201)))
     caught = (
         result
         for result in results
@@ -196,7 +189,7 @@ def test_each_invariant_catches_a_planted_bug(
     )
     first = next(caught, None)
     assert first is not None
-    print(f"{plant.__name__}: caught by seed {first.plan.seed}")
+    print(f"{plant.__name__}: caught by seed {first.story.seed}")
 
 
 @pytest.mark.real

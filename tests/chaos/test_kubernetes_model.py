@@ -6,7 +6,7 @@ import time
 from support.idle_program import machines, sleeping_job
 
 from alerts.webhook_schema import Data
-from drills.chaos.weeks.kubernetes_model import KubernetesModel
+from drills.chaos.models.kubernetes_model import KubernetesModel
 from drills.harness.virtual_time import VirtualLoop
 
 

@@ -13,7 +13,7 @@ from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.slurm import SlurmScheduler
 from alerts.schedulers.slurm_api import make_api
 from alerts.webhook_schema import Data
-from drills.chaos.weeks.slurm_model import SlurmModel
+from drills.chaos.models.slurm_model import SlurmModel
 from drills.harness.slurm import SlurmCluster
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import Replace

@@ -10,9 +10,10 @@ from alerts.schedulers import slurm
 from detectors.core.leader.jobs import restart_plans
 from detectors.core.leader.jobs.restart_needs import RestartNeeds
 from detectors.witness import webhook_bodies
-from drills.chaos.weeks import kubernetes_model, launchers
-from drills.chaos.weeks.story import make_story, shrink
-from drills.chaos.weeks.week import play_week
+from drills.chaos.models import kubernetes_model, launchers
+from drills.chaos.run import play_virtual
+from drills.chaos.story import shrink
+from drills.chaos.weeks import make_own_week, make_week
 from outrider.launcher.coordinator import Coordinator, JobPlan
 from outrider.recovery.failure_record import FailureRecord
 
@@ -48,17 +49,23 @@ FOUND = {
 }
 
 
-@pytest.mark.parametrize("seed", sorted({*range(1, 16), *FOUND}))
-def test_every_invariant_holds(tmp_path, seed):
-    result = play_week(make_story(seed), tmp_path)
-    assert result.violations == [], "\n".join([FOUND.get(seed, ""), *result.timeline])
+@pytest.mark.parametrize("seed", FOUND)
+def test_every_invariant_holds_on_a_cluster_of_its_own(tmp_path, seed):
+    result = play_virtual(make_own_week(seed), tmp_path)
+    assert result.violations == [], "\n".join([FOUND[seed], *result.timeline])
+
+
+@pytest.mark.parametrize("seed", range(1, 11))
+def test_every_invariant_holds_among_other_users(tmp_path, seed):
+    result = play_virtual(make_week(seed), tmp_path)
+    assert result.violations == [], "\n".join(result.timeline)
 
 
 def test_another_process_plays_the_same_week(tmp_path):
     options = ["simulate", "--chaos", "--weeks", "--runs", "1", "--seed", "3"]
     command = [sys.executable, "-m", "outrider.cli.shell", *options]
     done = subprocess.run(command, capture_output=True, text=True, timeout=500, check=True)
-    assert done.stdout.startswith("\n".join(play_week(make_story(3), tmp_path).timeline))
+    assert done.stdout.startswith("\n".join(play_virtual(make_week(3), tmp_path).timeline))
 
 
 def never_leave_a_node_without_an_xid(patch):
@@ -120,14 +127,14 @@ PUT_BACK = [
 
 @pytest.mark.parametrize(("plant", "invariant", "seed"), PUT_BACK)
 def test_a_fault_that_is_put_back_is_found(tmp_path, monkeypatch, plant, invariant, seed):
-    assert not play_week(make_story(seed), tmp_path).violations
+    assert not play_virtual(make_own_week(seed), tmp_path).violations
     plant(monkeypatch)
     assert invariant in {
-        violation.invariant for violation in play_week(make_story(seed), tmp_path).violations
+        violation.invariant for violation in play_virtual(make_own_week(seed), tmp_path).violations
     }
 
 
 def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
-    story = make_story(62)
+    story = make_own_week(62)
     needed = {story.events[1], story.events[4]}
     assert set(shrink(story, lambda shorter: needed <= set(shorter.events)).events) == needed

@@ -4,14 +4,11 @@ import pytest
 from simulate_helpers import NODE, episode
 from support import recordings
 
-from drills.chaos.plan import WITNESSES, make_plan
-from drills.chaos.site import write_config
-from drills.chaos.virtual_site import play_virtual
-from drills.harness.settings import free_members
+from drills.chaos.plan import make_plan
+from drills.chaos.run import play_virtual
 from drills.simulate import faults
 from drills.simulate.cell import node_name
 from drills.simulate.episode import T0
-from outrider.config.site import read_config
 
 
 @pytest.mark.parametrize("fault", sorted(faults.SCRIPTS))
@@ -27,5 +24,4 @@ def test_a_simulated_fault(fault):
 
 @pytest.mark.parametrize("seed", range(101, 109))
 def test_a_chaos_run(seed, tmp_path):
-    config = read_config(write_config(tmp_path, free_members(len(WITNESSES))))
-    recordings.check("chaos", str(seed), play_virtual(make_plan(seed), config).timeline)
+    recordings.check("chaos", str(seed), play_virtual(make_plan(seed), tmp_path).timeline)

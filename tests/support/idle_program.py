@@ -1,7 +1,8 @@
 """Machines and a program for the models of schedulers, where no training is needed."""
 
-from drills.chaos.weeks.machines import Machine, ProcessModel
-from drills.chaos.weeks.scheduler_model import Submission
+from drills.chaos.models.machines import Machine, ProcessModel
+from drills.chaos.models.scheduler_model import Submission
+from drills.chaos.story import JobSpec
 
 
 class Sleeper(ProcessModel):
@@ -19,4 +20,4 @@ def machines(*names):
 
 
 def sleeping_job(name):
-    return Submission(name, lambda machine, environment: Sleeper(machine), has_launchers=False)
+    return Submission(JobSpec(label=name, name=name), lambda machine, _: Sleeper(machine))

@@ -23,6 +23,7 @@ from detectors.witness.local_state.acknowledged import (
 )
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.service import Witness
+from drills.chaos.plan import make_plan
 from drills.chaos.site import write_config
 from drills.harness.settings import free_members
 from outrider.config.ledger import LedgerSection
@@ -139,7 +140,7 @@ async def test_the_file_stays_small_and_is_complete_after_a_failed_write(
 
 @pytest.fixture
 def config(tmp_path: Path) -> Config:
-    return read_config(write_config(tmp_path, free_members(3)))
+    return read_config(write_config(tmp_path, free_members(3), make_plan(1)))
 
 
 @contextlib.asynccontextmanager

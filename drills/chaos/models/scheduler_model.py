@@ -1,14 +1,15 @@
-"""The interface of the scheduler models (Slurm, Kubernetes) in a generated week."""
+"""The interface of the scheduler models (Slurm, Kubernetes)."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
 from alerts.schedulers.base import Scheduler
-from drills.chaos.invariants import Violation
-from drills.chaos.weeks.machines import Program
+from drills.chaos.models.machines import Program
+from drills.chaos.story import JobSpec, Violation
 
 PEOPLE_WIN: Final = "no decision of a person undone"
+KEEPS_NODES: Final = "a job keeps what it holds"
 #: Until a scheduler notices that a node is gone, and between its SIGTERM and SIGKILL, seconds.
 NODE_TIMEOUT_SECONDS: Final = 40.0
 KILL_SECONDS: Final = 30.0
@@ -20,22 +21,26 @@ Note = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """A job as its owner submits it."""
+    """A job, and what runs on each of its nodes. `spare_of`: the job that has requested it."""
 
-    name: str
+    spec: JobSpec
     program: Program
-    has_launchers: bool
+    spare_of: str = ""
 
 
 class SchedulerModel(Protocol):
-    """A scheduler with its nodes. The methods are what people do; jobs are named by their names.
+    """A scheduler with its nodes. The methods are what people do; jobs are named by their labels.
 
     Attributes:
         is_down: it does not answer Outrider.
-        violations: decisions of people that Outrider has undone.
+        has_queue: other users' jobs take every node that becomes free.
+        changes: how many Outrider has made.
+        violations: what Outrider should not have done.
     """
 
     is_down: bool
+    has_queue: bool
+    changes: int
     violations: list[Violation]
 
     def adapter(self) -> Scheduler:
@@ -47,7 +52,7 @@ class SchedulerModel(Protocol):
         ...
 
     def submit(self, submission: Submission) -> None:
-        """Submit a job, in place of one with its name that has ended."""
+        """Submit a job, in place of one with its label that has ended."""
         ...
 
     def cancel(self, job: str) -> None: ...
@@ -58,6 +63,14 @@ class SchedulerModel(Protocol):
 
     def drain(self, node: str, *, is_on: bool) -> None: ...
 
+    def cycle_cordons(self) -> None:
+        """Cordon and uncordon every node, as an upgrade of the GPU driver does."""
+        ...
+
+    def release_hold(self, job: str) -> None:
+        """Release a job that the scheduler itself has held."""
+        ...
+
     def occupy_idle_nodes(self, *, is_on: bool) -> None:
         """Start or end a job of another team that takes every idle node."""
         ...
@@ -65,6 +78,16 @@ class SchedulerModel(Protocol):
     def reboot(self, node: str) -> None:
         """Handle a repaired node. It stays out of service if Outrider has taken it out."""
         ...
+
+    def launch_of(self, job: str) -> str:
+        """Return the id of its newest submission."""
+        ...
+
+    def is_held_by_itself(self, job: str) -> bool:
+        """Return whether the scheduler keeps a job from starting until a person releases it."""
+        ...
+
+    def is_in_service(self, node: str) -> bool: ...
 
     def has_ended(self, job: str) -> bool: ...
 

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from drills.chaos.agents import EmulatedAgents
+from drills.chaos.models.agents import EmulatedAgents
+from outrider.job_keys import job_key
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
 
@@ -15,9 +16,12 @@ class Flaw(Enum):
     """What is wrong with a node until it is repaired."""
 
     GPU_LOST = auto()
+    #: As a lost GPU, but its rank hangs.
+    GPU_HANGS = auto()
     NO_POWER = auto()
     CRASHES_RANKS = auto()
     FAILS_STARTS = auto()
+    FAILS_PROLOG = auto()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,7 +87,9 @@ class Machine:
     Attributes:
         copies: job -> the step of which the agent holds a copy in memory.
         stop_order: the order that has taken it out of service; `stopped_t`: when that arrived.
-        was_flawed: it has had a flaw during the week.
+        is_reported_broken: a witness has told its agent so.
+        was_flawed: it has had a flaw during the run.
+        is_vouched_for: a person has returned it to service in spite of its flaw.
         rank_failures: how many ranks have died on it without being asked to.
     """
 
@@ -91,6 +97,9 @@ class Machine:
         self.name = name
         self.flaw: Flaw | None = None
         self.was_flawed = False
+        self.is_vouched_for = False
+        self.is_reported_broken = False
+        self._broken_number = 0
         self.rank_failures = 0
         self.processes: list[ProcessModel] = []
         self.copies: dict[str, int] = {}
@@ -110,12 +119,15 @@ class Machine:
         if self.has_power:
             self._agents.report(self.name, signal)
 
+    def report_xid(self, xid: int = 79) -> None:
+        """Report a fault of its GPU."""
+        self.report(Signal(t=0.0, kind="xid", gpu=0, value=xid))
+
     def damage(self, flaw: Flaw) -> None:
         """Give the node a flaw."""
         if not self.has_power:
             return
-        if flaw is Flaw.GPU_LOST:
-            self.report(Signal(t=0.0, kind="xid", gpu=0, value=79))
+        self.is_vouched_for = False
         self.flaw = flaw
         self.was_flawed = True
         if flaw is Flaw.NO_POWER:
@@ -131,15 +143,21 @@ class Machine:
 
     def execute(self, order: Order) -> None:
         """Execute an order once, unless its fence is outdated."""
-        highest = self._fences.get(order.job or "", 0)
+        job = job_key(order.job or "", order.launch)
+        highest = self._fences.get(job, 0)
         if order.id in self._executed or 0 < order.fence < highest:
             return
         self._executed.add(order.id)
-        self._fences[order.job or ""] = max(highest, order.fence)
+        self._fences[job] = max(highest, order.fence)
         if order.order == "stop" and order.job is None:
             self.stop_order = order
             self.stopped_t = time.monotonic()
         elif order.order == "release":
             self.stop_order = None
+            self.is_reported_broken = False
+            self._broken_number = 0
+        elif order.broken is not None and order.number >= self._broken_number:
+            self.is_reported_broken = order.broken
+            self._broken_number = order.number
         for process in list(self.processes):
             process.obey(order.with_listed_ranks())

@@ -8,8 +8,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from drills.chaos.plan import WITNESSES
 from drills.chaos.site import ChaosSite
+from drills.chaos.story import WITNESSES
 from outrider.protocol.wire import signal_id
 from outrider.signals import Signal
 

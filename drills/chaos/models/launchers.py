@@ -3,13 +3,14 @@
 import itertools
 import time
 from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
-from drills.chaos.weeks.machines import Machine, ProcessModel, TaskEnvironment
-from drills.chaos.weeks.story import JOB_NODES
-from drills.chaos.weeks.training import AttemptKey, RankModel, TrainingModel
+from drills.chaos.models.machines import Machine, ProcessModel, Program, TaskEnvironment
+from drills.chaos.models.training import AttemptKey, RankModel, TrainingModel
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.coordinator import SILENT_SECONDS, Coordinator, JobPlan, Phase
 from outrider.launcher.messages import (
@@ -35,9 +36,19 @@ _USES_SDK: Final = Checkpoints(evidence=CheckpointEvidence.SNAPSHOTS)
 
 
 class Launchers:
-    """All launchers of one training. `fence`: the number in its folder of snapshots."""
+    """All launchers of one training.
 
-    def __init__(self, training: TrainingModel) -> None:
+    Attributes:
+        site_acts: their agents report that the site restarts jobs by itself.
+        request: asks the scheduler for a node that runs a program.
+        fence: the number in its folder of snapshots.
+    """
+
+    def __init__(
+        self, training: TrainingModel, request: Callable[[Program], None], *, site_acts: bool
+    ) -> None:
+        self.request = request
+        self.site_acts = site_acts
         self.training = training
         self.fence = 0
         self.ports = itertools.count(1)
@@ -47,6 +58,13 @@ class Launchers:
         """Start a launcher; a `Program`."""
         group = self._groups.setdefault(environment.allocation, LauncherGroup(self))
         return LauncherModel(group, machine, environment)
+
+    def has_healthy_nodes(self) -> bool:
+        """Return whether one allocation has enough launchers on healthy nodes."""
+        return any(
+            sum(member.is_usable for member in group.members) >= self.training.spec.nodes
+            for group in self._groups.values()
+        )
 
     def advance(self, seconds: float) -> None:
         """Let `seconds` pass."""
@@ -69,6 +87,8 @@ class LauncherGroup:
         self._coordinator: Coordinator | None = None
         self._now = 0.0  # does not count suspensions, as the launchers' own clock
         self._host_seen_t = 0.0
+        self._slots: tuple[str, ...] = ()
+        self._requested: set[str] = set()  # since the last attempt began
 
     def advance(self, seconds: float) -> None:
         """Let `seconds` pass, and deliver all messages."""
@@ -96,7 +116,7 @@ class LauncherGroup:
             self._coordinator = Coordinator.take_over(
                 deputy.plan, deputy.node, deputy.layout, self._now, after_silence=is_silent
             )
-        elif first := next((member for member in staying if not member.environment.index), None):
+        elif first := next((member for member in staying if member.index == 0), None):
             self._host = first
             self._coordinator = Coordinator(first.plan, first.node, self._now)
         else:
@@ -114,13 +134,35 @@ class LauncherGroup:
                 self._deliver(coordinator.disconnected(sender.node, self._now))
             else:
                 self._deliver(coordinator.observe(sender.node, message, self._now))
+        self._request(coordinator.missing_nodes(self._now))
         if coordinator.phase is Phase.PREPARING:
             layout = coordinator.layout
+            self._request(
+                set(self._slots).difference(layout.slots, coordinator.sound_spares(self._now))
+            )
+            self._requested.clear()
+            self._slots = layout.slots
             self.job.fence = max(layout.fence, layout.order_fence, self.job.fence + 1)
             self._deliver(coordinator.begin(self.job.fence, self._now))
         for line in coordinator.log:
-            self.job.training.note(f"{self.job.training.name}: launcher: {line}")
+            self.job.training.note(f"{self.job.training.label}: launcher: {line}")
         coordinator.log.clear()
+
+    def _request(self, lost: set[str]) -> None:
+        assert self._host is not None
+        if self.job.training.spec.requests_nodes:
+            for _ in lost - self._requested:
+                self.job.request(partial(self._start_requested, self._host.environment))
+            self._requested |= lost
+
+    def _start_requested(
+        self, environment: TaskEnvironment, machine: Machine, _: TaskEnvironment
+    ) -> "LauncherModel":
+        has_job = any(member.is_alive and not member.is_over for member in self.members)
+        launcher = LauncherModel(self, machine, environment, is_requested=True)
+        if not has_job:
+            launcher.kill()
+        return launcher
 
     def _deliver(self, messages: list[tuple[str, ToLauncher]]) -> None:
         for node, message in messages:
@@ -132,14 +174,22 @@ class LauncherGroup:
 class LauncherModel(ProcessModel):
     """The launcher of one node. `is_over`: it only waits for its rank to end."""
 
-    def __init__(self, group: LauncherGroup, machine: Machine, environment: TaskEnvironment):
+    def __init__(
+        self,
+        group: LauncherGroup,
+        machine: Machine,
+        environment: TaskEnvironment,
+        *,
+        is_requested: bool = False,
+    ) -> None:
         super().__init__(machine)
+        self.index = None if is_requested else environment.index
         self.node = machine.name
         self.environment = environment
         self.plan = JobPlan(
-            job=group.job.training.name,
-            nodes_min=JOB_NODES,
-            nodes_max=JOB_NODES,
+            job=group.job.training.spec.name,
+            nodes_min=group.job.training.spec.nodes,
+            nodes_max=group.job.training.spec.nodes,
             launch=environment.launch,
             first_attempt=first_attempt_in(environment.start),
         )
@@ -164,6 +214,13 @@ class LauncherModel(ProcessModel):
         """Whether it only waits for its rank to end."""
         return self._exit_code is not None
 
+    @property
+    def is_usable(self) -> bool:
+        """Whether a rank could run under it."""
+        machine = self.machine
+        is_in_service = not (machine.flaw or machine.stop_order or machine.is_reported_broken)
+        return self.is_alive and not self.is_over and not self.is_frozen and is_in_service
+
     def introduce(self) -> None:
         """Join the job, and repeat what happened in the running attempt."""
         self._send(
@@ -174,12 +231,14 @@ class LauncherModel(ProcessModel):
                 port=self._port,
                 ranks=1,
                 master_port=1,
-                node_rank=self.environment.index,
+                node_rank=self.index,
+                is_requested=self.index is None,
                 attempt=self._start.attempt if self._start else 0,
-                site_acts=True,
+                site_acts=self._group.job.site_acts,
                 is_new=self._is_new,
                 takes_parts=True,
                 is_quarantined=self._is_quarantined,
+                is_broken=self.machine.is_reported_broken,
             )
         )
         if self._rank is not None and self._rank.code is not None and not self._is_stopping:
@@ -203,6 +262,7 @@ class LauncherModel(ProcessModel):
                 writing=is_writing and not self._group.job.training.storage.hangs,
                 checkpoints=_USES_SDK,
                 taken_out=self._is_drained,
+                broken=self.machine.is_reported_broken,
                 held=rank is not None and self._hold[0] == rank.key.attempt and now < self._hold[1],
             )
         )
@@ -239,7 +299,8 @@ class LauncherModel(ProcessModel):
                 pass
 
     def obey(self, order: Order) -> None:
-        if not self.is_alive or order.job not in (None, self.plan.job):
+        is_addressed = order.job in (None, self.plan.job)
+        if not (self.is_alive and is_addressed and order.launch in (None, self.plan.launch)):
             return
         match order.order:
             case "restart" if self._start is not None or self._rank is not None:
@@ -254,7 +315,7 @@ class LauncherModel(ProcessModel):
                 if self.is_frozen:
                     self._order = self._order.with_time_to_save()
                 self._send(self._order)
-            case "hold":
+            case "hold" if order.job is not None:
                 self._hold = (order.attempt or 0, time.monotonic() + (order.deadline_s or 0.0))
             case "stop" if order.job is None:
                 self._is_drained = True
@@ -291,6 +352,8 @@ class LauncherModel(ProcessModel):
             "fence": start.fence,
             "spares": list(start.spares),
             "launcher": True,
+            "owner": self._group.job.training.owner(start.launch),
+            "requests_nodes": self._group.job.training.spec.requests_nodes,
             "batch_host": self.environment.batch_host,
             "slots": [[node, 0] for node in start.slots],
         }

@@ -7,6 +7,8 @@ compare the model with a real control plane.
 import asyncio
 import copy
 import itertools
+import random
+import re
 import time
 import uuid
 from collections.abc import AsyncIterator
@@ -16,30 +18,35 @@ from alerts.schedulers.base import Scheduler, SchedulerError
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
 from alerts.schedulers.kube_objects import map_name
 from alerts.schedulers.kubernetes import KubernetesScheduler
-from drills.chaos.invariants import Violation
-from drills.chaos.weeks.machines import Machine, ProcessModel, TaskEnvironment
-from drills.chaos.weeks.scheduler_model import (
+from drills.chaos.models.machines import Machine, ProcessModel, TaskEnvironment
+from drills.chaos.models.scheduler_model import (
+    KEEPS_NODES,
     KILL_SECONDS,
     NODE_TIMEOUT_SECONDS,
     PEOPLE_WIN,
     Note,
     Submission,
 )
-from drills.chaos.weeks.story import JOB_NODES
+from drills.chaos.models.training import HEALTHY_UNTOUCHED
+from drills.chaos.story import ClusterSpec, Violation
 from outrider.config.targets import KubernetesTarget
 from outrider.protocol.wire import JsonObject
 
 NODES: Final = "/api/v1/nodes"
-PODS: Final = "/api/v1/namespaces/default/pods"
-MAPS: Final = "/api/v1/namespaces/default/configmaps"
-JOBS: Final = "/apis/batch/v1/namespaces/default/jobs"
-TARGET: Final = KubernetesTarget(name="kubernetes", url="http://127.0.0.1", token_file="")
+PODS: Final = "/api/v1/pods"
+MAPS: Final = "/api/v1/configmaps"
+JOBS: Final = "/apis/batch/v1/jobs"
+#: Each user has a namespace.
+TARGET: Final = KubernetesTarget(
+    name="kubernetes", url="http://127.0.0.1", token_file="", namespaces=("default", "other")
+)
 #: Exit statuses of a pod that its Job replaces; any other fails the Job.
 REPLACED_CODES: Final = frozenset({75, 137, 143, 255})
 #: A Job waits this long before it replaces a pod that has failed, seconds.
 BACKOFF_SECONDS: Final = 10.0
 ANSWER_SECONDS: Final = 0.02
 _INDEX: Final = "batch.kubernetes.io/job-completion-index"
+_NAMESPACE: Final = re.compile(r"/namespaces/([^/]+)")
 _DISCOVERY: Final[dict[str, JsonObject]] = {
     "/apis/batch": {"preferredVersion": {"groupVersion": "batch/v1"}},
     "/apis/batch/v1": {"resources": [{"kind": "Job", "name": "jobs"}]},
@@ -47,10 +54,22 @@ _DISCOVERY: Final[dict[str, JsonObject]] = {
 
 
 class KubernetesModel:
-    """Implements `SchedulerModel`. `objects`: path of a collection -> name -> object."""
+    """Implements `SchedulerModel`. A Job is named by its label in the story.
 
-    def __init__(self, machines: dict[str, Machine], note: Note) -> None:
+    Attributes:
+        objects: path of a collection over all namespaces -> `object_key` -> object.
+    """
+
+    def __init__(
+        self, machines: dict[str, Machine], note: Note, spec: ClusterSpec | None = None
+    ) -> None:
         self.is_down = False
+        self.has_queue = False
+        self.changes = 0
+        self._spec = spec or ClusterSpec()
+        self._chance = random.Random(self._spec.ids_seed)  # noqa: S311
+        self._launches: dict[str, str] = {}
+        self._start_t: dict[str, float] = {}
         self.violations: list[Violation] = []
         self.objects: dict[str, dict[str, JsonObject]] = {NODES: {}, PODS: {}, MAPS: {}, JOBS: {}}
         self._machines = machines
@@ -77,18 +96,19 @@ class KubernetesModel:
 
     # --- the API server ---
 
-    def create(self, folder: str, body: JsonObject) -> None:
+    def create(self, folder: str, body: JsonObject, namespace: str = "") -> None:
         """Store a new object. Raises Conflict."""
         metadata = body["metadata"]
-        if metadata["name"] in self.objects[folder]:
+        key = object_key(folder, namespace, metadata["name"])
+        if key in self.objects[folder]:
             raise Conflict(folder)
         metadata |= {
-            "namespace": "default",
-            "uid": str(uuid.UUID(int=next(self._numbers))),
+            "namespace": namespace,
+            "uid": str(uuid.UUID(int=self._chance.getrandbits(128))),
             "resourceVersion": "1",
             "creationTimestamp": _timestamp(),
         }
-        self.objects[folder][metadata["name"]] = body
+        self.objects[folder][key] = body
 
     def patch(self, body: JsonObject, patch: JsonObject) -> None:
         """Apply a merge patch of Outrider's. Raises Conflict."""
@@ -101,8 +121,20 @@ class KubernetesModel:
         spec = body.get("spec", {})
         if name in self._by_people and not (spec.get("unschedulable") or spec.get("suspend")):
             self.violations.append(Violation(PEOPLE_WIN, f"{name} was uncordoned or resumed"))
-        if "spec" in patch:
-            self._note(f"kubernetes: {name} gets {patch['spec']}")
+        if "spec" not in patch:
+            return
+        self._note(f"kubernetes: {name} gets {patch['spec']}")
+        if patch["spec"].get("unschedulable") and not self._machines[name].was_flawed:
+            self.violations.append(Violation(HEALTHY_UNTOUCHED, f"{name} is cordoned"))
+        if patch["spec"].get("suspend") and self.has_queue and self._has_launcher_left(name):
+            text = f"{name} gives its nodes to a full queue"
+            self.violations.append(Violation(KEEPS_NODES, text))
+
+    def _has_launcher_left(self, job: str) -> bool:
+        running = (self._processes.get(pod["metadata"]["name"]) for pod in self._live_pods(job))
+        return self._submissions[job].spec.has_launchers and any(
+            process and process.is_alive and process.machine.flaw is None for process in running
+        )
 
     def delete_pod(self, pod: JsonObject, *, at_once: bool = False) -> None:
         """Begin to end a pod."""
@@ -126,8 +158,12 @@ class KubernetesModel:
         for name, process in list(self._processes.items()):
             if now >= self._kill_t.get(name, now + 1):
                 process.kill()
+        if self.has_queue:
+            self.occupy_idle_nodes(is_on=True)
         for pod in list(self.objects[PODS].values()):
             self._run_pod(pod, now)
+            if self.has_queue:
+                self.occupy_idle_nodes(is_on=True)
         for job in self.objects[JOBS].values():
             self._run_job(job, now)
 
@@ -136,7 +172,10 @@ class KubernetesModel:
         process = self._processes.get(name)
         is_deleted = "deletionTimestamp" in pod["metadata"]
         if process is None and not is_deleted:
-            self._schedule(pod)
+            if "nodeName" not in pod["spec"]:
+                self._schedule(pod, now)
+            if now >= self._start_t.get(name, now + 1):
+                self._start(pod)
             return
         is_rebooted = process is not None and process.is_lost and process.machine.has_power
         if process is not None and process.code is None and not is_rebooted:
@@ -148,69 +187,82 @@ class KubernetesModel:
         if process is not None and is_judged and pod["status"]["phase"] == "Running":
             code = 255 if process.code is None else process.code
             pod["status"]["phase"] = "Failed" if code else "Succeeded"
-            job = pod["metadata"]["labels"][TARGET.job_label]
+            job = _job_of(pod)
             self._backoff_t[job] = now + BACKOFF_SECONDS
             if code and code not in REPLACED_CODES and not self.has_ended(job):
                 self._note(f"kubernetes: {job} has failed")
                 failed = {"type": "Failed", "status": "True", "reason": "PodFailurePolicy"}
                 _change(self.objects[JOBS][job], {"status": {"conditions": [failed]}})
 
-    def _schedule(self, pod: JsonObject) -> None:
+    def _schedule(self, pod: JsonObject, now: float) -> None:
         if not (idle := self._idle()):
             reason = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
             pod["status"]["conditions"] = [reason]
             return
+        nodes = self.objects[NODES]
+        pod["spec"]["nodeName"] = min(
+            idle, key=lambda name: bool(nodes[name]["spec"].get("taints"))
+        )
+        pod["status"] = {"phase": "Pending"}
+        self._start_t[pod["metadata"]["name"]] = now + self._spec.pull_seconds
+
+    def _start(self, pod: JsonObject) -> None:
         metadata = pod["metadata"]
-        job = metadata["labels"][TARGET.job_label]
+        submission = self._submissions[_job_of(pod)]
         launch = metadata["ownerReferences"][0]["uid"]
-        data = self.objects[MAPS].get(map_name(job), {}).get("data", {})
+        data = self.objects[MAPS].get(_map_key(submission), {}).get("data", {})
         environment = TaskEnvironment(
             launch=launch,
             start=int(data.get("OUTRIDER_ATTEMPT", 1)),
             index=int(metadata["labels"][_INDEX]),
             allocation=launch,
         )
-        pod["spec"]["nodeName"] = idle[0]
+        node = pod["spec"]["nodeName"]
         pod["status"] = {"phase": "Running"}
-        self._note(f"kubernetes: pod {metadata['name']} starts on {idle[0]}")
-        program = self._submissions[job].program
-        self._processes[metadata["name"]] = program(self._machines[idle[0]], environment)
+        self._note(f"kubernetes: pod {metadata['name']} starts on {node}")
+        self._processes[metadata["name"]] = submission.program(self._machines[node], environment)
 
     def _run_job(self, job: JsonObject, now: float) -> None:
         name = job["metadata"]["name"]
-        pods = self._live_pods(name)
+        uid = job["metadata"]["uid"]
+        pods = [
+            pod
+            for pod in self._live_pods(name)
+            if pod["metadata"]["ownerReferences"][0]["uid"] == uid
+        ]
         if job["spec"].get("suspend") or job["status"].get("conditions"):
             for pod in pods:
                 self.delete_pod(pod)
             return
         taken = {pod["metadata"]["labels"][_INDEX] for pod in pods}
-        for index in map(str, range(JOB_NODES)):
+        spec = self._submissions[name].spec
+        for index in map(str, range(spec.nodes)):
             if index in taken or now < self._backoff_t.get(name, 0.0):
                 continue
             owner = {"apiVersion": "batch/v1", "kind": "Job", "name": name, "controller": True}
             metadata = {
                 "name": f"{name}-{index}-{next(self._numbers)}",
-                "labels": {TARGET.job_label: name, _INDEX: index},
-                "ownerReferences": [owner | {"uid": job["metadata"]["uid"]}],
+                "labels": {TARGET.job_label: spec.name, _INDEX: index},
+                "ownerReferences": [owner | {"uid": uid}],
             }
-            self.create(PODS, {"metadata": metadata, "spec": {}, "status": {"phase": "Pending"}})
+            pod = {"metadata": metadata, "spec": {}, "status": {"phase": "Pending"}}
+            self.create(PODS, pod, spec.user)
 
     def _live_pods(self, job: str = "") -> list[JsonObject]:
         return [
             pod
             for pod in self.objects[PODS].values()
-            if pod["status"]["phase"] in ("Pending", "Running")
-            and job in ("", pod["metadata"]["labels"][TARGET.job_label])
+            if pod["status"]["phase"] in ("Pending", "Running") and job in ("", _job_of(pod))
         ]
 
+    def is_in_service(self, node: str) -> bool:
+        spec = self.objects[NODES][node]["spec"]
+        effects = {taint["effect"] for taint in spec.get("taints") or ()}
+        return not spec.get("unschedulable") and effects <= {"PreferNoSchedule"}
+
     def _in_service(self) -> list[str]:
-        return [
-            name
-            for name, node in self.objects[NODES].items()
-            if not node["spec"].get("unschedulable")
-            and not node["spec"].get("taints")
-            and self._machines[name].has_power
-        ]
+        running = (name for name, machine in self._machines.items() if machine.has_power)
+        return list(filter(self.is_in_service, running))
 
     def _idle(self) -> list[str]:
         busy = self._occupied | {pod["spec"].get("nodeName") for pod in self._live_pods()}
@@ -219,17 +271,19 @@ class KubernetesModel:
     # --- people ---
 
     def submit(self, submission: Submission) -> None:
-        self.cancel(submission.name)
-        self._submissions[submission.name] = submission
-        spec = {"completionMode": "Indexed", "parallelism": JOB_NODES}
-        self.create(JOBS, {"metadata": {"name": submission.name}, "spec": spec, "status": {}})
+        job = submission.spec
+        self._submissions[job.label] = submission
+        self.cancel(job.label)
+        spec = {"completionMode": "Indexed", "parallelism": job.nodes}
+        self.create(JOBS, {"metadata": {"name": job.label}, "spec": spec, "status": {}}, job.user)
+        self._launches[job.label] = self.objects[JOBS][job.label]["metadata"]["uid"]
 
     def cancel(self, job: str) -> None:
         self.objects[JOBS].pop(job, None)
-        self.objects[MAPS].pop(map_name(job), None)
+        self.objects[MAPS].pop(_map_key(self._submissions[job]), None)
         self._by_people.discard(job)
         for pod in list(self.objects[PODS].values()):
-            if pod["metadata"]["labels"][TARGET.job_label] == job:
+            if _job_of(pod) == job:
                 self.delete_pod(pod)
 
     def suspend(self, job: str, *, is_on: bool) -> None:
@@ -256,6 +310,20 @@ class KubernetesModel:
         elif not is_on and name in self._by_people:
             self._by_people.discard(name)
             _change(body, {"spec": {key: None}})
+
+    def cycle_cordons(self) -> None:
+        for name, node in self.objects[NODES].items():
+            if name not in self._by_people:
+                _change(node, {"spec": {"unschedulable": None}})
+
+    def release_hold(self, job: str) -> None:
+        """Do nothing: Kubernetes holds no job by itself."""
+
+    def is_held_by_itself(self, job: str) -> bool:
+        return False
+
+    def launch_of(self, job: str) -> str:
+        return self._launches[job]
 
     def occupy_idle_nodes(self, *, is_on: bool) -> None:
         self._occupied = self._occupied.union(self._idle()) if is_on else set()
@@ -305,22 +373,41 @@ class _ModelApi(KubeApi):
         if path in _DISCOVERY:
             return _DISCOVERY[path]
         body = copy.deepcopy(body or {})
-        if path == "/api/v1/pods":  # the model has one namespace
-            path = PODS
-        if path in model.objects and method == "POST":
-            model.create(path, body)
+        model.changes += method != "GET"
+        namespace = found[1] if (found := _NAMESPACE.search(path)) else ""
+        plain = _NAMESPACE.sub("", path)
+        if plain in model.objects and method == "POST":
+            model.create(plain, body, namespace)
             return {}
-        if path in model.objects:
-            items = [item for item in model.objects[path].values() if _matches(item, query or {})]
+        if plain in model.objects:
+            items = [
+                item
+                for item in model.objects[plain].values()
+                if namespace in ("", item["metadata"]["namespace"]) and _matches(item, query or {})
+            ]
             return {"metadata": {"resourceVersion": "1"}, "items": copy.deepcopy(items)}
-        folder, _, name = path.removesuffix("/status").removesuffix("/eviction").rpartition("/")
-        if (found := model.objects.get(folder, {}).get(name)) is None:
+        folder, _, name = plain.removesuffix("/status").removesuffix("/eviction").rpartition("/")
+        item = model.objects.get(folder, {}).get(object_key(folder, namespace, name))
+        if item is None or item["metadata"]["namespace"] != namespace:
             raise Missing(path)
         if method == "PATCH":
-            model.patch(found, body)
+            model.patch(item, body)
         elif method in ("POST", "DELETE"):
-            model.delete_pod(found, at_once=method == "DELETE")
-        return copy.deepcopy(found)
+            model.delete_pod(item, at_once=body.get("gracePeriodSeconds") == 0)
+        return copy.deepcopy(item)
+
+
+def object_key(folder: str, namespace: str, name: str) -> str:
+    """Return the key of an object in its collection. Only names of ConfigMaps repeat."""
+    return f"{namespace}/{name}" if folder == MAPS else name
+
+
+def _map_key(submission: Submission) -> str:
+    return object_key(MAPS, submission.spec.user, map_name(submission.spec.name))
+
+
+def _job_of(pod: JsonObject) -> str:
+    return str(pod["metadata"]["ownerReferences"][0]["name"])
 
 
 def _matches(item: JsonObject, query: dict[str, str]) -> bool:

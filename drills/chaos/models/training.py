@@ -6,13 +6,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from drills.chaos.invariants import Violation
-from drills.chaos.weeks.machines import Flaw, Machine, ProcessModel, TaskEnvironment
-from drills.chaos.weeks.story import JOB_NODES
+from drills.chaos.models.machines import Flaw, Machine, ProcessModel, TaskEnvironment
+from drills.chaos.story import JobSpec, Violation
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
 
 NO_STEP_LOST: Final = "no step lost"
+HEALTHY_UNTOUCHED: Final = "nothing healthy touched"
 START_SECONDS: Final = 3.0
 STEP_SECONDS: Final = 3.0
 WRITE_SECONDS: Final = 1.0
@@ -47,44 +47,64 @@ class AttemptKey:
 
 @dataclass(slots=True)
 class AttemptModel:
-    """A process group. `step`: its last finished one; None: it has not resumed yet."""
+    """A process group.
+
+    Attributes:
+        step: its last finished one; None: it has not resumed yet.
+        may_be_ended: a fault or a person has given a reason to end it.
+    """
 
     began_t: float
     ranks: dict[int, "RankModel"] = field(default_factory=dict)
     step: int | None = None
     step_t: float = 0.0
     is_hung: bool = False
+    has_lost_rank: bool = False
+    may_be_ended: bool = False
     alive_t: float = math.inf
 
 
 class TrainingModel:
     """One run, over all of its submissions and attempts.
 
+    Args:
+        site_saves: the site has the copies in its agents' memory written.
+
     Attributes:
         saved: the newest step on storage.
         step_t: when it last finished a step; `steady_t`: since when its present attempt steps.
         discarded: the newest step that a healthy rank held when it was killed without a copy.
+        has_met_flaw: a rank of it has run on a node that has had one.
+        allowed_ends: of attempts to come: a person has asked for a restart, or a scheduler will
+            notice a lost node.
+        launches: the ids of its submissions that have started.
     """
 
     def __init__(
         self,
-        name: str,
+        spec: JobSpec,
         machines: dict[str, Machine],
         storage: StorageModel,
         note: Callable[[str], None],
         *,
         survivors_exit: bool,
+        site_saves: bool,
     ) -> None:
-        self.name = name
+        self._site_saves = site_saves
+        self.spec = spec
+        self.label = spec.label
+        self.allowed_ends = 0
+        self.launches: set[str] = set()
         self.storage = storage
         self.note = note
         self.saved = 0
         self.discarded = 0
+        self.has_met_flaw = False
         self.step_t = self.steady_t = float("-inf")
         self.attempts: dict[AttemptKey, AttemptModel] = {}
         self.attempt_count = 0
         self.violations: list[Violation] = []
-        self.on_start: Callable[[Machine], None] = lambda machine: None
+        self.on_start: Callable[[RankModel], None] = lambda rank: None
         self._machines = machines
         self._survivors_exit = survivors_exit
 
@@ -104,14 +124,49 @@ class TrainingModel:
             self.attempt_count += 1
         attempt = self.attempts[rank.key]
         attempt.ranks[rank.index] = rank
-        self.note(f"{self.name}: rank {rank.index} of attempt {rank.key.attempt} on {rank.node}")
-        self.on_start(rank.machine)
+        self.note(f"{self.label}: rank {rank.index} of attempt {rank.key.attempt} on {rank.node}")
+        self.launches.add(rank.key.launch)
+        self.on_start(rank)
         return attempt
+
+    def owner(self, launch: str) -> dict[str, str]:
+        """Return whose job a submission is, as agents report it."""
+        return {"user" if launch.isdecimal() else "namespace": self.spec.user}
 
     def live_ranks(self) -> list["RankModel"]:
         """Return its ranks that exist."""
         groups = self.attempts.values()
         return [rank for group in groups for rank in group.ranks.values() if rank.is_alive]
+
+    def allow_end(self) -> None:
+        """Note that there is a reason to end the attempts that exist."""
+        for attempt in self.attempts.values():
+            attempt.may_be_ended = True
+
+    def check_end(self, attempt: AttemptModel) -> None:
+        """Check that an attempt whose rank is being ended has had a reason."""
+        ranks = attempt.ranks.values()
+        has_reason = attempt.may_be_ended or attempt.is_hung or len(ranks) < self.spec.nodes
+        attempt.may_be_ended = True
+        if has_reason or any(rank.machine.was_flawed for rank in ranks):
+            return
+        if self.allowed_ends:
+            self.allowed_ends -= 1
+        else:
+            self.violations.append(Violation(HEALTHY_UNTOUCHED, f"{self.label} is ended"))
+
+    def has_failed(self, launch: str) -> bool:
+        """Return whether a fault has stopped the newest attempt of a submission."""
+        attempts = [attempt for key, attempt in self.attempts.items() if key.launch == launch]
+        return any(
+            last.has_lost_rank or last.is_hung or any(rank.is_lost for rank in last.ranks.values())
+            for last in attempts[-1:]
+        )
+
+    def is_hung(self) -> bool:
+        """Return whether ranks of it live in a process group that hangs."""
+        hung = (attempt for attempt in self.attempts.values() if attempt.is_hung)
+        return any(rank.is_alive for attempt in hung for rank in attempt.ranks.values())
 
     def trained_seconds(self, now: float) -> float:
         """Return for how long it has made steps without a break; 0: it makes none."""
@@ -123,8 +178,9 @@ class TrainingModel:
             ranks = list(attempt.ranks.values())
             for rank in ranks:
                 rank.advance(now)
+                self.has_met_flaw |= rank.machine.was_flawed
             running = [rank for rank in ranks if rank.is_working]
-            if len(running) == JOB_NODES:
+            if len(running) == self.spec.nodes:
                 self._work(attempt, now)
             elif attempt.step is None:
                 for rank in running if now > attempt.began_t + RENDEZVOUS_SECONDS else ():
@@ -139,6 +195,7 @@ class TrainingModel:
 
     def _work(self, attempt: AttemptModel, now: float) -> None:
         ranks = attempt.ranks.values()
+        attempt.may_be_ended |= self.storage.hangs
         if attempt.step is None:
             if (
                 now >= max(rank.began_t for rank in ranks) + START_SECONDS
@@ -158,16 +215,16 @@ class TrainingModel:
 
     def _resume(self, attempt: AttemptModel, now: float) -> None:
         """Resume from storage, or from a copy in the memory of one of the attempt's nodes."""
-        own = (rank.machine.copies.get(self.name, 0) for rank in attempt.ranks.values())
+        own = (rank.machine.copies.get(self.label, 0) for rank in attempt.ranks.values())
         step = max(self.saved, *own)
-        copies = (machine.copies.pop(self.name, 0) for machine in self._machines.values())
-        held = max(self.discarded, *copies)
-        self.note(f"{self.name}: resumes after step {step}")
+        copies = [machine.copies.pop(self.label, 0) for machine in self._machines.values()]
+        held = max(self.discarded, *copies) if self._site_saves else self.discarded
+        self.note(f"{self.label}: resumes after step {step}")
         if step < held:
-            text = f"{self.name} resumes after step {step}, though a process held step {held}"
+            text = f"{self.label} resumes after step {step}, though a process held step {held}"
             self.violations.append(Violation(NO_STEP_LOST, text))
         for rank in attempt.ranks.values():
-            rank.machine.copies[self.name] = step  # until the next one replaces it
+            rank.machine.copies[self.label] = step  # until the next one replaces it
         self.discarded = 0
         attempt.step = step
         attempt.step_t = now
@@ -216,7 +273,7 @@ class RankModel(ProcessModel):
     def report(self, kind: str, value: int | str | None, **data: object) -> None:
         """Send a signal about itself."""
         data |= {"attempt": self.key.attempt, "launch": self.key.launch, "slot": self.index}
-        job = self._training.name
+        job = self._training.spec.name
         self.machine.report(
             Signal(t=0.0, kind=kind, job=job, rank=self.index, value=value, data=data)
         )
@@ -233,15 +290,18 @@ class RankModel(ProcessModel):
         if self.code is not None:
             return
         flaw = self.machine.flaw
-        if self._exit_code is not None and self._write is None:
-            self.exit(self._exit_code)
+        if self._exit_code is not None:  # it writes from a copy, without its GPU
+            if self._write is None:
+                self.exit(self._exit_code)
         elif flaw is Flaw.FAILS_STARTS and now >= self.began_t + 1:
             self.exit(1, "ImportError: libcudnn.so.9: cannot open shared object file")
         elif flaw is Flaw.GPU_LOST and now >= self.began_t + 1:
             self.exit(1, "RuntimeError: CUDA error: unspecified launch failure")
+        elif self._training.spec.has_bug and now >= self.began_t + 2:
+            self.exit(1, "KeyError: 'input_ids'")
         elif flaw is Flaw.CRASHES_RANKS and now >= self.began_t + CRASH_SECONDS:
             self.exit(-11)
-        elif not self._is_announced and now >= self.began_t + 1:
+        elif self._training.spec.has_sdk and not self._is_announced and now >= self.began_t + 1:
             self._announce()
 
     def _announce(self) -> None:
@@ -262,12 +322,13 @@ class RankModel(ProcessModel):
         data = {
             "attempt": self.key.attempt,
             "launch": self.key.launch,
-            "world": JOB_NODES,
+            "world": self._training.spec.nodes,
             "members": [[self.index, 0]],
             "synchronous": False,
             "told_by": "rank",
+            "owner": self._training.owner(self.key.launch),
         }
-        job = self._training.name
+        job = self._training.spec.name
         attempt = self.key.attempt
         self.machine.report(
             Signal(t=0.0, kind="job", job=job, value=attempt, source=source, data=data)
@@ -285,55 +346,64 @@ class RankModel(ProcessModel):
 
     def terminate(self) -> None:
         if self.is_alive:
+            self._training.check_end(self._attempt)
             self._save_and_exit(TERMINATED)
 
     def kill(self) -> None:
+        if self.is_alive:
+            self._training.check_end(self._attempt)
         step = self._step_held()
-        if step is not None and self.machine.copies.get(self._training.name, 0) < step:
+        if step is not None and self.machine.copies.get(self._training.label, 0) < step:
             self._training.discarded = max(self._training.discarded, step)
         self.exit(-9)
 
     def obey(self, order: Order) -> None:
-        is_addressed = order.job in (None, self._training.name) and order.attempt in (
-            None,
-            self.key.attempt,
+        is_addressed = (
+            order.job in (None, self._training.spec.name)
+            and order.launch in (None, self.key.launch)
+            and order.attempt in (None, self.key.attempt)
         )
         if not is_addressed or self.is_lost:
             return
         if order.order == "stop" and self.is_alive:
+            self._training.check_end(self._attempt)
             self._save_and_exit(STOPPED)
         elif order.order == "copy" and not order.stalled and not self.is_frozen:
             self._copy()
         elif order.order == "publish" and not self.is_frozen:
             self._save(order.fence)
 
-    def exit(self, code: int, error: str = "") -> None:
+    def exit(self, code: int, error: str = "", reason: str | None = None) -> None:
         """End. Its agent finishes a snapshot that it was writing only if that was ordered."""
         if not self.is_alive:
             return
         self.code = code
-        self.machine.rank_failures += self._exit_code is None and code != 0
+        self._attempt.may_be_ended = True
+        if self._exit_code is None and code != 0:
+            self.machine.rank_failures += 1
+            self._attempt.has_lost_rank = True
         self.error = error or self.error
         if self._write is not None and self._write[2] is None:
             self._write = None
-        self._training.note(f"{self._training.name}: rank {self.index} ends with {code}")
+        self._training.note(f"{self._training.label}: rank {self.index} ends with {code}")
         if self._on_exit is not None:
             self._on_exit(self)
         else:
-            self.report("process_exit", code, asked_to_stop=self._exit_code == TERMINATED)
+            is_asked = self._exit_code == TERMINATED
+            self.report("process_exit", code, asked_to_stop=is_asked, reason=reason)
 
     def _step_held(self) -> int | None:
-        is_readable = self.is_alive and self.machine.flaw is not Flaw.GPU_LOST
+        is_readable = self.is_alive and self.machine.flaw not in (Flaw.GPU_LOST, Flaw.GPU_HANGS)
         return self._attempt.step if is_readable else None
 
     def _copy(self) -> None:
         if (step := self._step_held()) is not None:
-            self.machine.copies[self._training.name] = step
+            self.machine.copies[self._training.label] = step
 
     def _save(self, fence: int | None) -> None:
         """Write its newest copy; after its exit the agent does."""
         self._copy()
-        step = self.machine.copies.get(self._training.name)
+        step = self.machine.copies.get(self._training.label)
         if step is not None and step == self._attempt.step:
             due_t = self._write[1] if self._write else time.monotonic() + WRITE_SECONDS
             self._write = (step, due_t, fence or (self._write[2] if self._write else None))

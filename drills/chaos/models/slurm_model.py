@@ -4,7 +4,7 @@
 """
 
 import asyncio
-import itertools
+import random
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,9 +14,10 @@ from alerts.schedulers.base import Scheduler
 from alerts.schedulers.ranks import DamagedError, read_map
 from alerts.schedulers.slurm import SlurmScheduler
 from alerts.schedulers.slurm_api import SlurmJob, SlurmNode, parse_error
-from drills.chaos.invariants import Violation
-from drills.chaos.weeks.machines import Machine, ProcessModel, TaskEnvironment
-from drills.chaos.weeks.scheduler_model import (
+from alerts.schedulers.slurm_states import FAILED_PROLOG
+from drills.chaos.models.machines import Flaw, Machine, ProcessModel, TaskEnvironment
+from drills.chaos.models.scheduler_model import (
+    KEEPS_NODES,
     KILL_SECONDS,
     MAINTENANCE,
     NODE_TIMEOUT_SECONDS,
@@ -24,13 +25,19 @@ from drills.chaos.weeks.scheduler_model import (
     Note,
     Submission,
 )
-from drills.chaos.weeks.story import JOB_NODES
+from drills.chaos.models.training import HEALTHY_UNTOUCHED
+from drills.chaos.story import ClusterSpec, Violation
 from outrider.config.targets import SlurmTarget
 from outrider.launcher.coordinator import NO_NODE
 
 #: A requeued job waits this long, unless its start time is set, seconds.
 REQUEUE_SECONDS: Final = 120.0
+#: A job that has ended is forgotten after this time (`MinJobAge`), seconds.
+FORGET_SECONDS: Final = 300.0
 ANSWER_SECONDS: Final = 0.02
+#: A list of all jobs is too long to arrive before its time-out, seconds.
+LIST_SECONDS: Final = 5.0
+_PROLOG_ERROR: Final = "Prolog error"
 _ACTIVE: Final = ("PENDING", "RUNNING", "SUSPENDED")
 
 
@@ -54,11 +61,11 @@ class _Job:
     batch_host: str = ""
     restarts: int = 0
     comment: str = ""
-    is_held: bool = False
+    hold_reason: str = ""
     required: tuple[str, ...] = ()
     excluded: tuple[str, ...] = ()
     begin_t: float = 0.0
-    kill_t: float = 0.0
+    ended_t: float = 0.0
     suspend_wall: float = 0.0
 
     @property
@@ -69,8 +76,17 @@ class _Job:
 class SlurmModel:
     """Implements `SchedulerModel` and `alerts.schedulers.slurm_api.SlurmApi`."""
 
-    def __init__(self, machines: dict[str, Machine], folder: Path, note: Note) -> None:
+    def __init__(
+        self,
+        machines: dict[str, Machine],
+        folder: Path,
+        note: Note,
+        spec: ClusterSpec | None = None,
+    ) -> None:
         self.is_down = False
+        self.has_queue = False
+        self.changes = 0
+        self._spec = spec or ClusterSpec()
         self.violations: list[Violation] = []
         self.target = SlurmTarget(name="slurm", rank_map_dir=str(folder))
         self._machines = machines
@@ -78,7 +94,9 @@ class SlurmModel:
         self._note = note
         self._nodes = {name: _Node(seen_t=time.monotonic()) for name in machines}
         self._jobs: dict[int, _Job] = {}
-        self._numbers = itertools.count(1)
+        self._numbers = list(range(500, 0, -1))  # taken from the end
+        if self._spec.ids_seed:
+            random.Random(self._spec.ids_seed).shuffle(self._numbers)  # noqa: S311
 
     def adapter(self) -> Scheduler:
         return SlurmScheduler(self.target, self, clock=time.monotonic)
@@ -91,7 +109,9 @@ class SlurmModel:
                 node.seen_t = now
             elif now > node.seen_t + NODE_TIMEOUT_SECONDS and not node.is_down:
                 self._set_down(name, node.reason or "Not responding")
-        for job in self._jobs.values():
+        if self.has_queue:
+            self.occupy_idle_nodes(is_on=True)
+        for job in list(self._jobs.values()):
             if job.is_completing:
                 self._complete(job, now)
             elif job.state == "RUNNING" and all(t.code is not None for t in job.tasks.values()):
@@ -101,22 +121,24 @@ class SlurmModel:
 
     def _complete(self, job: _Job, now: float) -> None:
         for name, task in list(job.tasks.items()):
-            if now >= job.kill_t:
+            if now >= job.ended_t + KILL_SECONDS:
                 task.kill()
             if task.code is not None or self._nodes[name].is_down:
                 del job.tasks[name]
+        if self.has_queue:
+            self.occupy_idle_nodes(is_on=True)
 
     def _end_script(self, job: _Job) -> None:
         codes = [task.code for task in job.tasks.values()]
-        if job.submission.has_launchers and codes[0] == NO_NODE:
+        if job.submission.spec.has_launchers and codes[0] == NO_NODE:
             self._requeue(job)
         else:
             self._end(job, "FAILED" if any(codes) else "COMPLETED")
 
     def _end(self, job: _Job, state: str) -> None:
-        self._note(f"slurm: job {job.number} ({job.submission.name}) is {state}")
+        self._note(f"slurm: job {job.number} ({job.submission.spec.label}) is {state}")
         job.state = state
-        job.kill_t = time.monotonic() + KILL_SECONDS
+        job.ended_t = time.monotonic()
         for task in job.tasks.values():
             task.freeze(is_frozen=False)
             task.terminate()
@@ -132,7 +154,7 @@ class SlurmModel:
         node.reason = reason
         for job in self._jobs.values():
             if name in job.tasks and not job.is_completing:
-                if job.submission.has_launchers and name != job.batch_host:  # --no-kill
+                if job.submission.spec.has_launchers and name != job.batch_host:  # --no-kill
                     job.tasks.pop(name).kill()
                 else:
                     self._requeue(job)
@@ -146,39 +168,57 @@ class SlurmModel:
             and self._machines[name].has_power
         ]
 
+    def _idle_for(self, job: _Job) -> list[str]:
+        reservation = self._spec.reservation
+        first = next(iter(self._jobs.values()))
+        label = job.submission.spare_of or job.submission.spec.label
+        is_inside = bool(reservation) and label == first.submission.spec.label
+        return [name for name in self._idle() if (name in reservation) == is_inside]
+
     def _why_pending(self, job: _Job) -> str:
-        idle = set(self._idle()).difference(job.excluded)
-        earlier = (other for other in self._jobs.values() if other.number < job.number)
-        if job.is_held:
-            return "JobHeldAdmin"
+        spec = job.submission.spec
+        idle = set(self._idle_for(job)).difference(job.excluded)
+        if job.hold_reason:
+            return job.hold_reason
         if time.monotonic() < job.begin_t:
             return "BeginTime"
-        if any(
-            other.submission.name == job.submission.name and (other.state in _ACTIVE or other.tasks)
-            for other in earlier
-        ):
-            return "Dependency"
+        for other in self._jobs.values():  # --dependency=singleton
+            if other is job or job.submission.spare_of:
+                break
+            if other.submission.spec == spec and (other.state in _ACTIVE or other.tasks):
+                return "Dependency"
         if not idle.issuperset(job.required):
             return "ReqNodeNotAvail"
-        return "Resources" if len(idle) < JOB_NODES else ""
+        return "Resources" if len(idle) < spec.nodes else ""
 
     def _start(self, job: _Job) -> None:
         """Run `deploy/slurm/run.sbatch` or `train.sbatch`."""
         submission = job.submission
-        idle = [name for name in self._idle() if name not in job.excluded]
+        spec = submission.spec
+        idle = [name for name in self._idle_for(job) if name not in job.excluded]
         idle.sort(key=lambda name: name not in job.required)
-        nodes = sorted(idle[: JOB_NODES + submission.has_launchers])
+        nodes = sorted(idle[: spec.nodes + spec.has_launchers])
+        if failing := [name for name in nodes if self._machines[name].flaw is Flaw.FAILS_PROLOG]:
+            self._note(f"slurm: the Prolog of job {job.number} fails on {failing[0]}")
+            self._nodes[failing[0]].is_drained = True
+            self._nodes[failing[0]].reason = _PROLOG_ERROR
+            self._requeue(job)
+            job.hold_reason = FAILED_PROLOG
+            return
         job.state = "RUNNING"
         job.batch_host = nodes[0]
-        self._note(f"slurm: job {job.number} ({submission.name}) starts on {', '.join(nodes)}")
+        self._note(
+            f"slurm: job {job.number} ({submission.spec.label}) starts on {', '.join(nodes)}"
+        )
         fence = 0
         try:
-            ranks = None if submission.has_launchers else read_map(self._folder, submission.name)
+            ranks = None if spec.has_launchers else read_map(self._folder, spec.name)
         except DamagedError:
             ranks = None
         if ranks is not None and ranks.launch == str(job.number):
             fence = ranks.fence
-            nodes = list(ranks.nodes) if set(ranks.nodes) == set(nodes) else nodes
+            new = iter([name for name in nodes if name not in ranks.nodes])
+            nodes = [name if name in nodes else next(new) for name in ranks.nodes]
         for index, name in enumerate(nodes):
             environment = TaskEnvironment(
                 launch=str(job.number),
@@ -192,15 +232,27 @@ class SlurmModel:
 
     # --- people ---
 
-    def _named(self, name: str) -> _Job:
-        return next(job for job in reversed(self._jobs.values()) if job.submission.name == name)
+    def _named(self, label: str) -> _Job:
+        jobs = reversed(self._jobs.values())
+        return next(job for job in jobs if job.submission.spec.label == label)
 
     def submit(self, submission: Submission) -> None:
-        number = next(self._numbers)
+        number = self._numbers.pop()
         self._jobs[number] = _Job(number, submission)
 
     def cancel(self, job: str) -> None:
-        self._end(self._named(job), "CANCELLED")
+        found = self._named(job)
+        is_preempted = self._spec.cancels_at_preemption and found.state == "RUNNING"
+        if not self._is_forgotten(found):
+            self._end(found, "PREEMPTED" if is_preempted else "CANCELLED")
+
+    def release_hold(self, job: str) -> None:
+        found = self._named(job)
+        found.hold_reason = ""
+        found.begin_t = 0.0
+
+    def cycle_cordons(self) -> None:
+        """Do nothing: Slurm has no such controllers."""
 
     def suspend(self, job: str, *, is_on: bool) -> None:
         found = self._named(job)
@@ -223,25 +275,37 @@ class SlurmModel:
             self._nodes[node] = _Node(seen_t=found.seen_t)
 
     def occupy_idle_nodes(self, *, is_on: bool) -> None:
-        idle = self._idle()
+        idle = set(self._idle()).difference(self._spec.reservation)
         for name, node in self._nodes.items():
             node.is_occupied = is_on and (node.is_occupied or name in idle)
 
     def reboot(self, node: str) -> None:
         found = self._nodes[node]
-        if found.reason == "Not responding":
+        if found.reason in ("Not responding", _PROLOG_ERROR):
             self._nodes[node] = _Node(seen_t=time.monotonic())
         elif any(job.tasks[node].is_lost for job in self._jobs.values() if node in job.tasks):
             self._set_down(node, found.reason or "Not responding")  # it has lost its job's steps
             self.advance(time.monotonic())
             found.is_down = False
 
+    def launch_of(self, job: str) -> str:
+        return str(self._named(job).number)
+
+    def is_held_by_itself(self, job: str) -> bool:
+        found = self._named(job)
+        return found.state == "PENDING" and found.hold_reason == FAILED_PROLOG
+
+    def is_in_service(self, node: str) -> bool:
+        return not (self._nodes[node].is_drained or self._nodes[node].is_down)
+
     def has_ended(self, job: str) -> bool:
         return self._named(job).state not in _ACTIVE
 
     def nodes_for(self, job: str) -> list[str]:
-        own = (name for name in self._named(job).tasks if not self._nodes[name].is_drained)
-        return [*own, *self._idle()]
+        spares = (found for found in self._jobs.values() if found.submission.spare_of == job)
+        held = [name for found in (self._named(job), *spares) for name in found.tasks]
+        own = (name for name in held if not self._nodes[name].is_drained)
+        return [*own, *self._idle_for(self._named(job))]
 
     # --- SlurmApi ---
 
@@ -267,23 +331,28 @@ class SlurmModel:
         return self._show_node(name)
 
     async def jobs(self) -> list[SlurmJob]:
-        await self._ask()
-        return [self._show_job(job) for job in self._jobs.values()]
+        await asyncio.sleep(LIST_SECONDS)
+        raise parse_error("Socket timed out on send/recv operation")
 
     async def job(self, job_id: int) -> SlurmJob:
         await self._ask()
         return self._show_job(self._numbered(str(job_id)))
 
     def _numbered(self, number: str) -> _Job:
-        if int(number) not in self._jobs:
+        job = self._jobs.get(int(number))
+        if job is None or self._is_forgotten(job):
             raise parse_error("Invalid job id specified")
-        return self._jobs[int(number)]
+        return job
+
+    def _is_forgotten(self, job: _Job) -> bool:
+        return job.state not in _ACTIVE and time.monotonic() > job.ended_t + FORGET_SECONDS
 
     def _show_node(self, name: str) -> SlurmNode:
         node = self._nodes[name]
         is_busy = node.is_occupied or any(name in job.tasks for job in self._jobs.values())
         states = {"DOWN" if node.is_down else "ALLOCATED" if is_busy else "IDLE"}
         states |= {"DRAIN"} if node.is_drained else set()
+        states |= {"RESERVED"} if name in self._spec.reservation else set()
         return SlurmNode(
             name=name, states=frozenset(states), reason=node.reason, partitions=("train",)
         )
@@ -291,15 +360,15 @@ class SlurmModel:
     def _show_job(self, job: _Job) -> SlurmJob:
         return SlurmJob(
             job_id=job.number,
-            name=job.submission.name,
+            name=job.submission.spec.name,
             states=frozenset({"COMPLETING" if job.is_completing else job.state}),
             nodes=tuple(sorted(job.tasks)),
             restarts=job.restarts,
             comment=job.comment,
             partition="train",
             tasks_per_node=1,
-            tasks=len(job.tasks) or JOB_NODES,
-            held=job.is_held,
+            tasks=len(job.tasks) or job.submission.spec.nodes,
+            held=bool(job.hold_reason),
             excluded=job.excluded,
             required=job.required,
             reason=self._why_pending(job) if job.state == "PENDING" else "",
@@ -308,6 +377,7 @@ class SlurmModel:
 
     async def update(self, *words: str) -> None:
         await self._ask()
+        self.changes += 1
         values = {key: value for key, _, value in (word.partition("=") for word in words)}
         if "NodeName" in values:
             self._update_node(values["NodeName"], values["State"], values.get("Reason", ""))
@@ -326,6 +396,8 @@ class SlurmModel:
     def _update_node(self, name: str, state: str, reason: str) -> None:
         node = self._nodes[name]
         self._note(f"scontrol: {name} {state}")
+        if state != "RESUME" and not self._machines[name].was_flawed:
+            self.violations.append(Violation(HEALTHY_UNTOUCHED, f"{name} is set to {state}"))
         if state == "RESUME":
             if node.reason == MAINTENANCE:
                 self.violations.append(Violation(PEOPLE_WIN, f"the drain of {name} was ended"))
@@ -338,6 +410,7 @@ class SlurmModel:
 
     async def command(self, *words: str) -> None:
         await self._ask()
+        self.changes += 1
         job = self._numbered(words[-1])
         self._note(f"scontrol: {' '.join(words)}")
         needs_active_job = words[0] != "requeuehold" or "Incomplete" in words
@@ -346,9 +419,19 @@ class SlurmModel:
         if words[0] == "requeuehold":
             if job.state == "PENDING" and not job.tasks:
                 raise parse_error("Job is pending execution")
-            if job.state in ("CANCELLED", "SUSPENDED"):
+            if job.state in ("CANCELLED", "PREEMPTED", "SUSPENDED"):
                 text = f"job {job.number} was {job.state} and is requeued"
                 self.violations.append(Violation(PEOPLE_WIN, text))
+            self._check_kept(job)
             if job.state != "PENDING":
                 self._requeue(job)
-        job.is_held = words[0] != "release"
+        job.hold_reason = "" if words[0] == "release" else "JobHeldAdmin"
+
+    def _check_kept(self, job: _Job) -> None:
+        """Check that a job that is requeued could not have waited in its allocation."""
+        host = job.tasks.get(job.batch_host)
+        spec = job.submission.spec
+        can_wait = spec.has_launchers and spec.requests_nodes and host and host.is_alive
+        if job.state == "RUNNING" and can_wait and self.has_queue and not self._idle_for(job):
+            text = f"job {job.number} gives its nodes to a full queue"
+            self.violations.append(Violation(KEEPS_NODES, text))

@@ -1,0 +1,97 @@
+"""Draw a week of a shared cluster, compressed into minutes: faults, routine and other users."""
+
+import random
+from dataclasses import replace
+from typing import Final, Literal
+
+from drills.chaos.story import JOB_NODES, ClusterSpec, Event, JobSpec, Kind, Story
+
+NODES: Final = ("n1", "n2", "n3", "n4", "n5", "n6")
+#: Pauses between two events: some meet the recovery from the last, others a job that trains.
+GAP_SECONDS: Final = (0.5, 2.0, 6.0, 20.0, 50.0)
+#: Durations of events that end by themselves.
+LASTS_SECONDS: Final = (5.0, 20.0, 60.0, 150.0)
+#: Events that come with other users and with administrators.
+_OF_OTHERS: Final = (Kind.QUEUE, Kind.SWEEP, Kind.PROLOG_FAILS, Kind.DRAIN_FREE, Kind.UNCORDON)
+#: How often an event of a job's own week is drawn; others: 1.
+_WEIGHTS: Final = {Kind.RANK_KILLED: 3.0, Kind.GPU_LOST: 4.0, Kind.POWER_LOST: 2.0}
+_NOT_DRAWN: Final = (*_OF_OTHERS, Kind.LATE_XID, Kind.JITTER)
+#: The limit of a cluster this small, which a sweep's restarts would use up if they counted.
+_SMALL_LIMIT: Final = "[policy]\ncluster_actions_per_hour = 12\n"
+
+
+def make_week(seed: int) -> Story:
+    """Draw a week."""
+    return _with_others(make_own_week(seed))
+
+
+def make_own_week(seed: int) -> Story:
+    """Draw a week of one or two jobs on a cluster of their own, in mode `act`."""
+    chance = random.Random(f"week {seed}")  # noqa: S311
+    schedulers: list[Literal["slurm", "kubernetes"]] = ["slurm", "slurm", "kubernetes"]
+    scheduler = chance.choice(schedulers)
+    names = ["llm", "vit"][: chance.choice([1, 1, 2])]
+    jobs = [
+        JobSpec(
+            label=name, name=name, has_launchers=scheduler == "kubernetes" or chance.random() < 0.7
+        )
+        for name in names
+    ]
+    kinds = [kind for kind in Kind if kind not in _NOT_DRAWN]
+    weights = [_WEIGHTS.get(kind, 1.0) for kind in kinds]
+    events = []
+    t = 0.0
+    for kind in chance.choices(kinds, weights, k=chance.randint(3, 8)):
+        t += round(chance.choice(GAP_SECONDS) * chance.uniform(0.7, 1.3), 1)
+        job = chance.choice(names)
+        rank = chance.randrange(JOB_NODES)
+        events.append(Event(round(t, 1), kind, job, rank, chance.choice(LASTS_SECONDS)))
+    return Story(
+        seed=seed,
+        scheduler=scheduler,
+        nodes=NODES,
+        jobs=tuple(jobs),
+        events=tuple(events),
+        spares=NODES[-2:] if chance.random() < 0.5 else (),
+        checks_spares=chance.random() < 0.3,
+        survivors_exit=chance.random() < 0.5,
+        repair_seconds=chance.choice([30.0, 100.0, 250.0]),
+    )
+
+
+def _with_others(story: Story) -> Story:
+    """Add what a shared cluster has, and draw the site's mode."""
+    chance = random.Random(f"others {story.seed}")  # noqa: S311
+    first, *others = story.jobs
+    if not others and chance.random() < 0.3:  # a job to which nothing happens
+        others = [replace(first, label="vit", name="vit")]
+    if others and chance.random() < 0.5:
+        others = [replace(others[0], name=first.name, user="other")]
+    requests_nodes = story.scheduler == "slurm" and chance.random() < 0.6
+    jobs = [replace(job, requests_nodes=requests_nodes) for job in (first, *others)]
+    events = list(story.events)
+    for kind in chance.choices(_OF_OTHERS, (3, 2, 1, 1, 1), k=chance.randint(0, 3)):
+        near = chance.choice(story.events)
+        t = max(0.0, near.t + chance.choice((-40.0, -5.0, -5.0, 3.0, 30.0)))
+        events.append(replace(near, t=round(t, 1), kind=kind, seconds=chance.choice(LASTS_SECONDS)))
+    modes: list[Literal["act", "advise", "observe"]] = [
+        "act",
+        "act",
+        "act",
+        "act",
+        "advise",
+        "observe",
+    ]
+    return replace(
+        story,
+        jobs=tuple(jobs),
+        events=tuple(sorted(events, key=lambda event: event.t)),
+        mode=chance.choice(modes),
+        settings=_SMALL_LIMIT,
+        cluster=ClusterSpec(
+            reservation=NODES[:4] if chance.random() < 0.25 else (),
+            ids_seed=story.seed,
+            cancels_at_preemption=chance.random() < 0.5,
+            pull_seconds=chance.choice((0.0, 0.0, 10.0, 70.0)),
+        ),
+    )
