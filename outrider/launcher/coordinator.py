@@ -54,6 +54,9 @@ SILENT_SECONDS: Final = 5.0
 SILENCE_LIMIT_SECONDS: Final = 60.0
 #: Time for the other ranks' failures to arrive, so that a lost node is known as such, seconds.
 SETTLE_SECONDS: Final = 0.1
+#: A job that lacks a node for this long asks for one. Launchers may be connecting again, leaving
+#: with a cancelled job, or following another coordinator. Seconds.
+MISSING_SECONDS: Final = 3.0
 #: Time for the other launchers to leave as well, when a scheduler ends the whole job, seconds.
 LEAVING_SECONDS: Final = 1.0
 #: Time that killed processes may take to disappear before their node is left out, seconds.
@@ -136,6 +139,7 @@ class JoinedLauncher:
         finished: its ranks that ended with status 0.
         leaving: it was asked to end.
         is_out_of_service: the site has taken its node out of service.
+        cannot_start: ranks have failed to start on its node, which the site has found broken.
         may_live: it has not connected since a takeover that only silence led to.
         part: the part of the layout that it has; None: it has the whole one, or none.
     """
@@ -148,6 +152,7 @@ class JoinedLauncher:
     finished: set[int] = field(default_factory=set)
     leaving: bool = False
     is_out_of_service: bool = False
+    cannot_start: bool = False
     may_live: bool = False
     part: Layout | None = None
 
@@ -478,6 +483,8 @@ class Coordinator:
 
     def _on_service(self, name: str, *, taken_out: bool) -> None:
         self.nodes[name].is_out_of_service = taken_out
+        if taken_out and self._failure_before is not None and self._failure_before.node == name:
+            self._failure_before = None  # it was the node's, and so says nothing of the program
         if not taken_out:
             self._drained.discard(name)
         elif self.phase is Phase.RUNNING and name in self._first_ranks:
@@ -614,7 +621,7 @@ class Coordinator:
         if self._will_leave_suspect(failure, now):
             self._failure_before = None
         elif why := why_restart_is_useless(failure, before):
-            return f", {why}"
+            return "" if self._gives_up_broken_node(failure) else f", {why}"
         if restarts >= self.plan.max_restarts:
             return f"; {restarts} restarts (--max-restarts) are used up"
         if self.plan.guards_checkpoints and (refusal := self._refusal()):
@@ -638,6 +645,15 @@ class Coordinator:
         if not is_broken and failure.node not in self._record.suspects(now):
             return False
         return bool(self._moves({*self.layout.slots, *self._usable(now)}, now).get(failure.node))
+
+    def _gives_up_broken_node(self, failure: Failure) -> bool:
+        """Blame a failure on its node, not on the program, if the site has found that broken."""
+        if not failure.node or not self.nodes[failure.node].join.is_broken:
+            return False
+        self.nodes[failure.node].cannot_start = True
+        self._failure_before = None
+        self.log.append(f"{failure.text}; that node is broken, so the job waits for another")
+        return True
 
     def _refusal(self) -> str:
         """Return why a restart could destroy the script's work; empty: it could not."""
@@ -755,6 +771,8 @@ class Coordinator:
     def _nodes_text(self, now: float) -> str:
         """Return how many of the needed nodes can run ranks, such as `3 of 4 nodes`."""
         ready = set(self._usable(now)).difference(self.layout.placement.avoided)
+        if self.layout.slots:
+            ready &= {*self.layout.slots, *self._spares(now)}
         needed = self._fixed_nodes() or len(self.layout.slots) or self.plan.nodes_max
         return f"{len(ready)} of {needed} nodes"
 
@@ -876,6 +894,7 @@ class Coordinator:
             if not (node.is_silent(now) or node.leaving or node.running or node.is_out_of_service)
             and name not in self.layout.without
             and node.join.preflight != "failed"
+            and not (node.cannot_start and node.join.is_broken)
         ]
         return [name for _, name in sorted(found)]
 
@@ -886,6 +905,14 @@ class Coordinator:
     def sound_spares(self, now: float) -> set[str]:
         """Return the spares against which nothing is known."""
         return set(self._spares(now)) - self._suspects(now)
+
+    def missing_nodes(self, now: float) -> set[str]:
+        """Return the nodes for whose slots the job is waiting, because no spare can take them."""
+        is_waiting = self.phase is Phase.WAITING and now - self._since >= MISSING_SECONDS
+        if not is_waiting or not self._may_decide(now):
+            return set()
+        moves = self._moves(set(self._usable(now)), now)
+        return {name for name, spare in moves.items() if spare is None}
 
     def _members(self) -> list[str]:
         """Return the launchers that take part, first the deputies in the order of takeovers."""
