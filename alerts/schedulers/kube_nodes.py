@@ -101,6 +101,15 @@ class KubeNodes:
             await self._change_node(name, make_patch)
         return tainted
 
+    async def lost_nodes(self, order: Data) -> set[str]:
+        """Return the nodes that a job leaves, and whose kubelets are not waited for."""
+        lost = order.faulty_nodes()
+        for name in sorted({item.from_ for item in order.replace} - lost):
+            with contextlib.suppress(Missing):
+                if _is_silent(await self._api.get(f"/api/v1/nodes/{name}")):
+                    lost.add(name)
+        return lost
+
     @contextlib.asynccontextmanager
     async def avoiding(self, order: Data, names: set[str]) -> AsyncIterator[None]:
         """Keep new pods off the nodes that a job leaves. Only faulty ones are cordoned."""
@@ -179,6 +188,13 @@ class KubeNodes:
         }
         patch = {"status": {"conditions": [condition]}}
         await self._api.patch_status(f"/api/v1/nodes/{node}", patch)
+
+
+def _is_silent(node: JsonObject) -> bool:
+    conditions = (node.get("status") or {}).get("conditions") or ()
+    return any(
+        (each.get("type"), each.get("status")) == ("Ready", "Unknown") for each in conditions
+    )
 
 
 def _node_state(node: JsonObject) -> NodeState:

@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import itertools
 import json
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
@@ -25,6 +27,8 @@ from outrider.protocol.wire import JsonObject
 
 #: How long pods may take to end, seconds; then the call fails and the next attempt continues.
 POD_END_SECONDS: Final = 60.0
+#: Submissions whose owners are remembered.
+KNOWN_MAX: Final = 4096
 #: By this finalizer a Job counts a pod that ends.
 _TRACKING: Final = "batch.kubernetes.io/job-tracking"
 #: Pauses between two lists of a job's pods grow from the first to the second, seconds.
@@ -42,6 +46,8 @@ class JobPods:
         self._api = api
         self._owners = owners
         self._label = label
+        #: A submission's uid -> its topmost owner; None: there is none.
+        self._known: dict[str, Owner | None] = {}
 
     async def list_all(self, namespace: str, job: str) -> list[JsonObject]:
         """Return the pods of a job, also those that have ended."""
@@ -49,7 +55,7 @@ class JobPods:
         return (await self._api.list(path, labelSelector=f"{self._label}={job}"))[0]
 
     async def find(
-        self, namespaces: Iterable[str], job: str, launch: str
+        self, namespaces: Sequence[str], job: str, launch: str
     ) -> tuple[Owner, list[JsonObject]] | None:
         """Return the owner of a submission and its pods; None: there is no such owner."""
         for namespace in namespaces:
@@ -57,11 +63,34 @@ class JobPods:
             if is_uid(launch):
                 pods = [pod for pod in pods if has_launch(pod, launch)]
             if pods and (chain := await self._owners.chain(pods[0])):
+                self._remember(launch, chain[-1])
                 return chain[-1], pods
-            for kind in SUSPENDABLE:  # a suspended job has no pods
-                for owner in await self.list_owners(kind, namespace):
-                    if owner.uid == launch or (not is_uid(launch) and self._labels(owner, job)):
-                        return owner, []
+        if launch in self._known:
+            owner = await self._read_again(self._known[launch])
+        else:
+            owner = await self._search(namespaces, job, launch)
+        self._remember(launch, owner)
+        return None if owner is None else (owner, [])
+
+    def _remember(self, launch: str, owner: Owner | None) -> None:
+        if is_uid(launch):  # any other name can pass to a new owner
+            self._known[launch] = owner and replace(owner, body={"metadata": {"uid": owner.uid}})
+            if len(self._known) > KNOWN_MAX:
+                del self._known[next(iter(self._known))]
+
+    async def _read_again(self, owner: Owner | None) -> Owner | None:
+        with contextlib.suppress(Missing):
+            if owner is not None:
+                current = replace(owner, body=await self._api.get(owner.path))
+                return current if current.uid == owner.uid else None
+        return None
+
+    async def _search(self, namespaces: Iterable[str], job: str, launch: str) -> Owner | None:
+        """Find an owner without pods. The API cannot select by uid, so this lists all of a kind."""
+        for namespace, kind in itertools.product(namespaces, SUSPENDABLE):
+            for owner in await self.list_owners(kind, namespace):
+                if owner.uid == launch or (not is_uid(launch) and self._labels(owner, job)):
+                    return owner
         return None
 
     def _labels(self, owner: Owner, job: str) -> bool:

@@ -154,7 +154,7 @@ class KubernetesScheduler(KubeNodes):
             if pod["spec"].get("nodeName") in left and pod["metadata"]["creationTimestamp"] <= up_to
         ]
         async with self.avoiding(order, left):
-            await self._job_pods.replace(old, order.faulty_nodes())
+            await self._job_pods.replace(old, await self.lost_nodes(order))
             late = await self._watch_start(owner, None, order_job(order), len(pods))
         note = f"{owner.kind} {owner.name}: {len(old)} of {len(pods)} pods replaced"
         return Done(
@@ -191,7 +191,7 @@ class KubernetesScheduler(KubeNodes):
     ) -> Done:
         """End the pods of an attempt, and watch those of the next one start."""
         job = order_job(order)
-        lost = order.faulty_nodes()
+        lost = await self.lost_nodes(order)
         if self._target.rank_map:
             data = map_data(job, ending.attempt + 1, order.fence, order)
             await write_map(self._api, owner, job, data)
