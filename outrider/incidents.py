@@ -314,6 +314,7 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
         step_seconds: its usual step; 0: unknown.
         ranks_left: of a job that ends, how many ranks have not exited yet; None: unknown.
         is_unseen: all of its agents are silent, so it may be making steps.
+        has_seen_progress: if not, `quiet` counts from when the witness first heard of the attempt.
     """
 
     kind: StopKind
@@ -322,6 +323,7 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
     step_seconds: float = 0.0
     ranks_left: int | None = None
     is_unseen: bool = False
+    has_seen_progress: bool = True
 
 
 class Lifecycle(StrEnum):

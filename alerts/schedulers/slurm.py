@@ -52,6 +52,7 @@ from alerts.schedulers.slurm_states import (
     ENDED,
     FAILED,
     FAILED_PROLOG,
+    FAILED_STARTS,
     RUNNING,
     SUSPENDED,
     UNFIT_NODES,
@@ -347,7 +348,7 @@ class SlurmScheduler:
         """
         await self._read_nodes({item.to for item in order.replace if item.to})
         can_stay = order.placement is not None and order.placement.can_stay
-        if can_stay and job.states & RUNNING and any(item.to is None for item in order.replace):
+        if can_stay and job.states & RUNNING and order.replace:
             nodes = await self._api.nodes()
             if not any(
                 "IDLE" in node.states and "DRAIN" not in node.states
@@ -501,7 +502,6 @@ class SlurmScheduler:
         number = job.job_id
         seconds = max(3 * POLL_SECONDS, self._target.start_seconds)
         has_run = False
-        has_wishes = True
         async for waited, now in self._follow(job, seconds):
             if not waited:
                 continue  # as it was before its release
@@ -517,10 +517,13 @@ class SlurmScheduler:
             if has_run and "RUNNING" in job.states:  # nodes refuse a job within milliseconds
                 return job.nodes
             has_run = "RUNNING" in job.states
-            if has_wishes and waited >= seconds / 3 and _is_passed_over(job):
-                has_wishes = False
-                kept = _excluded_by_user(job) | (set(job.excluded) - order.suspects())
-                await self._take_any_nodes(job, kept)
+            if waited >= seconds / 3 and _is_passed_over(job):
+                # It gives up the nodes that it asked for first, and takes suspects last.
+                kept = set(job.excluded)
+                if waited >= seconds * 2 / 3 or not job.required:
+                    kept = _excluded_by_user(job) | (kept - _last_choices(order))
+                if job.required or job.held or kept != set(job.excluded):
+                    await self._take_any_nodes(job, kept)
         if "PENDING" not in job.states:
             return ()  # its nodes are booting, or it was requeued again
         reason = f"job {number} waits in the queue for any nodes: {job.reason or 'no reason given'}"
@@ -551,7 +554,13 @@ def _check_can_be_requeued(job: SlurmJob) -> None:
         raise SchedulerError(reason, "strange_answer", again=True)
 
 
-def _is_held_by_slurm(job: SlurmJob) -> bool:
+def _last_choices(order: Data) -> set[str]:
+    """Return the nodes that a job leaves, but takes again if it gets no others."""
+    placement = order.placement
+    return order.suspects().union(placement.avoided if placement and placement.graceful else ())
+
+
+def _may_be_released(job: SlurmJob) -> bool:
     """Return whether a job is held for the nodes that it requires.
 
     Each failed Prolog drains a node, so a job that fails on nodes of Slurm's choice stays held.
@@ -565,7 +574,7 @@ def _is_passed_over(job: SlurmJob) -> bool:
 
     Until its begin time it waits anyway, and its former nodes may still have its copies.
     """
-    is_waiting = _is_held_by_slurm(job) or not (job.held or job.reason == "BeginTime")
+    is_waiting = _may_be_released(job) or not (job.held or job.reason == "BeginTime")
     return "PENDING" in job.states and is_waiting
 
 
@@ -672,8 +681,9 @@ def _excluded_by_user(job: SlurmJob) -> set[str]:
 
 def _scheduled(job: SlurmJob) -> ScheduledJob:
     state = job_state(job.states)
-    if state == "pending" and job.held and not _is_held_by_slurm(job):
-        state = "held"
+    if state == "pending" and job.held and not _may_be_released(job):
+        is_by_slurm = job.reason in FAILED_STARTS
+        return ScheduledJob(state="held", reason=job.reason, is_by_scheduler=is_by_slurm)
     if state is None:
         return ScheduledJob(state="unknown", reason="+".join(sorted(job.states)))
     return ScheduledJob(state=state, reason=job.reason if state in ("pending", "held") else "")

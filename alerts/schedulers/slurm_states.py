@@ -54,9 +54,13 @@ SUSPENDED: Final = _words_for("suspended")
 RUNNING: Final = _words_for("running") | {"SUSPENDED", "STAGE_OUT"}
 
 #: Reasons of the holds that Slurm sets itself: the required nodes do not fit, or a Prolog has
-#: failed. If the latter happens too often, Slurm gives another reason, and that hold stays.
+#: failed.
 UNFIT_NODES: Final = "BadConstraints"
 FAILED_PROLOG: Final = "launch failed requeued held"
+#: Reasons of all holds after failed starts; the others follow when that has happened too often.
+FAILED_STARTS: Final = frozenset(
+    {FAILED_PROLOG, "launch failure limit exceeded requeued held", "JobHoldMaxRequeue"}
+)
 
 
 def job_state(words: Set[str]) -> SchedulerState | None:

@@ -365,10 +365,11 @@ class RecentState:
         }
 
     def busy_spares(self) -> set[str]:
-        """Return the spares of the configuration on which a job runs."""
+        """Return the spares of the configuration on which a job runs or waits."""
         spares = set(self.fleet.spares)
         running = (job for job in self.jobs.values() if spares and job.state == "running")
-        return {node for job in running for node, _ in job.slots if node in spares}
+        held = ({*job.spares, *(node for node, _ in job.slots)} for job in running)
+        return {node for nodes in held for node in nodes & spares}
 
     def is_running(self, job: str) -> bool:
         """Return whether running ranks of a job send signals to this witness."""

@@ -9,7 +9,7 @@ from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW
 from detectors.ledger.views import CouncilView
-from drills.chaos.weeks.slurm_model import SlurmModel
+from drills.chaos.models.slurm_model import SlurmModel
 from outrider.incidents import JobCondition, Lifecycle
 
 

@@ -870,7 +870,9 @@ async def test_only_a_prologs_hold_of_a_restart_is_ended(tmp_path, reason, is_re
     held = {"job_id": 7, "job_state": "PENDING", "priority": 0, "required_nodes": "n1"}
     world.one = parse_job(held | {"comment": comment} | reason)
     scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
-    assert (await scheduler.job("j1", "7")).state == shown
+    job = await scheduler.job("j1", "7")
+    assert job.state == shown
+    assert job.is_by_scheduler == (shown == "held" and "state_reason" not in reason)
     assert world.one.held == (shown == "held")
 
 

@@ -299,9 +299,10 @@ def test_a_state_that_outlasts_its_limit_is_failed_and_keeps_its_reason():
         ),
         (refused("crash_loop: j1"), "outrider restart j1"),
         (
-            order("failed", "no_spare") | wanted(lacking=("n2", "n3")),
+            order("failed", "no_spare") | wanted(lacking=("n3", "n2"), repairable="n2"),
             "n2 and run `outrider release n2",
         ),
+        (order("failed", "no_spare") | wanted(lacking=("n2",)), "free a node"),
         (order("failed", "no_spare"), "free a node"),
         (scheduler("partial"), "free a node"),
         (STORAGE, "storage"),

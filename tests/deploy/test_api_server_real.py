@@ -31,7 +31,7 @@ from detectors.ledger import make_ledger
 from detectors.ledger.protocol import OutboxRow
 from detectors.witness.api.client import Client
 from detectors.witness.service import Witness
-from drills.chaos.weeks.kubernetes_model import KubernetesModel
+from drills.chaos.models.kubernetes_model import KubernetesModel
 from drills.harness.ports import free_port
 from drills.harness.settings import free_members, make_secrets, watch_settings
 from outrider.config.alerts import AlertsConfig

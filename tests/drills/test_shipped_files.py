@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from drills.chaos.weeks.kubernetes_model import REPLACED_CODES
+from drills.chaos.models.kubernetes_model import REPLACED_CODES
 from drills.drill.campaign.pods.manifests import FAILURE_POLICY
 from drills.harness.training.slurm_scheduler import BATCH_SCRIPT
 

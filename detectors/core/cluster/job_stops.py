@@ -34,7 +34,7 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
         since = state.phase_t
     elif _is_quiet(state, policy, now):
         kind = "quiet"
-        since = max(state.progress_t, 0.0)  # a restarted witness has seen no progress
+        since = _quiet_since(state)
     else:
         return None
     return JobStop(
@@ -42,6 +42,7 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
         incarnation=state.incarnation,
         seconds=round(max(0.0, now - since), 3),
         step_seconds=state.steps.value or 0.0,
+        has_seen_progress=state.progress_t != NEVER,
         ranks_left=state.size - len(state.exits) if state.knows_exits else None,
     )
 
@@ -51,10 +52,15 @@ def pause_seconds(policy: Policy, step_seconds: float) -> float:
     return max(policy.hang_seconds_min, policy.hang_steps * step_seconds)
 
 
+def _quiet_since(state: JobState) -> float:
+    """Return when a job last made progress, or when this witness first heard of its attempt."""
+    return state.began_t if state.progress_t == NEVER else state.progress_t
+
+
 def _is_quiet(state: JobState, policy: Policy, now: float) -> bool:
     """Return whether a job that reports its progress has reported none for several steps."""
     is_busy = state.reported and state.phase not in ("idle", "end")
-    since = state.began_t if state.progress_t == NEVER else state.progress_t
+    since = _quiet_since(state)
     step_seconds = state.steps.value or 0.0
     early_seconds = max(QUIET_SECONDS, QUIET_STEPS * step_seconds)
     return is_busy and now >= since + min(early_seconds, pause_seconds(policy, step_seconds))

@@ -592,6 +592,12 @@ class ClusterState:
         states = map(self.jobs.__getitem__, self.node_jobs.get(node, ()))
         return [state for state in states if not (state.ended or state.is_inactive)]
 
+    def allocated_spares(self) -> set[str]:
+        """Return the nodes that wait as spares in the allocations of jobs."""
+        states = (state for state in self.jobs.values() if state.job.spares)
+        running = (state for state in states if not (state.ended or state.is_inactive))
+        return {node for state in running for node in state.job.spares}
+
     def set_rank_gpus(self, node: str, job: str, uuids: Iterable[tuple[int, str]]) -> None:
         """Note on which GPUs a job's ranks on a node train."""
         if node in self.row:

@@ -40,6 +40,7 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
         reason: why it waits, in the scheduler's words.
         launch, attempt: the submission and attempt that the scheduler was asked about.
         problem: why the scheduler cannot be asked now; the state is then its last answer.
+        is_by_scheduler: it is held because it failed to start, and not by a person.
         absent_from: the namespaces that have no job with this uid.
     """
 
@@ -48,6 +49,7 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
     launch: str = ""
     attempt: int = 0
     problem: str = ""
+    is_by_scheduler: bool = False
     absent_from: tuple[str, ...] = ()
 
 

@@ -7,7 +7,8 @@ from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.nodes.node_controller import NodeController
 from outrider.incidents import Decision, State
-from outrider.job_keys import name_of
+from outrider.job_keys import id_of, name_of
+from outrider.refusals import RefusalKind
 from outrider.signals import JobPayload, PhasePayload, Signal, SnapshotPayload
 
 
@@ -58,8 +59,18 @@ class JobArrivals:
         record.described = state.attempt
         self._jobs.suspects.note_start(state, slots_before if before is state else (), now)
         for job in self._jobs.outages.displaced_by(state):
-            decisions += self._jobs.give_up(job, f"{state.name} has got its GPUs", now)
+            if not self._may_be_requeued(self._cluster.jobs[job]):
+                decisions += self._jobs.give_up(job, f"{state.name} has got its GPUs", now)
         return decisions + self._nodes.follow_start(state, now)
+
+    def _may_be_requeued(self, state: JobState) -> bool:
+        """Return whether a job without nodes can still come back: its scheduler will tell."""
+        schedulers = self._nodes.table.schedulers
+        scheduled = schedulers.job(state)
+        restart = self._known.job(state.key).restart_of(state.attempt)
+        is_observed = restart and restart.refusal and restart.refusal.kind is RefusalKind.OBSERVE
+        is_known = scheduled is None or scheduled.state not in ("gone", "unknown")
+        return schedulers.has_scheduler and bool(id_of(state.key)) and is_known and not is_observed
 
     def note_phase(self, signal: Signal, payload: PhasePayload, now: float) -> None:
         """Note a rank's phase. It may be the first word of an attempt."""

@@ -76,6 +76,7 @@ class WantedRestart:
         differs: its nodes are not those of the last order.
         has_lost_spare: that order names a spare that is unfit by now.
         lacking: nodes that the job must leave, and for which no spare is known.
+        repairable: the first of these that is broken; empty: none is.
     """
 
     refusal: ActionRefusal | None
@@ -83,6 +84,7 @@ class WantedRestart:
     is_new: bool = False
     has_lost_spare: bool = False
     lacking: tuple[str, ...] = ()
+    repairable: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,6 +180,8 @@ def is_outage(facts: JobFacts, stop: JobStop) -> bool:
     match facts.scheduler_state:
         case "cancelled":
             return False
+        case "held" if facts.scheduled and facts.scheduled.is_by_scheduler:
+            return True
         case "suspended" | "held" if facts.order is None:
             return overdue
         case "ending" if facts.order is None and stop.kind in ("stopped", "quiet"):
@@ -212,7 +216,8 @@ def _was_stopped_for_a_fault(facts: JobFacts, stop: JobStop) -> bool:
     if stop.kind == "quiet":
         # If the witnesses report a hang by then, their time of its start is more accurate.
         hung_seconds = pause_seconds(facts.policy, stop.step_seconds) + VIEW_LAG_SECONDS
-        return stop.seconds > hung_seconds and stopped_t <= restart.decided_t + VIEW_LAG_SECONDS
+        has_stepped = stop.has_seen_progress and stopped_t > restart.decided_t + VIEW_LAG_SECONDS
+        return stop.seconds > hung_seconds and not has_stepped
     if restart.refusal is None:
         is_open = restart.outcome is None or restart.error_code == "no_spare"
         return is_open or stopped_t <= facts.effect_due_t
@@ -255,6 +260,15 @@ def _cancelled(facts: JobFacts) -> JobAssessment | None:
     return JobAssessment(
         Lifecycle.FINISHED, "cancelled", "It was cancelled or given up", step=ControllerStep.GIVE_UP
     )
+
+
+def _failed_to_start(facts: JobFacts) -> JobAssessment | None:
+    job = facts.scheduled
+    if job is None or not job.is_by_scheduler:
+        return None
+    why = f"Its scheduler holds it, because it has failed to start ({job.reason})"
+    advice = "see why a node was drained, and release the job with `scontrol release`"
+    return JobAssessment(Lifecycle.WAITING, "held", why, advice, _queue_limit(facts))
 
 
 def _suspended(facts: JobFacts) -> JobAssessment | None:
@@ -413,9 +427,9 @@ def _no_node_is_free(facts: JobFacts) -> JobAssessment | None:
         return None
     lacking = facts.wanted.lacking if facts.wanted else ()
     advice = "free a node for it, and it starts by itself"
-    if lacking:
-        release = outrider_command("release", lacking[0])
-        advice = f"repair {lacking[0]} and run `{release}`, or free another node for it"
+    if node := facts.wanted.repairable if facts.wanted else "":
+        release = outrider_command("release", node)
+        advice = f"repair {node} and run `{release}`, or free another node for it"
     if len(lacking) > 1:
         advice += f"; it lacks {len(lacking)} nodes ({compress(lacking)})"
     if order.error_code == "pending":
@@ -536,6 +550,7 @@ def _starts(facts: JobFacts) -> JobAssessment | None:
 
 RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _cancelled,
+    _failed_to_start,
     _suspended,
     _is_asked_for,
     _program_has_failed,

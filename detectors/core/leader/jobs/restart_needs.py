@@ -13,6 +13,7 @@ from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.catalogue import FAULTS
 from outrider.incidents import CONFIRMED, Incident, nodes_to_remove, still_faulty
+from outrider.node_conditions import ServiceState
 from outrider.refusals import ActionRefusal, RefusalKind, parse_refusal
 
 
@@ -120,13 +121,16 @@ class RestartNeeds:
         request = self.request(incident, state, plan)
         restart = self.planner.newest_restart(state)
         ordered = self.planner.ordered_moves(state)
+        lacking = tuple(dict.fromkeys(move.from_ for move in plan.replace if not move.to))
+        broken = (node for node in lacking if self._nodes.of(node).state is ServiceState.BROKEN)
         wanted = WantedRestart(
             refusal=self.refusal(request, now),
             is_new=self.is_new(incident, request, now),
             differs=set(plan.replace) != set(ordered)
             or plan.shrinks != bool(restart and restart.shrinks),
             has_lost_spare=any(move.to in unfit for move in ordered),
-            lacking=tuple(dict.fromkeys(move.from_ for move in plan.replace if not move.to)),
+            lacking=lacking,
+            repairable=next(broken, ""),
         )
         return wanted, plan
 

@@ -79,11 +79,13 @@ class NodeTable:
 
     def free_spares(self, unfit: set[str]) -> list[str]:
         """Return the site's spares that can take a slot, best first."""
-        return self.best_first(
+        free = [
             name
             for name in self.spares.names
             if name not in self.spares.claimed and name not in unfit and self.is_idle(name)
-        )
+        ]
+        allocated = self._cluster.allocated_spares() if free else set()
+        return self.best_first(name for name in free if name not in allocated)
 
     def best_first(self, spares: Iterable[str]) -> list[str]:
         """Return spares with those first that have passed their test, and are not in one now."""
