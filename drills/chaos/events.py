@@ -13,7 +13,7 @@ from detectors.ledger.protocol import CommandOrigin, Control, LedgerError, encod
 from detectors.witness.operator_input import put_command
 from drills.chaos.cluster import ChaosCluster
 from drills.chaos.invariants import ROWS_MAX
-from drills.chaos.judge import Judge
+from drills.chaos.judge import DRAIN_SECONDS, Judge
 from drills.chaos.models.machines import Flaw, Machine
 from drills.chaos.models.on_call import DownJob
 from drills.chaos.site import ChaosSite
@@ -190,6 +190,7 @@ class Events:
                 cluster.scheduler.preempt(event.job)
             case Kind.UNCORDON:
                 cluster.scheduler.cycle_cordons()
+                await asyncio.sleep(DRAIN_SECONDS)
             case Kind.SWEEP:
                 await self._sweep(has_sdk=bool(event.rank))
             case Kind.MOVE | Kind.SAVE | Kind.RESTART:

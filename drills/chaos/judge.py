@@ -119,6 +119,10 @@ class Judge:
         """Return whether a job is down that nothing hinders."""
         return any(self._cluster.is_down(job) and not self._is_blocked(job) for job in self._jobs)
 
+    def has_broken_node_in_service(self) -> bool:
+        """Return whether a node that has lost a GPU has yet to leave service."""
+        return time.monotonic() - min(self._harmless_t.values()) > 1.0
+
     def note_event(self, kind: Kind, job: str) -> None:
         """Note that an event of the story begins."""
         self._event_t = time.monotonic()

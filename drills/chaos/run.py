@@ -16,7 +16,7 @@ from detectors.ledger.protocol import LedgerError
 from drills.chaos.cluster import ChaosCluster
 from drills.chaos.events import Events
 from drills.chaos.invariants import RECOVERED, LedgerContents, unfinished, unsafe
-from drills.chaos.judge import Judge
+from drills.chaos.judge import TRAINS_AGAIN, Judge
 from drills.chaos.models.machines import Flaw
 from drills.chaos.models.on_call import OnCall
 from drills.chaos.models.receiver import PAGE, Receiver
@@ -132,10 +132,15 @@ class ChaosRun:
 
     async def _advance_during(self, story: Coroutine[Any, Any, None]) -> None:
         told = self._tasks.create_task(story)
-        while not told.done() and not self._judge.violations():
+        while not told.done() and not self._is_lost():
             await asyncio.sleep(TICK_SECONDS)
             self.cluster.advance(TICK_SECONDS)
             self._judge.observe(time.monotonic())
+
+    def _is_lost(self) -> bool:
+        """Return whether to stop early. With a receiver, the checks at the end may show more."""
+        found = {violation.invariant for violation in self._judge.violations()}
+        return TRAINS_AGAIN in found if self._story.scheduler == "webhook" else bool(found)
 
     async def _tell(self) -> None:
         story, events = self._story, self._events
@@ -149,7 +154,7 @@ class ChaosRun:
         if story.scheduler == "webhook":
             await self._check_own_recovery()
             return
-        while not self._judge.is_well():
+        while not self._judge.is_well() or self._judge.has_broken_node_in_service():
             await asyncio.sleep(1.0)
         async with self._site.reading() as ledger:
             contents = await LedgerContents.read(ledger)

@@ -2,14 +2,19 @@
 
 import subprocess
 import sys
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from alerts.schedulers import slurm
+from alerts.schedulers import kube_nodes, kubernetes, slurm
+from alerts.schedulers.base import SchedulerError
+from alerts.webhook_schema import Data
 from detectors.core.leader.jobs import restart_plans
 from detectors.core.leader.jobs.restart_needs import RestartNeeds
+from detectors.core.leader.operator_commands import OperatorCommands
 from detectors.witness import webhook_bodies
+from drills.chaos import weeks
 from drills.chaos.models import kubernetes_model, launchers
 from drills.chaos.run import play_virtual
 from drills.chaos.story import shrink
@@ -47,6 +52,16 @@ FOUND = {
     10227: "an order for an earlier attempt killed the ranks of the present one unsaved",
     10252: "a job whose nodes Slurm had removed from its allocation was taken for another user's",
 }
+FOUND_AMONG_OTHERS = {
+    13: "a lost GPU ended a job for good before its restart could be approved",
+    139: "a job that Slurm held after a failed Prolog had no page",
+    150: "a restarted witness dated a pause from its host's boot",
+    174: "a pod on a lost node was deleted gracefully, and never ended",
+    177: "a requeued job took its suspects although another node was idle",
+    230: "a spare in another job's allocation counted as free",
+    260: "a job that awaited an approval was given up when another got its GPUs",
+    334: "a moved job waited for good beside the node that it had left",
+}
 
 
 @pytest.mark.parametrize("seed", FOUND)
@@ -55,10 +70,10 @@ def test_every_invariant_holds_on_a_cluster_of_its_own(tmp_path, seed):
     assert result.violations == [], "\n".join([FOUND[seed], *result.timeline])
 
 
-@pytest.mark.parametrize("seed", range(1, 11))
+@pytest.mark.parametrize("seed", FOUND_AMONG_OTHERS)
 def test_every_invariant_holds_among_other_users(tmp_path, seed):
     result = play_virtual(make_week(seed), tmp_path)
-    assert result.violations == [], "\n".join(result.timeline)
+    assert result.violations == [], "\n".join([FOUND_AMONG_OTHERS[seed], *result.timeline])
 
 
 def test_another_process_plays_the_same_week(tmp_path):
@@ -132,6 +147,87 @@ def test_a_fault_that_is_put_back_is_found(tmp_path, monkeypatch, plant, invaria
     assert invariant in {
         violation.invariant for violation in play_virtual(make_own_week(seed), tmp_path).violations
     }
+
+
+def ignore_an_approval_once_the_job_trains(patch):
+    approve = OperatorCommands._approve
+    patch.setattr(
+        OperatorCommands,
+        "_approve",
+        lambda self, *args: approve(self, *args) if self._known.outages else None,
+    )
+
+
+def requeue_a_job_whose_batch_host_lost_a_gpu(patch):
+    patch.setattr(
+        restart_plans.RestartPlanner,
+        "_loses_batch_host",
+        lambda _, state, causes: any(state.batch_host in cause.nodes for cause in causes),
+    )
+
+
+def restart_every_program_after_its_own_error(patch):
+    patch.setattr(weeks, "_SMALL_LIMIT", '[[policy.selected_jobs]]\nnames = ["*"]\nmode = "act"\n')
+
+
+def suspend_the_job_for_one_pod(patch):
+    patch.setattr(kubernetes, "_keeps_other_pods", lambda *_: False)
+
+
+def cordon_every_node_that_a_job_leaves(patch):
+    patch.setattr(Data, "faulty_nodes", lambda order: {move.from_ for move in order.replace})
+
+
+def release_a_node_at_any_uncordon(patch):
+    state = kube_nodes._node_state
+    patch.setattr(
+        kube_nodes,
+        "_node_state",
+        lambda node: replace(state(node), in_service=not node["spec"].get("unschedulable")),
+    )
+
+
+def keep_a_list_of_free_nodes(patch):
+    async def check(self, job, order):
+        free = [node for node in await self._api.nodes() if node.states == {"IDLE"}]
+        if not free and any(move.to is None for move in order.replace):
+            raise SchedulerError("no free node", "no_spare", again=False)
+
+    patch.setattr(slurm.SlurmScheduler, "_check_nodes", check)
+
+
+def list_all_jobs_before_a_drain(patch):
+    drain = slurm.SlurmScheduler.drain
+
+    async def slow(self, order):
+        await self._api.jobs()
+        return await drain(self, order)
+
+    patch.setattr(slurm.SlurmScheduler, "drain", slow)
+
+
+def take_a_prologs_hold_for_a_persons(patch):
+    patch.setattr(slurm, "FAILED_STARTS", frozenset())
+    patch.setattr(slurm, "_may_be_released", lambda _: False)
+
+
+PUT_BACK_AMONG_OTHERS = [
+    (requeue_a_job_whose_batch_host_lost_a_gpu, "a job keeps what it holds", 112),
+    (restart_every_program_after_its_own_error, "nothing healthy touched", 100),
+    (suspend_the_job_for_one_pod, "a job keeps what it holds", 30),
+    (cordon_every_node_that_a_job_leaves, "nothing healthy touched", 5227),
+    (keep_a_list_of_free_nodes, "every page is true", 970),
+    (list_all_jobs_before_a_drain, "needs no person", 1349),
+    (take_a_prologs_hold_for_a_persons, "trains again", 5155),
+]
+
+
+@pytest.mark.parametrize(("plant", "invariant", "seed"), PUT_BACK_AMONG_OTHERS)
+def test_a_fault_on_a_shared_cluster_is_found(tmp_path, monkeypatch, plant, invariant, seed):
+    assert not play_virtual(make_week(seed), tmp_path).violations
+    plant(monkeypatch)
+    found = play_virtual(make_week(seed), tmp_path).violations
+    assert invariant in {violation.invariant for violation in found}
 
 
 def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
