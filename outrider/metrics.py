@@ -684,6 +684,15 @@ _ALL: Final[tuple[Metric, ...]] = (
         buckets=SECONDS,
         help="Time from restart to the first step, by part: load, rebuild, verify, total.",
     ),
+    Metric(
+        name="outrider_restart_seconds",
+        type="histogram",
+        component="witness",
+        labels=("phase",),
+        buckets=SECONDS,
+        help="Time from fault to first step under `outrider run`, by phase: detection, saving, "
+        "start, imports, setup, restore, first_step, total.",
+    ),
     # Deliverer
     Metric(
         name="outrider_outbox_rows",

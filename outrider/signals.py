@@ -13,6 +13,7 @@ import msgspec
 
 from outrider.job_keys import job_key
 from outrider.rank_environment import OWNER_CHARS_MAX
+from outrider.restart_phases import RestartPhases
 
 Layer = Literal["hardware", "communication", "application", "operator"]
 
@@ -62,6 +63,8 @@ KINDS: Final[dict[str, Layer]] = {
     "metrics_store": "operator",
     # Members of a job; the value is the attempt.
     "job": "operator",
+    # A launcher's account of the time that a restart took. No rule judges by it.
+    "restart_phases": "operator",
 }
 
 #: A signal's payload as it is on the wire. Collectors write it, and `validate` reads it into the
@@ -867,6 +870,12 @@ class ProcessExitPayload(Payload):
     asked_to_stop: Flag = None
 
 
+class RestartPhasesPayload(Payload):
+    """The time from a fault to the first step of `attempt`."""
+
+    phases: RestartPhases | None = None
+
+
 class SnapshotPayload(Payload):
     """A snapshot: its `state`, why it failed, and in `contents` all keys of `data`."""
 
@@ -946,6 +955,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "witness": WitnessPayload,
     "metrics_store": Payload,
     "job": JobPayload,
+    "restart_phases": RestartPhasesPayload,
 }
 #: Kinds whose keys are themselves data: names of counters, of process groups, of saved values.
 _OPEN: Final = frozenset({"port_counters", "flight_record", "snapshot"})

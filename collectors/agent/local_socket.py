@@ -23,6 +23,7 @@ from collectors.runtime.pidfd import process_start_ticks
 from outrider.errors import InputError
 from outrider.job_keys import job_key, may_be_same
 from outrider.protocol.wire import UNREADABLE, Order
+from outrider.restart_phases import RestartPhases
 from outrider.signals import KINDS, JobOwner, NodeCheckResult, SignalData
 from outrider.timeout_order import SiteTimeouts
 
@@ -157,12 +158,22 @@ class PreflightReport(msgspec.Struct, kw_only=True):
     reason: str = ""
 
 
+class RestartReport(msgspec.Struct, kw_only=True):
+    """A launcher's report of the time from a fault to the first step of `attempt`."""
+
+    job: str
+    launch: _Launch
+    attempt: _Count
+    phases: RestartPhases
+
+
 class _Line(msgspec.Struct, kw_only=True):
     hello: str | None = None
     event: RankEvent | None = None
     exit: ExitReport | None = None
     job: JobDescription | str | None = None
     preflight: PreflightReport | None = None
+    restarted: RestartReport | None = None
 
 
 def decode_line(line: bytes, frames: int = 200) -> _Line:
@@ -188,6 +199,8 @@ class ConnectionHandler(Protocol):
     def on_rank_event(self, rank: ConnectedRank, event: RankEvent) -> None: ...
 
     def on_exit_report(self, report: ExitReport, uid: int) -> None: ...
+
+    def on_restart_report(self, report: RestartReport, uid: int) -> None: ...
 
     def on_preflight(self, report: PreflightReport, uid: int) -> None: ...
 
@@ -433,6 +446,7 @@ class Connection:
         self.role = "launcher"
         server = self._server
         answer = {"ok": True, "node": server.node, "acts": server.acts, "parts": True}
+        answer["phases"] = True
         if server.is_quarantined:
             answer["quarantined"] = True
         if server.is_broken:
@@ -467,6 +481,10 @@ class Connection:
                 self._check_job(report.job, report.launch)
                 if self._within_rate(self._limits.launchers):
                     handler.on_exit_report(report, self.uid)
+            case ("launcher", _Line(restarted=RestartReport() as restart)):
+                self._check_job(restart.job, restart.launch)
+                if self._within_rate(self._limits.launchers):
+                    handler.on_restart_report(restart, self.uid)
             case ("launcher", _Line(preflight=PreflightReport() as preflight)):
                 if self._within_rate(self._limits.launchers):
                     handler.on_preflight(preflight, self.uid)

@@ -23,6 +23,7 @@ from collectors.agent.local_socket import (
     JobDescription,
     PreflightReport,
     RankEvent,
+    RestartReport,
 )
 from collectors.agent.loop import EventLoop
 from collectors.agent.lost_ranks import LostRankWriter, WrittenSnapshot
@@ -640,6 +641,20 @@ class RankManager:
             is_over=report.code == 0 or report.reason == "cancelled",
         )
         self._report_exit(report.job, report.attempt, report.rank, report.pid, report.code, data)
+
+    def on_restart_report(self, report: RestartReport, uid: int) -> None:
+        """Forward the phases of a job's restart."""
+        data = {key: value for key, value in msgspec.to_builtins(report).items() if key != "job"}
+        self._emit(
+            Signal(
+                t=self._loop.clock.monotonic(),
+                kind="restart_phases",
+                node=self._node,
+                job=report.job,
+                source="launcher",
+                data=data | {"user": uid},
+            )
+        )
 
     def on_preflight(self, report: PreflightReport, uid: int) -> None:
         """Forward this node's result in a launcher's test of its nodes."""

@@ -23,6 +23,7 @@ from outrider.incidents import (
     JobOutage,
     State,
 )
+from outrider.restart_phases import RestartPhases
 from outrider.signals import Signal, Subject, reported_key
 
 log = structlog.get_logger()
@@ -57,6 +58,7 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         out_of_service: the nodes that are broken by it, in any mode. Its alert lasts as long.
         alerts: also those that have ended; None: it has had none, or a release up to 0.3 wrote it.
         detection, recovery: seconds by part.
+        restart_phases: job -> where the time of its restart went, if `outrider run` has made it.
         acknowledged, approved, false_alarm: who did so.
     """
 
@@ -85,6 +87,7 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     alerts: tuple[IncidentAlert, ...] | None = None
     detection: dict[str, float] | None = None
     recovery: dict[str, float] | None = None
+    restart_phases: dict[str, RestartPhases] = {}
     acknowledged: str | None = None
     approved: str | None = None
     false_alarm: str | None = None
@@ -211,14 +214,21 @@ def _with_total(parts: Seconds) -> Seconds:
     return rounded | {"total": round(sum(parts.values()), 4)}
 
 
-def recovery_milestone(record: IncidentRecord, signal: Signal) -> str | None:
-    """Return what a signal of the incident's new attempt shows: `restored` or `first_step`."""
+def attempts_since_restart(record: IncidentRecord, signal: Signal) -> int:
+    """Return 1 for a signal of the attempt that an incident has started, 2 for the next; else 0."""
     ended_attempt = record.restarts.get(signal.job or "")
     attempt = signal.data.get("attempt")
-    if ended_attempt is None or not isinstance(attempt, int) or attempt <= ended_attempt:
-        return None
+    if ended_attempt is None or not isinstance(attempt, int):
+        return 0
     keys = record.details.job_keys
     if keys and signal.data.get("launch") and reported_key(signal) not in keys:
+        return 0
+    return max(0, attempt - ended_attempt)
+
+
+def recovery_milestone(record: IncidentRecord, signal: Signal) -> str | None:
+    """Return what a signal of the incident's new attempt shows: `restored` or `first_step`."""
+    if not attempts_since_restart(record, signal):
         return None
     if signal.kind == "snapshot" and signal.data.get("state") == "restored":
         return "restored"

@@ -31,6 +31,7 @@ from outrider.job_keys import by_key, job_key, may_be_same, name_of
 from outrider.node_conditions import NodeCondition, Removal, ServiceState, node_advice
 from outrider.protocol.wire import UNREADABLE
 from outrider.refusals import ActionRefusal, parse_refusal
+from outrider.restart_phases import RestartPhases
 from outrider.signals import JobOwner, Subject, valid_part
 from outrider.site_health import SiteHealth
 from outrider.site_warnings import SiteWarning
@@ -136,6 +137,7 @@ class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details":
     times: dict[str, float] = {}
     detection: dict[str, float] | None = None
     recovery: dict[str, float] | None = None
+    restart_phases: dict[str, RestartPhases] = {}
     approval: ApprovalView | None = None
     standstills: dict[str, JobOutage] = {}
     stood: str | None = None

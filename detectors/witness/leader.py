@@ -38,6 +38,7 @@ from detectors.witness.ledger_writes import LedgerWrites
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.metrics import DecisionCounts
 from detectors.witness.operator_input import CouncilCommand, InForce, read_commands
+from detectors.witness.restart_reports import RestartReports
 from detectors.witness.snapshot_waits import SnapshotWaits, WaitChanges, apply_changes, job_of_row
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
@@ -292,6 +293,7 @@ class Leader:
         self._recent = RecentSignals()
         self._waits = SnapshotWaits(policy or Policy())
         self._recovery_times = RecoveryMilestones()
+        self._restart_reports = RestartReports()
         self._filter = EventFilter()
         #: How far a job's fence may be ahead of the clock; more if the ledger's already was.
         self._fence_lead_max = FENCE_LEAD_MAX
@@ -324,6 +326,8 @@ class Leader:
             if signal.kind != "phase":  # those can wait for the next look at the ledger
                 self.wake.set()
         self._recovery_times.add(signal, self._records)
+        if (phases := self._restart_reports.add(signal, self._records)) is not None:
+            self.counts.add_restart(phases)
 
     def known(self) -> tuple[CouncilView, Mapping[str, IncidentRecord]] | None:
         """Return the committed state and the incidents; None if this witness does not lead."""
@@ -521,7 +525,8 @@ class Leader:
         has_news = (
             this_round.decisions or this_round.results or this_round.commands or this_round.waits
         )
-        is_due = has_news or (self._recovery_times and now >= self._recovery_times_due)
+        has_times = self._recovery_times or self._restart_reports
+        is_due = has_news or (has_times and now >= self._recovery_times_due)
         if is_due or now >= self._results_due:
             state = self._encoded(council)
             if is_due or state != self._stored:
@@ -605,6 +610,9 @@ class Leader:
         for (incident, name), t in self._recovery_times.pop_all().items():
             writes.add_milestone(incident, name, t)
             self._recovery_times_due = now + MILESTONES_SECONDS
+        for (incident, job), phases in self._restart_reports.pop_all().items():
+            if incident in writes.records:
+                writes.add_restart_phases(incident, job, phases)
         for result in this_round.results:
             writes.add_result(result, self._actions.get(result.decision_id))
         for command in this_round.commands:

@@ -53,6 +53,7 @@ from outrider.incidents import (
 from outrider.job_keys import by_key, by_name, name_of
 from outrider.node_conditions import NodeChange
 from outrider.outage_text import full_text
+from outrider.restart_phases import RestartPhases
 
 
 class LedgerWrites:
@@ -170,6 +171,14 @@ class LedgerWrites:
     def add_milestone(self, incident: str, name: str, t: float) -> None:
         """Add how far a recovery has come (see `incident_record`)."""
         self._write(self.records[incident].with_time(name, t), name, {}, t=t)
+
+    def add_restart_phases(self, incident: str, job: str, phases: RestartPhases) -> None:
+        """Add where the time of a restart went that an incident has ordered."""
+        record = self.records[incident]
+        record = msgspec.structs.replace(
+            record, restart_phases={**record.restart_phases, job: phases}
+        )
+        self._write(record, "restarted", {"reason": f"job {job}: {phases}"})
 
     def notify(
         self, conditions: Mapping[str, JobCondition], muted_by: Callable[[str], Mute | None]

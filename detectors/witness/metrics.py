@@ -25,6 +25,7 @@ from outrider.incident_alerts import IncidentAlert
 from outrider.incidents import CONFIRMED, PROGRAM_FAILED, Action, Decision, IncidentChange
 from outrider.metrics import ALERT_LABELS, INCIDENT_LABELS, METRICS
 from outrider.refusals import ActionRefusal
+from outrider.restart_phases import RestartPhases
 from outrider.site_health import HEALTH_STATES, HealthCheck, SiteHealth
 
 #: One reading: metric, label values, value.
@@ -131,6 +132,11 @@ class DecisionCounts:
                 self._outcomes[decision.action, "dry_run" if decision.dry_run else "asked"] += 1
             case _:
                 pass
+
+    def add_restart(self, phases: RestartPhases) -> None:
+        """Count the time of a restart by `outrider run`, whoever has decided on it."""
+        for phase, seconds in phases.by_phase().items():
+            self.histograms.add("outrider_restart_seconds", (phase,), seconds)
 
     def add_false_alarm(self, fault: str) -> None:
         """Count an incident that an operator called a false alarm."""

@@ -23,6 +23,7 @@ from drills.harness.emulated_node import EmulatedNode
 from outrider.config.security import write_secret
 from outrider.launcher.agent_link import AgentLink, report_preflight
 from outrider.protocol import area, cells, progress_page
+from outrider.restart_phases import RestartPhases
 from testbed.fake_witness import AgentClient
 
 pytestmark = pytest.mark.real
@@ -136,6 +137,18 @@ def test_forwards_the_result_of_a_preflight(make_site: Callable[..., Site]) -> N
     assert found.text == "matrix product on GPU 0: wrong result"
 
 
+def test_forwards_the_phases_of_a_restart(make_site: Callable[..., Site]) -> None:
+    site = make_site()
+    site.start()
+    launcher = AgentClient(site.socket)
+    launcher.request({"hello": "launcher", "pid": os.getpid()})
+    phases = dict.fromkeys(RestartPhases.__struct_fields__, 1.0)
+    launcher.send({"restarted": {"job": "j", "launch": "7", "attempt": 2, "phases": phases}})
+    found = site.witnesses[0].first("restart_phases")
+    assert (found.job, found.data["attempt"], found.data["phases"]) == ("j", 2, phases)
+    launcher.close()
+
+
 def test_forwards_job_and_exits_from_a_launcher_once(make_site: Callable[..., Site]) -> None:
     site = make_site()
     site.start()
@@ -145,6 +158,7 @@ def test_forwards_job_and_exits_from_a_launcher_once(make_site: Callable[..., Si
         "node": "n1",
         "acts": False,
         "parts": True,
+        "phases": True,
     }
     launcher.send(
         {

@@ -600,7 +600,11 @@ def test_an_incident_shows_its_whole_outage_and_commands_for_its_node(
 ) -> None:
     times = {"confirmed": 100.0, "resolved": 106.0}
     recovery = {"load": 2.0, "total": 2.0}
-    stage.put(make_incident(1, fault="node.lost", state="resolved", times=times, recovery=recovery))
+    phases = dict.fromkeys(("detection", "saving", "start", "setup", "restore", "first_step"), 1.0)
+    seconds = {"times": times, "recovery": recovery}
+    seconds["restart_phases"] = {"llama": phases | {"imports": 8.0}}
+    stage.put(make_incident(1, fault="node.lost", state="resolved", **seconds))
     person = User(chromium, stage.urls[0]).log_in(VIEWER, at=f"#/incident/{ONE}")
     assert person.sees("ipmitool -H n00001-bmc") and "NODE" not in person.find("pre").text
     assert person.sees("snapshot and restart 4") and person.sees("reboot the node.")
+    assert person.sees("restart of llama") and person.sees("imports 8")

@@ -27,6 +27,7 @@ from outrider.incidents import (
     VoteDetails,
 )
 from outrider.refusals import parse_refusal
+from outrider.restart_phases import RestartPhases
 from outrider.signals import Signal, Subject
 from testbed.stored_incidents import encoded, read_incident, read_incidents
 
@@ -277,6 +278,25 @@ async def test_a_release_ends_stop_order_and_claim(office: Office) -> None:
     await office.turn()
     assert await office.ledger.read_orders("n2", 0) == []
     assert (await office.ledger.leader_state()).claims == {}
+
+
+async def test_records_the_phases_of_a_restart_after_its_incident_ended(office: Office) -> None:
+    await office.turn(change(), action("restart", "r", job="j1", attempt=1))
+    await office.turn(change("resolved"))
+    phases = dict.fromkeys(RestartPhases.__struct_fields__, 1.0)
+    for attempt, reported in ((2, {"imports": -1}), (2, phases), (3, phases | {"imports": 9.0})):
+        data = {"attempt": attempt, "phases": reported}
+        office.leader.on_signal(Signal(t=101.0, kind="restart_phases", job="j1", data=data))
+    await office.turn()
+    found = await read_incident(office.ledger, "i1")
+    assert found is not None and found["restart_phases"] == {"j1": phases}
+    samples = [row for kind in office.leader.counts.histograms.families() for row in kind.samples]
+    sums = {
+        row.labels["phase"]: row.value
+        for row in samples
+        if row.name.endswith("restart_seconds_sum")
+    }
+    assert (sums["imports"], sums["total"]) == (10.0, 22.0)
 
 
 async def test_records_the_times_of_a_recovery(office: Office) -> None:

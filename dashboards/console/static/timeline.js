@@ -10,7 +10,7 @@ const titles = () => ({
   suspected: t("Suspected"), confirmed: t("Confirmed"), resolved: t("Resolved"), refuted: t("Refuted"),
   "told": t("Notification queued"), restored: t("State restored from the snapshot"), first_step: t("First new step"),
   recovering: t("The job is starting"), ack: t("Acknowledged"), approve: t("Approved"), false_alarm: t("False alarm"),
-  standstill: t("A job is down"), standstill_over: t("It is no longer down"),
+  restarted: t("Phases of the restart"), standstill: t("A job is down"), standstill_over: t("It is no longer down"),
 });
 const TONES = { suspected: "suspect", confirmed: "lost", standstill: "lost", resolved: "healthy", first_step: "healthy", refuted: "healthy" };
 
@@ -73,12 +73,22 @@ function Split({ title, seconds }) {
     <dd class="parts">${parts.map(([part, length]) => `${t(part)} ${span(length)}`).join(" + ")}</dd></div>`;
 }
 
+/** The launcher's account of a restart, by phase. */
+function restart(phases) {
+  const names = { detection: t("detection"), saving: t("saving"), start: t("start of processes"), imports: t("imports"),
+    setup: t("set-up"), restore: t("restore"), first_step: t("first step") };
+  const parts = Object.entries(names).map(([phase, name]) => [name, phases[phase] || 0]);
+  return { ...Object.fromEntries(parts), total: parts.reduce((sum, [, length]) => sum + length, 0) };
+}
+
 export function Timeline({ incident }) {
   const lines = entries(incident);
   const first = incident.history?.[0];
   const offset = (seconds) => (seconds < 120 ? `${seconds.toFixed(2)} s` : span(seconds));
   return html`<dl class="facts"><${Split} title=${t("detection time")} seconds=${incident.detection} />
-      <${Split} title=${t("whole outage")} seconds=${outage(incident)} /></dl>
+      <${Split} title=${t("whole outage")} seconds=${outage(incident)} />
+      ${Object.entries(incident.restart_phases || {}).map(([job, phases]) =>
+        html`<${Split} key=${job} title=${t("restart of {job}", { job })} seconds=${restart(phases)} />`)}</dl>
     <ol class="timeline">${lines.map((line, place) => html`<li key=${place} data-ordered=${line.ordered}>
       <span class="when"><time>${timeOfDay(Date.parse(first.wall) / 1000 + line.t - first.t)}</time><span>+${offset(line.t - lines[0].t)}</span></span>
       <span class=${`dot d-${line.tone}`}></span><div><b>${line.title}</b> <span class="because">${line.note}</span></div></li>`)}</ol>`;

@@ -210,6 +210,8 @@ export const zh = {
   "time to recover": "恢复用时",
   "Uncorrected ECC errors": "不可纠正的 ECC 错误",
   "Waiting for repair": "等待维修",
+  "Phases of the restart": "重启各阶段", "restart of {job}": "{job} 的重启", "start of processes": "启动进程",
+  "imports": "导入模块", "set-up": "初始化", "restore": "恢复状态",
   "whole outage": "中断总时长", "snapshot and restart": "快照与重启", "detection": "检测",
   "Refuted": "已排除",
   "Refuted; no action was taken on any job.": "查无实据；没有触动任何作业。",
