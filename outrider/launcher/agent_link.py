@@ -20,6 +20,7 @@ from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.messages import RestartOrder, Start
 from outrider.protocol.wire import Placement
 from outrider.rank_environment import MEMORY_DIR, RUN_DIR
+from outrider.restart_phases import RestartPhases
 from outrider.system.own_job import own_owner
 from outrider.system.safe_paths import check_listener
 from outrider.timeout_order import SiteTimeouts
@@ -81,6 +82,8 @@ class AgentLink:
         self._described: tuple[str, Start] | None = None
         #: The agent reads descriptions with `nodes` or `members` in place of `slots`.
         self._takes_parts = False
+        #: It reads `restarted`. One of an earlier release would close the connection.
+        self._takes_phases = False
         self._task: asyncio.Task[None] | None = None
         self._answered = asyncio.Event()
         self._node = ""
@@ -136,6 +139,12 @@ class AgentLink:
         """Report a rank's end. `ended`: this launcher ended it."""
         self._send(exit_line(job, start, rank, pid, code, ended=ended, error=error))
 
+    def report_restart(self, job: str, start: Start, phases: RestartPhases) -> None:
+        """Report where the time until an attempt's first step went."""
+        body = {"job": job, "launch": start.launch, "attempt": start.attempt, "phases": phases}
+        if self._takes_phases:
+            self._send(msgspec.json.encode({"restarted": body}) + b"\n")
+
     def _send(self, line: bytes) -> None:
         if self._writer is not None and not self._writer.is_closing():
             self._writer.write(line)
@@ -171,6 +180,7 @@ class AgentLink:
                     rank  # elsewhere than in Slurm, users choose each node's position
                 )
             self._takes_parts = bool(answer.get("parts"))
+            self._takes_phases = bool(answer.get("phases"))
             with contextlib.suppress(msgspec.ValidationError):
                 self.timeouts = msgspec.convert(answer.get("timeouts"), SiteTimeouts)
             # An agent that was restarted has no record of the running attempt.

@@ -36,7 +36,7 @@ _EVENTS: Final = frozenset(
     {"open", "os.rename", "os.listdir", "os.scandir", "os.system", "subprocess.Popen", "import"}
 )
 #: What these packages read and write is not a checkpoint of the script's.
-_OWN_PACKAGES: Final = ("outrider.sdk.", "outrider.snapshots.")
+_OWN_PACKAGES: Final = ("outrider.sdk.", "outrider.snapshots.", "outrider.launcher.imports.")
 #: Functions that remove files, and those that a script calls beside them.
 _REMOVERS: Final = frozenset({"remove", "unlink", "rmtree"})
 _HARMLESS_CALLS: Final = frozenset({"print", "info", "warning", "mkdir", "makedirs"})

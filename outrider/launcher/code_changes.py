@@ -1,19 +1,20 @@
 """Detect that a job's script or packages have changed since its previous attempt.
 
 A restart runs whatever is on disk at that moment. The launcher of rank 0 compares digests of the
-script and of the project's modules that it imports, and the versions of installed packages. The
+script and of the project's modules that rank 0 has run, and the versions of installed packages. The
 record is kept beside the job's snapshots, so that a requeued job has it too.
 """
 
 import contextlib
-import hashlib
 import json
 import os
 import sys
-from collections.abc import Iterable
+import threading
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from outrider.launcher.imports.record import digest_of
 from outrider.snapshots import files
 
 #: The record in the job's folder of snapshots. It is only a hint: one that cannot be read is none.
@@ -21,6 +22,7 @@ RECORD: Final = ".code.json"
 FORMAT: Final = 1
 #: Changes that one line names.
 NAMED_MAX: Final = 5
+_PACKAGE: Final = "package "
 
 
 class CodeWatch:
@@ -33,20 +35,42 @@ class CodeWatch:
     def __init__(self, folder: Path | None) -> None:
         self._record = folder / RECORD if folder is not None else None
         self._known: dict[str, str] | None = None
+        self._lock = threading.Lock()
 
     def check(self, sources: Iterable[Path]) -> str:
-        """Return a line that names what has changed; empty: nothing has. Blocks on file I/O."""
-        before = self._known if self._known is not None else self._read_record()
-        now = self._known = _digests(sources) | _package_versions()
-        if now != before and self._record is not None:
-            with contextlib.suppress(OSError):
-                files.replace(self._record, json.dumps({"format": FORMAT, "code": now}).encode())
-        changed = [name for name in now | before if now.get(name) != before.get(name)]
+        """Return a line that names what has changed; empty: nothing has. Blocks on file I/O.
+
+        Args:
+            sources: files to compare from now on, besides those that are known.
+        """
+        with self._lock:
+            before = self._read()
+            known = (Path(name) for name in before if not name.startswith(_PACKAGE))
+            now = _digests({*sources, *known}) | _package_versions()
+            self._write(now)
+        changed = [name for name in sorted(now | before) if now.get(name) != before.get(name)]
         if not before or not changed:
             return ""
         more = f" and {len(changed) - NAMED_MAX} more" if len(changed) > NAMED_MAX else ""
         named = ", ".join(changed[:NAMED_MAX])
         return f"the code has changed since the job's last start: {named}{more}"
+
+    def add(self, sources: Mapping[str, str]) -> None:
+        """Note files that a rank has run, with their digests at that time. Blocks on file I/O."""
+        with self._lock:
+            digests = {os.path.relpath(path): digest for path, digest in sources.items() if digest}
+            self._write(self._read() | digests)
+
+    def _read(self) -> dict[str, str]:
+        if self._known is None:
+            self._known = self._read_record()
+        return self._known
+
+    def _write(self, code: dict[str, str]) -> None:
+        if code != self._known and self._record is not None:
+            with contextlib.suppress(OSError):
+                files.replace(self._record, json.dumps({"format": FORMAT, "code": code}).encode())
+        self._known = code
 
     def _read_record(self) -> dict[str, str]:
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
@@ -59,11 +83,7 @@ class CodeWatch:
 
 
 def _digests(sources: Iterable[Path]) -> dict[str, str]:
-    found = {}
-    for path in sources:
-        with contextlib.suppress(OSError):
-            found[os.path.relpath(path)] = hashlib.blake2s(path.read_bytes()).hexdigest()[:16]
-    return found
+    return {os.path.relpath(path): digest for path in sources if (digest := digest_of(path))}
 
 
 def _package_versions() -> dict[str, str]:
@@ -74,5 +94,5 @@ def _package_versions() -> dict[str, str]:
             for entry in os.listdir(folder):
                 if entry.endswith(".dist-info"):
                     name, _, version = entry.removesuffix(".dist-info").partition("-")
-                    found.setdefault(f"package {name}", version)
+                    found.setdefault(_PACKAGE + name, version)
     return found

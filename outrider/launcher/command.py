@@ -39,7 +39,6 @@ from outrider.system.linux import die_with_parent
 
 if TYPE_CHECKING:
     from outrider.launcher.launch_plan import LaunchOptions
-    from outrider.launcher.preloading import Preload
 
 #: How long the name of the first node may take to resolve, seconds.
 NAME_SECONDS: Final = 300.0
@@ -265,7 +264,8 @@ class Arguments(TypedDict):
     "--preload",
     default="auto",
     show_default=True,
-    help="Modules to load before the ranks start: auto, none, or MODULE,..",
+    help="Modules to import before the ranks start: none, MODULE,.. or auto, which prepares "
+    "restarts with the imports of the running ranks.",
 )
 @_option(
     "--log-dir",
@@ -404,7 +404,6 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         if endpoint
     )
     shown = given["local_ranks_filter"]
-    preload = _preload(given["preload"], kind, given["script"])
     secret_file, secrets = _given_secrets(given["secret_file"] or "")
     if endpoint and not join:
         parts.wait_for_name(
@@ -419,8 +418,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         node_rank=_node_rank(given, environment),
         kind=kind,
         arguments=[given["script"], *given["arguments"]],
-        preload=preload.modules,
-        preload_obstacle=preload.obstacle,
+        preload=_preload(given["preload"], kind),
         prefix=not given["no_prefix"],
         agent=default_socket(environment),
         snapshots=environment.get("OUTRIDER_SNAPSHOTS", ""),
@@ -484,15 +482,15 @@ def _node_rank(given: Arguments, environment: dict[str, str]) -> int | None:
     return slurm if slurm is not None else number_of(environment, "JOB_COMPLETION_INDEX")
 
 
-def _preload(text: str, kind: str, script: str) -> "Preload":
-    from outrider.launcher.preloading import TORCH, Preload, modules_to_preload
+def _preload(text: str, kind: str) -> tuple[str, ...] | None:
+    from outrider.launcher.imports.replay import TORCH
 
     if text == "none" or kind == "command":
-        return Preload(())
+        return ()
     if text == "auto":
-        return modules_to_preload(script, is_module=kind == "module")
+        return None
     names = [name.strip() for name in text.split(",") if name.strip()]
-    return Preload(tuple(dict.fromkeys([*names, *(TORCH if "torch" in names else ())])))
+    return tuple(dict.fromkeys([*names, *(TORCH if "torch" in names else ())]))
 
 
 def _local_ranks(shown: str | None, redirects: str) -> frozenset[int] | None:

@@ -26,6 +26,7 @@ from outrider.launcher.messages import (
     Checkpoints,
     Claim,
     Ended,
+    Fetch,
     Finish,
     FromLauncher,
     Join,
@@ -41,6 +42,7 @@ from outrider.launcher.messages import (
     ToLauncher,
 )
 from outrider.launcher.restart_budget import Failure, has_progressed, why_restart_is_useless
+from outrider.launcher.restart_times import DowntimeClock
 from outrider.protocol.wire import Placement
 from outrider.recovery.failure_record import FailureRecord, NodeFailure
 from outrider.recovery.placement import place
@@ -196,6 +198,7 @@ class Coordinator:
         #: The failure before, if the launchers decided on its restart.
         self._failure_before: Failure | None = None
         self._record = FailureRecord()
+        self._downtime = DowntimeClock()
         self._wait_seconds = plan.wait_seconds
         self._fixed_size: FixedSize | None = None
         self._knows_size = False  # since the phase began
@@ -259,7 +262,7 @@ class Coordinator:
             case RankExit():
                 self._on_exit(node, message, now)
             case Ended():
-                self._on_ended(node, message)
+                self._on_ended(node, message, now)
             case RestartOrder():
                 self._on_order(message, now)
             case Leaving():
@@ -274,7 +277,7 @@ class Coordinator:
                 self._on_service(node, taken_out=message.taken_out)
                 if message.broken != (join := self.nodes[node].join).is_broken:
                     self.nodes[node].join = replace(join, is_broken=message.broken)
-            case Claim():
+            case Claim() | Fetch():
                 pass
             case _:
                 assert_never(message)
@@ -375,7 +378,9 @@ class Coordinator:
             master_address=master.address,
             master_port=port or master.master_port,
             discarded_attempt=layout.discarded_attempt,
+            downtime=self._downtime.until(now),
         )
+        self._downtime = DowntimeClock()
         deputies = set(self._members()[:DEPUTIES])
         for name, part in zip(layout.slots, start_parts(start), strict=True):
             node = self.nodes[name]
@@ -456,8 +461,10 @@ class Coordinator:
         code = 128 - exit_.code if exit_.code < 0 else exit_.code
         self._fail(text, code, now, rank=rank, node=name, trained=exit_.trained, error=exit_.error)
 
-    def _on_ended(self, name: str, message: Ended) -> None:
+    def _on_ended(self, name: str, message: Ended, now: float) -> None:
         node = self.nodes[name]
+        if message.idle_seconds is not None and message.attempt == self.layout.attempt:
+            self._downtime.on_last_step(now - message.idle_seconds)
         if message.attempt >= node.running:
             node.running = 0
             self._stuck.discard(name)
@@ -480,6 +487,7 @@ class Coordinator:
         if failure and failure.awaits_order and self._writing_t < failure.t:
             self.log.append(f"a rank on {name} is writing a snapshot: the restart waits for it")
         self._writing_t = now
+        self._downtime.on_writing(now)
 
     def _on_service(self, name: str, *, taken_out: bool) -> None:
         self.nodes[name].is_out_of_service = taken_out
@@ -623,13 +631,20 @@ class Coordinator:
         elif why := why_restart_is_useless(failure, before):
             return "" if self._gives_up_broken_node(failure) else f", {why}"
         if restarts >= self.plan.max_restarts:
-            return f"; {restarts} restarts (--max-restarts) are used up"
+            return f"; {self._used_up(restarts)}"
         if self.plan.guards_checkpoints and (refusal := self._refusal()):
             return f"; {refusal}"
         self.layout = replace(self.layout, restarts=restarts + 1)
         count = f"{restarts + 1} of {self.plan.max_restarts}"
         self.log.append(f"{failure.text}; restarting all ranks ({count})")
         return ""
+
+    def _used_up(self, restarts: int) -> str:
+        """Return why there is no further restart. The site's own limit may have allowed more."""
+        limit = self.plan.max_restarts
+        if restarts > limit:
+            return f"the job has had {restarts} restarts in a row, and --max-restarts is {limit}"
+        return f"{limit} restarts (--max-restarts) are used up"
 
     def _will_leave_suspect(self, failure: Failure, now: float) -> bool:
         """Add a failure to the record; return whether its ranks will move to a spare for it."""
@@ -699,7 +714,14 @@ class Coordinator:
         self._stop_by = now + grace_seconds + KILL_SECONDS
         self._stop_is_graceful = grace_seconds > 0
         self._stop_cause = self._failure
+        self._downtime.on_stop(self._fault_t(now), now)
         self._enter(Phase.STOPPING, now)
+
+    def _fault_t(self, now: float) -> float | None:
+        """Return when a rank of the attempt failed or a node fell silent; None: neither has."""
+        nodes = (self.nodes[name] for name in self.layout.slots)
+        times = [node.heard_t for node in nodes if node.is_silent(now)]
+        return min([*times, self._failure.t] if self._failure else times, default=None)
 
     def _check_stopped(self, now: float) -> None:
         """Continue when all ranks of the attempt are gone, without nodes whose ranks do not end."""
@@ -721,6 +743,7 @@ class Coordinator:
             )
             self._stuck.update(left)
         if self._may_restart(now):
+            self._downtime.on_stopped(now)
             self._enter(Phase.WAITING, now)
 
     def _finish(self, code: int, reason: str, now: float) -> None:

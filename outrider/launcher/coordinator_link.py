@@ -36,6 +36,7 @@ from outrider.launcher.job_secrets import NONE, SECRET_VARIABLE, JobSecrets, def
 from outrider.launcher.launch_plan import LaunchOptions, is_own_address, is_own_name, spare_script
 from outrider.launcher.messages import (
     Claim,
+    Fetch,
     FromLauncher,
     Join,
     LauncherMember,
@@ -238,6 +239,7 @@ class CoordinatorLink:
         on_message: called with each message of the coordinator.
         introduce: called when a coordinator needs this launcher's `Join`.
         make_ping: returns this launcher's sign of life.
+        supply: answers a spare that has sent `Fetch`.
     """
 
     def __init__(
@@ -248,7 +250,9 @@ class CoordinatorLink:
         on_message: Callable[[ToLauncher], None],
         introduce: Callable[[], None],
         make_ping: Callable[[], Ping],
+        supply: Callable[[AuthenticatedChannel], Awaitable[None]],
     ) -> None:
+        self._supply = supply
         self._clock = AwakeClock()
         self._make_ping = make_ping
         self._options = options
@@ -284,6 +288,23 @@ class CoordinatorLink:
     def coordinates(self) -> bool:
         """Whether the coordinator runs in this launcher."""
         return self._coordinator is not None
+
+    @property
+    def has_secret(self) -> bool:
+        """Whether the other launchers prove that they belong to the job."""
+        return self._secrets is not None
+
+    async def connect(self, member: LauncherMember) -> AuthenticatedChannel:
+        """Open a connection to another launcher. Raises OSError, AuthenticationError."""
+        async with asyncio.timeout(SILENT_SECONDS):
+            ends = await asyncio.open_connection(member.address, member.port, limit=LINE_BYTES_MAX)
+            channel = AuthenticatedChannel(*ends, self._secrets)
+            try:
+                await channel.authenticate()
+            except BaseException:
+                channel.close()
+                raise
+        return channel
 
     async def open(self, node: str) -> bool:
         """Follow the job's coordinator, or be the first one. Return False if the job has ended."""
@@ -475,6 +496,10 @@ class CoordinatorLink:
             await self._accept(channel)
             while line := await channel.receive():
                 message = decode_from_launcher(line)
+                if isinstance(message, Fetch):
+                    if self.has_secret and not node:
+                        await self._supply(channel)
+                    break
                 if isinstance(message, RestartOrder) and not node:
                     self.on_order(message)  # from a launcher that took over
                 if isinstance(message, Claim):

@@ -1,12 +1,11 @@
-"""The launcher's fork server: a warm process that has imported torch and forks the ranks.
+"""The launcher's fork server: a warm process that has imported libraries and forks the ranks.
 
-Importing torch takes seconds; forking takes milliseconds. The launcher starts this process as
-`PROGRAM FD MODULES LEFT_OUT SCRIPT_FOLDER`, and both sides send JSON objects, one per
-line, over the socket with that descriptor:
+Importing torch takes seconds; forking takes milliseconds. The launcher starts this process with a
+socket and a `Preparation`, and both sides send JSON objects, one per line, over that socket:
 
 - to here: `{"start": {..}}` (see `RankStart`), `{"kill": SIGNAL}` for all ranks;
-- from here: `{"ready": {"modules", "left_out", "seconds"}}`, `{"started": {"local_rank", "pid"}}`,
-  `{"exit": {"local_rank", "code", "trained"}}`.
+- from here: `{"ready": {"notes"}}`, `{"started": {"local_rank", "pid"}}`,
+  `{"exit": {"local_rank", "code", "ran_long"}}`.
 
 It never touches a GPU: a context that is opened before a fork is unusable in the child. A module
 that opens a device, starts a thread or reads the rank when it is imported is left to the ranks.
@@ -14,35 +13,35 @@ This module needs the standard library only, because a rank inherits all that is
 """
 
 import atexit
-import builtins
 import contextlib
-import faulthandler
 import gc
-import importlib
 import json
 import math
-import mmap
 import os
-import random
-import runpy
 import select
 import signal
 import socket
 import sys
-import threading
 import time
-import types
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
-from importlib.machinery import ModuleSpec, PathFinder
-from typing import Any, Final, NoReturn
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final, NoReturn
 
-from outrider.launcher.checkpoint_use import CheckpointUse
-from outrider.system.linux import die_with_parent, show_command_line
-from outrider.timeout_order import SiteTimeouts, collective_warnings
+from outrider.launcher.imports import process_state
+from outrider.launcher.imports.record import ImportRecord
+from outrider.launcher.imports.replay import RANK_READERS, UnsafeStepError, load_named, replay
+from outrider.launcher.imports.warm_modules import WarmModules
+from outrider.launcher.rank_process import (
+    INTERPRETER,
+    PADDING,
+    RankProcess,
+    RankStart,
+    become_script,
+    read_settings,
+    write_settings,
+)
+from outrider.system.linux import die_with_parent
 
-#: This program. `-P`: the current folder hides no module. `-u`: unbuffered, as under torchrun.
-PROGRAM: Final = (sys.executable, "-u", "-P", "-m", "outrider.launcher.fork_server")
 #: Slurm signals every process of a step. The ranks would die with this one, before they saved.
 IGNORED_SIGNALS: Final = (
     signal.SIGTERM,
@@ -51,9 +50,6 @@ IGNORED_SIGNALS: Final = (
     signal.SIGUSR1,
     signal.SIGUSR2,
 )
-#: Asks a rank for its stack. A process without a handler ignores it, and no terminal sends it
-#: to a rank, which is in a session of its own. The agent's signal is another one.
-STACK_SIGNAL: Final = signal.SIGWINCH
 #: How often the children of a command that was asked to end are checked, seconds.
 CHILDREN_SECONDS: Final = 0.05
 #: How long the launcher may take to pass on a SIGTERM that has already ended a command, seconds.
@@ -62,44 +58,33 @@ SIGTERM_SECONDS: Final = 2.0
 LINE_BYTES_MAX: Final = 8 << 20
 #: A rank that lived longer did not fail at its start, seconds.
 START_SECONDS: Final = 60.0
-#: How long a rank looks for the store of rank 0 before it leaves that to PyTorch, seconds.
-STORE_SECONDS: Final = 2.0
-#: A module that reads one of these when it is imported would take every rank for the first one.
-RANK_NAMES: Final = frozenset({"RANK", "LOCAL_RANK"})
-#: Packages that are known to do so. To find that out again would cost a second import of torch.
-RANK_READERS: Final = ("lightning", "pytorch_lightning")
-#: Devices of GPUs and other accelerators, which must not be open before a fork.
-DEVICES: Final = ("/dev/nvidia", "/dev/kfd", "/dev/dri/", "/dev/accel", "/dev/habanalabs")
 _TERMINATED: Final = (-signal.SIGTERM, 128 + signal.SIGTERM)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RankStart:
-    """One rank to start.
+class Preparation:
+    """What a warm process loads.
 
     Attributes:
-        arguments: the script (or, with `kind` `module`, the module's name; with `command`, any
-            program) and its arguments.
-        environment: variables that the rank has besides the launcher's.
-        output, errors: files that its output is appended to; empty: the launcher's own.
-        watch_steps: report the steps of a script that does not use the SDK.
-        timeouts: the fields of `SiteTimeouts`, for the one rank that checks its process group.
-        evidence: file that records its use of checkpoints; empty: that is not observed.
-        stack: file that its stack is appended to on `STACK_SIGNAL`; empty: none.
-        stepped: file that is touched after its steps; empty: none.
+        kind, arguments: as in `RankStart`.
+        folder: that of the script.
+        modules: those that the user has named; `left_out`: those of them that prevent a fork.
+        record: an encoded `ImportRecord` whose steps are repeated; empty: none.
+        notes: lines for the operator, from the tries before this one.
     """
 
-    local_rank: int
     kind: str
     arguments: list[str]
-    environment: dict[str, str] = field(default_factory=dict)
-    output: str = ""
-    errors: str = ""
-    watch_steps: bool = False
-    timeouts: Any = None
-    evidence: str = ""
-    stack: str = ""
-    stepped: str = ""
+    folder: str
+    modules: list[str] = field(default_factory=list)
+    left_out: list[str] = field(default_factory=list)
+    record: str = ""
+    notes: list[str] = field(default_factory=list)
+
+
+def command_line(control: int, preparation: int) -> list[str]:
+    """Return the command that starts this program, with the descriptors that it inherits."""
+    return [*INTERPRETER, "outrider.launcher.fork_server", str(control), str(preparation), PADDING]
 
 
 @dataclass(slots=True)
@@ -123,12 +108,16 @@ class ForkServer:
 
     Args:
         control: the socket to the launcher.
-        step_flags: memory shared with all ranks: one byte for each, set when it finished a step.
+        warm: the modules that it has loaded from a record; None: there was none.
+
+    Attributes:
+        changed_file: one that has made those modules invalid; empty: none has.
     """
 
-    def __init__(self, control: socket.socket, step_flags: mmap.mmap) -> None:
+    def __init__(self, control: socket.socket, warm: WarmModules | None) -> None:
         self._control = control
-        self._step_flags = step_flags
+        self._warm = warm
+        self.changed_file = ""
         self._buffer = b""
         self._ranks: dict[int, ForkedRank] = {}  # by pid
         self._wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -177,7 +166,8 @@ class ForkServer:
     def _start(self, start: RankStart) -> RankStart | None:
         """Fork a rank. Return `start` in the child."""
         parent = os.getpid()
-        self._step_flags[start.local_rank] = 0
+        if self._warm is not None and start.local_rank == 0:
+            self.changed_file = self.changed_file or self._warm.changed_file()
         # Blocked, they wait for the child's handlers; ignored, they would be lost.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, IGNORED_SIGNALS)
         pid = os.fork()
@@ -211,11 +201,9 @@ class ForkServer:
                 continue
             del self._ranks[pid]
             _signal_group(pid, signal.SIGKILL)  # data loaders and other children of the rank
-            local_rank = rank.start.local_rank
-            trained = (
-                self._step_flags[local_rank] > 0 or time.monotonic() - rank.began_t > START_SECONDS
-            )
-            self._send({"exit": {"local_rank": local_rank, "code": rank.code, "trained": trained}})
+            ran_long = time.monotonic() - rank.began_t > START_SECONDS
+            report = {"local_rank": rank.start.local_rank, "code": rank.code, "ran_long": ran_long}
+            self._send({"exit": report})
 
     def _signal_all(self, number: int) -> None:
         """Signal every rank. SIGKILL and SIGINT reach its children, SIGTERM those of a command."""
@@ -240,298 +228,88 @@ def _signal_group(leader: int, number: int) -> bool:
     return True
 
 
-# --- loading ---
+class _Loader:
+    """Loads the modules of a preparation; starts this program again if one prevents forks."""
 
+    def __init__(self, preparation: Preparation, control: int) -> None:
+        self._preparation = preparation
+        self._control = control
+        self._current_folder = os.getcwd()
+        self.variables = process_state.variables()
+        self.notes = list(preparation.notes)
 
-def preload(modules: list[str]) -> tuple[list[str], str | None]:
-    """Import modules one by one.
+    def load_named(self) -> None:
+        """Load the modules that the user has named."""
+        modules = self._preparation.modules
+        packages = {name.partition(".")[0] for name in modules}
+        left_out = [*self._preparation.left_out, *packages.intersection(RANK_READERS)]
+        loaded, unsafe = load_named([name for name in modules if not _is_part_of(name, left_out)])
+        if unsafe is not None:
+            package = unsafe.partition(".")[0]
+            unsafe = unsafe if package in loaded[:-1] else package  # its other modules import it
+            self._again(replace(self._preparation, left_out=[*self._preparation.left_out, unsafe]))
+        if left_out:
+            self.notes.append(
+                f"{', '.join(left_out)}: imported by each rank itself (the import opens a device, "
+                "starts a thread or reads the rank)"
+            )
 
-    Returns:
-        Those that are loaded, and the first that must not be loaded before a fork.
-    """
-    loaded = []
-    for name in modules:
-        # Whatever a module raises, the script that imports it shows to the user.
-        with _variables_read() as read, contextlib.suppress(Exception, SystemExit):
-            importlib.import_module(name)
-            loaded.append(name)
-        if read & RANK_NAMES or not _may_fork():
-            return loaded, name
-    return loaded, None
+    def load_record(self) -> WarmModules | None:
+        """Repeat the imports of a rank, up to the first that is not safe here."""
+        if not self._preparation.record:
+            return None
+        record = ImportRecord.decode(self._preparation.record.encode())
+        began = time.monotonic()
+        try:
+            warm = replay(record)
+        except UnsafeStepError as error:
+            shorter = record.before_step(error.index).encode().decode()
+            note = f"{error}; each rank imports it, and all later modules, itself"
+            self._again(replace(self._preparation, record=shorter, notes=[*self.notes, note]))
+        self.notes.append(
+            f"{len(warm.step_of)} modules were imported for the next start in "
+            f"{time.monotonic() - began:.1f} s"
+        )
+        return warm
 
-
-@contextlib.contextmanager
-def _variables_read() -> Iterator[set[str]]:
-    """Collect the names of the environment's variables that are looked up."""
-    names: set[str] = set()
-    encode = os.environ.encodekey
-
-    def record(name: str) -> str:
-        names.add(name)
-        return encode(name)
-
-    os.environ.encodekey = record
-    try:
-        yield names
-    finally:
-        os.environ.encodekey = encode
-
-
-def _may_fork() -> bool:
-    """Return whether a child of this process would work: no device is open, no thread runs.
-
-    Threads of native libraries are not counted: OpenBLAS and OpenMP start theirs again.
-    """
-    if threading.active_count() > 1:
-        return False
-    for number in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):
-            if os.readlink(f"/proc/self/fd/{number}").startswith(DEVICES):
-                return False
-    return True
-
-
-def _load(modules: list[str], left_out: list[str]) -> list[str]:
-    """Load modules; if one prevents forks, start this process again without it."""
-    loaded, unsafe = preload([name for name in modules if not _is_part_of(name, left_out)])
-    if unsafe is not None:
-        package = unsafe.partition(".")[0]
-        unsafe = unsafe if package in loaded[:-1] else package  # its other modules import it, too
-        arguments = [*sys.argv[1:3], ",".join([*left_out, unsafe]), *sys.argv[4:]]
-        os.execv(sys.executable, [*PROGRAM, *arguments])  # noqa: S606 - this program again
-    return loaded
+    def _again(self, preparation: Preparation) -> NoReturn:
+        os.chdir(self._current_folder)
+        os.set_inheritable(self._control, True)
+        settings = write_settings(preparation)
+        words = command_line(self._control, settings.fileno())
+        os.execve(sys.executable, words, self.variables)  # noqa: S606 - this program again
 
 
 def _is_part_of(module: str, packages: list[str]) -> bool:
     return any(f"{module}.".startswith(f"{package}.") for package in packages)
 
 
-# --- a rank ---
-
-
-def run_rank(start: RankStart, step_flags: mmap.mmap) -> NoReturn:
-    """Become a rank: run the script as `python SCRIPT ARGUMENTS` would."""
-    for path, number in ((start.output, 1), (start.errors, 2)):
-        if path:
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-            os.dup2(descriptor, number)
-            os.close(descriptor)
-    os.environ.update(start.environment)
-    show_command_line(["python", *(["-m"] if start.kind == "module" else []), *start.arguments])
-    if start.kind == "command":
-        try:
-            os.execvp(start.arguments[0], start.arguments)  # noqa: S606 - the user's program
-        except OSError as error:
-            print(f"outrider: {start.arguments[0]}: {error.strerror}", file=sys.stderr, flush=True)
-            os._exit(127 if isinstance(error, FileNotFoundError) else 126)
-    if start.stack:
-        descriptor = os.open(start.stack, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        faulthandler.register(STACK_SIGNAL, descriptor, all_threads=False)
-    if start.watch_steps:
-        _report_stacks_from_the_start()
-    checkpoints = CheckpointUse(start.evidence) if start.evidence else None
-    _reseed()
-    _connect_without_backoff()
-    _AfterTorch(lambda: _watch_steps(step_flags, start, checkpoints)).install()
-    if checkpoints is not None:
-        checkpoints.install()
-    try:
-        _run_script(start.kind, start.arguments)
-    except SystemExit:
-        raise
-    except BaseException as error:
-        # Without the frames of this module, as the interpreter shows it.
-        trace = error.__traceback__
-        while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
-            trace = trace.tb_next
-        sys.excepthook(type(error), error.with_traceback(trace), trace)
-        sys.exit(130 if isinstance(error, KeyboardInterrupt) else 1)
-    sys.exit(0)
-
-
-def _run_script(kind: str, arguments: list[str]) -> None:
-    main = types.ModuleType("__main__")
-    main.__dict__.update(__builtins__=builtins, __file__=None, __cached__=None)
-    sys.modules["__main__"] = main
-    sys.argv = list(arguments)
-    if kind == "module":
-        runpy._run_module_as_main(arguments[0])  # type: ignore[attr-defined]  # `python -m`
-        return
-    path = os.path.join(os.getcwd(), arguments[0])
-    main.__file__ = path
-    with open(path, "rb") as file:
-        code = compile(file.read(), path, "exec", dont_inherit=True)
-    exec(code, main.__dict__)  # noqa: S102 - the user's script
-
-
-def _report_stacks_from_the_start() -> None:
-    """Let the agent ask where this rank is, so that one that hangs before it attaches is named."""
-    from outrider.sdk.watch.stack_reporter import report_stacks
-
-    report_stacks(
-        os.environ["OUTRIDER_AGENT"],
-        threading.get_ident(),
-        job=os.environ["OUTRIDER_JOB"],
-        launch=os.environ.get("OUTRIDER_LAUNCH", ""),
-        attempt=int(os.environ["OUTRIDER_ATTEMPT"]),
-        rank=int(os.environ["RANK"]),
-    )
-
-
-def _connect_without_backoff() -> None:
-    """Let a rank wait until rank 0 has opened the store before PyTorch connects to it.
-
-    PyTorch pauses for about half a second after a refused connection, and ranks that are forked
-    together nearly always meet one. torchrun has none, because its agent keeps the store.
-    """
-    rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
-    create = getattr(rendezvous, "_create_c10d_store", None)
-    if create is None or os.environ.get("RANK") == "0":
-        return
-    master = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
-
-    def create_when_open(*arguments: Any, **keywords: Any) -> Any:
-        began = time.monotonic()
-        while arguments[:2] == master and (waited := time.monotonic() - began) < STORE_SECONDS:
-            with contextlib.suppress(OSError), socket.create_connection(master, STORE_SECONDS):
-                break
-            time.sleep(0.005 + waited / 10)
-        return create(*arguments, **keywords)
-
-    rendezvous._create_c10d_store = create_when_open
-
-
-def _reseed() -> None:
-    """Give the rank random numbers of its own, as a new interpreter has them."""
-    random.seed()
-    if "numpy.random" in sys.modules:
-        sys.modules["numpy.random"].seed()
-    if "torch" in sys.modules:
-        sys.modules["torch"].default_generator.seed()  # of the CPU; a GPU's is made when it opens
-
-
-def _watch_steps(
-    step_flags: mmap.mmap, start: RankStart, checkpoints: CheckpointUse | None
-) -> None:
-    """Record the first run of an optimizer in shared memory; report every step if requested.
-
-    A script that fails before its first step is not restarted for ever.
-    """
-
-    def on_step(*_: Any) -> None:
-        if not step_flags[start.local_rank]:
-            step_flags[start.local_rank] = 1
-            if checkpoints is not None:
-                checkpoints.on_first_step()
-            if start.timeouts is not None:
-                _check_process_group(SiteTimeouts(**start.timeouts))
-
-    if checkpoints is not None:
-        checkpoints.install_in_torch()
-    if start.stepped:
-        _touch_after_steps(start.stepped)
-    if start.watch_steps:
-        from outrider.sdk.automatic_steps import AutomaticSteps
-
-        AutomaticSteps(on_step).install()
-    else:
-        hook = sys.modules["torch"]._disable_dynamo(on_step)
-        sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(hook)
-
-
-def _touch_after_steps(path: str) -> None:
-    """Let a file's time be that of the last run of an optimizer, to within a second."""
-    due_t = 0.0
-
-    def touch(*_: Any) -> None:
-        nonlocal due_t
-        if (now := time.monotonic()) >= due_t:
-            due_t = now + 1.0
-            with contextlib.suppress(OSError), open(path, "ab") as file:
-                os.utime(file.fileno())
-
-    hook = sys.modules["torch"]._disable_dynamo(touch)
-    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(hook)
-
-
-def _check_process_group(site: SiteTimeouts) -> None:
-    """Warn if the collectives' time-out does not fit. Only a rank can read it, by private names."""
-    with contextlib.suppress(AttributeError, RuntimeError, ValueError):
-        distributed = sys.modules["torch"].distributed
-        group = distributed.group.WORLD
-        seconds = min(
-            group._get_backend(device).options._timeout.total_seconds()
-            for device in group._device_types
-        )
-        for text in collective_warnings(site, distributed.get_backend(), seconds):
-            print(f"outrider: warning: {text}", file=sys.stderr)
-
-
-class _AfterTorch:
-    """Calls a function as soon as torch is loaded: now, or when the script imports it."""
-
-    def __init__(self, function: Callable[[], None]) -> None:
-        self._function = function
-
-    def install(self) -> None:
-        if "torch" in sys.modules:
-            self._call()
-        else:
-            sys.meta_path.insert(0, self)
-
-    def find_spec(self, name: str, *_: Any) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name) if name == "torch" else None
-        if spec is None or spec.loader is None:
-            return None
-        load = spec.loader.exec_module
-
-        def load_and_call(module: types.ModuleType) -> None:
-            load(module)
-            sys.meta_path.remove(self)
-            self._call()
-
-        spec.loader.exec_module = load_and_call  # type: ignore[method-assign]
-        return spec
-
-    def _call(self) -> None:
-        try:
-            self._function()
-        except Exception as error:  # another version of torch must not stop the training
-            print(f"outrider: steps are not watched: {error!r}", file=sys.stderr)
-
-
 def main() -> None:
     """Load the modules, then fork ranks until the launcher is gone."""
-    began = time.monotonic()
     die_with_parent(os.getppid())
     for number in IGNORED_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
-    sys.path.insert(0, sys.argv[4])
     control = socket.socket(fileno=int(sys.argv[1]))
-    os.set_inheritable(control.fileno(), True)  # for a start without an unsafe module
-    left_out = [name for name in sys.argv[3].split(",") if name]
-    modules = [name for name in sys.argv[2].split(",") if name]
-    packages = {name.partition(".")[0] for name in modules}
-    left_out += [name for name in RANK_READERS if name in packages and name not in left_out]
+    control.set_inheritable(False)
+    preparation = Preparation(**read_settings(sys.argv[2]))
+    become_script(preparation.kind, preparation.arguments, preparation.folder)
+    loader = _Loader(preparation, control.fileno())
     gc.disable()  # imports make objects that stay, and each collection would visit them again
-    loaded = _load(modules, left_out)
-    os.set_inheritable(control.fileno(), False)
+    loader.load_named()
+    warm = loader.load_record()
     # The collector would write to memory that is shared with the ranks. To run it once before would
     # take a third of a second after torch's import, and free 1 % of the objects.
     gc.freeze()
     gc.enable()
-    seconds = round(time.monotonic() - began, 3)
-    ready = {"ready": {"modules": loaded, "left_out": left_out, "seconds": seconds}}
     try:
-        control.sendall(json.dumps(ready).encode() + b"\n")
+        control.sendall(json.dumps({"ready": {"notes": loader.notes}}).encode() + b"\n")
     except ConnectionError:
         return  # the launcher has given up meanwhile, and logs why
-    step_flags = mmap.mmap(-1, mmap.PAGESIZE)
     # From here the closed socket shows the launcher's end, and the ranks' children are ended too.
     die_with_parent(os.getppid(), 0)
-    start = ForkServer(control, step_flags).run()
-    if start is not None:
-        run_rank(start, step_flags)
+    server = ForkServer(control, warm)
+    if (start := server.run()) is not None:
+        RankProcess(start, preparation.folder, loader.variables, warm).run(server.changed_file)
     # Modules may remove their temporary files; to take torch apart would cost half a second.
     atexit._run_exitfuncs()
     os._exit(0)

@@ -16,7 +16,6 @@ from outrider.errors import InputError
 from outrider.launcher.coordinator import JobPlan
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
 from outrider.launcher.messages import Preflight
-from outrider.launcher.preloading import TORCH
 from outrider.parsers.text.hostlist import expand
 from outrider.rank_environment import number_of, start_of_attempt
 from outrider.system.site_commands import scontrol
@@ -38,7 +37,7 @@ class LaunchOptions:
         ranks: number of ranks on this node.
         node_rank: position of the node in the allocation; None: unknown.
         arguments: script, module or command, and its arguments.
-        preload: modules that the warm process imports.
+        preload: modules that the warm process imports; None: those that the ranks have imported.
         agent: the socket of the node's agent; empty: none.
         snapshots: folder of all snapshots; empty: none.
         batch_host: the node of the batch script and its srun; empty: there is none.
@@ -49,7 +48,6 @@ class LaunchOptions:
         shown: local ranks whose output appears on the console; None: all.
         request_spare: command that has a script on its standard input run on one more node.
         join: launchers of the running job that this one is a spare for.
-        preload_obstacle: the line of the script that keeps torch from being preloaded.
         prefix: each line of output begins with its rank, if the job has several.
         watched_config: configuration of the site that `--watch` started; None: there is none.
         secret_file: an absolute path, `AUTO` or `NONE`; empty: not given.
@@ -67,7 +65,7 @@ class LaunchOptions:
     node_rank: int | None
     kind: Kind
     arguments: list[str]
-    preload: tuple[str, ...] = TORCH
+    preload: tuple[str, ...] | None = None
     agent: str = ""
     snapshots: str = ""
     batch_host: str = ""
@@ -79,7 +77,6 @@ class LaunchOptions:
     environment: dict[str, str] = field(default_factory=dict)
     request_spare: tuple[str, ...] = ()
     join: tuple[tuple[str, int], ...] = ()
-    preload_obstacle: str = ""
     prefix: bool = True
     watched_config: Path | None = None
     secret_file: str = ""
@@ -220,7 +217,7 @@ def spare_script(
         "nproc-per-node": options.ranks,
         "max-restarts": None if plan.guards_checkpoints else plan.max_restarts,
         "shutdown-timeout": plan.grace_seconds,
-        "preload": ",".join(options.preload) or "none",
+        "preload": "auto" if options.preload is None else ",".join(options.preload) or "none",
         "request-spare": shlex.join(options.request_spare),
         "batch-host": options.batch_host,
         "log-dir": options.log_dir,

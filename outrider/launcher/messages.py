@@ -21,6 +21,14 @@ class Checkpoints(msgspec.Struct, frozen=True, array_like=True):
     subject: str = ""
 
 
+class Downtime(msgspec.Struct, frozen=True, array_like=True):
+    """The first phases of `RestartPhases`, and the wait from their end until the next `Start`."""
+
+    detection_seconds: float
+    saving_seconds: float
+    waiting_seconds: float
+
+
 # --- from a launcher ---
 
 
@@ -89,11 +97,12 @@ class RankExit(_Message, tag="exit", frozen=True, kw_only=True):
 
 
 class Ended(_Message, tag="ended", frozen=True, kw_only=True):
-    """All ranks of an attempt are gone on this node."""
+    """All ranks of an attempt are gone on this node. `idle_seconds`: since their last step."""
 
     attempt: int
     master_port: int
     checkpoints: Checkpoints | None = None
+    idle_seconds: float | None = None
 
 
 class Ping(_Message, tag="ping", frozen=True, kw_only=True):
@@ -156,7 +165,11 @@ class Claim(_Message, tag="claim", frozen=True, kw_only=True):
     strength: tuple[int, int, bool, str]
 
 
-FromLauncher = Join | RankExit | Ended | Ping | Leaving | RestartOrder | Claim
+class Fetch(_Message, tag="fetch", frozen=True, kw_only=True):
+    """From a spare to any launcher: the rest of this connection is that of `spare_supply`."""
+
+
+FromLauncher = Join | RankExit | Ended | Ping | Leaving | RestartOrder | Claim | Fetch
 
 
 # --- to a launcher ---
@@ -216,6 +229,7 @@ class Start(_Message, tag="start", frozen=True, kw_only=True):
         slots, ranks, spares, discarded_attempt: as in `Layout`. A launcher that is not a deputy
             gets its own slot only, and no spares.
         before, after: how many nodes and ranks there are before and after those in `slots`.
+        downtime: since the fault; None: this is no restart, or its beginning is not known.
     """
 
     launch: str
@@ -230,6 +244,7 @@ class Start(_Message, tag="start", frozen=True, kw_only=True):
     discarded_attempt: int = 0
     before: tuple[int, int] = (0, 0)
     after: tuple[int, int] = (0, 0)
+    downtime: Downtime | None = None
 
     @property
     def node_count(self) -> int:

@@ -9,7 +9,6 @@ import contextlib
 import json
 import os
 import signal
-import socket
 import sys
 import threading
 import time
@@ -26,17 +25,16 @@ from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.code_changes import CodeWatch
 from outrider.launcher.coordinator import SILENCE_LIMIT_SECONDS, WRITING_SECONDS_MAX
 from outrider.launcher.coordinator_link import (
-    LAST_SECONDS,
-    LINE_BYTES_MAX,
     PING_SECONDS,
     SILENT_SECONDS,
     TICK_SECONDS,
     CoordinatorLink,
     LauncherError,
 )
-from outrider.launcher.fork_server import PROGRAM, STACK_SIGNAL
+from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.hang_sources import HangSources
 from outrider.launcher.hung_ranks import describe_hang
+from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.launch_plan import LaunchOptions
 from outrider.launcher.messages import (
     Checkpoints,
@@ -53,9 +51,14 @@ from outrider.launcher.messages import (
     ToLauncher,
 )
 from outrider.launcher.output import RankOutput, last_lines
-from outrider.launcher.preloading import project_files
 from outrider.launcher.rank_memory import RankMemory
+from outrider.launcher.rank_process import STACK_SIGNAL
 from outrider.launcher.repeated_errors import last_exception
+from outrider.launcher.restart_times import restart_phases
+from outrider.launcher.spare_supply import Receiver, Supplier
+from outrider.launcher.start_observer import StartObserver
+from outrider.launcher.warm_process import WarmProcesses
+from outrider.protocol.start_times import Mark
 from outrider.snapshots.layout import job_folder
 from outrider.system.linux import free_ports
 from outrider.system.site_commands import scontrol
@@ -105,7 +108,6 @@ class Launcher:
         self._options = options
         self._output = RankOutput(options.log_dir, options.log_bytes_max, options.shown, say)
         self._log = self._output.show_message
-        self._preload = options.preload
         self._node = options.node
         self._start: Start | None = None
         self._ranks: dict[int, LaunchedRank] = {}
@@ -120,11 +122,16 @@ class Launcher:
         self._leave_task: asyncio.Task[None] | None = None  # what has to end before it does so
         self._was_interrupted = False  # by Ctrl-C
         self._exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._warm: asyncio.StreamWriter | None = None
-        self._warm_process: asyncio.subprocess.Process | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._supplier = Supplier(lambda: self._warm.imports)
         self._link = CoordinatorLink(
-            options, self._log, self._spawn, self._handle, self._introduce, self._make_ping
+            options,
+            self._log,
+            self._spawn,
+            self._handle,
+            self._introduce,
+            self._make_ping,
+            self._supplier.serve,
         )
         plan = options.plan
         self._agent = (
@@ -152,6 +159,19 @@ class Launcher:
             if options.agent and options.kind != "command"
             else None
         )
+        for_hangs = self._hang_sources.variables if self._hang_sources is not None else {}
+        self._warm: WarmProcesses = WarmProcesses(
+            options,
+            options.environment | for_hangs,
+            self._log,
+            self._spawn,
+            self._on_rank_report,
+            self._on_ranks_lost,
+        )
+        self._observer: StartObserver | None = None
+        self._receiver = Receiver(self._link.connect, self._prepare_imports, self._log)
+        #: While this is a spare: the attempt that runs, and the task that fetches from its nodes.
+        self._receiving: tuple[int, asyncio.Task[None]] | None = None
 
     async def run(self) -> int:
         """Run until the job is over; return the exit status."""
@@ -163,12 +183,7 @@ class Launcher:
         try:
             if self._agent is not None:
                 self._node = await self._agent.connect(self._options.plan.job) or self._node
-            if obstacle := self._options.preload_obstacle:
-                self._log(
-                    f"torch is not preloaded, because {obstacle} may set variables that it reads; "
-                    "if it sets none, --preload torch makes restarts faster"
-                )
-            await self._start_warm_process()
+            await self._warm.open()
             if not await self._link.open(self._node):
                 self._log("the job that asked for this spare has ended")
                 return 0
@@ -203,19 +218,13 @@ class Launcher:
     async def _close(self) -> None:
         """Send what is left, end the ranks, and show their last output."""
         self._signal_ranks(signal.SIGKILL)
+        self._warm.is_over = True
         await self._link.close()
         for task in list(self._tasks):
             task.cancel()
         if self._agent is not None:
             await self._agent.close()
-        if self._warm is not None:
-            self._warm.close()
-        if self._warm_process is not None:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._warm_process.wait(), LAST_SECONDS)
-            with contextlib.suppress(ProcessLookupError, TimeoutError):
-                self._warm_process.kill()  # it still loads, or unloads, its modules
-                await asyncio.wait_for(self._warm_process.wait(), LAST_SECONDS)
+        await self._warm.close()
         self._memory.close()
         if self._hang_sources is not None:
             self._hang_sources.close()
@@ -304,6 +313,7 @@ class Launcher:
         match message:
             case Layout():
                 self._report_spares(message)
+                self._warm_up_as_spare(message)
                 if message.running and self._node not in message.slots:
                     self._memory.discard_copies()
             case Start():
@@ -327,8 +337,29 @@ class Launcher:
             at_once = self._node in start.slots[:REPORTERS]
             self._agent.describe(self._options.plan.job, self._start, at_once=at_once)
 
+    def _warm_up_as_spare(self, layout: Layout) -> None:
+        """Fetch the imports and compile caches of each attempt that runs without this node."""
+        if not (layout.running and self._node in layout.spares and self._link.has_secret):
+            return
+        if self._receiving is None or self._receiving[0] != layout.attempt:
+            self._stop_receiving()
+            sources = [member for member in layout.members[:DEPUTIES] if member.node != self._node]
+            self._receiving = (layout.attempt, self._spawn(self._receiver.follow(sources)))
+
+    def _stop_receiving(self) -> None:
+        if self._receiving is not None:
+            self._receiving[1].cancel()
+            self._receiving = None
+
+    def _prepare_imports(self, imports: ImportRecord) -> None:
+        if self._options.preload is None and not self._link.over:
+            self._spawn(self._warm.prepare(imports))
+
     def _start_ranks(self, start: Start) -> None:
         options = self._options
+        start_ns = time.monotonic_ns()
+        self._stop_receiving()
+        self._warm.begin_attempt()
         self._start = start
         self._attempt = start.attempt
         self._stopping = False
@@ -338,6 +369,7 @@ class Launcher:
         index = start.slots.index(self._node)
         first = start.first_rank(index)
         count = start.ranks[index]
+        self._warm.is_quiet = first > 0
         self._ranks = {}
         if self._agent is not None:
             self._agent.describe(options.plan.job, start)
@@ -363,7 +395,7 @@ class Launcher:
                     environment["OUTRIDER_WAIT_SECONDS"] = str(int(site.wait_seconds))
             if self._hang_sources is not None:
                 environment |= self._hang_sources.prepare_start()
-            self._ask_warm_process(
+            self._warm.send(
                 start={
                     "local_rank": local_rank,
                     "kind": options.kind,
@@ -378,18 +410,54 @@ class Launcher:
                     else "",
                     "stack": str(_stack_file(rank)) if options.watched_config else "",
                     "stepped": str(_step_file(rank)) if options.watched_config else "",
+                    "report": self._memory.report_path(local_rank),
+                    "records": options.preload is None and local_rank == 0,
                 }
             )
+        self._observer = None
+        if options.kind != "command":
+            self._observer = StartObserver(self._memory, count, start_ns)
+            self._spawn(self._follow_start(self._observer))
         if first == 0:  # in a thread that nothing waits for: the files' storage may hang
             loop = asyncio.get_running_loop()
             threading.Thread(target=self._check_code, args=(loop,), daemon=True).start()
 
     def _check_code(self, loop: asyncio.AbstractEventLoop) -> None:
-        kind, target = self._options.kind, self._options.arguments[0]
-        sources = [] if kind == "command" else project_files(target, is_module=kind == "module")
-        if line := self._code.check(sources):
+        is_script = self._options.kind == "script"
+        if line := self._code.check([Path(self._options.arguments[0])] if is_script else []):
             with contextlib.suppress(RuntimeError):  # the launcher has ended meanwhile
                 loop.call_soon_threadsafe(self._log, f"warning: {line}")
+
+    async def _follow_start(self, observer: StartObserver) -> None:
+        while self._observer is observer and self._is_training():
+            await asyncio.sleep(observer.wait_seconds(time.monotonic_ns()))
+            self._observe_start()
+
+    def _observe_start(self) -> None:
+        """Act on what the ranks have reported of their start."""
+        observer, start = self._observer, self._start
+        if observer is None or start is None:
+            return
+        news = observer.check(time.monotonic_ns(), has_ended=not self._is_training())
+        is_first_node = self._ranks[0].rank == 0
+        self._supplier.folders |= news.cache_folders
+        if news.mismatch is not None and (known := self._warm.imports) is not None:
+            self._prepare_imports(known.before_step(news.mismatch))
+        if news.imports is not None:
+            self._prepare_imports(news.imports)
+        if is_first_node:
+            for line in news.lines:
+                self._log(line)
+            if news.sources:
+                threading.Thread(target=self._code.add, args=(news.sources,), daemon=True).start()
+        if not news.marks:
+            return
+        self._observer = None
+        if is_first_node and start.downtime is not None:
+            phases = restart_phases(start.downtime, observer.start_ns, news.marks)
+            self._log(f"the restart took {phases}")
+            if self._agent is not None:
+                self._agent.report_restart(self._options.plan.job, start, phases)
 
     def _site_timeouts(self, start: Start) -> timeout_order.SiteTimeouts | None:
         """Return what the job's time-outs are compared with; None: one machine without a site."""
@@ -460,8 +528,18 @@ class Launcher:
             attempt = self._start.attempt
             self._start = None
             self._link.send(
-                Ended(attempt=attempt, master_port=_free_port(), checkpoints=self._checkpoints())
+                Ended(
+                    attempt=attempt,
+                    master_port=_free_port(),
+                    checkpoints=self._checkpoints(),
+                    idle_seconds=self._idle_seconds(),
+                )
             )
+
+    def _idle_seconds(self) -> float | None:
+        """Return the time since a rank of this node finished a step; None: none has."""
+        last = (self._memory.marks(local_rank).get(Mark.LAST_STEP) for local_rank in self._ranks)
+        return min(((time.monotonic_ns() - step.ns) / 1e9 for step in last if step), default=None)
 
     async def _finish(self, finish: Finish) -> None:
         """End the ranks that still run, and this launcher."""
@@ -489,73 +567,30 @@ class Launcher:
 
     # --- the warm process and its ranks ---
 
-    async def _start_warm_process(self) -> None:
-        """Start the process that forks the ranks. It loads its modules while nodes join."""
-        here, there = socket.socketpair()
-        options = self._options
-        script = os.path.realpath(options.arguments[0])
-        for_hangs = self._hang_sources.variables if self._hang_sources is not None else {}
-        self._warm_process = await asyncio.create_subprocess_exec(
-            *PROGRAM,
-            str(there.fileno()),
-            ",".join(self._preload),
-            "",  # modules that are left out
-            os.path.dirname(script) if options.kind == "script" else os.getcwd(),
-            " " * 200,  # room for the ranks' own command line
-            env={**os.environ, **options.environment, **for_hangs},
-            pass_fds=[there.fileno()],
-            start_new_session=True,
-        )
-        there.close()
-        reader, self._warm = await asyncio.open_unix_connection(sock=here, limit=LINE_BYTES_MAX)
-        self._spawn(self._read_warm_process(reader))
+    def _on_rank_report(self, message: object) -> None:
+        match message:
+            case {"started": {"local_rank": int(local_rank), "pid": int(pid)}}:
+                self._ranks[local_rank].pid = pid
+            case {"exit": {"local_rank": int(local_rank), "code": int(code), "ran_long": ran_long}}:
+                self._on_exit(local_rank, code, trained=bool(ran_long))
+            case _:
+                pass
 
-    async def _read_warm_process(self, reader: asyncio.StreamReader) -> None:
-        was_ready = False
-        while line := await _next_line(reader):
-            was_ready = True
-            match json.loads(line):
-                case {"ready": {"left_out": [_, *_] as left_out}}:
-                    names = ", ".join(left_out)
-                    self._log(
-                        f"{names}: imported by each rank itself (the import opens a device, starts "
-                        "a thread or reads the rank)"
-                    )
-                case {"started": {"local_rank": int(local_rank), "pid": int(pid)}}:
-                    self._ranks[local_rank].pid = pid
-                case {
-                    "exit": {"local_rank": int(local_rank), "code": int(code), "trained": trained}
-                }:
-                    self._on_exit(local_rank, code, trained=bool(trained))
-                case _:
-                    pass
-        if self._exit_code.done():
-            return
-        if not (was_ready or self._link.over):
-            if not self._preload:
-                raise LauncherError("the process that starts ranks ends at its own start")
-            self._log(f"warning: {', '.join(self._preload)}: cannot be preloaded")
-            self._preload = ()
-        # It was killed, and its ranks with it.
-        self._log("the process that starts ranks has ended; starting it again")
-        await self._start_warm_process()
+    def _on_ranks_lost(self) -> None:
         for local_rank, rank in self._ranks.items():
             if rank.code is None:
                 self._on_exit(local_rank, -signal.SIGKILL, trained=True)
 
-    def _ask_warm_process(self, **message: Any) -> None:
-        if self._warm is not None and not self._warm.is_closing():
-            self._warm.write(json.dumps(message).encode() + b"\n")
-
     def _signal_ranks(self, number: int) -> None:
-        self._ask_warm_process(kill=int(number))
+        self._warm.send(kill=int(number))
 
     def _on_exit(self, local_rank: int, code: int, *, trained: bool) -> None:
         rank = self._ranks.get(local_rank)
         if rank is None or rank.code is not None or self._start is None:
             return
         rank.code = code
-        rank.trained = trained
+        rank.trained = trained or Mark.FIRST_STEP in self._memory.marks(local_rank)
+        self._observe_start()
         ended = self._stopping or bool(self._leaving)
         if code > 0 and not ended:
             rank.error = last_exception(last_lines(rank.files))
@@ -754,14 +789,6 @@ async def _write_copies(arguments: dict[str, object]) -> str:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
     return result
-
-
-async def _next_line(reader: asyncio.StreamReader) -> bytes:
-    """Return the next line; nothing at the end, also if the writer left input unread."""
-    try:
-        return await reader.readline()
-    except ConnectionError:
-        return b""
 
 
 def _free_port() -> int:

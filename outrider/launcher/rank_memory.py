@@ -10,9 +10,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from outrider.launcher.checkpoint_use import CheckpointEvidence, read_evidence
+from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.messages import Checkpoints, Start
 from outrider.protocol.area import EACH_STEP, read_labels
 from outrider.protocol.launcher_notes import COPIES_VARIABLE, NOTES_VARIABLE, Notes, read_notes
+from outrider.protocol.start_times import Mark, Moment, clear_marks, read_marks
 from outrider.system.linux import memory_file
 
 #: A rank whose snapshot made no progress for this long is not writing, seconds.
@@ -26,6 +28,7 @@ class _Files:
     copies: int
     notes: int
     evidence: int
+    report: int
     slot: tuple[int, int] = (-1, 0)
     attempt: int = 0
     began_ns: int = 0
@@ -47,11 +50,14 @@ class RankMemory:
                 copies=memory_file(f"outrider-copies-{local_rank}"),
                 notes=memory_file(f"outrider-notes-{local_rank}"),
                 evidence=memory_file(f"outrider-evidence-{local_rank}"),
+                report=memory_file(f"outrider-imports-{local_rank}"),
             )
         files = self._files[local_rank]
         slot = (rank, start.world)
         if files.slot != slot or files.attempt <= start.discarded_attempt:
             os.ftruncate(files.copies, 0)
+        os.ftruncate(files.report, 0)
+        clear_marks(files.notes)
         files.slot = slot
         files.attempt = start.attempt
         files.began_ns = time.monotonic_ns()
@@ -80,6 +86,23 @@ class RankMemory:
         """Return the file in which a rank records its use of checkpoints."""
         return f"/proc/{os.getpid()}/fd/{self._files[local_rank].evidence}"
 
+    def report_path(self, local_rank: int) -> str:
+        """Return the file to which a rank appends its `ImportRecord`."""
+        return f"/proc/{os.getpid()}/fd/{self._files[local_rank].report}"
+
+    def report_size(self, local_rank: int) -> int:
+        """Return the size of that file in bytes."""
+        return os.fstat(self._files[local_rank].report).st_size
+
+    def imports(self, local_rank: int) -> ImportRecord:
+        """Return what a rank of the newest attempt has reported of its imports so far."""
+        descriptor = self._files[local_rank].report
+        return ImportRecord.decode(os.pread(descriptor, self.report_size(local_rank), 0))
+
+    def marks(self, local_rank: int) -> dict[Mark, Moment]:
+        """Return the points of its start that a rank of the newest attempt has reached."""
+        return read_marks(self._files[local_rank].notes)
+
     def checkpoints(self) -> Checkpoints:
         """Return the highest evidence that any rank of this node has left, in any attempt."""
         if any(self.notes(local_rank).resumes for local_rank in self._files):
@@ -100,3 +123,4 @@ class RankMemory:
             os.close(files.copies)
             os.close(files.notes)
             os.close(files.evidence)
+            os.close(files.report)

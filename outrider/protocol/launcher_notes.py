@@ -6,6 +6,7 @@ writes it. The other has the notes below, which the rank writes and the launcher
 
     0   1 if the script resumes from Outrider's snapshots
     8   when a snapshot that the rank writes last made progress, CLOCK_MONOTONIC in nanoseconds
+    256 the times of its start (`start_times`)
 
 Standard library only.
 """

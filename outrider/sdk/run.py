@@ -15,6 +15,7 @@ from typing import Any
 
 from outrider.protocol import cells
 from outrider.protocol.area import SharedFile
+from outrider.protocol.start_times import marked_restore
 from outrider.sdk.interrupts import DeferredInterrupt
 from outrider.sdk.rank_parts import RankParts
 from outrider.sdk.run_start import RunStart
@@ -218,7 +219,8 @@ class Run:
     def _restore(
         self, steps: range, *, rolls_back: bool = False, previous: SharedFile = ""
     ) -> int | None:
-        return self._start.restore(steps, rolls_back=rolls_back, previous=previous)
+        with marked_restore():
+            return self._start.restore(steps, rolls_back=rolls_back, previous=previous)
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the epochs that are left of `count`, and call the sampler's `set_epoch`.

@@ -66,6 +66,9 @@ class Patch(enum.Enum):
     SAVE = PatchTarget(
         "torch.serialization", "_open_zipfile_writer", "protecting a script's checkpoints"
     )
+    NEW_OPTIMIZER = PatchTarget(
+        "torch.optim.optimizer", "Optimizer.__init__", "telling set-up from the first step"
+    )
     STATEFUL_ITER = PatchTarget(_STATEFUL, "StatefulDataLoader.__iter__", _PASSES)
     STATEFUL_NEXT = PatchTarget(_STATEFUL, "_StatefulBaseDataLoaderIter.__next__", _PASSES)
     # These five are installed only in the processes of a loader's workers.

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.real
 
 PLAIN = """
 import datetime, os, time
-os.environ["OMP_NUM_THREADS"] = "1"  # so torch is not preloaded
+os.environ["OMP_NUM_THREADS"] = "1"
 import torch
 torch.distributed.init_process_group("gloo", timeout=datetime.timedelta(seconds=200))
 slow = torch.distributed.get_rank() == 1

@@ -1,4 +1,4 @@
-"""Ctrl-C, standard input, output and early variables reach a script as under torchrun."""
+"""Ctrl-C, standard input and output reach a script as under torchrun."""
 
 import os
 import pty
@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from outrider.launcher.preloading import modules_to_preload
 from tests.support.launchers import RUN, SECONDS, Start, end, plain_environment
 
 INTERACTIVE = """
@@ -84,46 +83,3 @@ def test_output_without_prefix_is_unchanged(start: Start) -> None:
     status, output, errors = end(start(script, "--no-prefix", "--nproc-per-node=2"))
     assert (status, output) == (0, '{"loss": 1}\n' * 2)
     assert errors.split() == ["10%", "20%", "30%"] * 2
-
-
-@pytest.mark.parametrize(
-    ("head", "is_preloaded"),
-    [
-        ("import os", True),
-        ("import own.layers", True),
-        ("import settings", False),
-        ("from own import setup", False),
-        ("import own.indirect", False),
-        ("from dotenv import load_dotenv\nload_dotenv()", False),
-        ("import os\nos.environ.update(A='1')", False),
-        ("import os\nos.environ['A'] = '1'", False),
-        ("try:\n    import settings\nexcept ImportError:\n    pass", False),
-    ],
-)
-@pytest.mark.parametrize("is_module", [False, True])
-def test_torch_is_preloaded_only_if_no_variable_can_be_set_before(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, head: str, is_preloaded: bool, is_module: bool
-) -> None:
-    sets = "import os\nos.environ['A'] = '1'"
-    files = {
-        "settings.py": sets,
-        "own/__init__.py": "",
-        "own/setup.py": sets,
-        "own/indirect.py": "from . import setup",
-        "own/layers.py": "WIDTH = 3\ndef make():\n    return list()",
-        "train.py": f"{head}\nimport torch",
-    }
-    (tmp_path / "own").mkdir()
-    for name, text in files.items():
-        (tmp_path / name).write_text(text)
-    monkeypatch.chdir(tmp_path)
-    found = modules_to_preload("train" if is_module else "train.py", is_module=is_module)
-    assert ("torch" in found.modules, not found.obstacle) == (is_preloaded, is_preloaded)
-
-
-def test_torch_in_any_folder_is_preloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "libraries/torch").mkdir(parents=True)
-    (tmp_path / "libraries/torch/__init__.py").write_text("load()")
-    (tmp_path / "train.py").write_text("import torch")
-    monkeypatch.syspath_prepend(tmp_path / "libraries")
-    assert "torch" in modules_to_preload(str(tmp_path / "train.py")).modules

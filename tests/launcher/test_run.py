@@ -64,7 +64,7 @@ def test_failure_at_import_ends_the_job_and_shows_the_error(start: Start) -> Non
     status, _, errors = end(start("import no_such_module", "--max-restarts", "50"))
     assert status == 1
     assert "ModuleNotFoundError: No module named 'no_such_module'" in errors
-    assert "fork_server.py" not in errors, "the traceback is the script's alone"
+    assert "launcher/" not in errors and "importlib" not in errors, "only the script's frames"
 
 
 def test_error_that_no_restart_cures_gets_one_restart(start: Start) -> None:
@@ -210,6 +210,7 @@ def test_watched_job_is_restarted_by_order_of_the_witnesses(start: Start, tmp_pa
         status, output, errors = end(process)
         assert (status, output) == (0, "done\n"), errors
         assert "restart ordered by the site: rank 0 ended with signal 9" in errors
+        assert "the restart took" in errors
 
 
 @pytest.mark.parametrize(
@@ -237,7 +238,8 @@ def test_wrong_options_are_named_in_one_line(
     "at_import",
     [
         # What CUDA's initialization does: it opens the driver's device.
-        "sys.modules['__main__'].DEVICES = ('/dev/zero',); device = open('/dev/zero')",
+        "from outrider.launcher.imports import process_state as state\n"
+        "state.DEVICES = ('/dev/zero',); device = open('/dev/zero')",
         "threading.Thread(target=time.sleep, args=(60,), daemon=True).start()",
         "os.getenv('LOCAL_RANK')",
     ],
@@ -301,7 +303,7 @@ def test_preloaded_torch_has_no_gpu_open_and_no_shared_random_numbers(start: Sta
         assert not torch.cuda.is_initialized() and not torch.cuda._is_in_bad_fork()
         print(torch.rand(1).item(), numpy.random.rand(), random.random())
     """
-    status, output, errors = end(start(script, "--nproc", "2"))
+    status, output, errors = end(start(script, "--nproc", "2", "--preload=torch"))
     assert status == 0, errors
     assert len(set(output.split())) == 8
 

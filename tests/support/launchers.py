@@ -1,6 +1,7 @@
 """Helpers for tests that start `outrider run` as a process."""
 
 import os
+import select
 import socket
 import subprocess
 import sys
@@ -43,6 +44,18 @@ def until(ready: Callable[[], bool]) -> None:
     while not ready():
         assert time.monotonic() < deadline
         time.sleep(0.05)
+
+
+def read_until(process: subprocess.Popen[str], *texts: str) -> str:
+    """Return a launcher's log as soon as it has these texts."""
+    assert process.stderr is not None
+    log = ""
+    while not all(text in log for text in texts):
+        assert select.select([process.stderr], [], [], SECONDS)[0], log
+        part = os.read(process.stderr.fileno(), 1 << 16)
+        assert part, log
+        log += part.decode(errors="replace")
+    return log
 
 
 def end(process: subprocess.Popen[str]) -> tuple[int, str, str]:

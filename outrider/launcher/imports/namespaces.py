@@ -1,0 +1,62 @@
+"""Find the attributes of loaded modules that other code has replaced."""
+
+import operator
+import sys
+from types import ModuleType
+from typing import NamedTuple
+
+
+class Replacement(NamedTuple):
+    """An attribute of a module that has another value. `new` is None also if it was deleted."""
+
+    module: str
+    namespace: dict[str, object]
+    name: str
+    old: object
+    new: object
+
+
+class Namespaces:
+    """Keeps a shallow copy of each module's attributes."""
+
+    def __init__(self) -> None:
+        self._copies: dict[str, tuple[dict[str, object], dict[str, object]]] = {}
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Compare with the present attributes from now on."""
+        for name in (*self._changed(), *dict(self.added())):
+            namespace = namespace_of(sys.modules.get(name)) if name != "__main__" else {}
+            self._copies[name] = (namespace, namespace.copy())
+
+    def added(self) -> list[tuple[str, object]]:
+        """Return the entries of `sys.modules` that are new since `refresh`."""
+        modules = sys.modules.copy()
+        return [(name, modules[name]) for name in modules.keys() - self._copies.keys()]
+
+    def replaced(self) -> list[Replacement]:
+        """Return the attributes that have other values than at `refresh`."""
+        found = []
+        for module in self._changed():
+            namespace, copy = self._copies[module]
+            for name, old in copy.items():
+                if (new := namespace.get(name)) is not old:
+                    found.append(Replacement(module, namespace, name, old, new))
+        return found
+
+    def _changed(self) -> list[str]:
+        # Through lists: another thread may add an attribute meanwhile.
+        return [
+            name
+            for name, (namespace, copy) in self._copies.items()
+            if len(namespace) != len(copy)
+            or not all(map(operator.is_, list(namespace.values()), copy.values()))
+        ]
+
+
+def namespace_of(module: object) -> dict[str, object]:
+    """Return a module's attributes without running its code: a lazy one would import itself."""
+    if not issubclass(type(module), ModuleType):
+        return {}
+    namespace: dict[str, object] = object.__getattribute__(module, "__dict__")
+    return namespace
