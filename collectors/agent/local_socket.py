@@ -144,6 +144,7 @@ class JobDescription(msgspec.Struct, kw_only=True):
     batch_host: str = ""
     owner: JobOwner | msgspec.UnsetType = msgspec.UNSET
     nodes_min: _Count | msgspec.UnsetType = msgspec.UNSET
+    requests_nodes: bool | msgspec.UnsetType = msgspec.UNSET
     fence: _Bytes = 0
 
     def __post_init__(self) -> None:

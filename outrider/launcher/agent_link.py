@@ -42,6 +42,7 @@ class AgentLink:
         batch_host: the node without which the allocation ends; empty: there is none.
         launch: the job's id, as far as this launcher knows.
         nodes_min: with how few nodes the job can continue; 0: it needs all.
+        requests_nodes: the launchers ask Slurm for a node in place of one that they lose.
 
     Attributes:
         site_acts: the agent reports that its site restarts jobs by itself.
@@ -61,7 +62,10 @@ class AgentLink:
         batch_host: str = "",
         launch: str = "",
         nodes_min: int = 0,
+        *,
+        requests_nodes: bool = False,
     ) -> None:
+        self._requests_nodes = requests_nodes
         self._launch = launch
         self._nodes_min = nodes_min
         self.is_broken = False
@@ -123,6 +127,7 @@ class AgentLink:
             self._batch_host,
             is_short=self._takes_parts,
             nodes_min=self._nodes_min,
+            requests_nodes=self._requests_nodes,
         )
 
     def report_exit(
@@ -237,7 +242,13 @@ def report_preflight(path: str, result: str, reason: str) -> None:
 
 
 def description_line(
-    job: str, start: Start, batch_host: str, *, is_short: bool, nodes_min: int = 0
+    job: str,
+    start: Start,
+    batch_host: str,
+    *,
+    is_short: bool,
+    nodes_min: int = 0,
+    requests_nodes: bool = False,
 ) -> bytes:
     """Return the line that describes an attempt: the place of every rank that `start` names.
 
@@ -252,9 +263,12 @@ def description_line(
         "spares": start.spares,
         "launcher": True,
         "batch_host": batch_host,
+        # In parts too: a witness may complete the job's description from any of them.
+        "nodes_min": nodes_min,
+        "requests_nodes": requests_nodes,
     }
     if not start.is_part:
-        body |= {"owner": own_owner(), "nodes_min": nodes_min}
+        body["owner"] = own_owner()
     nodes = list(zip(start.slots, start.ranks, strict=True))
     if start.is_part and not is_short:
         return b""

@@ -37,6 +37,7 @@ from outrider.launcher.launch_plan import LaunchOptions, is_own_address, is_own_
 from outrider.launcher.messages import (
     Claim,
     Fetch,
+    Finish,
     FromLauncher,
     Join,
     LauncherMember,
@@ -49,6 +50,7 @@ from outrider.launcher.messages import (
     decode_to_launcher,
     encode,
 )
+from outrider.launcher.spare_requests import SpareRequests
 from outrider.protocol.wire import UNREADABLE
 from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
@@ -56,7 +58,6 @@ from outrider.snapshots.fence import raise_fence, read_fence
 from outrider.snapshots.fixed_size import FixedSize, read_fixed_size
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.writer_claim import WriterClaim
-from outrider.system.site_commands import fill, run_command, unsafe_value
 
 #: Longest line on a connection: a layout of 10,000 nodes.
 LINE_BYTES_MAX: Final = 8 << 20
@@ -84,10 +85,6 @@ CLAIM_SECONDS: Final = 0.4
 FENCE_SECONDS: Final = 10.0
 #: How long another job that writes the snapshot folder may take to end, seconds.
 WRITER_SECONDS: Final = 45.0
-#: How long the command that asks for a spare may take, seconds.
-REQUEST_SECONDS: Final = 60.0
-#: Waits before each try of that command, seconds. A scheduler may be busy, or restarting.
-REQUEST_WAITS_SECONDS: Final = (0.0, 2.0, 30.0, 120.0, 600.0)
 #: Launchers that a new spare asks whether they coordinate: the first in the order of takeovers.
 MEMBERS_NAMED: Final = 8
 #: A launcher that finds no coordinator, or none with its secret, logs that after this time,
@@ -276,6 +273,7 @@ class CoordinatorLink:
         self._upstream: AuthenticatedChannel | None = None  # to the coordinator on another node
         self._prepared_attempt = 0  # the newest one whose fence is being raised
         self._reads_size = False
+        self._requests = SpareRequests(options.request_spare, self._spare_script, say, spawn)
         self.port = 0
         self._first_server: asyncio.Server | None = None  # at the job's endpoint
         self._following: asyncio.Task[None] | None = None
@@ -380,6 +378,7 @@ class CoordinatorLink:
         for channel in [*self._connections.values(), *([self._upstream] if self._upstream else [])]:
             await channel.flush(LAST_SECONDS)
             channel.close()
+        await self._requests.close()
 
     def send(self, message: FromLauncher) -> None:
         """Send a message to the coordinator."""
@@ -410,6 +409,8 @@ class CoordinatorLink:
             if message.running:
                 self._slots = message.slots
             self.is_new &= not message.attempt
+        elif isinstance(message, Finish):
+            self._requests.on_job_end()
         self._on_message(message)
 
     async def _watch_successor(self, file: SuccessorFile) -> None:
@@ -433,6 +434,7 @@ class CoordinatorLink:
             return
         self._log(f"the job is coordinated at {target[0]}:{target[1]}")
         self._coordinator = None
+        self._requests.on_attempt(())  # the other coordinator asks for what the job lacks
         self._layout = Layout()
         for channel in self._connections.values():
             channel.close()
@@ -563,35 +565,17 @@ class CoordinatorLink:
             self._spawn(self._prepare(coordinator, attempt))
             if self._options.request_spare:
                 kept = coordinator.sound_spares(self._clock.now()).union(coordinator.layout.slots)
-                for lost in sorted(set(self._slots) - kept):
-                    self._spawn(self._request_spare(lost))
+                self._requests.on_attempt(set(self._slots) - kept)
 
-    async def _request_spare(self, lost: str) -> None:
-        """Ask for a new spare, after one has taken the place of a lost node."""
-        command = self._options.request_spare
-        warning = f"warning: no spare in place of {lost}: {command[0]}"
-        if (failure := unsafe_value(command, {"lost": lost})) is not None:
-            self._log(f"{warning}: {failure}")
-            return
-        for number, seconds in enumerate(REQUEST_WAITS_SECONDS, start=1):
-            await asyncio.sleep(seconds)
-            others = [
-                (member.address, member.port)
-                for member in self._layout.members
-                if member.node != lost
-            ]
-            members = list(dict.fromkeys([(self._options.address, self.port), *others]))
-            script = spare_script(
-                self._options,
-                self._layout.launch,
-                members[:MEMBERS_NAMED],
-                has_secret=self._secrets is not None,
-            )
-            result = await run_command(fill(command, {"lost": lost}), REQUEST_SECONDS, script)
-            if result.failure is None:
-                self._log(f"asked for a spare in place of {lost}: {result.output or 'accepted'}")
-                return
-            self._log(f"{warning}: {result.failure} (try {number} of {len(REQUEST_WAITS_SECONDS)})")
+    def _spare_script(self, lost: str) -> str:
+        """Return the script of a new spare, with the launchers that it can ask now."""
+        others = [
+            (member.address, member.port) for member in self._layout.members if member.node != lost
+        ]
+        members = list(dict.fromkeys([(self._options.address, self.port), *others]))
+        return spare_script(
+            self._options, self._layout.launch, members[:MEMBERS_NAMED], has_secret=self.has_secret
+        )
 
     async def _read_fixed_size(self, coordinator: Coordinator) -> None:
         """Let the coordinator know whether the job's saved state fits another number of ranks."""
@@ -661,6 +645,8 @@ class CoordinatorLink:
                 self._upstream.abort()
             if count % round(PING_SECONDS / TICK_SECONDS) == 0:
                 self.send(self._make_ping())
+                if self._coordinator is not None and self._options.request_spare and not self.over:
+                    self._requests.on_waiting(self._coordinator.missing_nodes(now))
                 for channel in self._connections.values():
                     channel.send(b"\n")
 

@@ -142,6 +142,9 @@ class Launcher:
                 options.batch_host,
                 plan.launch,
                 plan.nodes_min if plan.nodes_min < plan.nodes_max else 0,
+                # A new launcher cannot join one that is alone, because that has no port.
+                requests_nodes=bool(options.request_spare and options.endpoint)
+                and "SLURM_JOB_ID" in os.environ,
             )
             if options.agent
             else None

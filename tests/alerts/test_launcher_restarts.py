@@ -8,7 +8,7 @@ import pytest
 from alerts.deliverer import Deliverer
 from alerts.registry import make_senders
 from alerts.schedulers.launcher import LauncherRestarts
-from detectors.ledger.protocol import Control
+from detectors.ledger.protocol import Control, OutboxRow
 from outrider.config.alerts import AlertsConfig, SpareCheck
 from outrider.config.targets import Target
 from testbed.deliveries import Leader, Receiver, row, until
@@ -93,3 +93,47 @@ async def test_a_spare_in_the_allocation_is_checked_before_the_launchers_get_the
     refusal = await LauncherRestarts(leader.ledger, check=check).restart(order)
     assert (refusal.reason_code, refusal.detail.nodes) == ("spare_unfit", ("n3",))
     assert await restart_ordered(leader, "n1") is None
+
+
+@pytest.mark.parametrize(
+    ("spare", "shrinks", "waits"), [(None, False, True), ("n3", False, False), (None, True, False)]
+)
+async def test_a_job_that_waits_for_its_requested_node_is_not_given_to_the_scheduler(
+    leader: Leader, spare: str | None, shrinks: bool, waits: bool
+) -> None:
+    await report_job(leader, 1, "n1 n2", spare or "")
+    placement = {"in_allocation": True, "shrinks": shrinks}
+    moves = [{"slot": 1, "from": "n2", "to": spare}]
+    order = row("r1", job="llm", attempt=1, replace=moves, placement=placement)
+    outcome = await LauncherRestarts(leader.ledger, start_seconds=0).restart(order)
+    assert (await restart_ordered(leader, "n1")).without == ("n2",)
+    if waits:
+        assert (outcome.outcome, outcome.reason_code) == ("refused", "no_spare")
+    else:
+        assert isinstance(outcome, OutboxRow)
+
+
+@pytest.mark.parametrize(
+    ("more", "has_launchers", "is_passed_on"),
+    [
+        ({}, True, True),
+        ({}, False, False),
+        ({"graceful": True}, True, False),
+        ({"suspects": ["n2"]}, True, False),
+    ],
+)
+async def test_launchers_leave_a_lost_node_while_the_scheduler_finds_another(
+    leader: Leader,
+    more: dict[str, object],
+    has_launchers: bool,
+    is_passed_on: bool,
+) -> None:
+    await report_job(leader, 1, "n1 n2", "", launcher=has_launchers)
+    placement = {"in_allocation": False} | more
+    order = row("r1", job="llm", attempt=1, replace=LOST, placement=placement)
+    restarts = LauncherRestarts(leader.ledger)
+    assert isinstance(await restarts.restart(order), OutboxRow)
+    assert await restart_ordered(leader, "n1") is None
+    await restarts.wait_for_nodes(order)
+    passed_on = await restart_ordered(leader, "n1")
+    assert (passed_on and passed_on.without) == (("n2",) if is_passed_on else None)

@@ -21,11 +21,12 @@ def start(tmp_path: Path) -> Iterator[Start]:
         arguments: tuple[str, ...] = (),
         agent: str | None = str(tmp_path / "none"),
         snapshots: Path | None = None,
+        variables: dict[str, str] | None = None,
     ) -> subprocess.Popen[str]:
         path = tmp_path / "script.py"
         path.write_text(textwrap.dedent(script))
         command = [*RUN, *options, str(path)]
-        environment = plain_environment() | {"HOME": str(tmp_path / "home")}
+        environment = plain_environment() | {"HOME": str(tmp_path / "home")} | (variables or {})
         if snapshots is not None:
             environment["OUTRIDER_SNAPSHOTS"] = str(snapshots)
         process = subprocess.Popen(

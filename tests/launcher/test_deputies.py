@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from collectors.agent.local_socket import decode_line
 from outrider.launcher import coordinator_link
 from outrider.launcher.agent_link import description_line
 from outrider.launcher.coordinator import Coordinator, JobPlan, Phase
@@ -130,6 +131,14 @@ def test_deputies_describe_the_job_and_the_others_their_own_ranks():
     assert part["world"] == len(slots)
     assert part["members"] == [[rank, g] for rank, (n, g) in enumerate(slots) if n == "n0050"]
     assert described("n0050", is_short=False) is None
+
+
+@pytest.mark.parametrize("node", ["n0000", "n0050"])
+def test_every_description_says_how_the_job_does_without_a_node(node):
+    start = LargeJob(100).starts[node]
+    line = description_line("j", start, "", is_short=True, nodes_min=7, requests_nodes=True)
+    described = decode_line(line).job
+    assert (described.nodes_min, described.requests_nodes) == (7, True)
 
 
 def test_the_limit_of_open_files_is_raised_or_named(monkeypatch):

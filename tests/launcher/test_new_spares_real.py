@@ -27,7 +27,8 @@ REQUEST = 'mkdir refused && exit 1; exec sbatch "$@"'
 SHIPPED = Path(__file__).parents[2] / "deploy/slurm/run.sbatch"
 
 
-def test_used_spare_is_replaced_by_a_node_from_the_queue(tmp_path: Path) -> None:
+def test_lost_nodes_are_replaced_by_nodes_from_the_queue(tmp_path: Path) -> None:
+    """The first loss uses the spare. At the second, Slurm has no free node, and the job waits."""
     (tmp_path / "train.py").write_text(SCRIPT)
     (tmp_path / "request.sh").write_text(REQUEST)
     log = tmp_path / "job.log"
@@ -57,6 +58,7 @@ def test_used_spare_is_replaced_by_a_node_from_the_queue(tmp_path: Path) -> None
                 .replace("--nnodes 16 --nproc-per-node 8", "--nnodes 2 --max-restarts 3")
                 .replace('"sbatch ', '"sh request.sh ')
             )
+            slurm.scontrol("update", "NodeName=gpu3", "State=DRAIN", "Reason=busy")
             options = ["--nodes=3", "--nodelist=gpu[0-2]", "--exclusive"]
             job = slurm.sbatch(*options, f"--chdir={tmp_path}", f"--output={log}", str(script))
             nodes = []
@@ -70,10 +72,16 @@ def test_used_spare_is_replaced_by_a_node_from_the_queue(tmp_path: Path) -> None
                     wait(lambda n=restarts: log.read_text().count("asked for a spare") == n)
                     time.sleep(3.0)  # until all launchers have joined, and know of each other
                     os.kill(int(launcher), signal.SIGKILL)
+                if restarts == 1:
+                    wait(lambda: "asked for a spare in place of gpu2" in log.read_text())
+                    slurm.scontrol("update", "NodeName=gpu3", "State=RESUME")
             wait((tmp_path / "status").exists)
+            assert not slurm.call("squeue", "--noheader", "--states=PENDING")
+            assert slurm.call("squeue", "--noheader", "--states=CANCELLED").count("\n") == 1
         finally:
             slurm.stop()
     assert nodes == ["gpu1", "gpu2", "gpu3"]
     assert (tmp_path / "status").read_text() == "0\n"
+    assert log.read_text().count("asked for a spare") == 2
     assert log.read_text().count("(try 1 of 5)") == 1
     assert "Slurm's KillWait (2 s) fires too early" in log.read_text()
