@@ -147,6 +147,8 @@ class StepLoop:
                 if self._redundancy.step_copier is not None:
                     self._redundancy.step_copier.before_optimizer()
                 self._mark_state_changing()
+            if not (self._has_stepped or self._copier.not_saved):
+                self._check_for_new_state()
             self._observe(step)
             metrics, nans = progress.pop_metrics(self._learning_rate)
             ended = None
@@ -241,6 +243,11 @@ class StepLoop:
         is_saved = self._resumer is not None and not self._copier.not_saved
         if is_saved and self._identity.slot == 0 and not self._device.is_capturing():
             self._parts.unsaved.check(self.steps_begun)
+
+    def _check_for_new_state(self) -> None:
+        """Stop saving if the first step has given a module state that no copy would have."""
+        if not self._device.is_capturing() and (why := self._state.why_not_listed()):
+            self._copier.stop(why)
 
     def _learning_rate(self) -> float:
         return self._state.learning_rate() * self._options.lr_scale

@@ -6,7 +6,7 @@ on the training thread, and each rank saves and restores its own parts, in place
 """
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from outrider.snapshots.errors import RestoreError, SnapshotError
@@ -89,10 +89,8 @@ def list_tensors(module: Any, derived: Collection[int]) -> StateDict:
         for key, buffer in submodule._buffers.items():
             if buffer is not None and key not in submodule._non_persistent_buffers_set:
                 found[f"{prefix}.{key}" if prefix else key] = buffer
-        if _has_additional_state(submodule):
-            raise SnapshotError(
-                f"{type(submodule).__name__} has state beside parameters and buffers"
-            )
+    if why := why_not_listed(module):
+        raise SnapshotError(why)
     for name, tensor in found.items():
         if is_sharded(tensor) and type(tensor._local_tensor).__module__ != "torch":
             kind = type(tensor._local_tensor).__name__
@@ -107,15 +105,46 @@ def holds_nothing(extra_state: Any) -> bool:
     return extra_state is None or (torch.is_tensor(extra_state) and extra_state.numel() == 0)
 
 
-def _has_additional_state(module: Any) -> bool:
-    """Return whether a module computes values in its `state_dict`."""
+def why_not_listed(module: Any) -> str:
+    """Return what a model saves beside its parameters and buffers; empty: nothing.
+
+    Only modules that save in a way of their own are asked, each without its submodules and without
+    the hooks of `state_dict`. For the training thread only.
+    """
     import torch
 
-    kind = type(module)
-    has_extra = kind.get_extra_state is not torch.nn.Module.get_extra_state
-    if has_extra and not holds_nothing(module.get_extra_state()):
-        return True
-    return kind._save_to_state_dict is not torch.nn.Module._save_to_state_dict
+    plain = torch.nn.Module
+    held: set[object] = set()
+    for submodule in module.modules():
+        kind = type(submodule)
+        saved: dict[str, Any] = {}
+        if kind._save_to_state_dict is not plain._save_to_state_dict:
+            try:
+                submodule._save_to_state_dict(saved, "", True)
+            except Exception as error:  # the script's own code
+                return f"{kind.__name__} cannot be asked what it saves: {error!r}"
+            # Listed anew: saving may have converted a buffer in place.
+            held = {_memory_of(tensor) for tensor in _own_tensors(submodule)}
+        elif kind.get_extra_state is not plain.get_extra_state:
+            saved["_extra_state"] = submodule.get_extra_state()
+        for name, value in saved.items():
+            if not (holds_nothing(value) or (torch.is_tensor(value) and _memory_of(value) in held)):
+                return f"{kind.__name__} has state beside parameters and buffers: {name}"
+    return ""
+
+
+def _own_tensors(module: Any) -> Iterator[Any]:
+    """Yield the parameters and saved buffers, as the module and its submodules show them now."""
+    yield from module.parameters()
+    yield from every_name(module).values()
+
+
+def _memory_of(tensor: Any) -> tuple[object, ...]:
+    """Return what is the same for a tensor and a detached one, and differs for a copy."""
+    local = tensor._local_tensor if is_sharded(tensor) else tensor
+    if hasattr(local, "__tensor_flatten__"):  # a wrapper, without memory of its own
+        return (id(local),)
+    return local.data_ptr(), local.numel(), local.dtype
 
 
 def drop_gathered(module: Any) -> None:

@@ -231,6 +231,14 @@ class TrainingState:
             return str(error)
         return ""
 
+    def why_not_listed(self) -> str:
+        """Return what a module saves now beside its listed tensors; empty: nothing.
+
+        It may have made such state in its first forward pass. For the training thread only.
+        """
+        modules = (module for key, module in self._modules().items() if key in self._in_place)
+        return next(filter(None, map(sharding.why_not_listed, modules)), "")
+
     def list_tensors(self) -> None:
         """List parameters and buffers by name, for copies beside the training.
 
