@@ -103,6 +103,8 @@ class Patch(enum.Enum):
     DTENSOR_REDUCE_SCATTER = PatchTarget(_PLACEMENTS, "Shard._reduce_shard_tensor", _WORK)
     DTENSOR_GATHER = PatchTarget(_PLACEMENTS, "Shard._to_replicate_tensor", _WORK)
     DTENSOR_ALL_TO_ALL = PatchTarget(_PLACEMENTS, "Shard._to_new_shard_dim", _WORK)
+    ALL_TO_ALL = PatchTarget("torch.distributed", "all_to_all", _WORK)
+    ALL_TO_ALL_SINGLE = PatchTarget("torch.distributed", "all_to_all_single", _WORK)
 
     TRANSFORMERS_LOG = PatchTarget("transformers.trainer", "Trainer.log", _LOSS)
     LIGHTNING_LOG = PatchTarget(

@@ -2,10 +2,11 @@
 
 Compute time is the part of the forward pass in which a rank waits for no other: that of a
 DistributedDataParallel model, of a stage of `torch.distributed.pipelining`, and of FSDP2 between
-its gathers of parameters. Their methods are replaced in their classes, once. On a device the times
-are those between events in its stream, and are read when it has passed them. `work_marks` needs
-more events, which are not timed: in the backward pass, before a DTensor's collectives, and around a
-pipeline's waits and its optimizer.
+its gathers of parameters. Their methods are replaced in their classes, once. With expert
+parallelism it leaves out the waits for an all-to-all, and the experts, whose load the router
+decides. On a device the times are those between events in its stream, and are read when it has
+passed them. `work_marks` needs more events, which are not timed: in the backward pass, before a
+DTensor's collectives, and around a pipeline's waits and its optimizer.
 """
 
 import contextlib
@@ -17,7 +18,7 @@ import time
 import zlib
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from outrider.protocol.device_position import DevicePosition
 from outrider.sdk import torch_patches
@@ -26,6 +27,7 @@ from outrider.sdk.devices.device import CopyDevice, StreamEvents
 from outrider.sdk.log import warn_once
 from outrider.sdk.state import sharding
 from outrider.sdk.torch_patches import Function, Patch
+from outrider.sdk.watch import all_to_all
 from outrider.sdk.watch.compute_events import ComputeEvents
 
 #: Parts of a step that are timed; each costs two events on a device.
@@ -47,6 +49,14 @@ _Hook = Callable[["ComputeTimer", Any], None]
 _active: "ComputeTimer | None" = None
 
 
+class _Part(NamedTuple):
+    """A part of a forward pass between two waits. `counts`: all peers have the same work in it."""
+
+    began: _Time
+    ended: _Time
+    counts: bool
+
+
 class ComputeTimer:
     """Measures the compute time of one rank.
 
@@ -64,8 +74,12 @@ class ComputeTimer:
         #: The object whose forward pass contains the others.
         self._outer: object = None
         self._began: _Time | None = None
-        self._parts: list[tuple[_Time, _Time]] = []
-        self._steps: deque[list[tuple[_Time, _Time]]] = deque(maxlen=_STEPS_MAX)
+        #: In a part of a forward pass, which may be beyond those that are timed.
+        self._is_computing = False
+        #: While the rank has the tokens that were routed to its experts: how many it has sent.
+        self._own_rows: int | None = None
+        self._parts: list[_Part] = []
+        self._steps: deque[list[_Part]] = deque(maxlen=_STEPS_MAX)
         self._events = ComputeEvents()
         #: A pipeline's stage waits for no other, although it may be outside a pass.
         self._is_unblocked = False
@@ -78,7 +92,7 @@ class ComputeTimer:
             return
         try:
             self.stage = _number(_structure(models, trained()))
-            _install(on_device=self._device.first is not None)
+            _install(self._kind, on_device=self._device.first is not None)
             _active = self
         except Exception as error:  # a script may attach anything
             warn_once("own work", f"the compute time of this rank is not measured: {error!r}")
@@ -94,7 +108,8 @@ class ComputeTimer:
 
     def pop_seconds(self) -> float | None:
         """End a step; return the compute time of the newest one that the device has finished."""
-        self._outer = self._began = None
+        self._outer = self._began = self._own_rows = None
+        self._is_computing = False
         if self._device.first is not None:
             self.stage_may_wait()  # a pass may have been left by an exception
             self._events.step_ended()
@@ -105,9 +120,9 @@ class ComputeTimer:
             return None
         done = []
         with contextlib.suppress(Exception):  # a broken device; the script finds that
-            while self._steps and _has_passed(self._steps[0][-1][1]):
+            while self._steps and _has_passed(self._steps[0][-1].ended):
                 done = self._steps.popleft()
-        seconds = sum(_seconds(began, ended) for began, ended in done)
+        seconds = sum(_seconds(part.began, part.ended) for part in done if part.counts)
         return seconds if done and math.isfinite(seconds) else None
 
     def replica_begins(self, model: Any) -> None:
@@ -135,20 +150,48 @@ class ComputeTimer:
         is_forward = torch.is_grad_enabled() and torch._C._current_graph_task_id() < 0
         if is_forward and torch.device(device or owner.device).type == self._kind:
             self._outer = self._outer or owner
-            if self._began is None and len(self._parts) < _PARTS_MAX:
-                self._began = self._now(begins=True)
+            self.resume()
+
+    @property
+    def is_computing(self) -> bool:
+        """Whether the rank is in a forward pass, and not known to wait."""
+        return self._is_computing
+
+    def resume(self, _: object = None) -> None:
+        """Note that a wait within a forward pass is over."""
+        if self._is_computing:
+            return
+        self._is_computing = True
+        if len(self._parts) < _PARTS_MAX:
+            self._began = self._now(begins=True)
+        else:
+            self._record_event(in_pass=True)
 
     def pause(self, _: object = None) -> None:
         """Note that the rank is about to wait for others."""
         if self._began is not None and (ended := self._now(begins=False)) is not None:
-            self._parts.append((self._began, ended))
+            self._parts.append(_Part(self._began, ended, counts=self._own_rows is None))
+        elif self._is_computing:
+            self._record_event(in_pass=False)
         self._began = None
+        self._is_computing = False
+
+    def exchanged(self, rows: tuple[int, int]) -> None:
+        """Note the rows that an all-to-all sends and receives.
+
+        Until a rank has as many as it first sent, its work depends on the router. That changes
+        which parts count, but not the events: those must be the same on all peers.
+        """
+        sent, received = rows
+        own = sent if self._own_rows is None else self._own_rows
+        self._own_rows = None if received == own else own
 
     def end(self, owner: object) -> None:
         """Note the end of a forward pass."""
         if owner is self._outer:
             self._outer = None
             self.pause()
+            self._own_rows = None
 
     def replica_returns(self, output: Any) -> None:
         """Have the backward pass of a DistributedDataParallel model marked."""
@@ -216,6 +259,25 @@ class ComputeTimer:
         return event
 
 
+class _AllToAllWaits:
+    """Passes the waits for an all-to-all on to the active timer."""
+
+    def is_in_forward(self) -> bool:
+        return _active is not None and _active.is_computing
+
+    def waits(self) -> None:
+        _call(ComputeTimer.pause, None)
+
+    def exchanged(self, rows_sent: int, rows_received: int) -> None:
+        _call(ComputeTimer.exchanged, (rows_sent, rows_received))
+
+    def continues(self) -> None:
+        _call(ComputeTimer.resume, None)
+
+
+_ALL_TO_ALL_WAITS: Final = _AllToAllWaits()
+
+
 def device_position() -> DevicePosition | None:
     """Return how far this rank's device has come; None: it is not known. For any thread."""
     work = _active
@@ -250,12 +312,13 @@ def _number(structure: list[str]) -> int:
     return zlib.crc32(" ".join(sorted(structure)).encode()) | 1 << 31
 
 
-def _install(*, on_device: bool) -> None:
+def _install(device_kind: str, *, on_device: bool) -> None:
     counters = getattr(sys.modules.get("torch._dynamo.utils"), "counters", {})
     is_compiled = bool(counters.get("stats"))  # such code would be compiled again
     if not is_compiled:
         _wrap(Patch.DDP_PRE_FORWARD, after=ComputeTimer.replica_begins)
         _wrap(Patch.DDP_POST_FORWARD, before=ComputeTimer.end, result=ComputeTimer.replica_returns)
+    all_to_all.observe(_ALL_TO_ALL_WAITS, device_kind, is_compiled=is_compiled)
     _wrap(Patch.FSDP_PRE_FORWARD, before=ComputeTimer.pause, after=ComputeTimer.begin)
     _wrap(Patch.FSDP_POST_FORWARD, before=ComputeTimer.end)
     _wrap(
