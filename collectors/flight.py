@@ -2,8 +2,9 @@
 
 A rank writes its dump to a file when a collective times out, and when a byte arrives in its pipe.
 The collector sends that byte when a job is stalled. It finds pipe and file by the rank's
-environment, else by `flight_pipe` and `flight_dir`. Faults: `job.hang`, `job.desync`. Cost: the
-status of one file for each rank and second. Privileges: to read the files and write to the pipes.
+environment, else by `flight_pipe` and `flight_dir`. The file that a rank reports comes first:
+torchtitan sets the variable after the start. Faults: `job.hang`, `job.desync`. Cost: the status of
+one file for each rank and second. Privileges: to read the files and write to the pipes.
 Source: PyTorch's flight recorder; `outrider/parsers/dumps/flight.py` reads the pickles without
 executing anything.
 """
@@ -34,7 +35,7 @@ from collectors.runtime.types import (
 from outrider.errors import InputError
 from outrider.parsers.dumps.flight import RankDump, make_dump, read_json, read_pickle
 from outrider.parsers.dumps.flight_progress import summarize
-from outrider.rank_environment import DUMP_FILES, DUMP_PIPE
+from outrider.rank_environment import DUMP_FILES, DUMP_PIPE, dump_prefix
 from outrider.signals import Signal
 from outrider.system.safe_paths import open_users_file, open_users_pipe
 
@@ -133,7 +134,7 @@ class Flight(Collector):
         }
         rank_by_path: dict[str, tuple[int, LocalRank | None]] = {}
         for rank, variables in self._variables.items():
-            if prefix := next((variables[name] for name in DUMP_FILES if name in variables), ""):
+            if prefix := rank.dump_prefix or dump_prefix(variables):
                 rank_by_path[rank_path(section.proc_root, rank, f"{prefix}{rank.rank}")] = (
                     rank.rank,
                     rank,
@@ -239,7 +240,7 @@ def _version(path: str) -> tuple[int, int] | None:
     """Return modification time and size of a regular file; None if there is none."""
     try:
         status = os.stat(path)
-    except OSError:
+    except (OSError, ValueError):  # ValueError: a rank has reported a text that is no path
         return None
     return (status.st_mtime_ns, status.st_size) if stat.S_ISREG(status.st_mode) else None
 

@@ -42,6 +42,12 @@ OWNER_VARIABLES = {
 OWNER_CHARS_MAX = 64
 
 
+def dump_prefix(environment: Mapping[str, str]) -> str:
+    """Return the path of the flight recorder's dumps, without the rank; empty: none is set."""
+    prefix = next(filter(None, map(environment.get, DUMP_FILES)), "")
+    return prefix if prefix.isprintable() else ""
+
+
 def number_of(environment: Mapping[str, str], name: str) -> int | None:
     """Return a variable's value as a whole number, or None."""
     text = environment.get(name, "")

@@ -92,6 +92,7 @@ class ClientHello(msgspec.Struct, kw_only=True):
     second_partner: str = ""
     copies_key: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$", max_length=32)] = ""
     secrets: bool = False
+    dump_prefix: str = ""
 
 
 class RankEvent(msgspec.Struct, kw_only=True):
@@ -413,6 +414,7 @@ class Connection:
                 owner=hello.owner,
                 base=hello.base,
                 snapshots=hello.snapshots,
+                dump_prefix=hello.dump_prefix,
                 shared_folders=self._shared_folders,
                 partner=hello.partner,
                 second_partner=hello.second_partner,

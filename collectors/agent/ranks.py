@@ -398,6 +398,7 @@ class RankManager:
                 uid=rank.uid,
                 world=rank.world,
                 gpu_uuid=rank.gpu_uuid,
+                dump_prefix=rank.dump_prefix,
                 launch=rank.launch,
             )
             for rank in (slot.rank for slot in self.table if not slot.ended)

@@ -104,6 +104,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     base: the job's attempt, where torchrun's agents count restarts for each node and `attempt`
         includes them, so that the ranks of a job disagree on it. None: `attempt` is the job's.
     snapshots: folder of all snapshots, as the rank sees it; empty: none.
+    dump_prefix: of its flight recorder's dumps, as it was when the rank connected; empty: unknown.
     shared_folders: those that the rank can write to and that are the same for the agent.
     partner: `address:port` where copies of this rank's state are kept as well; empty: nowhere.
     second_partner: the same of a further node.
@@ -125,6 +126,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     owner: JobOwner | None = None
     base: int | None = None
     snapshots: str = ""
+    dump_prefix: str = ""
     shared_folders: tuple[str, ...] = ("/",)
     partner: str = ""
     second_partner: str = ""
@@ -292,6 +294,7 @@ class Slot:
             second_partner=hello.second_partner,
             copies_key=hello.copies_key,
             saves=hello.saves,
+            dump_prefix=hello.dump_prefix,
         )
         if rank != self.rank:
             self.rank = rank

@@ -79,7 +79,8 @@ class LocalRank(msgspec.Struct, frozen=True, kw_only=True):
     """A rank on this node that is connected to the agent.
 
     `uid` is its user as reported by the kernel; -1: not known. `world`: ranks of its job; 0: not
-    known. `gpu_uuid`: empty if the rank does not report it.
+    known. `gpu_uuid` and `dump_prefix`, that of its flight recorder's dumps: empty if the rank does
+    not report them.
     """
 
     job: str
@@ -91,6 +92,7 @@ class LocalRank(msgspec.Struct, frozen=True, kw_only=True):
     world: int = 0
     gpu_uuid: str = ""
     launch: str = ""
+    dump_prefix: str = ""
 
 
 class RankUpdate(msgspec.Struct, frozen=True, kw_only=True):

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, TypedDict
 
 from outrider.protocol.area import SharedFile
-from outrider.rank_environment import AGENT_LOCK
+from outrider.rank_environment import AGENT_LOCK, dump_prefix
 from outrider.sdk.log import warn_once
 from outrider.sdk.restore.late_copies import AgentStatus, Silence
 from outrider.sdk.restore.reruns import RerunOrder
@@ -107,6 +107,7 @@ class RankHello(TypedDict):
     second_partner: str | None
     copies_key: str | None
     saves: bool | None
+    dump_prefix: str | None
 
 
 def rank_hello(identity: RankIdentity) -> RankHello:
@@ -131,6 +132,7 @@ def rank_hello(identity: RankIdentity) -> RankHello:
         "second_partner": None,
         "copies_key": None,
         "saves": None,
+        "dump_prefix": dump_prefix(os.environ) or None,
     }
 
 

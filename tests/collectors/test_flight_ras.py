@@ -409,6 +409,26 @@ def test_finds_the_launchers_pipe_and_dump_if_they_are_the_users(
     assert [(signal.job, signal.rank) for signal in signals] == [("j1", 0)] * is_own
 
 
+def test_finds_the_dump_where_a_rank_has_moved_it_after_its_start(launched, tmp_path: Path) -> None:
+    _, update = launched
+    prefix = f"{tmp_path}/comm_traces_rank_"
+    update.ranks[0] = msgspec.structs.replace(update.ranks[0], dump_prefix=prefix)
+    flight = unconfigured(Flight, tmp_path)
+    flight.on_update(update)
+    flight.read(1.0)
+    Path(f"{prefix}0").write_bytes(pickle.dumps(DUMP))
+    signals = flight.read(2.0).signals + flight.read(3.0).signals
+    assert [(signal.job, signal.rank) for signal in signals] == [("j1", 0)]
+
+
+def test_a_reported_dump_prefix_that_is_no_path_is_ignored(launched, tmp_path: Path) -> None:
+    _, update = launched
+    update.ranks[0] = msgspec.structs.replace(update.ranks[0], dump_prefix="a\0b")
+    flight = unconfigured(Flight, tmp_path)
+    flight.on_update(update)
+    assert flight.read(1.0).signals == []
+
+
 def test_finds_ras_on_the_port_that_the_launcher_holds(launched, tmp_path: Path) -> None:
     variables, update = launched
     ras = unconfigured(Ras, tmp_path)
