@@ -99,7 +99,8 @@ class QuietTime:
         for engine in self._engines:
             for job in engine.cluster.jobs.values():
                 limits += [
-                    job.phase_limit(phase, policy) for phase in (job.phase or "init", "train")
+                    job.phase_limit(phase, policy, in_first_steps=job.first_steps_left > 0)
+                    for phase in (job.phase or "init", "train")
                 ]
                 limits.append(policy.hang_steps * (job.steps.value or 0.0))
         return max(limit for limit in limits if limit < inf) + _SETTLE_SECONDS

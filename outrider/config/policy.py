@@ -51,7 +51,7 @@ class ScopeRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     #: notified earlier, after `hang_steps` usual steps. A node that sends no heartbeats is also
     #: replaced after this time, if the time is shorter than `hard_limit_seconds` and every job on
     #: the node has reached its own `hang_seconds`. Rate limits and circuit breakers can still block
-    #: the restart. More than 0.
+    #: the restart. The first five steps of an attempt have at least `compile_seconds`. More than 0.
     hang_seconds: float | None = None
     #: Jobs only: `hung_after_seconds` of this job.
     hung_after_seconds: float | None = None

@@ -136,6 +136,7 @@ class LargeSite:
         path = folder / "site.toml"
         path.write_text(
             f'[site]\nname = "large"\nmode = "act"\n'
+            f"[detection]\ncompile_seconds = {hang_seconds}\n"  # the job compiles nothing
             f"[policy.jobs.{JOB}]\nhang_seconds = {hang_seconds}\n{nodes}"
             f"{watch_settings(folder, self.members, ledger, own_credentials=True)}"
             + webhook_settings(folder, "all", f"http://127.0.0.1:{self._receiver_port}/")

@@ -28,7 +28,8 @@ brake_nodes = 100
 [policy.jobs.impatient]
 hang_seconds = 6
 """
-SETTINGS = "[detection]\nhard_limit_seconds = 9"
+#: No job compiles, and a hang may come in its first steps.
+SETTINGS = "[detection]\nhard_limit_seconds = 9\ncompile_seconds = 6"
 
 
 @pytest.fixture(scope="module")

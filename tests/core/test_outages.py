@@ -199,7 +199,7 @@ def test_a_job_whose_rack_is_lost_stands_for_want_of_spares() -> None:
 
 
 def test_an_attempt_that_never_reports_is_restarted_at_its_limit() -> None:
-    cluster = running(init_seconds=50.0)
+    cluster = running(init_seconds=20.0, compile_seconds=50.0)
     cluster.kill(0)
     cluster.run(1)
     cluster.submit("", 2)

@@ -23,6 +23,7 @@ class KnownJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         step_seconds: its usual step; None: not known.
         stop: why it makes no progress; None: it does.
+        first_steps_left: after `step`, in which its attempt may still compile.
     """
 
     attempt: int
@@ -31,6 +32,7 @@ class KnownJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     step: int = -1
     step_seconds: float | None = None
     stop: StopKind | None = None
+    first_steps_left: int = 0
 
 
 class KnownLoss(msgspec.Struct, frozen=True, kw_only=True):

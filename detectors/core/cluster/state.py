@@ -49,6 +49,9 @@ STEP_WINDOW = 64
 #: Steps after which a job has a usual step time; the first ones are slow (up to 5.6 times the
 #: median).
 STEP_TIME_WINDOW = 5
+#: An attempt may compile in so many steps: in the first, again for other shapes, and when it
+#: captures graphs after a warm-up.
+FIRST_STEPS = 5
 #: Larger attempt numbers are ignored as errors: all later ones would look old.
 ATTEMPT_MAX = 1_000_000
 #: So long after one rank has started over, the others may still report their last steps before.
@@ -325,6 +328,8 @@ class JobState:
         #: the ranks before is not evidence of a hang.
         self.progress_t = NEVER
         self.steps_seen = 0
+        #: Of its `FIRST_STEPS`. Fast steps are not all reported, so their numbers count.
+        self.first_steps_left = FIRST_STEPS
         self.stepping = False
         #: Whether any progress was reported; until then the job is not monitored.
         self.reported = False
@@ -444,6 +449,7 @@ class JobState:
             self.outcome = known.stop
             self.ended_t = now
         self.stepping = known.step >= 0
+        self.first_steps_left = known.first_steps_left if self.stepping else FIRST_STEPS
         if known.step_seconds is not None:
             for _ in range(STEP_TIME_WINDOW):
                 self.steps.add(known.step_seconds)
@@ -453,8 +459,15 @@ class JobState:
         """Return the seconds without progress that the job allows in a phase."""
         return float(self.limits.get(f"{phase}_s", default))
 
-    def phase_limit(self, phase: str, policy: Policy) -> float:
-        """Return the same with the site's settings: after this time the job is restarted."""
+    def phase_limit(self, phase: str, policy: Policy, *, in_first_steps: bool = False) -> float:
+        """Return the same with the site's settings: after this time the job is restarted.
+
+        Args:
+            in_first_steps: the attempt has not finished its `FIRST_STEPS`. They may compile, and so
+                may the start of a job that reports no phases, unless a rank has ended.
+        """
+        if in_first_steps and (phase == "train" or self.phase is None) and not self.exits:
+            return max(self.phase_limit(phase, policy), self.phase_limit("compile", policy))
         own = policy.jobs.get(self.name)
         if own is not None and own.hang_seconds is not None and phase in ("train", "data"):
             return own.hang_seconds
@@ -892,6 +905,8 @@ class ClusterState:
             seconds = finished - state.step_t
         if seconds is not None and seconds > 0:
             state.steps.add(seconds)
+        advanced = step - state.step if state.step >= 0 else 1
+        state.first_steps_left = max(0, state.first_steps_left - advanced)
         state.step, state.step_t = step, finished
         state.began = max(state.began, began)
         state.steps_seen += 1

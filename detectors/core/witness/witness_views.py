@@ -146,6 +146,7 @@ class WitnessViews(Rule):
                     step=state.step,
                     step_seconds=state.steps.value,
                     stop=self._known_stop(state),
+                    first_steps_left=state.first_steps_left,
                 )
 
     def _known_stop(self, state: JobState) -> StopKind | None:

@@ -156,6 +156,8 @@ root = "{self.snapshots()}"
         )
         return f"""[detection]
 hung_after_seconds = {self.hung_after_seconds}
+# The job compiles nothing, and the next fault may come in the first steps of an attempt.
+compile_seconds = {self.hung_after_seconds}
 
 # A hundred faults in a quarter of an hour are no ordinary site: its limits would stop the campaign.
 [policy]

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.state import FIRST_STEPS, JobState
 from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.crash_loops import AttemptSteps
 from detectors.core.leader.incidents.quorum import Quorum
@@ -25,6 +25,14 @@ class AttemptProgress:
     def is_starting(self, state: JobState) -> bool:
         """Return whether steps are expected of an attempt, and it has finished none."""
         return (state.reported or state.job.launcher) and self._newest_step(state) is None
+
+    def is_in_first_steps(self, state: JobState) -> bool:
+        """Return whether an attempt may still compile."""
+        step = self._newest_step(state)
+        first = self._known.job(state.key).failures.first_step
+        if step is None or first is None or first.attempt != state.attempt:
+            return True
+        return step - first.step + 1 < FIRST_STEPS
 
     def steps(self, state: JobState, now: float) -> AttemptSteps | None:
         """Return the steps of a job's present attempt; None: it has made none."""

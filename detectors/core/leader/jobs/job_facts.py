@@ -119,7 +119,8 @@ class FactFinder:
         phase = state.phase or "init"
         if phase in ("init", "compile") and not is_starting:
             phase = "train"  # the council gets phases, but not the steps that end them
-        return state.phase_limit(phase, self._policy)
+        in_first_steps = self._progress.is_in_first_steps(state)
+        return state.phase_limit(phase, self._policy, in_first_steps=in_first_steps)
 
     def _is_saving(self, state: JobState, restart: NewestRestart) -> bool:
         answer = self._gate.answer(restart.incident, "snapshot", state.key, state.attempt)

@@ -390,7 +390,7 @@ class HangRule(Rule):
         None: the job has no step time.
         """
         phase = state.phase or ("train" if state.stepping else "init")
-        hard = state.phase_limit(phase, self.policy)
+        hard = state.phase_limit(phase, self.policy, in_first_steps=state.first_steps_left > 0)
         if phase in ("idle", "end"):
             return None, float("inf")
         usual = state.steps.value
