@@ -1,11 +1,42 @@
-"""Watch and save a training loop built on Megatron core, and continue at its last step."""
+"""Watch and save Megatron's `pretrain()` or a loop on Megatron core; continue at its last step."""
 
-from collections.abc import Sequence
-from typing import Any
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, ParamSpec, TypeVar
 
 import outrider
 from outrider.integrations.hooks import LoopSteps, call_after
+from outrider.integrations.megatron_pretrain import PretrainHooks
+from outrider.sdk.log import warn_once
 from outrider.sdk.run import Run
+
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
+
+
+def attach_pretrain(
+    pretrain: Callable[_Arguments, _Result], **options: Any
+) -> Callable[_Arguments, _Result]:
+    """Return Megatron's `pretrain` with Outrider attached; it continues from the newer state.
+
+        pretrain = attach_pretrain(pretrain, save_every_steps=500)
+
+    Args:
+        pretrain: `megatron.training.pretrain`, or a function that calls it.
+        options: as `outrider.attach` takes them, except model, optimizer, scheduler and data.
+    """
+    if str(getattr(pretrain, "__module__", "")).startswith("megatron.bridge."):
+        warn_once(
+            "megatron", "Megatron-Bridge is not supported, training continues without the hook"
+        )
+        return pretrain
+
+    @functools.wraps(pretrain)
+    def attached(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
+        with PretrainHooks(options, has_own_batches=bool(kwargs.get("next_train_iterator"))):
+            return pretrain(*args, **kwargs)
+
+    return attached
 
 
 def attach(
