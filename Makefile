@@ -9,13 +9,14 @@ TORCH_ARGS ?=
 BIN := $(VENV)/bin
 CUDA_TORCH ?= torch==2.14.1
 CUDA_VENV ?= $(VENV)-cuda
+MEGATRON_ENV ?= $(VENV)-megatron
 FAULTS ?= all
 SEED ?= 7
 # Set in many container images. The drill and the tests start thousands of processes, and each would
 # compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: drill test test-cuda test-pure test-core test-core-live test-core-recorded record mutants check docs sbom bench sim grafana chart tools env env-dev env-cuda requirements clean
+.PHONY: drill test test-cuda test-megatron test-pure test-core test-core-live test-core-recorded record mutants check docs sbom bench sim grafana chart tools env env-dev env-cuda env-megatron requirements clean
 
 drill: env
 	$(BIN)/outrider drill --fault $(FAULTS) --seed $(SEED)
@@ -45,6 +46,23 @@ $(CUDA_VENV)/.installed: requirements/drills.txt requirements/dev.txt pyproject.
 	$(CUDA_VENV)/bin/pip install --disable-pip-version-check -q --no-compile "$(CUDA_TORCH)" -r requirements/drills.txt \
 	  $(shell grep -E '^(hypothesis|pytest|pytest-asyncio|pytest-timeout)==' requirements/dev.txt)
 	$(CUDA_VENV)/bin/pip install --disable-pip-version-check -q --no-deps -e .
+	@touch $@
+
+# Megatron's `pretrain()` needs Python 3.12. micromamba gets that, and a CPU build of torch for it.
+test-megatron: env-megatron
+	$(MEGATRON_ENV)/bin/python -m pytest tests/megatron_pretrain
+
+env-megatron: $(MEGATRON_ENV)/.installed
+
+$(MEGATRON_ENV)/.torch:
+	@echo "Installing Python 3.12 and torch in $(MEGATRON_ENV) (1.1 GB) .."
+	micromamba create -q -y --no-pyc -p $(abspath $(MEGATRON_ENV)) -c conda-forge python=3.12 pip 'pytorch=2.13=cpu_generic*' >/dev/null
+	@touch $@
+
+$(MEGATRON_ENV)/.installed: requirements/megatron.txt requirements/drills.txt requirements/dev.txt pyproject.toml $(MEGATRON_ENV)/.torch
+	$(MEGATRON_ENV)/bin/pip install --disable-pip-version-check -q --no-compile -r requirements/megatron.txt -r requirements/drills.txt \
+	  $(shell grep -E '^(hypothesis|pytest|pytest-asyncio|pytest-timeout|pyyaml)==' requirements/dev.txt)
+	$(MEGATRON_ENV)/bin/pip install --disable-pip-version-check -q --no-deps -e .
 	@touch $@
 
 # The detection rules alone, live and in `inspect`, with few random examples: for while you edit them.
@@ -190,4 +208,4 @@ requirements: env-dev
 	$(BIN)/uv pip compile -q --no-header --no-annotate --group grafana-build -o requirements/grafana.txt
 
 clean:
-	rm -rf $(VENV) $(VENV)-grafana $(CUDA_VENV) out build dist
+	rm -rf $(VENV) $(VENV)-grafana $(CUDA_VENV) $(MEGATRON_ENV) out build dist

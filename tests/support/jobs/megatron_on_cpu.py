@@ -34,7 +34,7 @@ def prepare(print):
     cuda.set_device = cuda.synchronize = lambda *_: None
     cuda.Stream = cuda.current_stream = cuda.default_stream = cuda.stream = MagicMock()
     cuda.manual_seed = torch.default_generator.manual_seed
-    cuda.get_rng_state = cuda.random.get_rng_state = lambda **_: torch.get_rng_state()
+    cuda.get_rng_state = cuda.random.get_rng_state = lambda *_, **__: torch.get_rng_state()
     cuda.FloatTensor = torch.FloatTensor
     generators = megatron.core.tensor_parallel.random
     generators._set_cuda_rng_state = lambda state, **_: torch.set_rng_state(state)

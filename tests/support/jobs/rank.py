@@ -89,7 +89,7 @@ def run_rank(command, setup, environment, options, pace, log):
     register_optimizer_step_post_hook(lambda optimizer, *_: optimizers.add(optimizer))
     sys.argv = list(command)
     try:
-        runpy.run_path(command[0], {"print": record}, "__main__")
+        runpy.run_path(command[0], {"print": record, "compared": optimizers}, "__main__")
     except Exception:  # as the interpreter does; multiprocessing would not
         sys.excepthook(*sys.exc_info())
         os._exit(1)
