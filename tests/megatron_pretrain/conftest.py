@@ -1,5 +1,5 @@
 """These tests need `megatron.training`, and so Python 3.12: `make test-megatron` runs them."""
 
-import sys
+from importlib.util import find_spec
 
-collect_ignore_glob = [] if sys.version_info >= (3, 12) else ["test_*.py"]
+collect_ignore_glob = [] if find_spec("megatron") and find_spec("megatron.training") else ["test_*"]

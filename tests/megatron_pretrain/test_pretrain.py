@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from support.jobs import cluster as jobs
 from support.jobs.cluster import WORLD, Cluster, Job, until
+from torch.distributed.checkpoint import FileSystemReader, TensorStorageMetadata
 
 from outrider.protocol.area import CopyArea
 from outrider.snapshots.restore import newest_step
@@ -110,10 +111,17 @@ def joined(attempts):
     return [[line for lines in attempts for line in lines[rank]] for rank in range(WORLD)]
 
 
-def files_of(checkpoint):
-    found = {path.name: path.read_bytes() for path in checkpoint.glob("*.distcp")}
-    assert found
-    return found
+def content_of(checkpoint):
+    """Return the bytes of each tensor and of the counts. Pickles of equal objects may differ."""
+    index = FileSystemReader(checkpoint).read_metadata()
+    files = {path.name: path.read_bytes() for path in checkpoint.glob("*.distcp")}
+    tensors = {
+        (key.fqn, key.offset): files[at.relative_path][at.offset : at.offset + at.length]
+        for key, at in index.storage_data.items()
+        if isinstance(index.state_dict_metadata[key.fqn], TensorStorageMetadata)
+    }
+    assert any("router.expert_bias" in name for name, _ in tensors)
+    return tensors, (checkpoint / "train_state.pt").read_bytes()
 
 
 def test_is_the_same_to_the_bit_after_kills_in_steps_evaluations_and_saves(cluster):
@@ -134,7 +142,7 @@ def test_is_the_same_to_the_bit_after_kills_in_steps_evaluations_and_saves(clust
         assert not job.alarm()
     assert joined(attempts) == expected
     for name in ("iter_0000004", "iter_0000008", "iter_0000010"):
-        assert files_of(job.folder / "own" / name) == files_of(plain.folder / "own" / name)
+        assert content_of(job.folder / "own" / name) == content_of(plain.folder / "own" / name)
 
 
 def test_continues_with_the_samples_and_microbatches_of_its_step(cluster):

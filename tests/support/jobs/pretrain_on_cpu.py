@@ -61,6 +61,7 @@ def prepare(print):
     """Redirect the calls, in a rank."""
     megatron_on_cpu.prepare(print)
     dist.init_process_group("gloo")
+    torch.use_deterministic_algorithms(True)  # fills `torch.empty`, the padding in checkpoints
     cuda = torch.cuda
     cuda.is_available = cuda.device_count = _has_gpu
     cuda.get_device_properties = lambda *_: SimpleNamespace(major=9, total_memory=1 << 30)
