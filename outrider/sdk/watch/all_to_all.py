@@ -6,6 +6,7 @@ kernel for the rank's kind of device calls the one that torch has for all device
 
 import functools
 import sys
+from collections.abc import Hashable
 from typing import Any, Final, Protocol
 
 from outrider.sdk import torch_patches
@@ -18,7 +19,7 @@ _TENSORS: Final = ("output", "output_tensor_list", "input", "input_tensor_list")
 _libraries: list[Any] = []
 
 
-class WaitObserver(Protocol):
+class WaitObserver(Hashable, Protocol):
     """Gets the calls of any thread and pass. None of its methods raises."""
 
     def is_in_forward(self) -> bool:
