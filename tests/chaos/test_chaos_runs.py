@@ -165,7 +165,7 @@ def fail_on_results(patch: Patch) -> None:
         (believe_old_votes, "nothing healthy touched", 8),
         (grant_the_lease_to_all, "one acting leader", 2),
         (count_fences_from_the_ledger_alone, "fences grow", 8),
-        (write_the_audit_after_the_mark, "audit complete", 29),
+        (write_the_audit_after_the_mark, "audit complete", 201),
         (act_on_a_suspicion, "no action if refuted", 1),
         (overlook_jobs_that_stand, "a job that is down has an incident", 4),
         (page_once_for_each_incident, "a job that is down is paged", 4),

@@ -216,6 +216,7 @@ PUT_BACK_AMONG_OTHERS = [
     (restart_every_program_after_its_own_error, "nothing healthy touched", 100),
     (suspend_the_job_for_one_pod, "a job keeps what it holds", 30),
     (cordon_every_node_that_a_job_leaves, "nothing healthy touched", 5227),
+    (release_a_node_at_any_uncordon, "a broken node is never offered", 4960),
     (keep_a_list_of_free_nodes, "every page is true", 970),
     (list_all_jobs_before_a_drain, "needs no person", 1349),
     (take_a_prologs_hold_for_a_persons, "trains again", 5155),
