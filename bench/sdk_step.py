@@ -5,7 +5,7 @@
 Each case is a real step of 5 ms or more, so that caches are as cold as training leaves them, with a
 folder for snapshots. Timed are the begin and end of the step, and the SDK's part of the fetch; not
 the wait for a copy, which has a budget of its own. Prints medians in microseconds, and the machine.
-To compare two versions, run it for both in turn on the same machine.
+To compare two versions, run it for both in turn: PYTHONPATH selects the checkout of the other.
 """
 
 import os
@@ -21,7 +21,6 @@ import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import outrider
-from outrider.sdk.settings import RankIdentity
 
 CASES = {
     "model and optimizer": {},
@@ -54,13 +53,13 @@ def _median_us(
     optimizer = torch.optim.AdamW(model.parameters())
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 100) if data else None
     loader = StatefulDataLoader(range(steps), shuffle=True)
+    os.environ["OUTRIDER_SNAPSHOTS"] = str(folder)
     run = outrider.attach(
         model=model,
         optimizer=optimizer,
         scheduler=scheduler,
         data=loader if data else None,
         seed=seed,
-        place=RankIdentity(root=folder),
     )
     run.restore()
     clock = time.perf_counter_ns

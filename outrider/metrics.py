@@ -350,7 +350,7 @@ _JOBS: Final = (
             ),
             "outrider_job_snapshot_step": "Step of the newest committed snapshot.",
             "outrider_job_overhead_ratio": (
-                "Fraction of recent time spent on the SDK's threads and on copying training "
+                "Fraction of recent time spent in the SDK's code and on copying training "
                 "state; maximum over local ranks."
             ),
         },

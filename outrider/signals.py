@@ -367,7 +367,7 @@ class StepPayload(Payload):
         stage: a number that the ranks with the same work share.
         reference_loss: of the run that the job names as its reference, near this step.
         moving_target: the loss need not fall, as that of a policy, a critic or a generator.
-        overhead: share of the recent time that the SDK's threads and copies cost the rank.
+        overhead: share of the recent time that the SDK's code and copies cost the rank.
         rank_risk_steps, node_risk_steps: finished steps that the loss of the rank, or of its node,
             would cost.
     """

@@ -94,7 +94,7 @@ class SideCell:
 
     Attributes:
         labels: steps of the complete copies in the two halves of the copy area; -1: none.
-        overhead: what the SDK's threads and copies cost, as a share of the recent time.
+        overhead: what the SDK's code and copies cost, as a share of the recent time.
         rank_risk_steps, node_risk_steps: finished steps that the loss of this rank, or of its node,
             would cost now.
     """

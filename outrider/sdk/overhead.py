@@ -2,12 +2,15 @@
 
 The budget is `OVERHEAD_SHARE` of the time, and `FIRST_SECONDS` more. Required work is paid first:
 the side thread, and the copies for periodic snapshots. The rest is credit for optional copies,
-which are left out while there is none.
+which are left out while there is none. The SDK's work on the training thread is reported with
+these costs, but takes no credit: a job with short steps would lose copies to it.
 """
 
 import collections
 import math
 import resource
+import time
+from collections.abc import Callable
 from typing import Any, Final
 
 from outrider.snapshots.copy_intervals import SIDE_THREAD_SHARE, share_for_copies
@@ -33,7 +36,7 @@ class OverheadBudget:
             that hangs could use up what a whole day has earned.
         side_thread_seconds: the side thread's Python time since it began, set by that thread.
         share: all costs as a share of the recent time; None: not measured yet.
-        required_share: the part of it that cannot be left out.
+        required_share: the part of it that is paid first.
     """
 
     def __init__(self) -> None:
@@ -45,10 +48,12 @@ class OverheadBudget:
         self._unpaid: collections.deque[float] = collections.deque()
         self._settled_at: float | None = None
         self._side_thread_paid = 0.0
+        self._excluded = 0.0
         #: Sums in which older seconds count less.
         self._elapsed = 0.0
         self._optional = 0.0
         self._required = 0.0
+        self._in_steps = 0.0
 
     def charge(self, seconds: float) -> None:
         """Add a cost of an optional copy: a wait of the host or of the device, or Python time."""
@@ -57,6 +62,21 @@ class OverheadBudget:
     def charge_required(self, seconds: float) -> None:
         """Add a wait that cannot be left out. For the training thread."""
         self._required += seconds
+
+    def count(self, work: Callable[[], None]) -> None:
+        """Do work of the SDK on the training thread, and count its processor time."""
+        began = time.thread_time()
+        work()
+        self._in_steps += time.thread_time() - began - self._excluded
+        self._excluded = 0.0
+
+    def exclude(self, work: Callable[[], None]) -> None:
+        """Do a part of the work of `count` that charges the budget itself, such as a copy."""
+        began = time.thread_time()
+        try:
+            work()
+        finally:
+            self._excluded += time.thread_time() - began
 
     def settle(self, now: float) -> None:
         """Pay what was charged, and earn credit for the time since the last call.
@@ -73,13 +93,14 @@ class OverheadBudget:
             self._required += side_thread_seconds - self._side_thread_paid
             self._elapsed += seconds
             self.required_share = self._required / self._elapsed
-            self.share = self.required_share + self._optional / self._elapsed
+            self.share = self.required_share + (self._optional + self._in_steps) / self._elapsed
             if self.credit_seconds < FIRST_SECONDS + self.reserve_seconds:
                 self.credit_seconds += share_for_copies(self.required_share) * seconds
             weight = math.exp(-seconds / _AVERAGED_SECONDS)
             self._elapsed *= weight
             self._optional *= weight
             self._required *= weight
+            self._in_steps *= weight
         self._side_thread_paid = side_thread_seconds
         self._settled_at = now
 

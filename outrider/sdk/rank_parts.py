@@ -10,6 +10,7 @@ from typing import Any
 
 from outrider.sdk.devices.device import CopyDevice, CpuDevice, device_of
 from outrider.sdk.log import warn_once
+from outrider.sdk.overhead import OverheadBudget
 from outrider.sdk.redundancy import Redundancy, ranks_differ
 from outrider.sdk.restore.resume_check import LossCheck
 from outrider.sdk.restore.resumer import Resumer
@@ -82,7 +83,10 @@ class RankParts:
             folder = job_folder(identity.root, identity.job)
             self.states = RankStates(folder, identity.slot, runs_ahead=self.runs_behind)
         kept = None if not_saved else self.states
-        self.loop = LoopState(state, self.random, kept, speaks=identity.slot == 0)
+        self.budget = OverheadBudget()
+        self.loop = LoopState(
+            state, self.random, kept, speaks=identity.slot == 0, count=self.budget.count
+        )
         self.unsaved = UnsavedState(state, self.random, self.loop.first_values)
         self.losses = LossCheck()
 
@@ -111,8 +115,8 @@ class RankParts:
             copier=self.copier,
             writer=self.writer,
             notify=self._notify_snapshot,
+            budget=self.budget,
         )
-        self.budget = context.budget
         self.periodic = PeriodicSnapshots(context)
         self.early_copies = EarlyCopies(context)
         self.archiver = None

@@ -9,6 +9,7 @@ import math
 import os
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from outrider.protocol import cells
@@ -56,6 +57,7 @@ class StepLoop:
         self._copier = parts.copier
         self._redundancy = parts.redundancy
         self._resumer = parts.resumer
+        self._budget = parts.budget
         self._pid = os.getpid()
         self.steps_begun = 0
         self.in_step = False
@@ -98,7 +100,8 @@ class StepLoop:
                 for optimizer in attached
             ):
                 observed = []
-        self._hooks += [optimizer.before_change(hook) for optimizer in observed]
+        counted = partial(self._budget.count, hook)
+        self._hooks += [optimizer.before_change(counted) for optimizer in observed]
         if (scale := self._options.lr_scale) != 1:
             scaled = (optimizer.inner for optimizer in attached if has_hooks(optimizer.inner))
             self._hooks += [scale_rate(optimizer, scale) for optimizer in scaled]
@@ -114,6 +117,9 @@ class StepLoop:
 
     def begin(self) -> None:
         """Record that a step begins."""
+        self._budget.count(self._begin)
+
+    def _begin(self) -> None:
         try:
             if not self.steps_begun and self._resumer is not None and self._parts.claim_folder():
                 self._resumer.begin_training()
@@ -140,6 +146,9 @@ class StepLoop:
 
     def end(self) -> None:
         """Record that the step has ended, and save it if that is due."""
+        self._budget.count(self._end)
+
+    def _end(self) -> None:
         progress = self._progress
         step = progress.finished + 1
         try:
@@ -290,16 +299,17 @@ class StepLoop:
             except Exception as error:  # the script's own code
                 warn_once("probe", f"probe failed, snapshots are saved without it: {error!r}")
         if due and not self._copier.not_saved and not self._progress.ending:
-            self._publishes = self._parts.periodic.save(
-                step, common=common, own=self.own_record(step)
-            )
+            self._budget.exclude(partial(self._save, step, common=common))
         if self._copier.changes_between_steps:
-            self._copy_early()
-        self._parts.budget.settle(time.monotonic())
+            self._budget.exclude(self._copy_early)
+        self._budget.settle(time.monotonic())
         if self._redundancy.step_copier is not None and not self._copier.not_saved:
             self._redundancy.step_copier.step_ended(step)
         if self._copier.requested:
             self._copier.make_requested()
+
+    def _save(self, step: int, *, common: bool) -> None:
+        self._publishes = self._parts.periodic.save(step, common=common, own=self.own_record(step))
 
     def _probe(self) -> list[float]:
         assert self._options.probe is not None

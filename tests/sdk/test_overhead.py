@@ -36,6 +36,29 @@ def test_required_work_leaves_the_copies_half_of_the_budget_and_the_excess_is_sh
     assert budget.share == pytest.approx(0.035, rel=0.02)
 
 
+def test_work_on_the_training_thread_is_reported_and_costs_no_copy(monkeypatch):
+    clock = [0.0]
+    monkeypatch.setattr(overhead.time, "thread_time", lambda: clock[0])
+
+    def spend(seconds):
+        clock[0] += seconds
+
+    def end_of_step():
+        spend(0.02)
+        budget.exclude(lambda: spend(0.5))
+
+    budget = OverheadBudget()
+    idle = OverheadBudget()
+    budget.reserve_seconds = idle.reserve_seconds = 100.0
+    for second in range(1000):
+        spend(0.4)  # the script's own
+        budget.count(end_of_step)
+        budget.settle(second)
+        idle.settle(second)
+    assert budget.share == pytest.approx(0.02, rel=0.01)
+    assert (budget.credit_seconds, budget.required_share) == (idle.credit_seconds, 0.0)
+
+
 def test_the_interval_of_several_ranks_allows_for_required_work():
     assert [copy_interval(0.03, 0.0, 1.0, share) for share in (0.0, 0.004, 1.0)] == [4, 8, 8]
 

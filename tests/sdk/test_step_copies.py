@@ -1,5 +1,6 @@
 """Copies after each step: when they are made, what they leave out, and the end of the run."""
 
+import itertools
 import threading
 from unittest import mock
 
@@ -158,6 +159,20 @@ def test_a_run_ends_only_when_its_threads_have_left_torch(job, monkeypatch, busy
     threading.Timer(0.3, go_on.set).start()
     job.run.close()
     assert go_on.is_set()
+
+
+def test_the_record_of_each_step_is_reported_as_overhead(tmp_path, monkeypatch):
+    days = itertools.count(step=86400)
+    monkeypatch.setattr(overhead.time, "thread_time", lambda: next(days))
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters())
+    place = RankIdentity(job="j", root=tmp_path)
+    with outrider.attach(model=model, optimizer=optimizer, place=place) as run:
+        for _ in range(3):
+            with run.step():
+                optimizer.step()
+        budget = run._parts.budget
+        assert budget.share > 1 and budget.required_share == 0
 
 
 def test_a_step_carries_the_overhead_and_what_a_fault_would_cost(tmp_path, monkeypatch):

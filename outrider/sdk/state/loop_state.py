@@ -120,6 +120,7 @@ class LoopState:
     Args:
         states: where it is kept; None: nothing is saved, and nothing recorded.
         speaks: this rank logs when a resume is not exact.
+        count: does work between two steps, and counts its time as overhead.
 
     Attributes:
         framework: the loop is a framework's, which goes to the saved batch by itself.
@@ -136,11 +137,13 @@ class LoopState:
         states: RankStates | None,
         *,
         speaks: bool,
+        count: Callable[[Callable[[], None]], None],
     ) -> None:
         self._state = state
         self._generators = generators
         self._states = states
         self._should_log = speaks
+        self._count = count
         self.framework = False
         self.repeats_gap = False
         self.counted_epoch: int | None = None
@@ -279,7 +282,7 @@ class LoopState:
 
     def fetching(self) -> None:
         """Note that the script asks for a batch."""
-        self._guarded(self._reach, "fetch")
+        self._count(lambda: self._guarded(self._reach, "fetch"))
 
     def step_begins(self) -> None:
         """Note that the script begins a step."""
