@@ -70,7 +70,7 @@ _MOVES: Final = {
     ),
     ("detectors.inspect", "detectors.inspect.input"): ("kinds sources unknown_lines unread"),
     ("detectors.inspect", "detectors.inspect.kernel"): (
-        "address_ranges nvlink_echoes oops_traces program_xids unused_links"
+        "nvlink_echoes oops_traces program_xids unused_links"
     ),
     ("detectors.inspect", "detectors.inspect.reports"): ("burn_in"),
     ("detectors.inspect", "detectors.inspect.output"): ("terminal_text"),
@@ -124,7 +124,6 @@ MOVED: Final = {
     "detectors.inspect.metrics_table": "detectors.inspect.scrapes.series_table",
     "detectors.inspect.replayed": "detectors.inspect.signal_replay",
     "detectors.inspect.train_log.figures": "detectors.inspect.train_log.step_metrics",
-    "detectors.inspect.train_log.stages": "detectors.inspect.train_log.training_stages",
     "detectors.prometheus.screens": "detectors.prometheus.screening_queries",
     "detectors.witness.api.turns": "detectors.witness.api.batch_scheduler",
     "detectors.witness.history.of_leader": "detectors.witness.history.leader_history",
