@@ -34,6 +34,11 @@ class WorkLease:
         self._seen_at = 0.0
 
     @property
+    def name(self) -> str:
+        """What distinguishes this lease from the others in its folder."""
+        return self._stem.name
+
+    @property
     def note(self) -> bytes:
         """What the rank that has the turn wrote last; it may be empty or partially written."""
         return (self._seen or b"").partition(b"\n")[2]

@@ -10,12 +10,16 @@ from typing import Final, cast
 from outrider.protocol.area import CopyArea, Label
 from outrider.sdk.settings import Limits
 from outrider.sdk.state.rank_states import RankStates
-from outrider.snapshots.commit_watch import GROWTH_SECONDS, CommitState, CommitWatch
+from outrider.snapshots.commit_watch import (
+    GROWTH_SECONDS,
+    CommitState,
+    CommitWatch,
+    NodeCommitWatch,
+)
 from outrider.snapshots.delta_shards import base_digest, delta_of
 from outrider.snapshots.digest import digest
 from outrider.snapshots.errors import (
     DifferentStateError,
-    LeftOutError,
     NotFiniteError,
     SnapshotError,
     UnknownReplicaError,
@@ -23,13 +27,8 @@ from outrider.snapshots.errors import (
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import FORMAT_WITHOUT_DELTAS, delta_name, lease_name, shard_name
 from outrider.snapshots.manifest import FOR_EXPORT, ShardEntry, to_json
-from outrider.snapshots.publish import (
-    LEFT_OUT,
-    SnapshotSpec,
-    why_skipped,
-    write_entry,
-    write_shard,
-)
+from outrider.snapshots.node_poller import NodePoller, folder_topic
+from outrider.snapshots.publish import SnapshotSpec, write_entry, write_shard
 from outrider.snapshots.retention import prune
 from outrider.snapshots.shard import checksums, read_facts, read_header, readable_digest
 from outrider.snapshots.shard_digests import shard_digests
@@ -37,7 +36,7 @@ from outrider.snapshots.validation import check_changed, why_not_finite
 from outrider.snapshots.work_lease import WorkLease
 
 _POLL_SECONDS = 0.02
-#: Thousands of ranks may be reading the same file. The one that completes the snapshot looks ten
+#: Thousands of nodes may be reading the same file. The rank that completes the snapshot looks ten
 #: times as often.
 _POLL_SECONDS_A_RANK = 0.00025
 _POLL_SECONDS_MAX = 0.5
@@ -137,31 +136,36 @@ def write(
     half_time = max(0.0, request.deadline - began) / 2
     wait_until = began + min(request.patience_seconds, half_time)
     watch = CommitWatch(spec, request.label.step, request.cause)
+    node_watch = NodeCommitWatch(watch, spec, request.label.step, request.cause)
+    has_written = True
     try:
         while True:
             now = time.monotonic()
-            state = watch.poll(now, timed_out=now >= wait_until)
+            state = node_watch.poll(
+                now, timed_out=now >= wait_until, at_once=has_written or now >= deadline
+            )
             if state.manifest is not None:
+                node_watch.close()
                 _prune(request)
                 return state.manifest
             if state.error is not None and not _may_be_transient(state, progress, now - written_at):
                 raise state.error
-            if request.cause == "periodic" and (why := why_skipped(spec)):
-                kind = LeftOutError if why.startswith(LEFT_OUT) else SnapshotError
-                raise kind(f"step {request.label.step}: {why}")
             if request.cause == "emergency" and progress.others_write(now, state.unfinished):
                 deadline = max(deadline, now + 2 * GROWTH_SECONDS)
             if now >= deadline:
                 watch.leave()
                 late = f"step {request.label.step}: not complete before the deadline"
                 raise state.error or SnapshotError(late)
-            if not shards.write_more(state.begun, now):
+            if not (has_written := shards.write_more(state.begun, now)):
                 share = _POLL_SECONDS_A_RANK * spec.world / (10 if watch.reads_entries else 1)
                 pause = _REPLICA_POLL_SECONDS if state.error else _POLL_SECONDS
                 time.sleep(max(pause, min(_POLL_SECONDS_MAX, share)))
     except OSError:
         watch.leave()
         raise
+    finally:
+        node_watch.close()
+        shards.close()
 
 
 def write_copy(area: CopyArea, progress: WriteProgress) -> None:
@@ -198,6 +202,12 @@ class _Shards:
         self._asked: set[int] = set()
         #: Copies that are left to another rank for as long as it makes progress.
         self._left: dict[Label, tuple[ShardEntry, WorkLease]] = {}
+        self._pollers: dict[Label, NodePoller] = {}
+
+    def close(self) -> None:
+        """Stop watching the ranks that copies were left to."""
+        for poller in self._pollers.values():
+            poller.close()
 
     def write(self, label: Label) -> None:
         """Write a copy, or its entry alone."""
@@ -249,7 +259,7 @@ class _Shards:
         for label in self._area.whole():
             if label in self._left:
                 entry, lease = self._left[label]
-                if lease.note != _WRITTEN and lease.take(now):
+                if self._takes_over(label, lease, now):
                     del self._left[label]
                     with self._area.view(label) as data:
                         self._write_shard(entry, data, lease)
@@ -266,6 +276,19 @@ class _Shards:
                 self._write_shard(self._checked_entry(held), held)
                 self._progress.written()
                 return True
+        return False
+
+    def _takes_over(self, label: Label, lease: WorkLease, now: float) -> bool:
+        """Return whether this rank has to write a copy, because the one it was left to stopped."""
+        if label not in self._pollers:
+            folder = folder_topic(self._request.spec.step_folder(label.step))
+            self._pollers[label] = NodePoller(f"{folder} {lease.name}")
+        poller = self._pollers[label]
+        is_due = poller.should_poll(now) and _WRITTEN not in (lease.note, poller.note)
+        if is_due and lease.take(now):
+            poller.close()
+            return True
+        poller.share(_WRITTEN if _WRITTEN in (lease.note, poller.note) else b"")
         return False
 
     def _checked_entry(self, data: memoryview) -> ShardEntry:

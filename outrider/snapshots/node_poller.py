@@ -1,0 +1,84 @@
+"""Let one rank of a node poll the shared folder for all that wait for the same thing.
+
+It passes what it finds to the others through a local socket. If it ends, another takes over at
+once. While it is silent, as when it is stopped, each of them polls for itself. Like a `WorkLease`,
+this saves work and guards nothing.
+"""
+
+import socket
+from pathlib import Path
+from typing import Final
+
+from outrider.snapshots import work_lease
+from outrider.system import node_peers
+
+_READ_BYTES: Final = 1 << 16
+
+
+def folder_topic(folder: Path) -> str:
+    """Return what identifies a folder on this node: containers may have others under its path.
+
+    Raises:
+        OSError: there is no such folder.
+    """
+    found = folder.stat()
+    return f"{found.st_dev}:{found.st_ino}:{folder.name}"  # the inode of a removed one is reused
+
+
+class NodePoller:
+    """One rank's part in the polls of its node for a topic.
+
+    Attributes:
+        note: what the polling rank has shared last; empty: nothing yet.
+    """
+
+    def __init__(self, topic: str) -> None:
+        self.note = b""
+        self._topic = topic
+        self._meeting: node_peers.Meeting | None = None
+        self._guests: list[socket.socket] = []
+        self._unread = b""
+        self._heard_at = 0.0
+
+    def should_poll(self, now: float) -> bool:
+        """Read the notes that have come; return whether this rank has to poll now."""
+        if self._meeting is not None and not self._meeting.is_host:
+            self._receive(self._meeting.socket, now)
+        if self._meeting is None:
+            self._meeting = node_peers.meet(self._topic)
+            self._heard_at = now
+        is_guest = self._meeting is not None and not self._meeting.is_host
+        return not is_guest or now - self._heard_at >= work_lease.STALE_SECONDS
+
+    def share(self, note: bytes) -> None:
+        """Pass the result of a poll, without a line break, to the ranks that wait for this one."""
+        if self._meeting is None or not self._meeting.is_host:
+            return
+        self._guests += node_peers.accept_guests(self._meeting.socket)
+        for guest in list(self._guests):
+            try:
+                guest.sendall(note + b"\n", socket.MSG_NOSIGNAL)
+            except OSError:  # it has ended, or does not read
+                self._guests.remove(guest)
+                node_peers.leave(guest)
+
+    def close(self) -> None:
+        """Let another rank take over."""
+        if self._meeting is not None:
+            node_peers.leave(self._meeting.socket, *self._guests)
+        self._meeting = None
+        self._guests = []
+        self._unread = b""
+
+    def _receive(self, host: socket.socket, now: float) -> None:
+        try:
+            while received := host.recv(_READ_BYTES):
+                *notes, self._unread = (self._unread + received).split(b"\n")
+                if notes:
+                    self.note = notes[-1]
+                    self._heard_at = now
+        except BlockingIOError:
+            return
+        except OSError:  # the host has ended before it accepted this rank
+            pass
+        self.close()

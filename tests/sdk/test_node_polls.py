@@ -1,0 +1,79 @@
+"""One rank of a node polls the shared folder, and the others do if it ends or stops."""
+
+import pytest
+
+from outrider.snapshots import work_lease
+from outrider.snapshots.commit_watch import CommitWatch, NodeCommitWatch
+from outrider.snapshots.errors import LeftOutError
+from outrider.snapshots.node_poller import NodePoller
+from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, write_skipped
+
+STEP = 20
+
+
+class CountedWatch(CommitWatch):
+    polls = 0
+
+    def poll(self, now, *, timed_out):
+        self.polls += 1
+        return super().poll(now, timed_out=timed_out)
+
+
+@pytest.fixture(params=[8, 64], ids=["small job", "large job"])
+def node(request, tmp_path):
+    """Return a snapshot, and the waits of eight ranks for it: their own and through the node."""
+    slots = frozenset(range(request.param))
+    spec = SnapshotSpec(
+        root=tmp_path, job="j", fence=1, world=len(slots), expected=slots, step=STEP
+    )
+    spec.step_folder(STEP).mkdir(parents=True)
+    own = [CountedWatch(spec, STEP, "periodic") for _ in range(8)]
+    ranks = [NodeCommitWatch(watch, spec, STEP, "periodic") for watch in own]
+    yield spec, own, ranks
+    for rank in ranks:
+        rank.close()
+
+
+def poll(ranks, now, *, timed_out=False, at_once=False):
+    return [rank.poll(now, timed_out=timed_out, at_once=at_once) for rank in ranks]
+
+
+def test_one_rank_polls_and_all_learn_what_it_finds(node):
+    spec, own, ranks = node
+    for second in range(30):
+        assert not any(state.error for state in poll(ranks, second))
+    write_skipped(spec, f"{LEFT_OUT}rank 3: no memory")
+    errors = [state.error for state in poll(ranks, 30)]
+    assert all(isinstance(error, LeftOutError) and "no memory" in str(error) for error in errors)
+    assert [watch.polls for watch in own] == [31] + [0] * 7
+
+
+def test_a_rank_looks_for_itself_after_its_write_and_when_its_patience_ends(node):
+    _, own, ranks = node
+    poll(ranks, 0, at_once=True)
+    for second in range(1, 5):
+        poll(ranks, second, timed_out=True)
+    assert [watch.polls for watch in own] == [5] + [2] * 7
+
+
+def test_one_other_rank_takes_over_at_once_from_one_that_ends(node):
+    _, own, ranks = node
+    poll(ranks, 0)
+    ranks[0].close()
+    for _ in range(3):
+        poll(ranks[1:], 0)
+    assert [watch.polls for watch in own[1:]] == [3] + [0] * 6
+
+
+def test_the_others_poll_while_that_rank_is_stopped(node):
+    _, own, ranks = node
+    poll(ranks, 0)
+    poll(ranks[1:], work_lease.STALE_SECONDS)
+    assert [watch.polls for watch in own[1:]] == [1] * 7
+
+
+def test_ranks_that_wait_for_different_things_each_poll(tmp_path):
+    pollers = [NodePoller(f"{tmp_path} {topic}") for topic in ("a", "b", "a")]
+    assert [poller.should_poll(0) for poller in pollers] == [True, True, False]
+    for poller in pollers:
+        poller.close()
