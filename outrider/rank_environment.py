@@ -108,6 +108,12 @@ def local_rank_of(environment: Mapping[str, str]) -> int | None:
     return number_of(environment, "LOCAL_RANK" if "LOCAL_RANK" in environment else "SLURM_LOCALID")
 
 
+def node_ranks_of(environment: Mapping[str, str]) -> int | None:
+    """Return the number of the job's ranks on this node; None if it is unknown."""
+    name = "LOCAL_WORLD_SIZE" if "LOCAL_WORLD_SIZE" in environment else "SLURM_NTASKS_PER_NODE"
+    return number_of(environment, name)
+
+
 def world_of(environment: Mapping[str, str]) -> int | None:
     """Return the number of ranks of the job; None if it is unknown."""
     world = number_of(environment, "WORLD_SIZE")

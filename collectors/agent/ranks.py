@@ -589,6 +589,7 @@ class RankManager:
             "partners": self._partner.partners,
             "serves": bool(self._partner.kept(slot.rank.job)),
             "stacks": True,
+            "node_files": True,
         }
         if why := self.copies.why_gone(slot.rank):
             answer["gone"] = why

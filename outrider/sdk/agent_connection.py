@@ -66,6 +66,7 @@ class AgentFiles:
         rerun: the site's order for this attempt.
         gone: why the agent has no copies of the last attempt any more (`area.WhyGone`).
         may_serve: the agent may have copies of this job for other nodes to fetch.
+        reads_node_files: the agent knows the format of `outrider.snapshots.node_files`.
     """
 
     progress: SharedFile
@@ -80,6 +81,7 @@ class AgentFiles:
     rerun: RerunOrder | None = None
     gone: str = ""
     may_serve: bool = True
+    reads_node_files: bool = False
 
 
 class RankHello(TypedDict):
@@ -321,7 +323,15 @@ class AgentConnection:
         last_attempt = (str(answer.get("gone", "")), bool(answer.get("serves", True)))
         self._on_files(
             AgentFiles(
-                progress, copy, node, inodes, previous, *copies, *rerun_settings, *last_attempt
+                progress,
+                copy,
+                node,
+                inodes,
+                previous,
+                *copies,
+                *rerun_settings,
+                *last_attempt,
+                reads_node_files=bool(answer.get("node_files")),
             )
         )
         close_files(progress, copy)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from outrider.sdk.devices.device import CopyDevice, CpuDevice, device_of
-from outrider.sdk.log import warn_once
+from outrider.sdk.log import warn_for_job, warn_once
 from outrider.sdk.overhead import OverheadBudget
 from outrider.sdk.redundancy import Redundancy, ranks_differ
 from outrider.sdk.restore.resume_check import LossCheck
@@ -39,6 +39,7 @@ from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts
+from outrider.snapshots.node_files import NodeFiles
 from outrider.snapshots.writer_claim import WriterClaim
 
 
@@ -77,7 +78,7 @@ class RankParts:
         arguments = list(sys.argv)
         self.run_facts = run_identity.describe(identity.run, arguments, state.optimizers)
         if identity.root_refused:
-            warn_once("root", f"nothing is saved: {identity.root_refused}")
+            warn_for_job("root", f"nothing is saved: {identity.root_refused}")
         self.states: RankStates | None = None
         if identity.root is not None:
             folder = job_folder(identity.root, identity.job)
@@ -116,6 +117,7 @@ class RankParts:
             writer=self.writer,
             notify=self._notify_snapshot,
             budget=self.budget,
+            node_files=self._node_files(),
         )
         self.periodic = PeriodicSnapshots(context)
         self.early_copies = EarlyCopies(context)
@@ -198,6 +200,19 @@ class RankParts:
             if self.recorder is not None:
                 self.recorder.may_write = False
         return not conflict
+
+    def _node_files(self) -> NodeFiles | None:
+        identity = self.identity
+        if identity.root is None:
+            return None
+        return NodeFiles(
+            root=identity.root,
+            job=identity.job,
+            fence=identity.fence,
+            slots=identity.node_slots,
+            # An agent completes snapshots when it writes the copy of a lost rank.
+            is_readable=lambda: identity.agent is None or self.side.agent_reads_node_files,
+        )
 
     def _note_device_step(self, step: int) -> None:
         if self.states is not None:

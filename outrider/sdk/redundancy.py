@@ -53,6 +53,7 @@ class Redundancy:
         self._copier = context.copier
         self._writer = context.writer
         self._budget = context.budget
+        self._node_files = context.node_files
         self._state = state
         self._random = random
         self._side = side
@@ -73,19 +74,21 @@ class Redundancy:
         """Start the comparison, in a saved job of several ranks. Raises RuntimeError."""
         root = self._identity.root
         if not self._copier.not_saved and root is not None and self._identity.world > 1:
+            assert self._node_files is not None
             self._replica_check = ReplicaCheck(
                 self._identity,
                 root,
                 info=self._info,
                 on_compared=self._on_compared,
                 plan=self._periodic.plan,
+                node_files=self._node_files,
             )
             self._replica_check.start()
 
     def step_ended(self, step: int, *, is_saved_by_all: bool) -> None:
         """Record what this rank holds, if all ranks do so at this step."""
         if step >= self._check_step or (is_saved_by_all and self._replica_check is not None):
-            self._check_state(step)
+            self._check_state(step, with_node=is_saved_by_all)
 
     def record_last_step(self, step: int) -> None:
         """Record what this rank holds as the run ends: it may have diverged only now."""
@@ -213,7 +216,7 @@ class Redundancy:
         )
         return large
 
-    def _check_state(self, step: int) -> None:
+    def _check_state(self, step: int, *, with_node: bool) -> None:
         """Check after the first optimizer step whether the state can be saved.
 
         Then and at later steps, record what this rank holds.
@@ -235,7 +238,7 @@ class Redundancy:
         except SnapshotError as error:
             self._copier.stop(str(error))
             return
-        self._add_record(step, fingerprint)
+        self._add_record(step, fingerprint, with_node=with_node)
 
     def _fingerprint(self, step: int) -> str:
         large = self._describe(step) if self._replica_check is not None else {}
@@ -244,9 +247,9 @@ class Redundancy:
             fingerprint += f".{self._identity.slot}"
         return fingerprint
 
-    def _add_record(self, step: int, fingerprint: str) -> None:
+    def _add_record(self, step: int, fingerprint: str, *, with_node: bool = False) -> None:
         kept = list(self.held.items())[1 - RECORDS_KEPT :]
         self.held = dict([*kept, (str(step), fingerprint)])
         self.proof = proof_of(self.held)
         if self._replica_check is not None:
-            self._replica_check.add(StateRecord(step, fingerprint))
+            self._replica_check.add(StateRecord(step, fingerprint), with_node=with_node)

@@ -6,7 +6,7 @@ import os
 
 from outrider.protocol import launcher_notes
 from outrider.protocol.area import SharedFile
-from outrider.sdk.log import NO_SNAPSHOTS, warn_once
+from outrider.sdk.log import NO_SNAPSHOTS, warn_for_job, warn_once
 from outrider.sdk.rank_parts import RankParts
 from outrider.sdk.redundancy import ranks_differ
 from outrider.sdk.restore.collectives import all_reduce_max
@@ -56,7 +56,7 @@ class RunStart:
         if self._identity.root_refused:
             raise RestoreError(self._identity.root_refused)
         if self._resumer is None:
-            warn_once("root", NO_SNAPSHOTS)
+            warn_for_job("root", NO_SNAPSHOTS)
             return None
         facts = None if self._copier.not_saved else self._parts.facts()
         if self._loop.passes is not None:

@@ -13,7 +13,7 @@ from outrider import rank_environment
 from outrider.deprecation import renamed_fields, warn_renamed
 from outrider.protocol import resume_trace
 from outrider.protocol.launcher_notes import COPIES_VARIABLE
-from outrider.sdk.log import warn_once
+from outrider.sdk.log import warn_for_job, warn_once
 from outrider.snapshots.layout import job_folder, why_not_a_folder
 from outrider.snapshots.retention import KEEP
 
@@ -39,6 +39,7 @@ class RankIdentity:
         reference: path of the loss history of a run to compare with; empty: none.
         wait_seconds: how long the job may wait for an agent that has its newest copies.
         root_refused: why the `root` that was given is not used; empty: it is, or there was none.
+        node_ranks: ranks of the job on this node, if the launcher gives their number.
     """
 
     job: str = "job"
@@ -58,6 +59,7 @@ class RankIdentity:
     reference: str = ""
     wait_seconds: float = WAIT_SECONDS
     root_refused: str = ""
+    node_ranks: int = 1
 
     def __post_init__(self) -> None:
         if self.root is not None and (why := why_not_a_folder(self.root)):
@@ -91,6 +93,7 @@ class RankIdentity:
             copies=table.get(COPIES_VARIABLE, ""),
             reference=table.get("OUTRIDER_REFERENCE", ""),
             wait_seconds=_number(table, "OUTRIDER_WAIT_SECONDS", WAIT_SECONDS),
+            node_ranks=rank_environment.node_ranks_of(table) or 1,
         )
 
     @classmethod
@@ -98,6 +101,14 @@ class RankIdentity:
         """Do as `from_environment`. Deprecated."""
         warn_renamed("Place.of", "RankIdentity.from_environment")
         return cls.from_environment(environment)
+
+    @property
+    def node_slots(self) -> range:
+        """The slots that are expected on this node: launchers number a node's ranks in a row."""
+        if self.gpu is None or not 0 <= self.gpu < self.node_ranks:
+            return range(self.slot, self.slot + 1)
+        first = self.slot - self.gpu
+        return range(max(0, first), min(first + self.node_ranks, self.world))
 
     def of_run(self, number: int) -> "RankIdentity":
         """Return the identity of a later run in this process: it has a folder of its own."""
@@ -229,10 +240,10 @@ def _snapshot_root(table: Mapping[str, str], job: str) -> str | None:
     try:
         job_folder(".", job)
     except ValueError as error:
-        warn_once("job", f"OUTRIDER_JOB, or the launcher's job name: {error}: no snapshots")
+        warn_for_job("job", f"OUTRIDER_JOB, or the launcher's job name: {error}: no snapshots")
         return None
     if root and not table.get("OUTRIDER_JOB") and job != "job":
-        warn_once(
+        warn_for_job(
             "name",
             f"snapshots are stored under {job!r}, the launcher's name for this job. A restart "
             "under another name does not find them: set OUTRIDER_JOB to a fixed name",

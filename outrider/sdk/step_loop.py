@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from outrider.protocol import cells
 from outrider.sdk.devices.device import StreamEvents
-from outrider.sdk.log import info, warn_once
+from outrider.sdk.log import info, warn_for_job, warn_once
 from outrider.sdk.rank_parts import RankParts
 from outrider.sdk.restore.resume_check import probe_output
 from outrider.sdk.save.periodic import OwnRecord
@@ -24,6 +24,7 @@ from outrider.sdk.watch.compute_timer import ComputeTimer
 from outrider.sdk.watch.parameter_changes import ParameterChanges
 from outrider.sdk.watch.progress import Boundary
 from outrider.sdk.watch.reference_run import ReferenceRun
+from outrider.snapshots import files
 from outrider.snapshots.restore import newest_step
 
 #: More steps than gradients are accumulated over.
@@ -77,7 +78,7 @@ class StepLoop:
         every = options.probe_every_steps or options.save_every_steps
         self._probe_every = int(every or 0) if options.probe else 0
         if options.probe and not every:
-            warn_once("probe", "probe is not used without save_every_steps or probe_every_steps")
+            warn_for_job("probe", "probe is not used without save_every_steps or probe_every_steps")
         self._hooks: list[Callable[[], None]] = []
         optimizers = self._hook_optimizers()
         self.changes = ParameterChanges(
@@ -129,7 +130,7 @@ class StepLoop:
                 self._check_for_unsaved_state()
             self._loop.step_begins()
             if self._publishes:
-                self.publish_state()
+                self.publish_state(with_node=True)
             if self._progress.ending:  # another step would only be lost
                 self._parts.writer.join(self._parts.side, 2 * self._options.limits.publish_seconds)
             now = time.monotonic_ns()
@@ -222,14 +223,20 @@ class StepLoop:
         info(f"step {step} is skipped: it has a bad batch", always=self._identity.slot == 0)
         return True
 
-    def publish_state(self) -> None:
-        """Have the RNG and loader state of the last savable step written beside its snapshot."""
+    def publish_state(self, *, with_node: bool = False) -> None:
+        """Have the RNG and loader state of the last savable step written beside its snapshot.
+
+        Args:
+            with_node: the node's other ranks do the same now.
+        """
         self._publishes = False
         states = self._parts.states
         boundary = self._progress.boundary
         if self._parts.recorder is not None and states is not None and self.has_trained:
             arguments = (boundary.step, self._redundancy.proof, dict(boundary.parts))
-            self._parts.recorder.add(lambda: states.publish(*arguments, self._progress.timeline))
+            recorder = self._parts.recorder
+            write = recorder.with_node("states") if with_node else files.replace
+            recorder.add(lambda: states.publish(*arguments, self._progress.timeline, write))
 
     def own_record(self, step: int) -> OwnRecord | None:
         """Return what this rank has recorded of a step; None: nothing."""

@@ -23,12 +23,17 @@ def write_new(path: Path, chunks: Iterable[Chunk]) -> None:
         FileExistsError: the name exists already; that file is left alone.
         OSError: no space, no permission, no folder.
     """
+    link_new(path, chunks)
+    sync_folder(path.parent)
+
+
+def link_new(path: Path, chunks: Iterable[Chunk]) -> None:
+    """Do as `write_new`, but leave it to the caller to make the name durable."""
     with temporary_beside(path) as (file, name):
         _write_syncing(file.fileno(), chunks)
         os.fsync(file.fileno())
         file.close()
         os.link(name, path)
-    sync_folder(path.parent)
 
 
 def replace(path: Path, content: bytes) -> None:

@@ -12,6 +12,8 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
+from outrider.snapshots import node_files
+
 #: A loss is higher if it exceeds the usual one by this share, and by so many usual changes.
 _RISE_SHARE, _RISE_CHANGES = 0.08, 3.0
 #: Fewer losses do not show what is usual.
@@ -47,7 +49,7 @@ def _recorded_losses(folder: Path) -> list[float]:
     entries = sorted(folder.glob("slot-*.json"))
     for path in entries[-1:] + entries[:1]:
         try:
-            losses = [float(loss) for loss in json.loads(path.read_bytes())["losses"]]
+            losses = [float(loss) for loss in json.loads(node_files.read(path))["losses"]]
         except (OSError, ValueError, KeyError, TypeError):
             continue
         if any(losses) and all(map(math.isfinite, losses)):

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NotRequired, TypedDict, cast
 
+from outrider.snapshots import node_files
 from outrider.snapshots.errors import DifferentStateError, SnapshotError
 from outrider.snapshots.layout import FORMAT_VERSION, FORMATS_READ
 from outrider.snapshots.replicas import Records
@@ -257,8 +258,7 @@ def read_entry(path: Path) -> ShardEntry:
         SnapshotError: the file is not a complete entry.
     """
     try:
-        with open(path, "rb", buffering=0) as file:  # a commit reads one for each rank
-            table = json.loads(file.readall().decode())
+        table = json.loads(node_files.read(path).decode())
     except (OSError, ValueError) as error:
         raise SnapshotError(f"{path}: cannot be read: {error}") from None
     if not isinstance(table, dict):

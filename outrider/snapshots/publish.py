@@ -12,7 +12,7 @@ import contextlib
 import json
 import os
 import tempfile
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -42,6 +42,7 @@ from outrider.snapshots.manifest import (
     to_json,
 )
 from outrider.snapshots.manifest_index import write_index
+from outrider.snapshots.node_files import Batch, NodeFiles
 
 #: Step folders in which the entries of one snapshot are searched. Survivors differ by one step, and
 #: two is refused; the rest is margin.
@@ -49,6 +50,8 @@ _FOLDERS_MAX = 8
 #: A shard is written in pieces, to distinguish slow storage from storage that hangs. A piece is
 #: also the least that is synced at once, and a killed rank does not end before its sync does.
 _PIECE_BYTES = 4 << 20
+#: How long an entry waits for those of the node's other shards, which the snapshot needs anyway.
+_ENTRIES_SECONDS = 5.0
 #: Begins the reason of a skipped snapshot that is no failure.
 LEFT_OUT = "left out: "
 
@@ -96,8 +99,12 @@ def write_shard(
     entry: ShardEntry,
     data: memoryview,
     on_progress: Callable[[], None] = lambda: None,
+    node: NodeFiles | None = None,
 ) -> None:
     """Write one shard and its entry, unless they exist; call `on_progress` after each piece.
+
+    Args:
+        node: writes the entry with those of the node's other ranks, in a periodic snapshot.
 
     Raises:
         StaleFenceError: a newer attempt has begun.
@@ -114,19 +121,29 @@ def write_shard(
             on_progress()
 
     with contextlib.suppress(FileExistsError), contextlib.closing(pieces()) as chunks:
-        files.write_new(folder / entry["file"], chunks)
+        write = files.write_new if node is None else files.link_new
+        write(folder / entry["file"], chunks)
     on_progress()
-    write_entry(spec, entry)
+    write_entry(spec, entry, node)
 
 
-def write_entry(spec: SnapshotSpec, entry: ShardEntry) -> None:
+def write_entry(spec: SnapshotSpec, entry: ShardEntry, node: NodeFiles | None = None) -> None:
     """Write an entry into its step's folder, unless it exists. Raises as `write_shard` does."""
     check_fence(spec.root, spec.job, spec.fence)
     name = entry_name(entry["slot"], spec.fence, has_shard=bool(entry["file"]))
     if "delta_of" in entry:
         name = delta_name(entry["slot"], spec.fence, "json")
-    with contextlib.suppress(FileExistsError):
-        files.write_new(spec.step_folder(entry["step"]) / name, [to_json(entry)])
+    path = spec.step_folder(entry["step"]) / name
+    if node is None:
+        with contextlib.suppress(FileExistsError):
+            files.write_new(path, [to_json(entry)])
+        return
+
+    def will_not_come(slots: Collection[int]) -> bool:
+        are_written = all(has_written(spec, slot, entry["step"]) for slot in slots)
+        return are_written or bool(why_skipped(spec))
+
+    node.add(path, to_json(entry), Batch("entries", spec.expected, will_not_come, _ENTRIES_SECONDS))
 
 
 def write_skipped(spec: SnapshotSpec, why: str) -> None:

@@ -24,7 +24,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from outrider.snapshots import files
+from outrider.snapshots import files, node_files
 from outrider.snapshots.errors import DifferentStateError, SnapshotError, UnknownReplicaError
 from outrider.snapshots.fixed_size import Description, explain, find_obstacle
 from outrider.snapshots.holders import (
@@ -104,7 +104,13 @@ class RankRecords(NamedTuple):
     info: RankInfo = NO_INFO
 
 
-def record(job_folder: Path, slot: int, state: StateRecord, info: RankInfo = NO_INFO) -> None:
+def record(
+    job_folder: Path,
+    slot: int,
+    state: StateRecord,
+    info: RankInfo = NO_INFO,
+    write: node_files.Replace = files.replace,
+) -> None:
     """Add a fingerprint to this slot's records.
 
     Raises:
@@ -121,7 +127,7 @@ def record(job_folder: Path, slot: int, state: StateRecord, info: RankInfo = NO_
         "drawn": dict(info.drawn),
         "described": dict(info.described),
     }
-    files.replace(path, _json({"held": kept, **info._asdict(), **tables}))
+    write(path, _json({"held": kept, **info._asdict(), **tables}))
 
 
 def remove_records(job_folder: Path, slot: int) -> None:
@@ -176,7 +182,7 @@ def find_lost_objects(
 
 def _read(path: Path) -> RankRecords:
     try:
-        table = json.loads(path.read_text(encoding="utf-8"))
+        table = json.loads(node_files.read(path))
         return RankRecords(
             {int(step): str(fingerprint) for step, fingerprint in table["held"].items()},
             RankInfo(

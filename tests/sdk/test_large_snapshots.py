@@ -23,6 +23,7 @@ from outrider.snapshots.archive import Archive
 from outrider.snapshots.commit_watch import CommitWatch
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.manifest_index import write_index
+from outrider.snapshots.node_files import NodeFiles
 from outrider.snapshots.publish import SnapshotSpec, write_skipped
 from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.shard import copy_pairs, lay_out, read_shard
@@ -73,7 +74,9 @@ def spec_of(root, world, **changes):
     return SnapshotSpec(root=root, job="j", fence=FENCE, world=world, expected=every, **changes)
 
 
-def save(spec, slot, weight=1.0, *, published=True, cause="emergency", seconds=120, **state):
+def save(
+    spec, slot, weight=1.0, *, published=True, cause="emergency", seconds=120, node=None, **state
+):
     """Do what a rank does for a snapshot; return the MANIFEST."""
     area, label = copy_of(slot, spec.world, weight, **state)
     if published:
@@ -89,6 +92,7 @@ def save(spec, slot, weight=1.0, *, published=True, cause="emergency", seconds=1
         patience_seconds=seconds,
         keep=3,
         has_replicas=True,
+        node=node,
     )
     return writer.write(area, request, now)
 
@@ -196,6 +200,24 @@ def test_a_delta_is_of_no_use_until_its_rank_has_replaced_a_base_that_fails(tmp_
     (snapshot,) = usable_sets(tmp_path, "j").sets
     assert len(shard_files(tmp_path)) == 2 and snapshot.sources(0) == [1]
     assert why_invalid(snapshot) is None
+
+
+def test_a_node_of_eight_ranks_writes_their_entries_as_one_file(tmp_path, patient, monkeypatch):
+    monkeypatch.setattr(publish, "_ENTRIES_SECONDS", 300.0)
+    spec = spec_of(tmp_path, 16, step=STEP)
+
+    def rank(slot):
+        # Each node has its own sockets; here their fences keep the two apart.
+        node = NodeFiles(
+            root=tmp_path, job="j", fence=slot // 8, slots=range(slot // 8 * 8, 16)[:8]
+        )
+        return save(spec, slot, float(slot), cause="periodic", held=f"{slot}", node=node)
+
+    together(16, rank)
+    assert len({path.stat().st_ino for path in tmp_path.glob("j/step-*/slot-*.json")}) == 2
+    (snapshot,) = usable_sets(tmp_path, "j").sets
+    assert why_invalid(snapshot) is None
+    assert [snapshot.owner(slot) for slot in range(16)] == list(range(16))
 
 
 def test_a_skipped_periodic_snapshot_ends_the_wait_of_the_other_writers(tmp_path):

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from outrider.sdk.state.randomness import RandomGenerators
+from outrider.snapshots import node_files
 from outrider.snapshots.shard import StateDict, TensorPart, encode
 
 #: Relative difference that other kernels or another GPU may cause in 16-bit arithmetic.
@@ -122,7 +123,7 @@ class LossCheck:
         self.recent.extend(before)
         if record is not None:
             with contextlib.suppress(OSError, ValueError):
-                self._recorded = float(record.read_text(encoding="ascii"))
+                self._recorded = float(node_files.read(record))
 
     def add(self, step: int, loss: float) -> str:
         """Add the loss of a step; return why it does not fit the restored state, or nothing."""

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from outrider.rank_environment import node_ranks_of
 from outrider.sdk.state.rank_states import check_own_folder, local_folder
 from outrider.snapshots.errors import SnapshotError
 
@@ -129,8 +130,7 @@ def _try_lock(file: io.FileIO) -> bool:
 
 def local_ranks() -> int:
     """Return the ranks on this node; those of a usual one if the launcher gives no number."""
-    for name in ("LOCAL_WORLD_SIZE", "SLURM_NTASKS_PER_NODE"):
-        if (text := os.environ.get(name, "")).isdecimal():
-            return max(1, int(text))
+    if (count := node_ranks_of(os.environ)) is not None:
+        return max(1, count)
     world = os.environ.get("WORLD_SIZE", "")
     return max(1, min(int(world), 8)) if world.isdecimal() else 1

@@ -19,14 +19,14 @@ from typing import Final, NamedTuple
 
 from outrider import reliability
 from outrider.protocol.area import EACH_STEP, Label
-from outrider.sdk.log import NO_SNAPSHOTS, info, warn_once
+from outrider.sdk.log import NO_SNAPSHOTS, info, warn_for_job, warn_once
 from outrider.sdk.save.copier import UnverifiedStepError
 from outrider.sdk.save.snapshotter import FINAL, RankContext
 from outrider.sdk.save.writer import WriteRequest
-from outrider.snapshots import files
 from outrider.snapshots.divergence import needs_shard
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import next_loss_name
+from outrider.snapshots.node_files import Batch
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, write_skipped
 from outrider.snapshots.replicas import SnapshotSchedule
 
@@ -90,7 +90,7 @@ class PeriodicSnapshots:
         if (
             self._steps or (self._seconds and not self._is_automatic)
         ) and context.identity.root is None:
-            warn_once("root", NO_SNAPSHOTS)
+            warn_for_job("root", NO_SNAPSHOTS)
         self._saved_at = time.monotonic()
         self._measured_seconds = 0.0
         #: The last step at which `is_common` was called.
@@ -297,7 +297,7 @@ class PeriodicSnapshots:
             return
         request = self._request(label, writers, step if common else None)
         context.notify("begin", step, cause="periodic", fence=identity.fence)
-        context.writer.start(request)
+        context.writer.start(replace(request, node=context.node_files))
         name = next_loss_name(identity.slot, identity.fence)
         self._loss_path = request.spec.step_folder(step) / name
 
@@ -311,8 +311,11 @@ class PeriodicSnapshots:
 
     def _write_loss(self, path: Path, loss: float) -> None:
         self._context.writer.wait()  # it makes the folder, unless it refuses the state
-        with contextlib.suppress(OSError):
-            files.replace(path, f"{loss!r}\n".encode())
+        node = self._context.node_files
+        assert node is not None
+        with contextlib.suppress(OSError, SnapshotError):
+            write = node.replacer(Batch("losses", self._context.holders.writers()))
+            write(path, f"{loss!r}\n".encode())
 
     def _interval(self) -> float:
         context = self._context

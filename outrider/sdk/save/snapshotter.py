@@ -26,6 +26,7 @@ from outrider.sdk.watch.progress import RankProgress
 from outrider.snapshots.errors import SnapshotError, StaleFenceError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import step_of
+from outrider.snapshots.node_files import NodeFiles
 from outrider.snapshots.publish import SnapshotSpec
 
 #: How long a copy is tried while the optimizer changes the state.
@@ -64,6 +65,7 @@ class RankContext:
     Attributes:
         holders: who holds the same state.
         notify: notifies the agent of a snapshot's state, if there is one.
+        node_files: writes the small files of periodic snapshots; None: there is no folder.
     """
 
     identity: RankIdentity
@@ -74,6 +76,7 @@ class RankContext:
     writer: SnapshotWriter
     notify: NotifySnapshot
     budget: OverheadBudget = field(default_factory=OverheadBudget)
+    node_files: NodeFiles | None = None
 
 
 class Snapshotter:

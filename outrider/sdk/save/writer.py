@@ -27,6 +27,7 @@ from outrider.snapshots.errors import (
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import FORMAT_WITHOUT_DELTAS, delta_name, lease_name, shard_name
 from outrider.snapshots.manifest import FOR_EXPORT, ShardEntry, to_json
+from outrider.snapshots.node_files import NodeFiles
 from outrider.snapshots.node_poller import NodePoller, folder_topic
 from outrider.snapshots.publish import SnapshotSpec, write_entry, write_shard
 from outrider.snapshots.retention import prune
@@ -60,6 +61,7 @@ class WriteRequest:
         number: of the agent's command; 0 or below: there was none.
         has_replicas: other ranks may be about to write the same bits.
         fetch: returns the copy of a step that the rank's node holds for sending, or None.
+        node: writes the entry, if the node's expected ranks all write this step now.
     """
 
     label: Label
@@ -74,6 +76,7 @@ class WriteRequest:
     number: int = 0
     has_replicas: bool = False
     fetch: Callable[[int], memoryview | None] | None = None
+    node: NodeFiles | None = None
 
 
 class WriteProgress:
@@ -317,7 +320,7 @@ class _Shards:
 
         try:
             advanced()
-            write_shard(self._request.spec, entry, data, advanced)
+            write_shard(self._request.spec, entry, data, advanced, self._request.node)
         except OSError:
             for lease in held:
                 lease.give_up()

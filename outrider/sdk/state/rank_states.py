@@ -2,7 +2,7 @@
 
 The training thread writes it after each step into a file in the node's memory, which has a cell for
 each part of the last few steps. For a snapshot the parts of its step are copied to the shared
-folder, one file for each rank, and the survivors of a fault do that for their dead neighbours too.
+folder, one name for each rank, and the survivors of a fault do that for their dead neighbours too.
 
     entry   magic and format, step, proof, part, wall time, length; in the shared folder a CRC-32;
             then the bytes
@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from outrider.sdk.log import warn_once
-from outrider.snapshots import files
+from outrider.snapshots import files, node_files
 from outrider.snapshots.layout import rank_states_folder
 
 #: The parts of a step's state, in the order of their cells. `finished` is empty.
@@ -159,7 +159,7 @@ class RankStates:
         for proof in proofs:
             with contextlib.suppress(OSError):
                 path = self._published(self._slot, step, proof, timeline)
-                found += _unpack_all(path.read_bytes())
+                found += _unpack_all(node_files.read(path))
         return _parts([entry for entry in found if entry.step == step and entry.proof in proofs])
 
     def last_step(self) -> int | None:
@@ -172,11 +172,18 @@ class RankStates:
             return int(_DEVICE_STEP.unpack(raw)[1])
         return newest.step
 
-    def publish(self, step: int, proof: bytes, parts: Parts, timeline: int = 0) -> None:
+    def publish(
+        self,
+        step: int,
+        proof: bytes,
+        parts: Parts,
+        timeline: int = 0,
+        write: node_files.Replace = files.replace,
+    ) -> None:
         """Write this slot's parts of a step to the shared folder. Raises OSError."""
         now = time.time_ns()
         entries = [_Entry(step, proof, PARTS.index(part), now, parts[part]) for part in parts]
-        _write(self._published(self._slot, step, proof, timeline), entries)
+        _write(self._published(self._slot, step, proof, timeline), entries, write)
 
     def publish_node(self, steps: range, timeline: int = 0) -> None:
         """Write what the job's ranks on this node have of these steps. Raises OSError."""
@@ -189,7 +196,7 @@ class RankStates:
                     by_file.setdefault(target, []).append(entry)
             for target, entries in by_file.items():
                 if slot == self._slot or not target.exists():
-                    _write(target, entries)
+                    _write(target, entries, files.replace)
 
     def close(self, *, remove: bool) -> None:
         """Write no more; `remove`: nothing in the node's memory is needed again."""
@@ -257,6 +264,6 @@ def _unpack_all(raw: bytes) -> Iterator[_Entry]:
         raw = raw[start + length :]
 
 
-def _write(path: Path, entries: Iterable[_Entry]) -> None:
+def _write(path: Path, entries: Iterable[_Entry], write: node_files.Replace) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    files.replace(path, b"".join(entry.pack() for entry in entries))
+    write(path, b"".join(entry.pack() for entry in entries))

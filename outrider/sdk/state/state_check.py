@@ -23,11 +23,12 @@ from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.checksums import checksums
 from outrider.sdk.state.optimizers import AttachedOptimizer
 from outrider.sdk.state.sharding import named_parameters
-from outrider.snapshots import replicas
+from outrider.snapshots import files, replicas
 from outrider.snapshots.errors import SnapshotError, UnknownReplicaError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.fixed_size import FixedSize, write_fixed_size
 from outrider.snapshots.layout import first_run_of, job_folder
+from outrider.snapshots.node_files import Batch, NodeFiles, Replace
 from outrider.snapshots.replicas import shared_position
 from outrider.snapshots.shard import ShardLayout, lay_out
 
@@ -154,6 +155,7 @@ class ReplicaCheck(threading.Thread):
         info: describes this rank.
         on_compared: called with each new result.
         plan: see `PeriodicSnapshots.plan`.
+        node_files: writes the records of periodic snapshots.
     """
 
     def __init__(
@@ -164,6 +166,7 @@ class ReplicaCheck(threading.Thread):
         info: Callable[[], replicas.RankInfo],
         on_compared: Callable[[replicas.Holders], None],
         plan: Callable[[replicas.SnapshotSchedule, float], replicas.SnapshotSchedule],
+        node_files: NodeFiles,
     ) -> None:
         super().__init__(name="outrider-replicas", daemon=True)
         self._identity = identity
@@ -171,16 +174,22 @@ class ReplicaCheck(threading.Thread):
         self._folder = job_folder(root, identity.job)
         self._info = info
         self._on_compared = on_compared
-        self._records: queue.SimpleQueue[replicas.StateRecord | None] = queue.SimpleQueue()
+        self._node_files = node_files
+        self._records: queue.SimpleQueue[tuple[replicas.StateRecord, Replace] | None] = (
+            queue.SimpleQueue()
+        )
         self._recorded = -1
         self._recorded_at = 0.0
         self._plan = plan
         self._copies_key = secrets.token_hex(16)
         self._holders = replicas.Holders()
 
-    def add(self, record: replicas.StateRecord) -> None:
-        """Queue a record of this rank's state."""
-        self._records.put(record)
+    def add(self, record: replicas.StateRecord, *, with_node: bool = False) -> None:
+        """Queue a record of this rank's state; `with_node`: the node's other ranks do so too."""
+        batch = Batch(f"records {record.step}", None, lambda _: not self._records.empty())
+        self._records.put(
+            (record, self._node_files.replacer(batch) if with_node else files.replace)
+        )
 
     def end(self) -> None:
         """End the thread when its queue is empty."""
@@ -192,25 +201,25 @@ class ReplicaCheck(threading.Thread):
         pause: float | None = None
         while True:
             try:
-                record = self._records.get(timeout=pause)
+                queued = self._records.get(timeout=pause)
             except queue.Empty:
                 done = self._update()
                 pause = None if done else min(2 * (pause or _FIRST_PAUSE), _LONGEST_PAUSE)
                 continue
-            if record is None:
+            if queued is None:
                 return
-            self._write(record)
+            self._write(*queued)
             self._update()  # with short steps the next record may come before the first pause ends
             pause = _FIRST_PAUSE
 
-    def _write(self, record: replicas.StateRecord | None) -> None:
+    def _write(self, record: replicas.StateRecord | None, write: Replace = files.replace) -> None:
         """Write a record; None: remove those of the attempt before, which may differ."""
         try:
             check_fence(self._root, self._identity.job, self._identity.fence)
             if record is None:
                 replicas.remove_records(self._folder, self._identity.slot)
             else:
-                replicas.record(self._folder, self._identity.slot, record, self._info())
+                replicas.record(self._folder, self._identity.slot, record, self._info(), write)
                 self._recorded = record.step
                 self._recorded_at = time.monotonic()
         except (OSError, SnapshotError) as error:

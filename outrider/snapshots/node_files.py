@@ -1,0 +1,245 @@
+"""Write the small files of a node's ranks as one file, which gets the name of each as a hard link.
+
+To create and sync a file costs a shared file system far more than a link. The first rank that has
+its file ready collects those of the others through a local socket, and writes for all. Each rank
+returns only when its own name is durable, and writes a plain file itself if that is not confirmed.
+
+    node file   magic and format, number of parts; slot and length of each; then their bytes
+
+A reader takes the slot from the file's name (`slot-00003.*`), so it need not know the node.
+"""
+
+import contextlib
+import errno
+import os
+import re
+import select
+import socket
+import struct
+import time
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from outrider.snapshots import files
+from outrider.snapshots.fence import check_fence
+from outrider.snapshots.node_poller import folder_topic
+from outrider.system import node_peers
+from outrider.system.atomic_files import sync_folder, temporary_beside
+
+#: How long a rank waits for the files of ranks that train in step with it.
+GATHER_SECONDS = 1.0
+#: How much longer the others wait for it to write them.
+CONFIRM_SECONDS = 10.0
+
+#: Does as `files.replace`.
+Replace = Callable[[Path, bytes], None]
+
+_MAGIC: Final = b"OUTNODE1"
+_HEAD: Final = struct.Struct("<8sI")
+_ROW: Final = struct.Struct("<II")
+#: A guest's message begins with the lengths of its file's name and content.
+_LENGTHS: Final = struct.Struct("<II")
+_CONFIRMED: Final = b"1"
+_FIRST_PAUSE_SECONDS: Final = 0.01
+_NAME: Final = re.compile(r"slot-(\d{5,})\.[\w.-]+")
+
+
+def read(path: Path) -> bytes:
+    """Return a rank's small file, whether it is plain or part of a node file.
+
+    Raises:
+        OSError: it cannot be read, or the node file is damaged or of a later format.
+    """
+    with open(path, "rb") as file:
+        head = file.read(_HEAD.size)
+        if not head.startswith(_MAGIC[:-1]):
+            return head + file.read()
+        with contextlib.suppress(struct.error, ValueError):
+            magic, count = _HEAD.unpack(head)
+            if magic != _MAGIC:
+                found = magic[-1:].decode()
+                raise OSError(errno.EINVAL, f"a node file of format {found}, not 1", str(path))
+            left = os.fstat(file.fileno()).st_size - _HEAD.size
+            rows = list(_ROW.iter_unpack(file.read(min(count * _ROW.size, left))))
+            if left == count * _ROW.size + sum(length for _, length in rows):
+                index = [slot for slot, _ in rows].index(_slot_of(path.name))
+                file.seek(sum(length for _, length in rows[:index]), os.SEEK_CUR)
+                return file.read(rows[index][1])
+    raise OSError(errno.EINVAL, "a damaged node file", str(path))
+
+
+class Batch(NamedTuple):
+    """The files of one kind and step, as one of their ranks expects them.
+
+    Attributes:
+        name: equal on these ranks, and different for any other files in the same folder.
+        slots: the ranks of the job that have such a file; None: all.
+        stops_waiting: given the slots that are missing, returns whether to write without them.
+        seconds: how long to wait for them; None: `GATHER_SECONDS`.
+    """
+
+    name: str
+    slots: Collection[int] | None = None
+    stops_waiting: Callable[[Collection[int]], bool] = lambda _: False
+    seconds: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeFiles:
+    """Writes one rank's small files with those of its node. For any thread but the training's.
+
+    Attributes:
+        slots: of the job's ranks on this node.
+        is_readable: returns whether everything that reads the job's folder knows node files.
+    """
+
+    root: Path
+    job: str
+    fence: int
+    slots: range
+    is_readable: Callable[[], bool] = lambda: True
+
+    def replacer(self, batch: Batch) -> Replace:
+        """Return what replaces this rank's file of a batch. That also raises StaleFenceError."""
+        return lambda path, content: self._write(path, content, batch, _replace_all)
+
+    def add(self, path: Path, content: bytes, batch: Batch) -> None:
+        """Write a file unless it exists, after the folder's other names are durable.
+
+        Raises:
+            OSError, StaleFenceError: it was not written.
+        """
+        self._write(path, content, batch, _add_all)
+
+    def _write(
+        self,
+        path: Path,
+        content: bytes,
+        batch: Batch,
+        store: Callable[[Path, Mapping[str, bytes]], None],
+    ) -> None:
+        found = {path.name: content}
+        slots = {slot for slot in self.slots if batch.slots is None or slot in batch.slots}
+        seconds = GATHER_SECONDS if batch.seconds is None else batch.seconds
+        if len(slots) < 2 or not self.is_readable():
+            store(path.parent, found)
+            return
+        meeting = node_peers.meet(f"{folder_topic(path.parent)} {self.fence} {batch.name}")
+        guests: list[socket.socket] = []
+        try:
+            if meeting is not None:
+                try:
+                    if meeting.is_host:
+                        guests = _gather(meeting.socket, found, slots, batch, seconds)
+                    elif _hand_over(meeting.socket, path.name, content, seconds):
+                        return
+                finally:
+                    node_peers.leave(meeting.socket)
+            check_fence(self.root, self.job, self.fence)  # the caller's check is seconds old
+            store(path.parent, found)
+            for guest in guests:
+                with contextlib.suppress(OSError):
+                    guest.send(_CONFIRMED, socket.MSG_NOSIGNAL)
+        finally:
+            node_peers.leave(*guests)
+
+
+def _hand_over(host: socket.socket, name: str, content: bytes, seconds: float) -> bool:
+    """Send a file to the rank that collects them; return whether that has written it."""
+    host.settimeout(seconds + CONFIRM_SECONDS)
+    message = _LENGTHS.pack(len(name), len(content)) + name.encode() + content
+    try:
+        host.sendall(message, socket.MSG_NOSIGNAL)
+        return host.recv(1) == _CONFIRMED
+    except OSError:
+        return False
+
+
+def _gather(
+    listener: socket.socket, found: dict[str, bytes], slots: set[int], batch: Batch, seconds: float
+) -> list[socket.socket]:
+    """Add the other ranks' files to `found`; return the connections of those ranks."""
+    guests = []
+    deadline = time.monotonic() + seconds
+    pause = _FIRST_PAUSE_SECONDS
+    poller = select.poll()
+    poller.register(listener, select.POLLIN)
+    while (missing := slots - set(map(_slot_of, found))) and time.monotonic() < deadline:
+        if not poller.poll(1000 * max(0.0, min(pause, deadline - time.monotonic()))):
+            with contextlib.suppress(OSError):
+                if batch.stops_waiting(missing):
+                    break
+            pause *= 2
+        for guest in node_peers.accept_guests(listener):
+            try:
+                name, content = _receive(guest)
+            except (OSError, ValueError):
+                node_peers.leave(guest)
+                continue
+            found[name] = content
+            guests.append(guest)
+    return guests
+
+
+def _receive(guest: socket.socket) -> tuple[str, bytes]:
+    """Return the name and content of a guest's file. Raises ValueError unless it is whole."""
+    guest.settimeout(GATHER_SECONDS)
+    with guest.makefile("rb") as stream:
+
+        def take(size: int) -> bytes:
+            if len(data := stream.read(size)) < size:
+                raise ValueError("the rank has ended")
+            return data
+
+        name, content = map(take, _LENGTHS.unpack(take(_LENGTHS.size)))
+    _slot_of(name.decode())
+    return name.decode(), content
+
+
+def _slot_of(name: str) -> int:
+    if not (match := _NAME.fullmatch(name)):
+        raise ValueError(f"{name!r} is not the name of a rank's file")
+    return int(match[1])
+
+
+def _add_all(folder: Path, found: Mapping[str, bytes]) -> None:
+    def add(source: Path, path: Path) -> None:
+        with contextlib.suppress(FileExistsError):
+            os.link(source, path)
+
+    sync_folder(folder)
+    _store(folder, found, add)
+
+
+def _replace_all(folder: Path, found: Mapping[str, bytes]) -> None:
+    def replace(source: Path, path: Path) -> None:
+        link = source.with_suffix(".link.part")
+        os.link(source, link)
+        try:
+            link.replace(path)
+        except OSError:
+            link.unlink()
+            raise
+
+    if len(found) == 1:
+        [(name, content)] = found.items()
+        files.replace(folder / name, content)
+    else:
+        _store(folder, found, replace)
+
+
+def _store(folder: Path, found: Mapping[str, bytes], link: Callable[[Path, Path], None]) -> None:
+    """Write the files as one, which gets their names only when all of it is durable."""
+    with temporary_beside(folder / next(iter(found))) as (file, source):
+        if len(found) > 1:
+            file.write(_HEAD.pack(_MAGIC, len(found)))
+            file.writelines(_ROW.pack(_slot_of(name), len(found[name])) for name in found)
+        file.writelines(found.values())
+        file.flush()
+        os.fsync(file.fileno())
+        file.close()
+        for name in found:
+            link(source, folder / name)
+    sync_folder(folder)

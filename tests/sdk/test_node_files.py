@@ -1,0 +1,187 @@
+"""One rank of a node writes the small files of all, and none is taken for written before it is."""
+
+import errno
+import os
+import socket
+import struct
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from sdk_fakes import until
+
+from outrider.sdk.settings import RankIdentity
+from outrider.sdk.state.rank_states import RankStates, proof_of
+from outrider.snapshots import StaleFenceError, node_files, raise_fence, replicas
+from outrider.snapshots.node_files import Batch, NodeFiles
+from outrider.snapshots.node_poller import folder_topic
+from outrider.system import node_peers
+
+BATCH = Batch("notes")
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """No rank is taken for missing, however busy the machine is."""
+    monkeypatch.setattr(node_files, "GATHER_SECONDS", 300.0)
+    monkeypatch.setattr(node_files, "CONFIRM_SECONDS", 300.0)
+
+
+def node_of(root, ranks=4, **changes):
+    return NodeFiles(root=root, job="j", fence=1, slots=range(ranks), **changes)
+
+
+def note(folder, slot):
+    return folder / f"slot-{slot:05d}.note"
+
+
+def together(slots, work):
+    with ThreadPoolExecutor(len(slots)) as pool:
+        return list(pool.map(work, slots))
+
+
+def write_notes(node, slots, batch=BATCH, text=b"of %d"):
+    together(slots, lambda slot: node.replacer(batch)(note(node.root, slot), text % slot))
+
+
+def inodes(folder):
+    return {path.stat().st_ino for path in folder.glob("slot-*")}
+
+
+def test_the_ranks_of_a_node_get_one_file_with_a_name_for_each(tmp_path):
+    write_notes(node_of(tmp_path), range(4), text=b"older %d")
+    write_notes(node_of(tmp_path), range(4))
+    assert [node_files.read(note(tmp_path, slot)) for slot in range(4)] == [
+        b"of %d" % slot for slot in range(4)
+    ]
+    assert len(inodes(tmp_path)) == 1 and len(list(tmp_path.iterdir())) == 4
+
+
+def test_content_and_earlier_names_are_durable_before_a_name_appears(tmp_path, monkeypatch):
+    calls = []
+    link = os.link
+    monkeypatch.setattr(
+        os, "fsync", lambda fd: calls.append("folder" if os.path.isdir(fd) else "file")
+    )
+    monkeypatch.setattr(os, "link", lambda *paths: (calls.append("link"), link(*paths)))
+
+    def add(slot):
+        node_of(tmp_path).add(note(tmp_path, slot), b"entry", BATCH)
+        calls.append("returned")
+
+    together(range(4), add)
+    assert calls == ["folder", "file", *["link"] * 4, "folder", *["returned"] * 4]
+
+
+def test_an_added_file_replaces_none(tmp_path):
+    note(tmp_path, 1).write_bytes(b"first")
+    together(range(2), lambda slot: node_of(tmp_path, 2).add(note(tmp_path, slot), b"new", BATCH))
+    assert [node_files.read(note(tmp_path, slot)) for slot in range(2)] == [b"new", b"first"]
+
+
+@pytest.mark.parametrize(
+    "batch",
+    [Batch("notes", seconds=0.01), Batch("notes", None, lambda _: True), Batch("notes", {0, 2})],
+    ids=["too late", "will not come", "has no file"],
+)
+def test_a_missing_rank_costs_the_others_no_file(tmp_path, batch):
+    write_notes(node_of(tmp_path), [0, 2], batch)
+    assert [node_files.read(note(tmp_path, slot)) for slot in (0, 2)] == [b"of 0", b"of 2"]
+
+
+@pytest.mark.parametrize("fate", ["killed", "stopped"])
+def test_a_rank_writes_its_own_file_if_the_collecting_one_fails(tmp_path, monkeypatch, fate):
+    monkeypatch.setattr(node_files, "CONFIRM_SECONDS", 0.01 if fate == "stopped" else 300.0)
+    host = node_peers.meet(f"{folder_topic(tmp_path)} 1 notes").socket
+    with host, ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write_notes, node_of(tmp_path), [1], Batch("notes", seconds=0.01))
+        (guest,) = until(lambda: node_peers.accept_guests(host))
+        with guest:
+            if fate == "killed":
+                node_peers.leave(guest)
+            writing.result()
+    assert note(tmp_path, 1).read_bytes() == b"of 1"
+
+
+def test_the_file_of_a_rank_that_dies_while_it_sends_is_not_written(tmp_path, monkeypatch):
+    listens = threading.Event()
+    batch = Batch("notes", None, lambda _: listens.set())
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write_notes, node_of(tmp_path, 3), [0], batch._replace(slots={0, 1}))
+        listens.wait()
+        with node_peers.meet(f"{folder_topic(tmp_path)} 1 notes").socket as dying:
+            name = note(tmp_path, 2).name.encode()
+            dying.sendall(struct.pack("<II", len(name), 100) + name + b"half")
+            dying.shutdown(socket.SHUT_WR)
+        write_notes(node_of(tmp_path, 2), [1])
+        writing.result()
+    assert sorted(tmp_path.iterdir()) == [note(tmp_path, 0), note(tmp_path, 1)]
+
+
+def test_every_rank_learns_that_the_storage_is_full(tmp_path, monkeypatch):
+    def fsync(_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def write(slot):
+        with pytest.raises(OSError, match="No space"):
+            node_of(tmp_path).replacer(BATCH)(note(tmp_path, slot), b"lost")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    together(range(4), write)
+    assert not list(tmp_path.iterdir())
+
+
+def test_nothing_is_written_if_a_newer_attempt_has_begun_during_the_wait(tmp_path):
+    batch = Batch("notes", None, lambda _: bool(raise_fence(tmp_path, "j", 2)))
+    with pytest.raises(StaleFenceError):
+        write_notes(node_of(tmp_path), [0], batch)
+    assert not inodes(tmp_path)
+
+
+def test_a_node_file_that_is_cut_or_of_a_later_format_is_not_read(tmp_path):
+    write_notes(node_of(tmp_path, 2), range(2))
+    path = note(tmp_path, 0)
+    whole = path.read_bytes()
+    for size in range(len(b"OUTNODE"), len(whole)):
+        path.write_bytes(whole[:size])
+        with pytest.raises(OSError, match="damaged"):
+            node_files.read(path)
+    path.write_bytes(whole.replace(b"OUTNODE1", b"OUTNODE2"))
+    with pytest.raises(OSError, match="format 2, not 1"):
+        node_files.read(path)
+
+
+def test_files_stay_plain_for_an_agent_of_an_earlier_release(tmp_path):
+    write_notes(node_of(tmp_path, is_readable=lambda: False), range(4))
+    assert note(tmp_path, 3).read_bytes() == b"of 3"
+
+
+def test_records_and_states_are_read_from_node_files_and_from_plain_ones(tmp_path):
+    held = {"20": "same"}
+    folder = tmp_path / "j"
+
+    def write(slot, **how):
+        replicas.record(folder, slot, replicas.StateRecord(20, f"of {slot}"), **how)
+        RankStates(folder, slot).publish(20, proof_of(held), {"end": b"of %d" % slot}, **how)
+
+    together(range(2), lambda slot: write(slot, write=node_of(tmp_path, 2).replacer(BATCH)))
+    write(2)
+    (folder / "replicas/slot-00002.json").write_text('{"held": {"20": "of 2"}}\n')  # as in 0.3.0
+    replicas.remove_records(folder, 1)
+    for slot in range(3):
+        assert replicas.read_last_attempt(folder, slot).held == {20: f"of {slot}"}
+        assert RankStates(folder, slot).published(20, held) == {"end": b"of %d" % slot}
+    assert len(inodes(folder / "replicas")) == len(inodes(folder / "ranks/step-00000020")) == 2
+
+
+@pytest.mark.parametrize(
+    ("environment", "slots"),
+    [
+        ({"LOCAL_RANK": "3", "LOCAL_WORLD_SIZE": "8"}, range(8, 16)),
+        ({"SLURM_LOCALID": "1", "SLURM_NTASKS_PER_NODE": "2"}, range(10, 12)),
+        ({"LOCAL_RANK": "3"}, range(11, 12)),
+    ],
+)
+def test_the_ranks_of_a_node_are_known_from_the_launcher(environment, slots):
+    job = {"RANK": "11", "WORLD_SIZE": "32"}
+    assert RankIdentity.from_environment(job | environment).node_slots == slots
