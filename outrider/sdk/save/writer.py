@@ -140,7 +140,8 @@ def write(
     wait_until = began + min(request.patience_seconds, half_time)
     watch = CommitWatch(spec, request.label.step, request.cause)
     node_watch = NodeCommitWatch(watch, spec, request.label.step, request.cause)
-    has_written = True
+    # Entries of a node appear together, so each of its ranks would complete the snapshot.
+    has_written = request.node is None
     try:
         while True:
             now = time.monotonic()
