@@ -198,7 +198,8 @@ class Judge:
     def _observe_nodes(self, now: float) -> None:
         cluster = self._cluster
         mode = cluster.story.mode
-        limit = RETRY_SECONDS + LAG_SECONDS + (REACTION_SECONDS + LAG_SECONDS) * (mode == "advise")
+        limit = 3 * LAG_SECONDS + REACTION_SECONDS * (mode == "advise")
+        since = max(self._hindered_t, self._unreachable_t + RETRY_SECONDS)
         for name, machine in cluster.machines.items():
             if not cluster.lasting[Kind.DRAIN, name]:
                 self._undrained_t[name] = now
@@ -209,7 +210,7 @@ class Judge:
                 self._known_broken[name].add(int(now))
             if not (is_broken and cluster.scheduler.is_in_service(name)) or mode == "observe":
                 self._harmless_t[name] = now
-            elif now > max(self._harmless_t[name], self._hindered_t) + limit:
+            elif now > max(self._harmless_t[name], since) + limit:
                 self._add(NEVER_OFFERED, f"{name} has lost a GPU and is still in service")
 
     def _observe_restraint(self) -> None:

@@ -15,6 +15,7 @@ from detectors.core.leader.jobs.restart_needs import RestartNeeds
 from detectors.core.leader.operator_commands import OperatorCommands
 from detectors.witness import webhook_bodies
 from drills.chaos import weeks
+from drills.chaos.judge import Judge
 from drills.chaos.models import kubernetes_model, launchers
 from drills.chaos.run import play_virtual
 from drills.chaos.story import shrink
@@ -112,6 +113,7 @@ def fail_the_job_with_a_deleted_pod(patch):
 def start_ranks_on_a_quarantined_node(patch):
     patch.setattr(restart_plans, "place", lambda *_, **__: {})
     patch.setattr(Coordinator, "_on_service", lambda *_, **__: None)
+    patch.setattr(Judge, "_observe_nodes", lambda *_: None)  # it would end the week earlier
 
 
 def page_no_one_about_a_broken_node(patch):
@@ -135,7 +137,7 @@ PUT_BACK = [
     (restart_while_storage_hangs, "no step lost", 56),
     (requeue_a_suspended_job, "no decision of a person undone", 64),
     (count_evictions_as_failures, "every page is true", 124),
-    (start_ranks_on_a_quarantined_node, "no start on a bad node", 4),
+    (start_ranks_on_a_quarantined_node, "no start on a bad node", 86),
     (page_no_one_about_a_broken_node, "trains again", 14),
 ]
 
@@ -212,13 +214,14 @@ def take_a_prologs_hold_for_a_persons(patch):
 
 
 PUT_BACK_AMONG_OTHERS = [
+    (ignore_an_approval_once_the_job_trains, "a broken node is never offered", 3521),
     (requeue_a_job_whose_batch_host_lost_a_gpu, "a job keeps what it holds", 112),
     (restart_every_program_after_its_own_error, "nothing healthy touched", 100),
     (suspend_the_job_for_one_pod, "a job keeps what it holds", 30),
     (cordon_every_node_that_a_job_leaves, "nothing healthy touched", 5227),
     (release_a_node_at_any_uncordon, "a broken node is never offered", 4960),
     (keep_a_list_of_free_nodes, "every page is true", 970),
-    (list_all_jobs_before_a_drain, "needs no person", 1349),
+    (list_all_jobs_before_a_drain, "a broken node is never offered", 1349),
     (take_a_prologs_hold_for_a_persons, "trains again", 5155),
 ]
 
