@@ -80,6 +80,15 @@ AREAS = {
         ),
         ("core/test_orders.py", "core/test_node_controller.py"),
     ),
+    "budgets": Area(
+        ("outrider.launcher.restart_budget", "detectors.core.leader.crash_loops"),
+        ("launcher/test_restart_budget.py", "core/test_crash_loops.py"),
+    ),
+    "resharding": Area(
+        ("outrider.sdk.state.loader_positions", "outrider.sdk.restore.world_size_change:_position"),
+        ("sdk/test_loader_positions.py",),
+    ),
+    "coverage": Area(("detectors.witness.fleet_coverage",), ("witness/test_coverage.py",)),
     "plans": Area(("detectors.core.leader.jobs.restart_plans",), ("core/test_restart_plans.py",)),
     "controller": Area(
         ("detectors.core.leader.jobs.job_controller",), ("core/test_job_controller.py",)

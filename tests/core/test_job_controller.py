@@ -243,6 +243,14 @@ def test_the_order_of_reports_does_not_matter():
     assert results == {(Lifecycle.SAVING, ("n2", "n6"))}
 
 
+def test_a_failure_counts_also_if_only_the_launchers_restart_the_job():
+    cluster = running(faults={"job.rank_exit": FaultRule(response="page")})
+    cluster.kill(1)
+    cluster.run(2)
+    assert not restarts(cluster)
+    assert cluster.council.state.job("j1").failures.failures == 1
+
+
 def test_attempts_that_fail_before_a_step_belong_to_the_first_incident():
     cluster = running(crash_loop_attempts=1, node_failure_seconds=0.0)
     for _ in range(3):

@@ -109,6 +109,24 @@ def test_a_silent_node_is_blind_unless_it_is_out_of_service() -> None:
     assert (coverage.is_complete, coverage.watched_nodes) == (True, 1)
 
 
+@pytest.mark.parametrize(("lasts", "blind_nodes"), [(True, 0), (False, 1)])
+def test_a_maintenance_excuses_a_silent_node_only_while_it_lasts(lasts, blind_nodes):
+    site = Site()
+    site.run("n1", "n2")
+    site.run("n1", seconds=30)
+    state = {"recovery": {"guard": {"maintenance": {"n2": lasts}}}}
+    council = read_leader_state(json.dumps(state).encode())
+    assert site.coverage.summary(council).blind_nodes == blind_nodes
+
+
+@pytest.mark.parametrize(("seconds", "blind_nodes"), [(5.0, 0), (5.5, 1)])
+def test_a_node_is_blind_after_five_seconds_of_silence(seconds, blind_nodes):
+    site = Site()
+    site.run("n1", "n2")
+    assert site.run("n1", seconds=seconds).blind_nodes == blind_nodes
+    assert site.coverage.summary(CouncilView(), "n1").blind_nodes == 0
+
+
 def test_an_older_agent_or_a_malformed_report_leaves_the_collectors_unknown() -> None:
     site = Site()
     site.recent.on_heartbeat("n1")

@@ -76,9 +76,9 @@ class WorldSizeChange:
         left_out = [name for name in tree["extra"] if name not in self._state.others["extra"]]
         for name in left_out:
             del tree["extra"][name]
-        factor = Fraction(self._old_world, self._identity.world)
+        world = self._identity.world
         takes_turns = self._is_framework or hasattr(self._state.sampler, "num_replicas")
-        position, what = _position(position, factor, takes_turns=takes_turns)
+        position, what = _position(position, self._old_world, world, takes_turns=takes_turns)
         resume = RestoredLoop(step, position, end, {}, has_random_state=False, is_exact=False)
         try:
             load(tree, resume)
@@ -90,7 +90,8 @@ class WorldSizeChange:
             f"step {step} was saved by {self._old_world} ranks, and continues on "
             f"{self._identity.world}. Parameters, optimizer state, scheduler and step are kept, "
             "and the ranks draw other random numbers. With the same batch on each rank, the global "
-            f"batch is {1 / factor} of what it was, and the learning rate is not adjusted. {what}",
+            f"batch is {Fraction(world, self._old_world)} of what it was, and the learning rate is "
+            f"not adjusted. {what}",
             always=self._identity.slot == 0,
         )
         return resume
@@ -201,7 +202,7 @@ class WorldSizeChange:
             end["random"] = generators.substitute(kept, alike, self._snapshot.step + 1)
 
 
-def _position(position: Any, factor: Fraction, *, takes_turns: bool) -> tuple[Any, str]:
+def _position(position: Any, old_world: int, world: int, *, takes_turns: bool) -> tuple[Any, str]:
     """Return the data position for the new ranks, and a sentence that describes it.
 
     Args:
@@ -209,6 +210,7 @@ def _position(position: Any, factor: Fraction, *, takes_turns: bool) -> tuple[An
     """
     if position is None:
         return None, "No data position is loaded"
+    factor = Fraction(old_world, world)
     found = loader_positions.positions_in(position)
     if all(loader_positions.scaled(each, factor) is each for each in found):
         return position, "The data position, which all ranks had in common, is loaded as it was"
