@@ -83,34 +83,32 @@ if TYPE_CHECKING:
 #: terminal of 80 x 24 characters.
 GROUPS: Final[dict[str, dict[str, str]]] = {
     "Start here": {
-        "up": "Run witnesses, console, alerts on one machine",
-        "doctor, test": "Check this node's settings; send a test alert",
-        "check-nodes": "Test idle GPUs and links; name the bad nodes",
         "inspect": "Find faults in logs, metrics, dumps or traces",
-        "run, check-resume": "Start and restart a job; test its resume",
         "explain": "Explain an Xid, an NCCL error or a fault class",
+        "run, check-resume": "Start and restart a job; test its resume",
+        "save, snapshots": "Save a job now; list, export or roll back",
     },
     "Operate": {
         "status, top": "Show the state of the cluster, once or live",
         "incidents, report": "List or show incidents; sum up a week",
         "ack, false-alarm": "Acknowledge an incident; close it as wrong",
+        "approve, release": "Approve actions; return a node to service",
+        "restart, move": "Restart a job; move its ranks off a node",
         "maintenance": "Take no action for a node or job for a while",
         "pause, resume": "Stop all automatic actions; allow them again",
-        "restart, move": "Restart a job; move its ranks off a node",
-        "approve, release": "Approve actions; return a node to service",
+        "check-nodes": "Test idle GPUs and links; name the bad nodes",
     },
-    "Services": {
+    "Set up": {
+        "up": "Run witnesses, console, alerts on one machine",
+        "config, topology": "Write or check settings; show networks",
         "agent, witness": "Run the agent of a node; run a witness",
         "enroll, deliver": "Issue node credentials; send webhooks, alerts",
+        "doctor, test": "Check this node's settings; send a test alert",
+        "generate, plan": "Write rules, dashboards; compute MTBF, spares",
     },
-    "Plan and test": {
+    "Develop": {
         "replay, simulate": "Run the detector on a trace or a virtual fleet",
-        "drill, plan": "Break a real job; compute MTBF and spares",
-    },
-    "Files": {
-        "save, snapshots": "Save a job now; list, export or roll back",
-        "config, topology": "Write or check settings; show networks",
-        "generate": "Write rules, dashboards, targets or runbooks",
+        "drill": "Break a real job, and check that it recovers",
     },
 }
 #: What `outrider generate` writes. Each also works as a command without `generate`.
