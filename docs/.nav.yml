@@ -9,6 +9,7 @@ nav:
   - How-to guides:
       - Install:
           - how-to/install.md
+          - how-to/settings.md
           - how-to/sizing.md
           - how-to/kubernetes.md
           - how-to/witnesses.md
@@ -17,7 +18,7 @@ nav:
           - how-to/tls.md
           - how-to/teams.md
           - how-to/terminal.md
-      - Train: [how-to/run.md, sdk.md, frameworks.md]
+      - Train: [how-to/run.md, sdk.md, frameworks.md, how-to/check-resume.md]
       - Connect:
           - how-to/schedulers.md
           - how-to/alerting.md
@@ -28,6 +29,7 @@ nav:
       - Operate:
           - how-to/console.md
           - how-to/report.md
+          - how-to/nodes.md
           - how-to/check-nodes.md
           - how-to/sensors.md
           - how-to/repair.md
@@ -36,13 +38,17 @@ nav:
           - how-to/upgrade.md
           - how-to/backup.md
           - how-to/uninstall.md
-      - Extend: [how-to/add-*.md]
       - Analyse and test: [how-to/*.md]
   - Reference:
       - reference/*.md
       - Runbooks: runbooks
   - Explanation:
-      - architecture.md
       - explanation/*.md
-      - "*.md"
+      - security.md
+  - Contributors:
+      - architecture.md
+      - reference/contracts.md
+      - explanation/inspect-answers.md
+      - Extend: [how-to/add-a-collector.md, how-to/add-a-message.md, how-to/add-a-rule.md, how-to/add-a-target.md]
+      - Test: [testing.md, how-to/chaos.md, how-to/simulated-accelerator.md]
       - Decisions: decisions

@@ -21,6 +21,7 @@ import click
 import msgspec
 
 from outrider import __version__
+from outrider.catalogue import FAULTS
 from outrider.cli.shell import GENERATORS, outrider
 from outrider.config.paths import path_kind
 from outrider.config.site import section_types
@@ -267,8 +268,22 @@ def reference_documents() -> dict[str, str]:
     return {
         "commands.md": _commands_document(),
         "metrics.md": _metrics_document(),
+        "faults.md": _faults_document(),
         CONFIGURATION_DOCUMENT: configuration_document(),
     }
+
+
+def _faults_document() -> str:
+    rows = (
+        f"| [`{key}`](../runbooks/{key}.md) | {fault.summary} | {fault.response} |\n"
+        for key, fault in sorted(FAULTS.items())
+    )
+    return (
+        "# Fault classes\n\n"
+        "Each class links to its runbook, which `outrider explain CLASS` prints too. A site can "
+        "change\nthe response with `[policy.faults.NAME]`.\n\n"
+        "| class | what has happened | usual response |\n| --- | --- | --- |\n" + "".join(rows)
+    )
 
 
 def all_commands(context: click.Context | None = None) -> Iterator[CommandHelp]:

@@ -14,9 +14,10 @@ import pytest
 from click.testing import CliRunner
 
 from outrider.cli.shell import find_entry_points
-from outrider.config.site import read_config
+from outrider.config.site import read_config, section_types
 from outrider.explain.reference import all_commands, man, reference_documents
 from outrider.metrics import METRICS
+from outrider.own_packages import PACKAGES
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -71,6 +72,31 @@ def test_readme_is_short_and_its_links_lead_somewhere() -> None:
     assert [
         link for link in re.findall(r"\]\(([^)#:]+)[)#]", text) if not (ROOT / link).exists()
     ] == []
+
+
+def test_the_files_that_the_architecture_names_exist() -> None:
+    sources = [
+        f"/{path.relative_to(ROOT)}"
+        for folder in (*PACKAGES, "outrider", "testbed", "tests", "bench", "docs")
+        for path in (ROOT / folder).rglob("*")
+    ]
+    named = set(
+        re.findall(
+            r"(?<![*\w/.-])\w[\w/]*\.(?:py|js|toml|sh)\b", (DOCS / "architecture.md").read_text()
+        )
+    )
+    named -= {path.name for path in ROOT.iterdir()}
+    assert len(named) > 50
+    assert {
+        name for name in named if not any(path.endswith(f"/{name}") for path in sources)
+    } == set()
+
+
+def test_the_twenty_settings_exist() -> None:
+    named = re.findall(r"(?m)^\| `\[(\w+)\] (\w+)`", (DOCS / "how-to/settings.md").read_text())
+    sections = section_types()
+    assert len(named) == 20
+    assert [pair for pair in named if pair[1] not in sections[pair[0]].__struct_fields__] == []
 
 
 def test_the_python_api_has_the_names_that_its_page_lists() -> None:
