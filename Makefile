@@ -103,6 +103,11 @@ check: env-dev
 docs: env-dev
 	$(BIN)/zensical build --clean --strict
 
+# The pictures of the console in the README and the manual, from the demo; it needs Chromium.
+.PHONY: pictures
+pictures: env-dev
+	$(BIN)/python -m testbed.pictures docs/images
+
 # The bill of materials of this environment; each image has its own in /opt/*/sbom.cdx.json.
 sbom: tools
 	mkdir -p out

@@ -21,7 +21,7 @@ from aiohttp import web
 from dashboards.console.feed import Feed, FeedHello, Update, event, incident_summary
 from detectors.ledger.views import JobLine, JobStatus, read_leader_state
 from detectors.prometheus.exporter_gaps import NEVER_SEEN, seen_faults, unseen_faults
-from detectors.witness.api.operators import list_incidents
+from detectors.witness.api.operators import WALL_MAX, list_incidents
 from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer, number
 from detectors.witness.recent_state import JobEvent, JobHistory
 from outrider.catalogue import FAULTS
@@ -38,6 +38,8 @@ from outrider.signals import Signal, SignalData, Subject, json_number
 
 #: Slots of a job in one answer; the console shows them by node.
 SLOTS_MAX: Final = 200_000
+#: The newest intervals of a job's time line.
+INTERVALS_MAX: Final = 2_000
 _CONTENT_TYPES: Final = {
     ".html": "text/html; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
@@ -277,10 +279,30 @@ def _add_jobs_and_nodes(routes: HttpRoutes) -> None:
             ]
         )
 
-    async def job(request: web.Request) -> web.StreamResponse:
+    async def placement(request: web.Request) -> web.StreamResponse:
+        scope = routes.scope(request)
+        running = (history for history in recent.listed() if history.ended is None)
+        return answer(
+            {
+                history.job: sorted({node for node, _ in history.slots})
+                for history in running
+                if scope.has_job(name_of(history.key))
+            }
+        )
+
+    def asked_job(request: web.Request) -> JobHistory:
         history = recent.find(request.query.get("name", ""))
         if history is None or not routes.scope(request).has_job(name_of(history.key)):
             raise Refusal(404, "unknown", "this witness has no such job")
+        return history
+
+    async def intervals(request: web.Request) -> web.StreamResponse:
+        since = number(request, "since", 0, 0, WALL_MAX)
+        found, _ = await routes.leader_history.intervals(since, asked_job(request).job)
+        return answer(found[-INTERVALS_MAX:])
+
+    async def job(request: web.Request) -> web.StreamResponse:
+        history = asked_job(request)
         after = int(number(request, "after", 0, 0, 2**53))
         status = (await job_states()).get(history.job, JobStatus(state=history.state))
         points = history.points[max(0, after - history.shed) :]
@@ -338,6 +360,8 @@ def _add_jobs_and_nodes(routes: HttpRoutes) -> None:
 
     routes.add("GET", "/console/api/jobs", jobs, Role.VIEWER, teams=True)
     routes.add("GET", "/console/api/job", job, Role.VIEWER, teams=True)
+    routes.add("GET", "/console/api/intervals", intervals, Role.VIEWER, teams=True)
+    routes.add("GET", "/console/api/placement", placement, Role.VIEWER, teams=True)
     routes.add("GET", "/console/api/node", node, Role.VIEWER)
 
 

@@ -5,6 +5,8 @@ Screenshots of every page (light, dark, phone, Chinese) are written to `out/scre
 
 import json
 import math
+import time
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -220,11 +222,12 @@ def test_pages_load_without_errors_and_are_accessible(operator: User, theme: str
 
 
 def test_first_page_says_whether_training_runs(operator: User, stage: ConsoleSite) -> None:
-    operator.sees("Training runs on 128 GPUs. Running jobs: 1. No GPU of a job is idle.")
+    operator.sees("GPUs that train\n128\nidle GPUs of jobs\n0\nrunning jobs\n1")
+    operator.find(".mapbox .legend a[href='#/job/llama']")
     stage.health = SiteHealth("failing")
     stage.set_job_down("llama", attempt=2)
-    operator.sees("128 GPUs are idle. Jobs that are down: 1. No running job is seen.")
-    operator.sees("The site is failing.")
+    operator.sees("idle GPUs of jobs\n128\nrunning jobs\n0\njobs that are down\n1")
+    assert operator.find("#health.bad").text == "failing"
     operator.find(".t-bad .s-failed")
     operator.screenshot("fleet-standing")
 
@@ -286,7 +289,7 @@ def test_a_job_that_steps_with_a_fault_is_not_green(operator, stage):
     operator.find(".t-good .s-training")
     stage.health = SiteHealth("degraded")
     stage.put(make_incident(8, fault="job.loss_nan", response="page", subject={"job": "llama"}))
-    operator.sees("Running jobs with a fault: 1.")
+    operator.sees("jobs with a fault\n1")
     operator.find(".t-warn .s-fault")
     assert operator.count(".training .s-training") == 0
     operator.screenshot("fleet-faulty-job")
@@ -296,6 +299,36 @@ def test_only_a_fault_that_stops_work_is_red(operator: User, stage: ConsoleSite)
     stage.put(make_incident(8, fault="gpu.row_remap", response="watch"))
     operator.go("#/incidents").find(".s-finding")
     assert [operator.count(f".line .s-{name}") for name in ("confirmed", "fault")] == [2, 1]
+
+
+def test_a_click_on_an_outage_shows_its_cause_and_its_cost(chromium, stage):
+    def step(number, attempt, age):
+        data = {"attempt": attempt, "step_s": 10.0, "age_s": age}
+        stage.send_signal(Signal(t=1.0, kind="step", job="llama", value=number, data=data))
+
+    for number in range(1, 11):
+        step(number, 1, 400.0 - 10 * number)
+    for number in range(9, 16):
+        step(number, 2, 100.0 - 10 * (number - 9))
+    opened = datetime.fromtimestamp(time.time() - 290, UTC).isoformat()
+    stage.put(make_incident(1, state="resolved", opened=opened, wall=opened, restarts={"llama": 1}))
+    person = User(chromium, stage.urls[0]).log_in(VIEWER, at="#/job/llama")
+    person.find(".lane a[href='#/node/n00001']")
+    person.find("button.outage").click()
+    person.sees("steps repeated\n20 s")
+    assert "A GPU no longer answers" in person.find(".chosen").text
+    person.screenshot("job-outage")
+    assert violations(chromium) == [] and person.console_errors() == []
+
+
+def test_pause_is_on_every_page_and_long_lists_have_pages(operator, stage):
+    stage.audit(*({"who": "ada", "what": "ack", "why": f"number {at}"} for at in range(30)))
+    operator.go("#/audit").sees("page 1 of 2")
+    operator.find(".pages button:last-child").click()
+    operator.sees("page 2 of 2")
+    assert operator.count("tbody tr") == 13
+    operator.press("pause-all", "an upgrade")
+    assert operator.sees("All actions are paused.")
 
 
 def test_a_node_has_charts_of_its_errors(operator: User) -> None:
@@ -585,6 +618,8 @@ def test_empty_and_small_sites_fit_every_width(chromium: Any, tmp_path: Path, no
             fill(stage)
             pages = {name: PAGES[name] for name in ("fleet", "job", "node", "incident")}
         person = User(chromium, stage.urls[0]).log_in(OPERATOR)
+        person.find("nav a[href='#/audit']")
+        assert nodes or person.count("nav a[href='#/drills']") == 0
         for width in (390, 820, 1280):
             person.size(width, 900)
             for name, (place, text) in pages.items():

@@ -1,22 +1,22 @@
 // Log-in, navigation, keys, theme, language, and the banner with the state of the connection.
 import { html, render, useEffect, useState } from "./vendor/preact-htm.js";
 import { choose, current, languages, t } from "./i18n.js";
-import { logIn, logOut, run, state, notify, token, useTopics, who } from "./store.js";
+import { ask, logIn, logOut, run, state, notify, token, useTopics, who } from "./store.js";
 import { FleetPage } from "./fleet.js";
-import { IncidentPage, IncidentsPage } from "./incidents.js";
+import { Decide, IncidentPage, IncidentsPage } from "./incidents.js";
 import { JobPage, JobsPage } from "./jobs.js";
 import { DrillPage, DrillsPage } from "./drills.js";
 import { ReportPage } from "./report.js";
 import { NodePage } from "./node.js";
 import { AuditPage, OutriderPage } from "./outrider.js";
-import { span, text } from "./ui.js";
+import { span, text, useAnswer } from "./ui.js";
 
 /** Page -> [component, title, key, page it belongs to]. */
 const PAGES = {
   "": [FleetPage, "Fleet", "f"], incidents: [IncidentsPage, "Incidents", "i"], incident: [IncidentPage, "Incident", null, "incidents"],
   jobs: [JobsPage, "Jobs", "j"], job: [JobPage, "Job", null, "jobs"], node: [NodePage, "Node", null, ""],
   report: [ReportPage, "Report", "r"], audit: [AuditPage, "Audit", "a"], drills: [DrillsPage, "Drills", "d"], drill: [DrillPage, "Drill", null, "drills"],
-  outrider: [OutriderPage, "Outrider", "o"],
+  outrider: [OutriderPage, "Services", "o"],
 };
 const MENU = Object.entries(PAGES).filter(([, page]) => page[2]);
 
@@ -56,12 +56,16 @@ function Header({ section, help }) {
   useTopics("status", "incidents");
   const { status } = state;
   const open = [...state.incidents.values()].filter((incident) => ["confirmed", "acting", "recovering"].includes(incident.state) && incident.response !== "watch").length;
+  const [drills] = useAnswer(() => ask("/console/api/drills"), state.phase);
+  const menu = MENU.filter(([page]) => page !== "drills" || drills?.length || section === page);
   return html`<header>
     <a class="brand" href="#/"><b>Outrider</b> <span>${text(status.site)}</span></a>
-    <nav aria-label=${t("Pages")}>${MENU.map(([page, [, title, key]]) => html`<a key=${page} href=${`#/${page}`} aria-current=${page === section ? "page" : undefined} title=${`g ${key}`}>${t(title)}${
-      page === "incidents" && open ? html` <span class="count" aria-label=${t("{n} confirmed", { n: open })}>${open}</span>` : null}</a>`)}</nav>
+    <nav aria-label=${t("Pages")}>${menu.map(([page, [, title, key]]) => html`<a key=${page} href=${`#/${page}`} aria-current=${page === section ? "page" : undefined} title=${`g ${key}`}>${t(title)}${
+      page === "incidents" && open ? html` <span class=${`count ${status.health?.state === "failing" ? "urgent" : ""}`} aria-label=${t("{n} confirmed", { n: open })}>${open}</span>` : null}</a>`)}</nav>
     <div class="who">
       <span class=${`mode m-${text(status.mode)}`}>${t(text(status.mode) || "unknown")}</span>
+      ${state.role === "operator" && !status.paused ? html`<${Decide} id="pause-all" title=${t("Pause")} path="/v1/pause" body=${{ on: true }}
+        what=${t("No actions on jobs or nodes until an operator resumes them. Detection continues.")} />` : null}
       <span class="wide"><${Language} /> <${Theme} /></span>
       <button class="quiet" aria-label=${t("Keys and settings")} onClick=${help}>?</button>
       <button class="quiet" onClick=${() => logOut("")}>${t("Log out")} <span class="soft">${who() || t(state.role)}</span></button>

@@ -5,6 +5,8 @@ import { listen } from "./store.js";
 import { clock, figure, link, NodeLink, span, timeOfDay } from "./ui.js";
 
 const HEIGHT = 200;
+/** Of charts that stand one above the other. */
+const LOW_HEIGHT = 130;
 const GAP_SECONDS = 30;
 /** Distances of the time axis's labels, seconds. */
 const TICKS = [5, 10, 20, 30, 60, 120, 180, 300, 600, 1200, 1800, ...[1, 2, 3, 6, 12, 24, 48, 96, 168, 336, 720].map((hours) => hours * 3600)];
@@ -14,9 +16,20 @@ const PALETTE = ["#3b82d6", "#e08a1e", "#2fa36b", "#d6455d", "#9467d6", "#1ea7b5
 const MARKS = { incident: ["--c-lost", []], start: ["--c-recovering", [7, 4]], snapshot: ["--soft", [2, 3]] };
 /** Work that differs from the median by this part has the full colour. */
 const FULL = 0.15;
-/** Room for the heat map's labels, pixels. */
-const LEFT = 52;
+/** Room beside the time axis, pixels; the same as `.lane` has, so that all of a job's times line up. */
+const LEFT = 72;
+const RIGHT = 30;
 const BELOW = 20;
+
+/** [time, label] of a time axis as wide as the page. */
+export function ticksOf(from, to) {
+  const count = Math.max(2, Math.min(1500, innerWidth) / 130);
+  const step = TICKS.find((seconds) => (to - from) / seconds <= count) || TICKS.at(-1);
+  const first = Math.ceil(from / step);
+  return Array.from({ length: Math.floor(to / step) - first + 1 }, (_, at) => (first + at) * step).map((wall) => [wall, tickLabel(wall, to - from)]);
+}
+
+const tickLabel = (wall, length) => (length > 86400 ? clock(wall).slice(0, 11) : timeOfDay(wall));
 
 const ink = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 
@@ -36,11 +49,12 @@ function useDrawing(place, draw, keys) {
   }, keys);
 }
 
-/** Curves. `series`: [{ label, times, values }]; `marks`: [{ wall, kind }]; `zero`: the axis begins there; `counts`: values hold until the next. */
-export function Plot({ title, series, marks = [], zero, counts }) {
+/** Curves. `series`: [{ label, times, values }]; `marks`: [{ wall, kind }]; `zero`: the axis begins there; `counts`: values hold until the next;
+ * `range`: [from, to] of a time axis that is shared with other charts. */
+export function Plot({ title, series, marks = [], zero, counts, range }) {
   const place = useRef();
   const held = useRef({}).current;
-  Object.assign(held, { marks, counts, data: uPlot.join(series.map(counts ? ({ times, values }) => [times, values] : withGaps)) });
+  Object.assign(held, { marks, counts, range, data: uPlot.join(series.map(counts ? ({ times, values }) => [times, values] : withGaps)) });
   useDrawing(place, () => {
     held.plot?.destroy();
     held.plot = new uPlot(options(place.current.clientWidth, series, held, zero), held.data, place.current);
@@ -65,17 +79,18 @@ function withGaps({ times, values }) {
 function options(width, series, held, zero) {
   const line = { stroke: ink("--line"), width: 1 };
   const axis = { stroke: ink("--soft"), grid: line, ticks: line };
-  const ticks = (plot, times) => times.map((time) => (plot.scales.x.max - plot.scales.x.min > 86400 ? clock(time).slice(0, 11) : timeOfDay(time)));
+  const ticks = (plot, times) => times.map((time) => tickLabel(time, plot.scales.x.max - plot.scales.x.min));
+  const splits = held.range ? { splits: () => ticksOf(...held.range).map(([wall]) => wall) } : {};
   // The legend has the value under the pointer, else the newest.
   const shown = (plot, value, at, index) => (index === null ? plot.data[at]?.findLast((point) => point !== undefined) : value);
   return {
-    width, height: HEIGHT, padding: [8, 30, null, null], cursor: { y: false, drag: { x: false } },
+    width, height: held.range ? LOW_HEIGHT : HEIGHT, padding: [8, RIGHT, null, null], cursor: { y: false, drag: { x: false } },
     scales: {
       // The range includes what happened after the last point.
-      x: { time: false, range: ({ data: [times] }) => [times[0], Math.max(times.at(-1), times[0] + 10, ...held.marks.map((mark) => mark.wall + 1))] },
+      x: { time: false, range: ({ data: [times] }) => held.range || [times[0], Math.max(times.at(-1), times[0] + 10, ...held.marks.map((mark) => mark.wall + 1))] },
       y: zero ? { range: (_, low, high) => [0, high * 1.15 || 1] } : {},
     },
-    axes: [{ ...axis, space: 80, size: 32, incrs: TICKS, values: ticks }, { ...axis, size: 54 }],
+    axes: [{ ...axis, space: 80, size: 32, incrs: TICKS, values: ticks, ...splits }, { ...axis, size: LEFT }],
     series: [
       { label: t("when"), value: (...point) => `${timeOfDay(shown(...point))} UTC` },
       ...series.map(({ label }, at) => ({
@@ -119,15 +134,15 @@ function median({ seconds }) {
 }
 
 /** Ranks downwards, steps to the right; the colour compares a rank's own work with the median of its step. */
-export function WorkMap({ columns, ranksARow, slots }) {
+export function WorkMap({ columns, ranksARow, slots, range }) {
   const place = useRef();
   const [pointed, point] = useState(null);
   const rows = columns[0].seconds.length;
   const high = Math.max(4, Math.min(24, Math.floor(256 / rows)));
-  const wide = () => (place.current.clientWidth - LEFT) / Math.max(columns.length, 10);
-  useDrawing(place, () => drawWork(place.current, columns, ranksARow, wide(), high), [columns]);
+  useDrawing(place, () => drawWork(place.current, columns, ranksARow, range, high), [columns, ...range]);
   const under = (event) => {
-    const [column, row] = [columns[Math.floor((event.offsetX - LEFT) / wide())], Math.floor(event.offsetY / high)];
+    const at = edgesOf(columns, range, place.current.clientWidth).findIndex(([left, right]) => left <= event.offsetX && event.offsetX < right);
+    const [column, row] = [columns[at], Math.floor(event.offsetY / high)];
     return column?.ranks[row] >= 0 ? [column, row] : null;
   };
   const last = columns.at(-2) || columns[0]; // ranks are still reporting the newest one
@@ -145,7 +160,16 @@ export function WorkMap({ columns, ranksARow, slots }) {
       ${ranksARow > 1 ? html`<li>${t("A row shows the slowest of {n} ranks.", { n: ranksARow })}</li>` : null}</ul>`;
 }
 
-function drawWork(canvas, columns, ranksARow, wide, high) {
+const xOf = (wall, [from, to], width) => LEFT + Math.max(0, ((wall - from) / (to - from)) * (width - LEFT - RIGHT));
+
+/** [left, right] of each column: it reaches back to the one before, but not through a time without steps. */
+function edgesOf(columns, range, width) {
+  const gaps = columns.slice(1).map((column, at) => column.wall - columns[at].wall).sort((a, b) => a - b);
+  const longest = 2 * (gaps[gaps.length >> 1] || 1);
+  return columns.map(({ wall }, at) => [Math.max(wall - longest, columns[at - 1]?.wall ?? 0), wall].map((edge) => Math.round(xOf(edge, range, width))));
+}
+
+function drawWork(canvas, columns, ranksARow, range, high) {
   const rows = columns[0].seconds.length;
   const height = rows * high + BELOW;
   canvas.style.height = `${height}px`;
@@ -154,9 +178,10 @@ function drawWork(canvas, columns, ranksARow, wide, high) {
   const pen = canvas.getContext("2d");
   pen.scale(devicePixelRatio, devicePixelRatio);
   const [even, longer, shorter] = ["--c-unknown", "--c-lost", "--c-maintenance"].map(ink);
+  const edges = edgesOf(columns, range, canvas.clientWidth);
   columns.forEach((column, at) => {
     const usual = median(column);
-    const [left, right] = [at, at + 1].map((edge) => Math.round(LEFT + edge * wide));
+    const [left, right] = edges[at];
     column.seconds.forEach((seconds, row) => {
       if (seconds < 0) return;
       const off = (seconds / usual - 1) / FULL;
@@ -165,8 +190,8 @@ function drawWork(canvas, columns, ranksARow, wide, high) {
     });
   });
   Object.assign(pen, { globalAlpha: 1, fillStyle: ink("--soft"), font: "12px system-ui, sans-serif", textBaseline: "top" });
-  for (let at = 0; at < columns.length && LEFT + at * wide + 60 < canvas.clientWidth; at += Math.ceil(100 / wide))
-    pen.fillText(timeOfDay(columns[at].wall), LEFT + at * wide, rows * high + 6);
+  pen.textAlign = "center";
+  for (const [wall, label] of ticksOf(...range)) pen.fillText(label, xOf(wall, range, canvas.clientWidth), rows * high + 6);
   pen.textAlign = "right";
   for (let row = 0; row < rows; row += high >= 14 ? 1 : 8)
     pen.fillText(row ? row * ranksARow : `${t("rank")} 0`, LEFT - 6, row * high + Math.max(0, high / 2 - 6));

@@ -1,13 +1,13 @@
 // The start page: what needs an operator, fleet map, legend, open incidents, unhealthy nodes.
 import { html, useState } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
-import { isOpen, state, useTopics } from "./store.js";
+import { ask, isOpen, state, useTopics } from "./store.js";
 import { Coverage, isComplete } from "./coverage.js";
-import { FleetMap } from "./map.js";
+import { FleetMap, JOB_COLOURS } from "./map.js";
 import { Line, sorted } from "./incidents.js";
 import { NeedsYou } from "./needs.js";
 import { Training } from "./jobs.js";
-import { Chip, Empty, LETTERS, link, NodeLink, Table, text, Tile, Wait } from "./ui.js";
+import { Chip, Empty, LETTERS, link, NodeLink, Table, text, Tile, useAnswer, Wait } from "./ui.js";
 
 const UNHEALTHY = Object.keys(LETTERS).filter((letter) => !"aph".includes(letter)).join("");
 const ROWS_MAX = 100;
@@ -15,20 +15,33 @@ const ROWS_MAX = 100;
 const TILED_MAX = 32;
 const FOUND_MAX = 256;
 const RACKS_MAX = 12;
+const PLACEMENT_MS = 5000;
 
 export function FleetPage() {
   useTopics("fleet", "states", "incidents");
+  const [placement] = useAnswer(() => ask("/console/api/placement"), "placement", PLACEMENT_MS);
   const fleet = state.fleet;
   if (!fleet) return html`<${Wait} />`;
+  const held = holders(placement || {});
   if (!fleet.nodes.length) return html`<h1>${t("Fleet")}</h1>
     <${Empty} why=${t("No nodes are configured. Add them as [[fleet.nodes]] and restart the witnesses, or begin with:")} command="outrider config init" />`;
   return html`<h1>${t("Fleet")}</h1><${NeedsYou} /><${Training} /><${Counts} />
     ${state.letters.every((letter) => letter === "u") ? html`<${Empty} why=${t("No heartbeat has arrived. Start on each node:")} command="outrider agent" />` : null}
     ${state.letters.includes("a") ? html`<p class="soft">${t("Agentless nodes are watched through Prometheus. Their exporters show no fault, but cannot show lost nodes or jobs.")}</p>` : null}
-    ${fleet.nodes.length <= TILED_MAX ? html`<${Racks} nodes=${[...fleet.nodes.keys()]} />` : html`<${LargeFleet} fleet=${fleet} />`}
+    ${fleet.nodes.length <= TILED_MAX ? html`<${Racks} nodes=${[...fleet.nodes.keys()]} held=${held} />` : html`<${LargeFleet} fleet=${fleet} held=${held} />`}
     <section aria-labelledby="open-now"><h2 id="open-now">${t("Open incidents")}</h2><${OpenNow} /><${CoverageNow} /></section>
     <${Unhealthy} />`;
 }
+
+/** The largest jobs, which have a colour each, and node -> the largest job on it. */
+function holders(placement) {
+  const jobs = Object.keys(placement).sort((a, b) => placement[b].length - placement[a].length || a.localeCompare(b));
+  return { coloured: jobs.slice(0, JOB_COLOURS), hasOthers: jobs.length > JOB_COLOURS, jobOf: new Map(jobs.toReversed().flatMap((job) => placement[job].map((node) => [node, job]))) };
+}
+
+const JobLegend = ({ held }) => (held.coloured.length ? html`<ul class="legend" aria-label=${t("Jobs")}>${held.coloured.map((job, at) =>
+  html`<li key=${job}><span class=${`dot j-${at}`} aria-hidden="true"></span><a href=${link("job", job)}>${text(job)}</a></li>`)}
+  ${held.hasOthers ? html`<li><span class=${`dot j-${JOB_COLOURS}`} aria-hidden="true"></span>${t("other jobs")}</li>` : null}</ul>` : null);
 
 /** [rack, its nodes] of some nodes; both by their places in the fleet. */
 function byRack(nodes) {
@@ -37,12 +50,12 @@ function byRack(nodes) {
   return [...racks];
 }
 
-const Racks = ({ nodes }) => html`<div class="racks">${byRack(nodes).map(([rack, members]) => html`<section key=${rack}>
+const Racks = ({ nodes, held }) => html`<div class="racks">${byRack(nodes).map(([rack, members]) => html`<section key=${rack}>
   <h2>${text(state.fleet.racks[rack]) || t("no rack")}</h2><div class="tiles">${members.map((node) =>
-    html`<${Tile} key=${node} name=${state.fleet.nodes[node]} letter=${state.letters[node]} />`)}</div></section>`)}</div>`;
+    html`<${Tile} key=${node} name=${state.fleet.nodes[node]} letter=${state.letters[node]} note=${held.jobOf.get(state.fleet.nodes[node])} />`)}</div></section>`)}</div>`;
 
 /** The map, or the nodes and racks that a search finds. */
-function LargeFleet({ fleet }) {
+function LargeFleet({ fleet, held }) {
   const [mark, setMark] = useState("");
   const [at, setAt] = useState(-1);
   const [query, setQuery] = useState("");
@@ -61,12 +74,12 @@ function LargeFleet({ fleet }) {
       </select></label>
       <span class="under" role="status" aria-live="polite">${name === null ? t("Point at a node or use the arrow keys.")
         : `${text(name)} · ${t(LETTERS[state.letters[at]] || "unknown")} · ${text(fleet.racks[fleet.rack[at]]) || t("no rack")}${
-          fleet.switch[at].length ? ` · ${fleet.switch[at].map((index) => text(fleet.switches[index])).join(", ")}` : ""}`}</span>
+          fleet.switch[at].length ? ` · ${fleet.switch[at].map((index) => text(fleet.switches[index])).join(", ")}` : ""}${held.jobOf.has(name) ? ` · ${held.jobOf.get(name)}` : ""}`}</span>
     </div>
     ${asked ? html`<p class="soft">${t("{n} found", { n: found.length })}${found.length > FOUND_MAX ? `, ${t("{n} more not shown", { n: found.length - FOUND_MAX })}` : ""}</p>
-        <${Racks} nodes=${found.slice(0, FOUND_MAX)} />`
-      : html`<div class="mapbox"><${FleetMap} mark=${mark === "" ? null : Number(mark)} point=${setAt}
-          open=${(node) => (location.hash = link("node", fleet.nodes[node]))} /></div>`}
+        <${Racks} nodes=${found.slice(0, FOUND_MAX)} held=${held} />`
+      : html`<div class="mapbox"><${FleetMap} mark=${mark === "" ? null : Number(mark)} point=${setAt} held=${held}
+          open=${(node) => (location.hash = link("node", fleet.nodes[node]))} /><${JobLegend} held=${held} /></div>`}
     ${worst.length ? html`<p class="buttons"><span class="soft">${t("Racks with the most unhealthy nodes")}</span>${worst.map(([rack, nodes]) =>
       html`<button key=${rack} class="quiet" onClick=${() => setQuery(text(fleet.racks[rack]))}>${text(fleet.racks[rack])} <span class="count">${nodes.length}</span></button>`)}</p>` : null}`;
 }

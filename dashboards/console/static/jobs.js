@@ -1,12 +1,15 @@
 // The list of jobs, and one job with loss, steps, starts, snapshots and slots.
-import { html, useRef } from "./vendor/preact-htm.js";
+import { html, useRef, useState } from "./vendor/preact-htm.js";
 import { faultText, t } from "./i18n.js";
 import { ask, isOpen, state, useTopics } from "./store.js";
 import { Decide, Line, sorted } from "./incidents.js";
-import { ago, Chip, Empty, figure, link, percent, Prose, span, Table, text, Tile, useAnswer, Wait, When } from "./ui.js";
+import { ago, Chip, Empty, figure, link, percent, Prose, Range, since, span, Table, text, Tile, useAnswer, Wait, When } from "./ui.js";
 import { incidentMarks, MarkLegend, Plot, WorkMap } from "./charts.js";
+import { JobTimeline } from "./jobtimeline.js";
 
 const EVERY_MS = 2000;
+/** The time line comes from files, and is read less often. */
+const INTERVALS_MS = 5000;
 const NODES_MAX = 200;
 /** Jobs on the first page. */
 const FIRST_JOBS = 6;
@@ -56,13 +59,16 @@ export function Training() {
   const stalled = (jobs || []).filter((job) => job.state === "running" && job.lifecycle === "stalled").length;
   const faulty = (jobs || []).filter(isFaulty).length;
   const mood = MOODS[health] || "soft";
-  const parts = [
-    now.jobs_idle && t("{gpus} GPUs are idle. Jobs that are down: {jobs}.", { gpus: now.gpus_idle, jobs: now.jobs_idle }),
-    now.jobs_running ? t("Training runs on {gpus} GPUs. Running jobs: {jobs}.", { gpus: now.gpus_running, jobs: now.jobs_running }) : t("No running job is seen."),
-    faulty && t("Running jobs with a fault: {jobs}.", { jobs: faulty }), now.jobs_unknown && t("Jobs not heard: {jobs}.", { jobs: now.jobs_unknown }), stalled && t("Jobs without steps: {jobs}.", { jobs: stalled }), !now.jobs_idle && !stalled && now.jobs_running && t("No GPU of a job is idle."),
-  ];
-  return html`<section class=${`training t-${mood}`} aria-labelledby="training"><h2 id="training" class=${mood}>${parts.filter(Boolean).join(" ")}</h2>
-    <p id="health" class=${mood}>${{ healthy: t("The site is healthy."), degraded: t("The site is degraded."), failing: t("The site is failing.") }[health]}</p>
+  const alarm = health === "failing" ? "bad" : "warn";
+  const verdict = { healthy: t("healthy"), degraded: t("degraded"), failing: t("failing") }[health];
+  // The first four are always shown: [id, title, number, its colour unless it is 0].
+  const tiles = [
+    ["health", t("site"), verdict || t("unknown"), mood], ["gpus-running", t("GPUs that train"), now.gpus_running], ["gpus-idle", t("idle GPUs of jobs"), now.gpus_idle, alarm],
+    ["jobs-running", t("running jobs"), now.jobs_running], ["jobs-down", t("jobs that are down"), now.jobs_idle, alarm], ["jobs-stalled", t("jobs without steps"), stalled, "warn"],
+    ["jobs-faulty", t("jobs with a fault"), faulty, "warn"], ["jobs-unheard", t("jobs not heard"), now.jobs_unknown, "warn"],
+  ].filter(([, , count], at) => at < 4 || count);
+  return html`<section class=${`training t-${mood}`} aria-label=${t("Training")}><dl class="numbers">${tiles.map(([id, title, count, colour]) =>
+    html`<div key=${id}><dt>${title}</dt><dd id=${id} class=${(count && colour) || ""}>${count.toLocaleString("en")}</dd></div>`)}</dl>
     ${jobs?.length ? html`<${JobTable} jobs=${jobs} limit=${FIRST_JOBS} isExplained=${(job) => job.state === "restarting" || !job.standing} />` : null}</section>`;
 }
 
@@ -89,6 +95,8 @@ export function JobPage({ name }) {
   const get = useRef(null);
   if (!get.current || get.current.name !== name) get.current = { name, ask: follower(name) };
   const [job, error] = useAnswer(() => get.current.ask(), name, EVERY_MS);
+  const [length, setLength] = useState(86400);
+  const [intervals] = useAnswer(() => ask(`/console/api/intervals?name=${encodeURIComponent(name)}&since=${since(length)}`), `${name} ${length}`, INTERVALS_MS);
   if (!job) return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${name}</p><h1>${name}</h1><${Wait} error=${error} />`;
   const facts = [
     [t("phase"), t(text(job.phase) || "unknown")], [t("step"), job.step === null ? t("unknown") : job.step], [t("loss"), figure(job.loss)],
@@ -98,6 +106,7 @@ export function JobPage({ name }) {
       [t("steps lost with a rank"), job.saving.rank_risk_steps ?? t("unknown")], [t("steps lost with a node"), job.saving.node_risk_steps ?? t("unknown")]] : []),
   ];
   const about = sorted([...state.incidents.values()].filter((incident) => concerns(incident, job)));
+  const range = rangeOf(job, intervals || [], since(length));
   return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${text(job.job)}</p><h1><${Chip} state=${job.lifecycle} /> ${t("Job")} ${text(job.job)}</h1>
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <${Standing} job=${job} />
@@ -105,24 +114,34 @@ export function JobPage({ name }) {
     ${state.role === "operator" ? html`<div class="buttons"><${Decide} id="maintenance" title=${t("Maintenance")} path="/v1/maintenance" hours=${true} body=${{ job: text(job.job), on: true }} what=${t("Suspends all actions on {name} for the given time.", { name: text(job.job) })} />
       <${Decide} id="restart" title=${t("Restart")} path="/v1/restart" body=${{ job: text(job.key || job.job) }}
         what=${t("Ends all {n} ranks of {name} and starts them again. Ranks with the SDK save their last step first; others lose the work since their last checkpoint.", { n: job.ranks, name: text(job.job) })} /></div>` : null}
-    <${Curves} job=${job} incidents=${about} />
+    <div class="tools"><${Range} value=${length} set=${setLength} /></div>
+    ${intervals?.length ? html`<${JobTimeline} job=${job} intervals=${intervals} incidents=${about} range=${range} />` : null}
+    <${Curves} job=${job} incidents=${about.filter((incident) => incident.response === "restart")} range=${range} />
     <section aria-labelledby="work"><h2 id="work">${t("Who works, who waits")}</h2>${job.work.length
-      ? html`<${WorkMap} columns=${job.work.map(([wall, step, seconds, ranks]) => ({ wall, step, seconds, ranks }))} ranksARow=${job.ranks_a_row} slots=${job.slots} />`
+      ? html`<${WorkMap} columns=${job.work.map(([wall, step, seconds, ranks]) => ({ wall, step, seconds, ranks }))} ranksARow=${job.ranks_a_row} slots=${job.slots} range=${range} />`
       : html`<${Empty} why=${t("The ranks do not report the time of their own work. Add to the training step:")} command="step.report(compute_s=seconds)" />`}</section>
     ${about.length ? html`<section aria-labelledby="about"><h2 id="about">${t("Incidents")}</h2><ul class="lines">${about.slice(0, 10).map((incident) => html`<${Line} key=${incident.incident} incident=${incident} />`)}</ul></section>` : null}
     <section aria-labelledby="snapshots"><h2 id="snapshots">${t("Snapshots and restarts")}</h2><${Marks} marks=${job.marks} /></section>
     <section aria-labelledby="slots"><h2 id="slots">${t("Slots")}</h2><${Slots} slots=${job.slots} /></section>`;
 }
 
-function Curves({ job, incidents }) {
+/** [from, to] of all of a job's charts: what is known of it since a time. */
+function rangeOf(job, intervals, earliest) {
+  const firsts = [intervals[0]?.begin, job.points[0]?.[0]].filter(Boolean);
+  const lasts = [intervals.at(-1)?.end, job.points.at(-1)?.[0], job.marks.at(-1)?.wall].filter(Boolean);
+  const from = Math.max(earliest, Math.min(...firsts, Date.now() / 1000));
+  return [from, Math.max(from + 10, ...lasts)];
+}
+
+function Curves({ job, incidents, range }) {
   if (!job.points.length) return html`<${Empty} why=${t("No step was reported since this witness started. Jobs report steps with the SDK, or when started by:")} command="outrider run" />`;
-  const kindOf = (mark) => (mark.kind === "attempt" ? "start" : mark.text === "committed" && "snapshot");
+  const kindOf = (mark) => (mark.kind === "attempt" ? "start" : mark.text === "committed" && mark.cause !== "periodic" && "snapshot");
   const marks = [...job.marks.filter(kindOf).map((mark) => ({ wall: mark.wall, kind: kindOf(mark) })), ...incidentMarks(incidents)];
   const times = job.points.map(([wall]) => wall);
   const curve = (label, column) => [{ label, times, values: job.points.map((point) => point[column]) }];
-  return html`<div class="columns"><${Plot} title=${t("Loss")} series=${curve(t("loss"), 2)} marks=${marks} />
-    <${Plot} title=${t("Step time, seconds")} series=${curve(t("step time"), 3)} marks=${marks} zero=${true} />
-    <${Plot} title=${t("Steps")} series=${curve(t("step"), 1)} marks=${marks} /></div><${MarkLegend} />`;
+  return html`<div class="stacked"><${Plot} title=${t("Loss")} series=${curve(t("loss"), 2)} marks=${marks} range=${range} />
+    <${Plot} title=${t("Step time, seconds")} series=${curve(t("step time"), 3)} marks=${marks} range=${range} zero=${true} />
+    <${Plot} title=${t("Steps")} series=${curve(t("step"), 1)} marks=${marks} range=${range} /></div><${MarkLegend} />`;
 }
 
 function concerns(incident, job) {
@@ -132,7 +151,7 @@ function concerns(incident, job) {
 }
 
 const Marks = ({ marks }) => html`<${Table} caption=${t("Snapshots and restarts")} heads=${[t("when"), t("what"), t("step"), t("detail")]}
-  rows=${[...marks].reverse().slice(0, 60).map((mark) => [html`<${When} wall=${mark.wall} />`, mark.kind === "attempt" ? t("start {n}", { n: text(mark.text) }) : `${t(text(mark.kind))} ${t(text(mark.text))}`,
+  rows=${[...marks].reverse().map((mark) => [html`<${When} wall=${mark.wall} />`, mark.kind === "attempt" ? t("start {n}", { n: text(mark.text) }) : `${t(text(mark.kind))} ${t(text(mark.text))}`,
     text(mark.step), [text(mark.cause), mark.rank === null ? "" : `${t("rank")} ${mark.rank}`, mark.count > 1 ? t("reported {n} times", { n: mark.count }) : ""].filter(Boolean).join(" · ")])} />`;
 
 function Slots({ slots }) {

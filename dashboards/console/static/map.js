@@ -9,6 +9,8 @@ const ROWS_MAX = 16;
 /** Where racks are too small for their names, each line has the name of its first one in a margin. */
 const MARGIN = 46;
 const SIZES = [26, 22, 18, 15, 12, 10, 8, 7, 6, 5, 4, 3];
+/** So many jobs have a colour of their own, and the others share the next. */
+export const JOB_COLOURS = 6;
 /** The worst state is drawn last, on top. */
 const ORDER = Object.keys(LETTERS).reverse();
 
@@ -58,11 +60,12 @@ function tryOut(racks, size, width) {
   return { size, head, places, height: top + tallest };
 }
 
-/** The map. `mark`: a switch to highlight, or null; `open(node)`, `point(node)`: a node was clicked, hovered. */
-export function FleetMap({ mark, open, point }) {
+/** The map. `mark`: a switch to highlight, or null; `open(node)`, `point(node)`: a node was clicked, hovered;
+ * `held`: which job holds which node. A healthy node has the colour of its job. */
+export function FleetMap({ mark, open, point, held: jobs }) {
   const place = useRef();
   const held = useRef({ at: -1 });
-  held.current.mark = mark;
+  Object.assign(held.current, { mark, jobs });
   useEffect(() => {
     const canvas = place.current;
     const mine = held.current;
@@ -88,7 +91,7 @@ export function FleetMap({ mark, open, point }) {
     dark.addEventListener("change", soon);
     return () => (stop(), watch.disconnect(), dark.removeEventListener("change", soon), cancelAnimationFrame(waiting));
   }, []);
-  useEffect(() => held.current.soon && held.current.soon(), [mark]);
+  useEffect(() => held.current.soon && held.current.soon(), [mark, jobs]);
   const look = (at) => {
     if (at === held.current.at) return;
     held.current.at = at;
@@ -153,11 +156,14 @@ function paint(canvas, mine) {
   const groups = new Map(ORDER.map((letter) => [letter, []]));
   for (let node = 0; node < plan.x.length; node += 1) (groups.get(state.letters[node]) || groups.get("u")).push(node);
   const off = mark === null || mark === undefined ? null : (node) => !state.fleet.switch[node].includes(mark);
+  const ofJobs = Array.from({ length: JOB_COLOURS + 1 }, (_, at) => colour(`--job-${at}`));
+  const ofJob = (job) => job !== undefined && ofJobs.at(mine.jobs.coloured.indexOf(job));
   for (const [letter, nodes] of groups) {
-    pen.fillStyle = colour(`--c-${LETTERS[letter]}`);
+    const own = colour(`--c-${LETTERS[letter]}`);
     const loud = "lqfrmsn".includes(letter);
     const grown = loud && plan.size < 9 ? 1 : 0;
     for (const node of nodes) {
+      pen.fillStyle = (letter === "h" && ofJob(mine.jobs.jobOf.get(state.fleet.nodes[node]))) || own;
       pen.globalAlpha = off && off(node) ? 0.18 : 1;
       pen.fillRect(plan.x[node] - grown, plan.y[node] - grown, side + 2 * grown, side + 2 * grown);
     }

@@ -48,7 +48,7 @@ export function OutriderPage() {
   const rows = Object.entries(status.witnesses || {}).map(([name, seen]) => [text(name), seen.up === true ? t("up") : seen.up === false ? t("down") : t("unknown"), name === status.leader ? t("leader") : "", name === status.witness ? t("serves this page") : ""]);
   const facts = [[t("site"), status.site], [t("mode"), t(text(status.mode))], [t("version"), status.version], [t("nodes"), status.nodes], [t("free spares"), (status.spares || []).length],
     [t("deliverer"), status.deliverer ? t("up") : t("down")], [t("number of the last action (fence)"), status.fence], [t("heartbeats received"), status.heartbeats], [t("lag"), span(status.lag_seconds)], [t("stalls"), status.stalls]];
-  return html`<h1>${t("Outrider")}</h1>
+  return html`<h1>${t("Services")}</h1>
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value ?? t("unknown"))}</dd></div>`)}</dl>
     ${state.role === "operator" ? html`<div class="buttons">${status.paused
       ? html`<${Decide} id="resume" class="main" title=${t("Resume actions")} path="/v1/pause" body=${{ on: false }} what=${t("Allows actions again.")} />`

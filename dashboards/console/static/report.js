@@ -7,13 +7,11 @@ import { ask } from "./store.js";
 import { figure, link, NodeLink, percent, Range, since, span, Table, text, useAnswer, Wait, When } from "./ui.js";
 
 const EVERY_MS = 60000;
-const ROWS_MAX = 100;
 
 const hours = (count) => (count >= 100 ? Math.round(count).toLocaleString("en") : figure(count, 3));
 const times = (found) => (found ? t("median {median}, longest {longest}", { median: span(found.median_seconds), longest: span(found.longest_seconds) }) : t("no entries"));
 const mtbf = (share) => (share.mtbf_hours !== null ? span(share.mtbf_hours * 3600) : share.goodput === null ? t("unknown") : t("no failure"));
-const Part = ({ title, heads, rows }) => html`<section aria-label=${title}><h2>${title}</h2><${Table} caption=${title} heads=${heads} rows=${rows.slice(0, ROWS_MAX)} />
-  ${rows.length > ROWS_MAX ? html`<p class="soft">${t("{n} more not shown", { n: rows.length - ROWS_MAX })}</p>` : null}</section>`;
+const Part = ({ title, heads, rows }) => html`<section aria-label=${title}><h2>${title}</h2><${Table} caption=${title} heads=${heads} rows=${rows} /></section>`;
 
 export function ReportPage() {
   const [range, setRange] = useState(7 * 86400);
@@ -34,7 +32,6 @@ export function ReportPage() {
   return html`${head}${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value)}</dd></div>`)}</dl>
     ${report.recorded_since > report.since ? html`<p class="soft">${t("Jobs are recorded from")} <${When} wall=${report.recorded_since} /></p>` : null}
-    <${Coverage} coverage=${report.coverage} />
     ${report.notes.map((note) => html`<p key=${note} class="bad">${text(note)}</p>`)}
     ${total.gpu_hours ? html`<${Plot} title=${t("GPU-hours over time")} zero=${true} marks=${[]} series=${[[t("trained"), "trained_gpu_hours"], [t("lost"), "lost_gpu_hours"]].map(([label, key]) =>
       ({ label, times: report.columns.map((column) => column.begin), values: report.columns.map((column) => column[key]) }))} />` : null}
@@ -47,5 +44,6 @@ export function ReportPage() {
     <${Part} title=${t("Repeat offenders")} heads=${[t("node"), t("Incidents"), t("when")]} rows=${report.offenders.map((offender) =>
       [html`<${NodeLink} name=${offender.node} />`, Object.entries(offender.faults).map(([fault, count]) => `${count} × ${fault}`).join(", "), html`<${When} wall=${offender.last} />`])} />
     ${report.false_alarms.length ? html`<${Part} title=${t("False alarms")} heads=${[t("incident"), t("when"), t("cause"), t("who")]}
-      rows=${report.false_alarms.map((alarm) => [incident(alarm.incident), html`<${When} wall=${alarm.opened} />`, text(alarm.fault), text(alarm.false_alarm)])} />` : null}`;
+      rows=${report.false_alarms.map((alarm) => [incident(alarm.incident), html`<${When} wall=${alarm.opened} />`, text(alarm.fault), text(alarm.false_alarm)])} />` : null}
+    <${Coverage} coverage=${report.coverage} />`;
 }

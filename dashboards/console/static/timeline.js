@@ -81,14 +81,17 @@ function restart(phases) {
   return { ...Object.fromEntries(parts), total: parts.reduce((sum, [, length]) => sum + length, 0) };
 }
 
+/** Where the time of an incident went. */
+export const Durations = ({ incident }) => html`<dl class="facts"><${Split} title=${t("detection time")} seconds=${incident.detection} />
+  <${Split} title=${t("whole outage")} seconds=${outage(incident)} />
+  ${Object.entries(incident.restart_phases || {}).map(([job, phases]) =>
+    html`<${Split} key=${job} title=${t("restart of {job}", { job })} seconds=${restart(phases)} />`)}</dl>`;
+
 export function Timeline({ incident }) {
   const lines = entries(incident);
   const first = incident.history?.[0];
   const offset = (seconds) => (seconds < 120 ? `${seconds.toFixed(2)} s` : span(seconds));
-  return html`<dl class="facts"><${Split} title=${t("detection time")} seconds=${incident.detection} />
-      <${Split} title=${t("whole outage")} seconds=${outage(incident)} />
-      ${Object.entries(incident.restart_phases || {}).map(([job, phases]) =>
-        html`<${Split} key=${job} title=${t("restart of {job}", { job })} seconds=${restart(phases)} />`)}</dl>
+  return html`<${Durations} incident=${incident} />
     <ol class="timeline">${lines.map((line, place) => html`<li key=${place} data-ordered=${line.ordered}>
       <span class="when"><time>${timeOfDay(Date.parse(first.wall) / 1000 + line.t - first.t)}</time><span>+${offset(line.t - lines[0].t)}</span></span>
       <span class=${`dot d-${line.tone}`}></span><div><b>${line.title}</b> <span class="because">${line.note}</span></div></li>`)}</ol>`;

@@ -101,14 +101,23 @@ export function Subject({ subject }) {
   }</span>`);
 }
 
-/** A table with a caption for screen readers. `rows`: arrays of cells; `heads`: titles. */
-export const Table = ({ caption, heads, rows, empty, command }) => rows.length === 0
-  ? command ? html`<${Empty} why=${empty} command=${command} />` : html`<p class="soft">${empty || t("no entries")}</p>`
-  : html`<div class="scroll" tabindex="0" role="region" aria-label=${caption}><table>
+const PAGE_ROWS = 20;
+
+/** A table with a caption for screen readers, in pages. `rows`: arrays of cells; `heads`: titles. */
+export function Table({ caption, heads, rows, empty, command }) {
+  const [wanted, turn] = useState(0);
+  if (!rows.length) return command ? html`<${Empty} why=${empty} command=${command} />` : html`<p class="soft">${empty || t("no entries")}</p>`;
+  const pages = Math.ceil(rows.length / PAGE_ROWS);
+  const page = Math.min(wanted, pages - 1);
+  return html`<div class="scroll" tabindex="0" role="region" aria-label=${caption}><table>
     <caption class="unseen">${caption}</caption>
     <thead><tr>${heads.map((head) => html`<th scope="col" key=${head}>${head}</th>`)}</tr></thead>
-    <tbody>${rows.map((row, place) => html`<tr key=${place}>${row.map((cell, at) => html`<td key=${at} data-head=${heads[at]}>${cell}</td>`)}</tr>`)}</tbody>
-  </table></div>`;
+    <tbody>${rows.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS).map((row, place) => html`<tr key=${place}>${row.map((cell, at) => html`<td key=${at} data-head=${heads[at]}>${cell}</td>`)}</tr>`)}</tbody>
+  </table></div>
+  ${pages > 1 ? html`<p class="buttons pages"><button class="quiet" disabled=${!page} onClick=${() => turn(page - 1)}>${t("Previous")}</button>
+    <span class="soft" role="status">${t("page {n} of {all}", { n: page + 1, all: pages })}</span>
+    <button class="quiet" disabled=${page === pages - 1} onClick=${() => turn(page + 1)}>${t("Next")}</button></p>` : null}`;
+}
 
 /** Fetches when `key` changes, and every `every` milliseconds if given. Returns [answer, error]. */
 export function useAnswer(get, key, every) {

@@ -70,7 +70,8 @@ def add_routes(routes: HttpRoutes) -> None:
         return answer(routes.leader_history.own_goodputs())
 
     async def own_intervals(request: web.Request) -> web.Response:
-        intervals = await routes.history.intervals(number(request, "since", 0, 0, WALL_MAX))
+        since = number(request, "since", 0, 0, WALL_MAX)
+        intervals = await routes.history.intervals(since, request.query.get("job", ""))
         return await asyncio.to_thread(answer, intervals)
 
     routes.add("GET", GOODPUT_PATH, goodputs, Role.VIEWER)

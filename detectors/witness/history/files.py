@@ -69,9 +69,10 @@ class HistoryFiles:
             if path.stem.partition("-")[2] < _day(wall):
                 path.unlink(missing_ok=True)
 
-    def intervals(self, since: float) -> Iterator[UsageInterval]:
+    def intervals(self, since: float, job: str = "") -> Iterator[UsageInterval]:
         """Yield the intervals that ended on the day of a time or later, in the order of writing."""
-        return self._rows("jobs", since, UsageInterval, b"")
+        wanted = b'"job":' + msgspec.json.encode(job) if job else b""
+        return self._rows("jobs", since, UsageInterval, wanted)
 
     def coverage_spans(self, since: float) -> Iterator[CoverageSpan]:
         """Yield the spans that ended on the day of a time or later."""

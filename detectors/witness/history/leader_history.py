@@ -7,6 +7,7 @@ shows its own numbers only while it leads, or while it gets no answer from the o
 import asyncio
 import math
 from typing import Final, TypeVar
+from urllib.parse import quote
 
 import aiohttp
 import msgspec
@@ -107,19 +108,20 @@ class LeaderHistory:
                     )
         return states
 
-    async def intervals(self, since: float) -> tuple[list[UsageInterval], list[str]]:
+    async def intervals(self, since: float, job: str = "") -> tuple[list[UsageInterval], list[str]]:
         """Return the intervals that end after a time, by their beginning, and notes on them."""
         notes = []
         if (leader := await self._other_leader()) is not None:
             try:
-                return await self._ask(
-                    leader, f"{INTERVALS_PATH}?since={since:f}", list[UsageInterval]
-                ), []
+                path = f"{INTERVALS_PATH}?since={since:f}&job={quote(job, safe='')}"
+                found = await self._ask(leader, path, list[UsageInterval])
+                # A leader up to 0.3 answers with those of all jobs.
+                return [interval for interval in found if job in ("", interval.job)], []
             except OutriderError as error:
                 notes.append(f"the jobs' time is as {self._witness} recorded it: {error}")
         if self._own.error:
             notes.append(f"the history is not being written: {self._own.error}")
-        return await self._own.intervals(since), notes
+        return await self._own.intervals(since, job), notes
 
     async def leaders_health(self) -> SiteHealth | None:
         """Return the verdict of another witness that leads; None: none gives one in time."""

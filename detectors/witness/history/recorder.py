@@ -85,17 +85,17 @@ class HistoryRecorder:
             )
         return states
 
-    async def intervals(self, since: float) -> list[UsageInterval]:
-        """Return the intervals that end after a time, by their beginning."""
+    async def intervals(self, since: float, job: str = "") -> list[UsageInterval]:
+        """Return the intervals that end after a time, by their beginning; of all jobs, or one."""
         self.advance()
         unwritten = [*self.time.closed, *self.time.open_intervals()]
-        written = self.files.intervals(since) if self.files else ()
+        written = self.files.intervals(since, job) if self.files else ()
 
         def merge() -> list[UsageInterval]:
             once = {
                 (interval.begin, interval.job): interval
                 for interval in (*written, *unwritten)
-                if interval.end > since
+                if interval.end > since and job in ("", interval.job)
             }
             return [once[key] for key in sorted(once)]
 

@@ -1,0 +1,93 @@
+// A job's time line: a band of its states, a row for each node with a fault, and the details of an outage.
+import { html, useState } from "./vendor/preact-htm.js";
+import { faultText, t } from "./i18n.js";
+import { ask, isOpen, state } from "./store.js";
+import { Durations } from "./timeline.js";
+import { clock, figure, link, NodeLink, span, text, timeOfDay, useAnswer } from "./ui.js";
+import { ticksOf } from "./charts.js";
+
+const ROWS_MAX = 12;
+/** An incident may be confirmed this long before the last step that its job finishes, seconds. */
+const EARLY_SECONDS = 10;
+/** How the history has booked a time -> the state that the band shows. */
+const STATES = { train: "training", redo: "training", start: "restoring", pause: "stalled", restart: "down", unknown: "unknown" };
+const titles = () => ({ training: t("training"), stalled: t("stalled"), saving: t("saving"), down: t("down"), restoring: t("restoring"), unknown: t("unknown") });
+
+const seconds = (wall) => Date.parse(wall) / 1000;
+
+/** The states of one interval. The job's marks divide a restart: its snapshot, and the start of the next attempt. */
+function states({ begin, end, use }, marks, isDownNow) {
+  if (use !== "restart") return [{ begin, end, state: use === "pause" && isDownNow ? "down" : STATES[use] }];
+  const within = marks.filter((mark) => mark.wall > begin && mark.wall < end);
+  const started = within.findLast((mark) => mark.kind === "attempt")?.wall ?? end;
+  const saved = within.find((mark) => mark.text === "committed" && mark.wall < started)?.wall ?? begin;
+  return [{ begin, end: saved, state: "saving" }, { begin: saved, end: started, state: "down" }, { begin: started, end, state: "restoring" }]
+    .filter((part) => part.end > part.begin);
+}
+
+/** The times without steps, each with the incidents that began in it and the time of the steps that were repeated after it. */
+function outagesOf(intervals, incidents) {
+  const found = [];
+  for (const { begin, end, use, gpus } of intervals) {
+    const last = found.at(-1);
+    const isNext = last && begin - last.end - last.repeated < 0.01;
+    if (use === "redo" && isNext) last.repeated += end - begin;
+    else if (use === "restart" || use === "pause") {
+      if (isNext && !last.repeated) last.end = end;
+      else found.push({ begin, end, gpus, repeated: 0 });
+    }
+  }
+  const hasBegunIn = (outage) => (incident) => seconds(incident.opened) > outage.begin - EARLY_SECONDS && seconds(incident.opened) <= outage.end;
+  const isRestarting = (incident) => incident.response === "restart" || Object.keys(incident.standstills || {}).length > 0;
+  return found.map((outage) => ({ ...outage, causes: incidents.filter(hasBegunIn(outage)).sort((a, b) => isRestarting(b) - isRestarting(a)) }));
+}
+
+/** `range`: [from, to] in seconds since 1970, as the charts have it. */
+export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
+  const [chosen, choose] = useState(null);
+  const real = incidents.filter((incident) => incident.state !== "refuted" && (isOpen(incident) || seconds(incident.wall) > from));
+  const outages = outagesOf(intervals, real).filter((outage) => outage.end > from);
+  const share = (wall) => (100 * (Math.min(to, Math.max(from, wall)) - from)) / (to - from);
+  const place = (begin, end) => ({ left: `${share(begin)}%`, width: `${share(end) - share(begin)}%` });
+  /** A label that runs to the left in the right half, so that it stays inside. */
+  const anchored = (wall) => (share(wall) < 60 ? { left: `${share(wall)}%` } : { right: `${100 - share(wall)}%` });
+  const parts = intervals.flatMap((interval, at) => states(interval, job.marks, Boolean(job.standing) && at === intervals.length - 1)).filter((part) => part.end > from);
+  const nodes = [...new Set(real.map((incident) => text(incident.subject?.node)))];
+  const actions = job.marks.filter((mark) => mark.wall > from && (mark.kind === "attempt" || (mark.text === "committed" && mark.cause === "emergency")));
+  const restarts = actions.filter((mark) => mark.kind === "attempt");
+  const shown = outages.find((outage) => outage.begin === chosen);
+  const about = (outage) => `${clock(outage.begin)}, ${span(outage.end - outage.begin)}${outage.causes.length ? `: ${faultText(outage.causes[0].fault, state.faults)}` : ""}`;
+  return html`<section class="lanes" aria-labelledby="lanes"><h2 id="lanes">${t("Time line")}</h2>
+    <div class="lane"><b>${t("state")}</b><div class="track band">
+      ${parts.map((part) => html`<span key=${`${part.begin} ${part.state}`} class=${`part p-${part.state}`} style=${place(part.begin, part.end)}></span>`)}
+      ${outages.map((outage) => html`<button key=${outage.begin} class="outage" style=${place(outage.begin, outage.end)} title=${about(outage)} aria-label=${about(outage)}
+        aria-pressed=${outage === shown} onClick=${() => choose(outage === shown ? null : outage.begin)}></button>`)}</div></div>
+    ${restarts.length ? html`<div class="lane"><b>${t("actions")}</b><div class="track">${restarts.map((mark, at) => {
+      const isCrowded = share(mark.wall) - share(restarts[at - 1]?.wall ?? -Infinity) < 12 && at > 0;
+      const name = t("start {n}", { n: text(mark.text) });
+      return html`<span key=${mark.wall} class=${`flag ${share(mark.wall) < 60 ? "" : "backward"}`} style=${anchored(mark.wall)} title=${`${clock(mark.wall)}: ${name}`}>${isCrowded ? "" : name}</span>`;
+    })}</div></div>` : null}
+    ${nodes.slice(0, ROWS_MAX).map((node) => html`<div key=${node} class="lane"><b>${node ? html`<${NodeLink} name=${node} />` : t("job")}</b><div>
+      ${real.filter((incident) => text(incident.subject?.node) === node).slice(0, 4).map((incident) => html`<div key=${incident.incident} class="track">
+        <span class=${`part thin p-${incident.response === "watch" ? "unknown" : outages.some((outage) => outage.causes[0] === incident) ? "down" : "stalled"}`}
+          style=${place(seconds(incident.opened), isOpen(incident) ? to : seconds(incident.wall))}></span>
+        <a class="label" style=${anchored(seconds(incident.opened))} href=${link("incident", incident.incident)} title=${faultText(incident.fault, state.faults)}>${text(incident.fault)}</a></div>`)}</div></div>`)}
+    ${nodes.length > ROWS_MAX ? html`<p class="soft">${t("{n} more not shown", { n: nodes.length - ROWS_MAX })}</p>` : null}
+    <div class="lane" aria-hidden="true"><span class="soft">UTC</span><div class="track axis">${ticksOf(from, to).map(([wall, label]) =>
+      html`<span key=${wall} style=${{ left: `${share(wall)}%` }}>${label}</span>`)}</div></div>
+    <ul class="legend soft">${Object.entries(titles()).filter(([name]) => name !== "unknown").map(([name, title]) => html`<li key=${name}><span class=${`dot p-${name}`}></span>${title}</li>`)}</ul>
+    ${shown ? html`<${Outage} outage=${shown} />` : html`<p class="soft">${outages.length
+      ? t("Outages: {n}, {time} in all. Click one for its cause.", { n: outages.length, time: span(outages.reduce((sum, { begin, end }) => sum + end - begin, 0)) })
+      : t("No outage in this time.")}</p>`}</section>`;
+}
+
+function Outage({ outage: { begin, end, gpus, repeated, causes } }) {
+  const name = causes[0]?.incident;
+  const [incident] = useAnswer(() => (name ? ask(`/v1/incidents/${encodeURIComponent(name)}`) : Promise.resolve(null)), `${name} ${causes[0]?.wall}`);
+  const facts = [[t("without steps"), span(end - begin)], [t("steps repeated"), repeated ? span(repeated) : t("none")], [t("GPU-hours lost"), figure((gpus * (end - begin + repeated)) / 3600, 3)]];
+  return html`<div class="chosen" role="status"><h3>${clock(begin)} – ${timeOfDay(end)}</h3>
+    ${name ? html`<p><a href=${link("incident", name)}>${faultText(causes[0].fault, state.faults)}</a> ${text(causes[0].explanation)}</p>`
+      : html`<p>${t("No incident explains this. It may be an evaluation, a checkpoint or a restart by the scheduler.")}</p>`}
+    <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${value}</dd></div>`)}</dl>
+    ${name && incident?.incident === name ? html`<${Durations} incident=${incident} />` : null}</div>`;
+}
