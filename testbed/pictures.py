@@ -1,9 +1,10 @@
 """Make the manual's pictures from the demo: `make pictures`. It needs Chromium and its driver."""
 
 import base64
+import os
+import pty
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import time
@@ -20,7 +21,7 @@ from testbed.console_site import CHROMIUM_FLAGS
 WIDTH: Final = 1280
 HEIGHT_MAX: Final = 1250
 #: How long the demo may take to break a job and bring it back, seconds.
-WAIT_SECONDS: Final = 600.0
+WAIT_SECONDS: Final = 240.0
 #: How long a page is given for its requests and its charts, seconds.
 DRAW_SECONDS: Final = 4.0
 #: Run in the page: a resolved incident with a restart.
@@ -41,17 +42,20 @@ def main(folder: Path) -> None:
     for flag in CHROMIUM_FLAGS:
         options.add_argument(flag)
     service = webdriver.ChromeService(executable_path=shutil.which("chromedriver"))
+    screen, terminal = pty.openpty()  # only a terminal is shown the address with the token
     with (
-        subprocess.Popen([*OUTRIDER, "up", "--demo"], stdout=subprocess.PIPE, text=True) as demo,
+        subprocess.Popen([*OUTRIDER, "up", "--demo"], stdout=terminal) as demo,
+        open(screen, errors="replace") as output,
         webdriver.Chrome(options=options, service=service) as browser,
     ):
         try:
-            assert demo.stdout is not None
-            found = (re.search(r"console: (\S+)", line) for line in demo.stdout)
+            os.close(terminal)
+            found = (re.search(r"console: ([^\s\x1b]+)", line) for line in output)
             browser.get(next(filter(None, found))[1])
             _take_all(browser, folder)
         finally:
-            demo.send_signal(signal.SIGINT)
+            demo.terminate()
+            demo.wait()
 
 
 def _take_all(browser: Any, folder: Path) -> None:

@@ -88,7 +88,7 @@ function options(width, series, held, zero) {
     scales: {
       // The range includes what happened after the last point.
       x: { time: false, range: ({ data: [times] }) => held.range || [times[0], Math.max(times.at(-1), times[0] + 10, ...held.marks.map((mark) => mark.wall + 1))] },
-      y: zero ? { range: (_, low, high) => [0, high * 1.15 || 1] } : {},
+      y: { range: (_, low, high) => (zero || high === null ? [0, high * 1.15 || 1] : uPlot.rangeNum(low, high, 0.1, true)) },
     },
     axes: [{ ...axis, space: 80, size: 32, incrs: TICKS, values: ticks, ...splits }, { ...axis, size: LEFT }],
     series: [

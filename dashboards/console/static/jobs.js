@@ -10,6 +10,9 @@ import { JobTimeline } from "./jobtimeline.js";
 const EVERY_MS = 2000;
 /** The time line comes from files, and is read less often. */
 const INTERVALS_MS = 5000;
+/** Unless a range is chosen, a job's page begins shortly before its first known step, at most a day ago. */
+const DAY_SECONDS = 86400;
+const LEAD_SECONDS = 10;
 const NODES_MAX = 200;
 /** Jobs on the first page. */
 const FIRST_JOBS = 6;
@@ -95,8 +98,9 @@ export function JobPage({ name }) {
   const get = useRef(null);
   if (!get.current || get.current.name !== name) get.current = { name, ask: follower(name) };
   const [job, error] = useAnswer(() => get.current.ask(), name, EVERY_MS);
-  const [length, setLength] = useState(86400);
-  const [intervals] = useAnswer(() => ask(`/console/api/intervals?name=${encodeURIComponent(name)}&since=${since(length)}`), `${name} ${length}`, INTERVALS_MS);
+  const [length, setLength] = useState(-1);
+  const earliest = length < 0 ? Math.max(since(DAY_SECONDS), Math.floor(job?.points[0]?.[0] ?? 0) - LEAD_SECONDS) : since(length);
+  const [intervals] = useAnswer(() => ask(`/console/api/intervals?name=${encodeURIComponent(name)}&since=${since(length < 0 ? DAY_SECONDS : length)}`), `${name} ${length}`, INTERVALS_MS);
   if (!job) return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${name}</p><h1>${name}</h1><${Wait} error=${error} />`;
   const facts = [
     [t("phase"), t(text(job.phase) || "unknown")], [t("step"), job.step === null ? t("unknown") : job.step], [t("loss"), figure(job.loss)],
@@ -106,7 +110,7 @@ export function JobPage({ name }) {
       [t("steps lost with a rank"), job.saving.rank_risk_steps ?? t("unknown")], [t("steps lost with a node"), job.saving.node_risk_steps ?? t("unknown")]] : []),
   ];
   const about = sorted([...state.incidents.values()].filter((incident) => concerns(incident, job)));
-  const range = rangeOf(job, intervals || [], since(length));
+  const range = rangeOf(job, intervals || [], earliest);
   return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${text(job.job)}</p><h1><${Chip} state=${job.lifecycle} /> ${t("Job")} ${text(job.job)}</h1>
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <${Standing} job=${job} />
@@ -114,7 +118,7 @@ export function JobPage({ name }) {
     ${state.role === "operator" ? html`<div class="buttons"><${Decide} id="maintenance" title=${t("Maintenance")} path="/v1/maintenance" hours=${true} body=${{ job: text(job.job), on: true }} what=${t("Suspends all actions on {name} for the given time.", { name: text(job.job) })} />
       <${Decide} id="restart" title=${t("Restart")} path="/v1/restart" body=${{ job: text(job.key || job.job) }}
         what=${t("Ends all {n} ranks of {name} and starts them again. Ranks with the SDK save their last step first; others lose the work since their last checkpoint.", { n: job.ranks, name: text(job.job) })} /></div>` : null}
-    <div class="tools"><${Range} value=${length} set=${setLength} /></div>
+    <div class="tools"><${Range} value=${length} set=${setLength} usual=${t("as far as the charts go")} /></div>
     ${intervals?.length ? html`<${JobTimeline} job=${job} intervals=${intervals} incidents=${about} range=${range} />` : null}
     <${Curves} job=${job} incidents=${about.filter((incident) => incident.response === "restart")} range=${range} />
     <section aria-labelledby="work"><h2 id="work">${t("Who works, who waits")}</h2>${job.work.length

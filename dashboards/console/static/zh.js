@@ -1,5 +1,6 @@
 // Chinese translations. Keys are the English texts, or the names of fault classes; a test checks that none is missing.
 export const zh = {
+  "as far as the charts go": "图表覆盖的时间",
   "Time line": "时间线",
   "restoring": "恢复中",
   "actions": "操作",
