@@ -17,7 +17,12 @@ from detectors.inspect.input.machine_labels import NO_NAMES, MachineLabels
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unread import Unread
 from detectors.inspect.kernel.advice import with_advice
-from detectors.inspect.kernel.boots import Boots, report_date, without_explained_reboots
+from detectors.inspect.kernel.boots import (
+    Boots,
+    outer_stamps,
+    report_date,
+    without_explained_reboots,
+)
 from detectors.inspect.kernel.gpu_faults import (
     merge_by_gpu,
     merge_by_machine,
@@ -95,6 +100,8 @@ class _Machine:
     #: Whether the lines are of a bug report, which quotes one boot from several logs.
     is_report: bool = False
     report_date: Stamp | None = None
+    #: The files that have its lines.
+    sources: set[Source] = field(default_factory=set)
     #: Whether they are a few chosen lines, which do not show how often something happens.
     is_excerpt: bool = False
     #: Times of the kernel's lines at the beginning of the log.
@@ -205,6 +212,8 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
                     machine = machines[name] = _Machine(
                         is_report=is_report, report_date=date, is_excerpt=is_chosen, times=times
                     )
+                if isinstance(source, Source):  # the end of embedded lines is not that of a log
+                    machine.sources.add(source)
                 named_by_lines.add(signal.node)
                 if kept < _KEPT_IN_ALL * 2:
                     line = EvidenceLine(line=at, text=raw.strip(), file=source.file)
@@ -263,7 +272,8 @@ def _analyze_machine(node: str | None, machine: _Machine, context: Context) -> l
         signals = machine.signals[::-1]
     starts = [line for signal, line in signals if signal.data.get("event") == "boot"]
     is_in_order = not (machine.is_report or machine.is_newest_first)
-    boots = Boots(starts, machine.report_date, is_in_order=is_in_order)
+    ends = [end for source in machine.sources for end in outer_stamps(source)]
+    boots = Boots(starts, machine.report_date, ends, is_in_order=is_in_order)
     found = [
         _with_detail(found, machine, context)
         for period in _split_report(signals, boots)

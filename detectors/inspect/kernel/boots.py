@@ -6,14 +6,19 @@ The rules see all boots, because a reboot clears some faults and not others.
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding
+from detectors.inspect.input.sources import Source
 from detectors.inspect.ranking import drop, lower
 from outrider.parsers.text.prefixes import Stamp, seconds_between, stamp
 
 _DAY_SECONDS: Final = 86_400
+_OUTER_LINES: Final = 5
+#: A line's own stamp ends within these. A later date is part of its message.
+_STAMP_CHARS: Final = 36
 #: As date(1) prints it. The time zone before the year is left out.
 _REPORT_DATE: Final = re.compile(r"^Date: (.{8,40}?\d:\d\d:\d\d)(?: \S+){0,2}?( \d{4})?\s*$", re.M)
 
@@ -24,28 +29,42 @@ def report_date(head: str) -> Stamp | None:
     return stamp("".join(match.groups(""))) if match else None
 
 
+def outer_stamps(source: Source) -> list[Stamp]:
+    """Return the stamps at both ends of a log that has been read, as it may run backwards."""
+    lines = source.head_text.split("\n", _OUTER_LINES)[:_OUTER_LINES]
+    lines += (text for _, text in islice(source.last_lines(), _OUTER_LINES))
+    return list(filter(None, (stamp(text[:_STAMP_CHARS]) for text in lines)))
+
+
 class Boots:
     """The boots in the logs of one machine.
 
     Args:
         starts: the first line of each boot.
         date: that of the bug report which quotes them. Its `dmesg` is of the present boot.
+        ends: the stamps with which the logs end.
         is_in_order: lines without a date are in the order of time within each file.
     """
 
     def __init__(
-        self, starts: Sequence[EvidenceLine], date: Stamp | None, *, is_in_order: bool
+        self,
+        starts: Sequence[EvidenceLine],
+        date: Stamp | None,
+        ends: Sequence[Stamp],
+        *,
+        is_in_order: bool,
     ) -> None:
         # A bug report quotes one boot from several logs.
         self._starts = list({stamp(line.text) or line: line for line in starts}.values())
         self._date = date
+        self._ends = [date] if date else ends
         self._has_whole_dmesg = date is not None and not all(stamp(line.text) for line in starts)
         self._is_in_order = is_in_order
 
     def mark_age(
         self, found: Finding, repeats: Sequence[EvidenceLine], context: Context
     ) -> Finding:
-        """Return a finding, marked with its age if it is of an earlier boot.
+        """Return a finding, marked with its age if it is of an earlier boot or day.
 
         Args:
             repeats: the last lines of the same events as its evidence.
@@ -56,31 +75,31 @@ class Boots:
         ]
         if not lines:
             return found
-        if not later:
-            days = int(min(map(self._age_seconds, lines)) // _DAY_SECONDS)
-            why = f"{found.explanation.rstrip('.')}. That was {days} days before the report."
-            return replace(found, explanation=why) if days > 1 else found
-        age = f"{len(later)} boot{'s' * (len(later) > 1)}"
+        ends = [*self._ends, *(stamp(start.text) for start in later)]
         age_seconds = min(
-            max(_seconds(line, start) or self._age_seconds(line) for start in later)
+            max([0.0, *(seconds_between(stamp(line.text), end) or 0.0 for end in ends)])
             for line in lines
         )
-        if days := int(age_seconds // _DAY_SECONDS):
+        days = int(age_seconds // _DAY_SECONDS)
+        end = "the report" if self._date else "the end of the log"
+        if not later:
+            why = f"{found.explanation.rstrip('.')}. That was {days} days before {end}."
+            return replace(found, explanation=why) if days > 1 else found
+        age = f"{len(later)} boot{'s' * (len(later) > 1)}"
+        if days:
             age += f" and at least {days} day{'s' * (days > 1)}"
         if found.response == "restart" and (days or len(later) > 1):
             found = lower(found, "drain", "the job of that boot has long ended", context)
-        why = f"{found.explanation.rstrip('.')}. That was {age} before the end of the log."
+        why = f"{found.explanation.rstrip('.')}. That was {age} before {end}."
         return replace(found, explanation=why).with_data(earlier=f"{age} ago")
 
     def is_before_dmesg(self, line: EvidenceLine) -> bool:
         """Return whether a bug report quotes a line from before the boot that its `dmesg` shows."""
-        return self._has_whole_dmesg and self._age_seconds(line) > _DAY_SECONDS  # for time zones
-
-    def _age_seconds(self, line: EvidenceLine) -> float:
-        return seconds_between(stamp(line.text), self._date) or 0.0
+        age_seconds = seconds_between(stamp(line.text), self._date) or 0.0
+        return self._has_whole_dmesg and age_seconds > _DAY_SECONDS  # for time zones
 
     def _follows(self, start: EvidenceLine, line: EvidenceLine) -> bool:
-        if seconds := _seconds(line, start):
+        if seconds := seconds_between(stamp(line.text), stamp(start.text)):
             return seconds > 0
         if self.is_before_dmesg(line) and stamp(start.text) is None:
             return True
@@ -96,7 +115,3 @@ def without_explained_reboots(findings: list[Finding], context: Context) -> list
         "a graver fault of an earlier boot preceded it",
         context,
     )
-
-
-def _seconds(first: EvidenceLine, second: EvidenceLine) -> float | None:
-    return seconds_between(stamp(first.text), stamp(second.text))

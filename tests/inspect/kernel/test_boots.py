@@ -51,3 +51,21 @@ def test_bug_reports_date_sets_old_lines_apart_from_its_dmesg() -> None:
     text = CliRunner().invoke(inspect, ["-"], input=report).stdout
     present, _, old = text.partition("Earlier (1 boot and at least 4 days ago)")
     assert "node.driver_mismatch" in present and "gpu.fallen_off_bus" in old
+
+
+def test_age_is_counted_to_the_end_of_the_log() -> None:
+    fault = ("Dec 03 04:11:02", LOST_GPU)
+    last = ("Dec 29 17:20:01", "eth0: renamed from veth1")
+    (old,) = findings(fault, ("Dec 03 05:04:10", BOOT), last)
+    assert (old["response"], old["data"]["earlier"]) == ("drain", "1 boot and at least 26 days ago")
+    (present,) = findings(fault, last)
+    assert present["response"] == "restart" and "26 days before" in present["explanation"]
+
+
+def test_date_within_a_message_is_not_the_end_of_the_log() -> None:
+    (found,) = findings(
+        ("Apr 03 01:00:00", LOST_GPU),
+        ("Apr 03 01:10:00", BOOT),
+        ("Apr 03 01:11:00", "key is valid until 2030-06-01 00:00:00"),
+    )
+    assert (found["response"], found["data"]["earlier"]) == ("restart", "1 boot ago")
