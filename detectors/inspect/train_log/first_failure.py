@@ -10,14 +10,21 @@ from typing import Final
 
 from detectors.inspect.findings import EVIDENCE_MAX, EvidenceLine, Finding
 from detectors.inspect.input.sources import Source
-from detectors.inspect.input.unknown_lines import failures_before
+from detectors.inspect.input.unknown_lines import different_lines, failures_before
 from detectors.inspect.train_log.causes import exception_chain, innermost_frames, quoted_message
 from detectors.inspect.train_log.frame_advice import where_raised
 from detectors.inspect.train_log.records import EXITS, LogRecord, TrainingLog
 from outrider.parsers.text.kernel_log_prefix import is_kernel_log
 from outrider.parsers.text.prefixes import origin
 from outrider.parsers.training.crash_stacks import first_crash_stack, reports_signal
-from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX, LINES_AFTER_FAILURE_MAX
+from outrider.parsers.training.scanner import parse_line
+from outrider.parsers.training.tracebacks import call_site
+from outrider.parsers.training.trailing_errors import (
+    LINE_CHARS_MAX,
+    LINES_AFTER_FAILURE_MAX,
+    LINES_AFTER_MAX,
+    is_own_failure,
+)
 from outrider.signals import Subject
 
 _QUOTED_CHARS_MAX: Final = 200
@@ -45,7 +52,8 @@ def work_back(found: Finding, log: TrainingLog) -> Finding:
     errors = _errors_above(death, found.subject, source, log)
     if errors and lacks_reason:
         found = _led_by(errors, found)
-    lines = (*errors, chain[-1].evidence() if chain else death)
+    warning = _warning_above(death, source, log) if lacks_reason else []
+    lines = (*errors, *warning, chain[-1].evidence() if chain else death)
     evidence = dict.fromkeys((*found.evidence[: EVIDENCE_MAX - len(lines)], *lines))
     return replace(found, evidence=tuple(evidence), failure=replace(found.failure, lines=lines))
 
@@ -71,12 +79,15 @@ def _lacks_reason(found: Finding, chain: list[LogRecord], log: TrainingLog) -> b
 
 
 def _with_traceback(found: Finding, chain: list[LogRecord]) -> Finding:
-    """Add where an exception was raised, and with which one its traceback ends."""
+    """Add where an exception was raised, and with which ones its chain begins and ends."""
     frames = tuple(innermost_frames(chain[0], chain))
     last = quoted_message(chain[-1])
     end = "" if last == quoted_message(chain[0]) else f" Its traceback ends with {last}."
     where = where_raised(frames)
     why = found.explanation + (end + where if frames == tuple(chain[-1].frames) else where + end)
+    if (root := chain[0].root) and root.message:
+        place = f" in {call_site(root.frames[::-1])}" if root.frames else ""
+        why += f' Its chain begins with "{root.type}: {root.message[:_QUOTED_CHARS_MAX]}"{place}.'
     return replace(found, explanation=why, failure=replace(found.failure, frames=frames))
 
 
@@ -96,11 +107,13 @@ def _with_stack(
         rank = None if subject.node else subject.rank  # a rank of another node is not this one
         subject = Subject(job=subject.job, node=stack.host, rank=rank)
     step = f"Begin with {stack.location}: check its build and its settings, and what it is given."
+    # The log has the stack already that faulthandler would print.
+    rest = [text for text in found.next_steps if stack.is_native or "FAULTHANDLER" not in text]
     return replace(
         found,
         subject=subject,
         explanation=f"{found.explanation} Its stack ends in {stack.location}.",
-        next_steps=(step, *found.next_steps) if is_lead else found.next_steps,
+        next_steps=(step, *rest) if is_lead or len(rest) < len(found.next_steps) else tuple(rest),
         failure=replace(found.failure, frames=found.failure.frames or tuple(stack.frames)),
     )
 
@@ -118,6 +131,20 @@ def _errors_above(
     ]
     of_process = (line for line in nearby if _is_printed_by(line, process))
     return list(islice(of_process, _ERRORS_SHOWN))[::-1] or nearby[:_ERRORS_SHOWN]
+
+
+def _warning_above(death: EvidenceLine, source: Source, log: TrainingLog) -> list[EvidenceLine]:
+    """Return the error directly above a death, if an entry calls it harmless.
+
+    That entry assumes that the process continues. The line is shown, and takes no blame.
+    """
+    above = (line for line in different_lines(source) if line.line < death.line)
+    for line in islice(above, LINES_AFTER_MAX):
+        record = parse_line(line.text, book=log.messages)
+        if record is None or record.kind in ("harmless", "step", "progress"):
+            is_harmless = record is not None and record.kind == "harmless"
+            return [line] if is_harmless and is_own_failure(line.text) else []
+    return []
 
 
 def _led_by(errors: list[EvidenceLine], found: Finding) -> Finding:

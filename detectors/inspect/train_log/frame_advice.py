@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from outrider.parsers.training.tracebacks import TracebackFrame
+from outrider.parsers.training.tracebacks import TracebackFrame, call_site
 
 #: A sentence of a message that tells its reader what to do. To report a bug repairs nothing.
 _INSTRUCTION: Final = re.compile(
@@ -24,8 +24,7 @@ def where_raised(frames: Sequence[TracebackFrame]) -> str:
         return ""
     last = frames[0]
     own = next((frame for frame in frames if frame.is_own), last)
-    called = "" if own is last else f", called from {own.location}"
-    sentence = f" It was raised in {last.location}{called}."
+    sentence = f" It was raised in {call_site(frames)}."
     if last.code and not last.code.startswith("raise "):  # that only repeats the message
         sentence += f" The line that failed is `{last.code}`."
     if own is not last and own.code:

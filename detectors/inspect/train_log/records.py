@@ -46,7 +46,12 @@ from outrider.parsers.text.rules import LINE_CHARS_MAX, Details, Record, StepLin
 from outrider.parsers.training.job_messages import is_machine_state
 from outrider.parsers.training.multiline_errors import with_multiline_reasons
 from outrider.parsers.training.scanner import Scanner, parse_line
-from outrider.parsers.training.tracebacks import Traceback, TracebackFrame, parse_tracebacks
+from outrider.parsers.training.tracebacks import (
+    RaisedException,
+    Traceback,
+    TracebackFrame,
+    parse_tracebacks,
+)
 
 #: Records of one kind that an episode keeps: causes are early, and floods repeat.
 KEPT_PER_KIND: Final = 2000
@@ -200,6 +205,7 @@ class LogRecord(msgspec.Struct, gc=False):
     `root_at`: torchrun lists this exit as `Root Cause`, with that time; infinite without one.
     `is_later_failure`: it lists this exit among the other failures.
     `frames`: those of the traceback that it ends, the innermost first.
+    `root`: the exception with which the chain of that traceback begins, if it is another one.
     `is_ignored`: it is in a traceback that Python reports as ignored.
     """
 
@@ -211,6 +217,7 @@ class LogRecord(msgspec.Struct, gc=False):
     root_at: float | None = None
     is_later_failure: bool = False
     frames: Sequence[TracebackFrame] = ()
+    root: RaisedException | None = None
     is_ignored: bool = False
 
     @property
@@ -779,8 +786,8 @@ def _read(
         if any(word in outline for word in _SERIOUS_WORDS):
             records = _with_serious(block, records, year)
         _keep_tracebacks(tracebacks, number, file, log)
-        frames = {
-            offset: raised.frames[::-1]
+        exceptions = {
+            offset: raised
             for traceback in tracebacks
             for raised in traceback.exceptions
             for offset in raised.lines
@@ -805,9 +812,10 @@ def _read(
             elif record.kind not in _NEUTRAL_KINDS:
                 log.understood.add(source.name)
             placed = LogRecord(line, file, record, last)
-            if tracebacks:
-                placed.frames = frames.get(offset, ())
-                placed.is_ignored = offset in ignored
+            placed.is_ignored = offset in ignored
+            if raised := exceptions.get(offset):
+                placed.frames = raised.frames[::-1]
+                placed.root = raised.root
             yield placed
         if known.lines(outline):
             _keep_kernel(block, number, file, log, known)

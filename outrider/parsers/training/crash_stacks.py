@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from outrider.parsers.dumps.stacks import read_frames
-from outrider.parsers.training.tracebacks import TracebackFrame
+from outrider.parsers.training.tracebacks import TracebackFrame, call_site
 
 _NATIVE_FRAMES: Final = (
     re.compile(
@@ -42,7 +42,7 @@ class CrashStack(NamedTuple):
     def location(self) -> str:
         """The innermost frame outside the runtime, for a reader; empty: there is none."""
         if not self.is_native:
-            return self.frames[0].location
+            return call_site(self.frames)
         frame = next((frame for frame in self.frames if not _RUNTIME.search(frame.path)), None)
         if frame is None:
             return ""
@@ -64,7 +64,7 @@ def first_crash_stack(lines: Iterable[str]) -> CrashStack | None:
             other_lines += 1
             if other_lines > _GAP_LINES_MAX or not is_native:
                 break
-        elif "Current thread 0x" in line:
+        elif "Current thread 0x" in line or "Stack (most recent call first)" in line:
             is_native = False
         elif match := _HOST.search(line):
             host = host or match["host"]

@@ -5,6 +5,7 @@ the same time, their tracebacks are read as one that has several exceptions.
 """
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -99,6 +100,12 @@ class TracebackFrame(NamedTuple):
         return f"{self.function} ({where})" if self.function else where
 
 
+def call_site(frames: Sequence[TracebackFrame]) -> str:
+    """Return the first frame, which is the innermost, and the program's own that led there."""
+    own = next((frame for frame in frames if frame.is_own), frames[0])
+    return frames[0].location + ("" if own is frames[0] else f", called from {own.location}")
+
+
 @dataclass(slots=True)
 class RaisedException:
     """One exception of a traceback.
@@ -108,6 +115,7 @@ class RaisedException:
         lines: those below the last frame, up to the exception's own if that was recognized.
         type: empty if it was not, as in a traceback that is cut off.
         is_passed_on: a further exception was raised while this one was handled.
+        root: the first exception of its chain, unless it is the first itself.
     """
 
     frames: list[TracebackFrame] = field(default_factory=list)
@@ -115,6 +123,7 @@ class RaisedException:
     type: str = ""
     message: str = ""
     is_passed_on: bool = False
+    root: "RaisedException | None" = None
 
 
 @dataclass(slots=True)
@@ -230,7 +239,9 @@ class _Reader:
     def _begin_exception(self, count: int = 1) -> None:
         self._pending += count
         self._is_announced = False
-        self.traceback.exceptions.append(RaisedException())
+        handled = [raised for raised in self.traceback.exceptions[-1:] if raised.is_passed_on]
+        root = (handled[0].root or handled[0]) if handled else None
+        self.traceback.exceptions.append(RaisedException(root=root))
 
     def _read_frame(self, line: str) -> bool:
         plain = _PLAIN_FRAME.search(line)

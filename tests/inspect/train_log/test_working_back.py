@@ -113,3 +113,39 @@ def test_entry_hides_neither_the_message_nor_its_frame_nor_the_error_above() -> 
 def test_handled_exception_without_a_message_is_not_the_cause() -> None:
     chained = "During handling of the above exception, another exception occurred:"
     assert answer(f"StopIteration\n\n{chained}\n\nOddError: no\n")["evidence"][0]["line"] == 5
+
+
+@pytest.mark.parametrize("heading", ["Current thread 0x02", "Stack"])
+def test_python_stack_of_a_crash_names_the_programs_frame_and_is_not_asked_for(
+    heading: str,
+) -> None:
+    log = (
+        f"{STEPS}Fatal Python error: Segmentation fault\n\n{heading} (most recent call first):\n"
+        '  File "/env/site-packages/mix/io.py", line 8 in rows\n'
+        '  File "/job/data.py", line 61 in load\n'
+    )
+    text = CliRunner().invoke(inspect, ["-"], input=log).stdout
+    assert "rows (mix/io.py:8), called from load (job/data.py:61)" in text
+    assert "PYTHONFAULTHANDLER" not in text
+
+
+@pytest.mark.parametrize(("below", "is_shown"), [("", True), (STEPS, False), ("loading\n", False)])
+def test_harmless_error_is_shown_only_directly_above_a_crash(below: str, is_shown: bool) -> None:
+    warning = "[h264 @ 0x55d0] error while decoding MB 12 7, bytestream -5"
+    found = answer(f"{warning}\n{below}Fatal Python error: Segmentation fault\n")
+    assert (warning in [line["text"] for line in found["evidence"]]) == is_shown
+    assert warning not in found["explanation"]
+
+
+@pytest.mark.parametrize("first", ["store.StaleLease", "store.LeaseError"])
+@pytest.mark.parametrize("last", ["data.Halted", "RuntimeError", "KeyError"])
+def test_first_and_last_exception_of_a_chain_are_quoted_whatever_their_names(
+    first: str, last: str
+) -> None:
+    link = "\nThe above exception was the direct cause of the following exception:\n\n"
+    log = link.join(
+        f'Traceback (most recent call last):\n  File "a.py", line 4, in f\n    g()\n{raised}\n'
+        for raised in (f"{first}: shard 4", "pool.Drained: no worker", f"{last}: no shard")
+    )
+    why = answer(STEPS + log)["explanation"]
+    assert why.count(": shard 4") == 1 and f"{last}: no shard" in why
