@@ -18,6 +18,7 @@ class FileBatch:
         understood: the names of the files in which a line has a known form.
         forms: one line of each form of a kernel log, for the search for unknown errors.
         has_finished: their run has made its last step.
+        has_work_left: their log names steps or epochs that the run has not made.
     """
 
     kind: str
@@ -28,3 +29,4 @@ class FileBatch:
     understood: Set[str] = frozenset()
     forms: Mapping[Source, Sequence[EvidenceLine]] = field(default_factory=dict)
     has_finished: bool = False
+    has_work_left: bool = False

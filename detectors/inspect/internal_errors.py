@@ -39,6 +39,7 @@ def analyze_despite_bugs(
         understood={name for part in parts for name in part.understood},
         forms={source: lines for part in parts for source, lines in part.forms.items()},
         has_finished=any(part.has_finished for part in parts),
+        has_work_left=any(part.has_work_left for part in parts),
     )
 
 

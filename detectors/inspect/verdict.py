@@ -11,9 +11,9 @@ from detectors.inspect.findings import EvidenceLine, Finding, undecided
 from detectors.inspect.input.result_lines import continues_after, is_only_a_result
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unknown_lines import (
+    early_stops,
     errors_of_commands,
     failures_before,
-    is_fatal,
     unknown_of_job,
 )
 from detectors.inspect.input.unread import Unread, last_cut_traceback, unread_finding
@@ -28,6 +28,7 @@ from outrider.parsers.training.trailing_errors import (
     is_diagnostic,
     is_only_a_notice,
     reports_failure,
+    reports_fatal_end,
 )
 from outrider.signals import Subject
 
@@ -128,15 +129,17 @@ def _is_understood(batches: Sequence[FileBatch], *, is_kind_guessed: bool) -> bo
 
 def _unknown_failures(source: Source, batch: FileBatch, context: Context) -> list[EvidenceLine]:
     """Return the failures at the end of a job's log that nothing explains."""
+    found = set(unknown_of_job(source, context.messages))
+    if not batch.has_finished:
+        found.update(early_stops(source, context.messages, has_work_left=batch.has_work_left))
     lines = [
         line
-        for line in unknown_of_job(source, context.messages)
+        for line in sorted(found, key=lambda line: line.line)
         if not is_only_a_result(line.text)
         and not is_only_a_notice(line.text, has_finished=batch.has_finished)
     ]
-    is_survived = (
-        lines and not any(map(is_fatal, lines)) and continues_after(source, lines[-1].line)
-    )
+    is_fatal = any(reports_fatal_end(line.text) for line in lines)
+    is_survived = lines and not is_fatal and continues_after(source, lines[-1].line)
     return [] if is_survived else lines
 
 
@@ -151,6 +154,6 @@ def _fatal_among(
         unread.before_traceback = next(above, None)
     if not (quoted or any(left.machine.count for left in batch.unread)):
         for line in lines:
-            if is_fatal(line) and not is_diagnostic(line.text):  # a tool's `fatal:` ends the tool
+            if reports_fatal_end(line.text) and not is_diagnostic(line.text):  # that ends the tool
                 unread.job.add(line)
     return unread

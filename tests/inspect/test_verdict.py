@@ -145,3 +145,39 @@ def test_findings_are_compared_only_with_those_of_their_machine(
     ports = [finding("nic.down", Subject(node=f"n{n}", nic="ib0"), "down") for n in range(500)]
     assert len(joining.join_findings({"kmsg": ports, "metrics": ports}, Context())) == 500
     assert len(comparisons) <= 1000
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "Giving up after 3 tries, exiting.",
+        "feature server unreachable, giving up",
+        "2026-12-20 10:23:00,000 WARNING index did not answer, retries exhausted",
+        "[INFO] the license is not valid. Shutting down.",
+        "Stopping training because the queue is empty",
+    ],
+)
+def test_run_that_says_it_stops_before_its_last_step_is_not_healthy(line: str) -> None:
+    assert line in str(run(f"{steps(1, 20)}{line}\n").exception)
+    assert status(f"{steps(1, 20)}{line}\n{steps(21, 40)}") == 0
+
+
+@pytest.mark.parametrize(
+    ("last_step", "lines"),
+    [
+        (60, "Exiting."),
+        (20, "WARNING feature server did not answer (try 1/3)"),
+        (20, "Shutting down the workers of the evaluation"),
+        (20, "Stopping profiler"),
+        (20, "Early stopping"),
+        (20, "Time budget reached, exiting."),
+        (20, "Saved the state to /a\nExiting."),
+        (20, "No font found, giving up, using the default"),
+    ],
+)
+def test_planned_exit_or_the_end_of_a_part_is_healthy(last_step: int, lines: str) -> None:
+    assert status(f"{steps(1, last_step)}{lines}\n") == 0
+
+
+def test_step_lines_leave_no_doubt_about_the_kind_of_a_log() -> None:
+    assert run(steps(1, 20)).stderr == ""

@@ -12,7 +12,7 @@ from typing import Final
 
 from detectors.inspect.context import Context
 from detectors.inspect.findings import Finding
-from detectors.inspect.input.result_lines import has_series
+from detectors.inspect.input.result_lines import ends_with_results, has_series
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unknown_lines import has_failure
 from outrider.catalogue.message_book import MESSAGES
@@ -293,7 +293,8 @@ def program_report(source: Source) -> str | None:
 def reason_for_uncertainty(source: Source, kind: str, *, guessed: bool) -> str | None:
     """Return why the answer about a source may be wrong; None: there is no reason."""
     text = source.head_text
-    if guessed and kind == "train_log" and not _TRAIN_LOG_PATTERN.search(text):
+    is_weak = guessed and kind == "train_log" and not _TRAIN_LOG_PATTERN.search(text)
+    if is_weak and not (shows_training(text.split("\n")) or ends_with_results(source)):
         return (
             f"{source.name}: taken for a training log, by few signs; if it is not, say --kind "
             f"({', '.join(KINDS)})"

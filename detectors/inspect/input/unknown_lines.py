@@ -5,7 +5,7 @@ They identify no fault. They prevent a healthy verdict, and are quoted for the r
 
 import sys
 from collections.abc import Iterator
-from itertools import islice
+from itertools import islice, zip_longest
 from typing import Final
 
 from detectors.inspect.findings import EvidenceLine
@@ -18,12 +18,13 @@ from outrider.parsers.text.shell_reports import fatal_signal, reports_bad_exit
 from outrider.parsers.training.scanner import parse_line
 from outrider.parsers.training.trailing_errors import (
     LINE_CHARS_MAX,
+    LINES_AFTER_MAX,
     REGULAR_END_KINDS,
     entry_of_trailing_error,
     is_diagnostic,
     is_own_failure,
+    reports_early_stop,
     reports_failure,
-    reports_fatal_end,
     reports_tool_error,
 )
 
@@ -67,9 +68,15 @@ def unknown_before(
     return found
 
 
-def is_fatal(line: EvidenceLine) -> bool:
-    """Return whether a line reports that a process has ended."""
-    return reports_fatal_end(line.text)
+def early_stops(source: Source, book: MessageBook, *, has_work_left: bool) -> list[EvidenceLine]:
+    """Return the unknown lines at the end of an unfinished run in which it says that it stops."""
+    end, _ = next(source.last_lines(), (0, ""))
+    lines = unknown_before(source, end + 1, LINES_AFTER_MAX + 1, book)
+    return [
+        line
+        for line, above in zip_longest(lines, lines[1:])
+        if reports_early_stop(line.text, above.text if above else "", has_work_left=has_work_left)
+    ]
 
 
 def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:

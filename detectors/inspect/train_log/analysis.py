@@ -60,6 +60,7 @@ def analyze_attempt(
             unread=(Unread(machine=log.unread_reports), candidates.unread),
             understood=understood,
             has_finished=log.has_ended_well(),
+            has_work_left=log.has_work_left(),
         )
 
     batch = analyze_despite_bugs(run_stages, "train_log", sources, context)

@@ -48,16 +48,30 @@ _FATAL: Final = re.compile(
     r"(?<!non-)(?<!not )(?<!non)\bfatal\b|\baborted\b|\baborting\b|core dumped|\bpanic(?:ked|:)"
     r"|terminate called|\bunrecoverable|bad termination|error executing job|^f\d{4} "
 )
+#: A notice says how its program continues.
+_WORKAROUND: Final = re.compile(r"[.,;] (?:so |will )?(?:treat|using|skipp|assum|default|continu)")
+_GIVES_UP: Final = re.compile(
+    r"\b(?:g(?:iving|ave) up|bailing out|(?:retries|attempts) exhausted|no retries left"
+    rf"|exhausted (?:\w+ ){{0,2}}(?:retries|attempts))\b(?!.*{_WORKAROUND.pattern})"
+)
+#: A program announces its own exit. With another object, the verb is about one of its parts.
+_LEAVES: Final = re.compile(
+    r"(?:^|[^\w\s] |\b(?:and|so|now|info|warn|warning) +)"
+    r"(?:exiting|quitting|terminating|stopping|halting|shutting down)"
+    r"(?: now| (?:the )?(?:program|training|job|run))?(?:\W*$|: | (?:because|due|after|as)\b)"
+)
+_AS_PLANNED: Final = re.compile(
+    r"\b(?:saved|saving|reached|done|finished|complete|success|request)"
+)
+_LEVEL: Final = re.compile(r"\b(?:warn(?:ing)?|info)\b|(?:^|(?<=\[))[wi]\d{0,4} ")
 _FAILED: Final = re.compile(
     r"\berror\b(?! (?:handl|report|record|type|injec|rate))|\bfail(?:ed|ure|ing)\b|\bcould not\b"
     r"|\bunable to\b|\bcannot\b|timed out|\btimeout\b(?!\W?[=:(]| set)|\blost\b|\bh[au]ng\b"
     r"|\bno (?:usable|available)|\buncorrect|\bunhealthy|\bexceeded\b|\bxid \d|[:=] *nan\b"
-    r"|^\w{1,60}error\([\"']|\b(?:training|loss|run) (?:has )?diverged\b"
+    rf"|^\w{{1,60}}error\([\"']|\b(?:training|loss|run) (?:has )?diverged\b|{_GIVES_UP.pattern}"
     r"|sending nmi|\billegal\b|\bcorrupt|(?:^e\d{4} [\d:. ]{8,30}|: e )[\w/.-]{1,200}\.cc:\d+\] "
 )
 _INABILITY: Final = re.compile(r"\b(?:could not|unable to|cannot)\b")
-#: A notice says how its program continues.
-_WORKAROUND: Final = re.compile(r"[.,;] (?:so |will )?(?:treat|using|skipp|assum|default|continu)")
 #: How tools end a line about an error: with a text of strerror(3), or with what they do not find.
 _TOOL_ERROR: Final = re.compile(
     rf"[:(] ?(?:{'|'.join(re.escape(os.strerror(code).lower()) for code in errorcode)})\W*$"
@@ -68,10 +82,16 @@ _COMMANDS: Final = (
     "cp|mv|rm|ln|ls|cat|dd|mkdir|rmdir|touch|chmod|chown|u?mount|tar|gzip|xz|zstd|unzip"
     "|rsync|scp|sftp|ssh|curl|wget|awk|sed|grep|xargs|modprobe"
 )
+#: How a report of work done begins: with a count, an amount, a tally, or a verb for that work.
+_WORK_DONE: Final = (
+    r"(?:\[\w+\] )?(?:\d+\W|(?:\w+:? )?(?:\d[\d,.]* ?(?:bytes|files?|[kmgt]i?b)\b|\w+=\d+ +\w+=\d)"
+    r"|(?:total|done|finished|sent|sending|created|(?:remov|cop[yi]|transferr|extract|sync"
+    r"|(?:up|down)load)(?:ed|ing)|\w+ (?:completed?|done|finished|succeeded))\b)"
+)
 #: A diagnostic in any words: of such a command, of any about a file, or with an error's level.
-#: It needs several words, unlike a setting, and is no report of work done (`tar: Removing ..`).
+#: It needs several words, unlike a setting.
 _DIAGNOSTIC: Final = re.compile(
-    rf"(?:/\S*/)?(?:{_COMMANDS}): (?!\d+\W|created |remov(?:ed|ing) )\S+ \S"
+    rf"(?:/\S*/)?(?:{_COMMANDS}): (?!{_WORK_DONE})\S+ \S"
     r"|[a-z][\w.-]*: \.{0,2}/[^\s:]+: [a-z]+ [a-z]|(?:-e-|e:|\[e\]) +[a-z]+ "
     r"|(?!srun|slurm)[a-z][\w.-]*: (?:error|fatal): "
     r"|(?:\[?\d[\d/:., t-]{7,30}\]? )?(?!srun|slurm)(?:[a-z][\w.-]*:? ){0,2}"
@@ -117,6 +137,17 @@ def reports_failure(line: str) -> bool:
     """Return whether a line has the words of a failure, and none that excuse them."""
     message = _normalized(line)
     return bool(_FATAL.search(message) or _FAILED.search(message)) and not _HARMLESS.search(message)
+
+
+def reports_early_stop(line: str, above: str, *, has_work_left: bool) -> bool:
+    """Return whether an unfinished run gives up, or exits with work left and not as planned.
+
+    Programs log that at any level. `above` is the line before, which may give the reason.
+    """
+    message = _normalized(line)
+    is_leaving = _LEAVES.search(message) and not _AS_PLANNED.search(f"{above.lower()} {message}")
+    is_stop = _GIVES_UP.search(message) or (has_work_left and is_leaving)
+    return bool(is_stop) and not _HARMLESS.search(_LEVEL.sub("", message))
 
 
 def reports_tool_error(line: str) -> bool:

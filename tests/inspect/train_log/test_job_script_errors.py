@@ -79,3 +79,24 @@ def test_signal_is_named_whoever_reports_it(report: str) -> None:
 def test_lone_process_is_not_called_a_rank(error: str) -> None:
     headline = ask(error).stdout.partition("\n")[0]
     assert "process" in headline and "rank" not in headline
+
+
+@pytest.mark.parametrize(
+    ("line", "is_error"),
+    [
+        ("rsync: sent 1,234 bytes  received 35 bytes", False),
+        ("rsync: [sender] total: matches=0  hash_hits=0  false_alarms=0 data=812", False),
+        ("rsync: sending incremental file list", False),
+        ("cp: copied the weights to /a", False),
+        ("wget: fetched 1.2 GiB in 4 s", False),
+        ("scp: transfer complete", False),
+        ("rsync: connection unexpectedly closed (0 bytes received so far) [sender]", True),
+        ("tar: Only wrote 4096 of 10240 bytes", True),
+        ("curl: (18) transfer closed with 123 bytes remaining to read", True),
+        ("cp: copying 'a': Invalid argument", True),
+        ("rsync: sent 3 files, 2 failed", True),
+    ],
+)
+def test_commands_report_of_work_done_is_no_error(line: str, is_error: bool) -> None:
+    result = ask(f"Training finished\n{line}")
+    assert line in str(result.exception) if is_error else result.return_value == 0
