@@ -16,8 +16,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from detectors.inspect.context import Context
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
+from detectors.inspect.input.spool import InputSpool
+from detectors.inspect.train_log.jobs import split_jobs
+from detectors.inspect.train_log.outcomes import judge_job
 
 
 def mixed(lines: int, seed: int = 1) -> Iterator[str]:
@@ -77,9 +79,12 @@ def main() -> None:
         path = Path(folder) / "mixed.log"
         with path.open("w") as out:
             out.writelines(mixed(lines))
-        analyze = analyzer_of("train_log")
         begin = time.process_time()
-        found = analyze([Source(path)], Context())
+        context = Context()
+        with InputSpool() as spool:
+            (job,) = split_jobs([Source(path)], spool, context.messages)
+            outcome = judge_job(job, [], context, lambda _: None, is_kind_guessed=False)
+        found = outcome.verdict.findings
         seconds = time.process_time() - begin
         size = path.stat().st_size
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024

@@ -4,7 +4,6 @@ Everything in it is optional. A look-up that finds nothing returns None.
 """
 
 import json
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -17,51 +16,26 @@ from outrider.catalogue.message_book import MessageBook
 from outrider.config.catalogue import CatalogueSection
 from outrider.config.detection import ReadingLimits
 from outrider.errors import InputError
+from outrider.pci_addresses import normal_pci, pci_function
 from outrider.protocol.wire import JsonObject
 from outrider.signals import Subject
 from outrider.unknown_keys import Note, Shape, UnknownKeys, quiet, unknown_keys
 from outrider.user_text import TOO_DEEP, is_too_deep, read_text
 
-_PCI: Final = re.compile(
-    r"(?:([0-9a-fA-F]{1,8}):)?([0-9a-fA-F]{1,2}):([0-9a-fA-F]{1,2})(?:\.[0-7])?"
-)
-
 #: The context has no key `job`, so it is unknown whether a job runs. `null` means that none runs.
 UNKNOWN: Final = "unknown"
 
 
-#: Seconds for phases without a limit of the site: evaluation and snapshots take minutes, a
-#: compilation up to half an hour.
+#: Seconds for phases without a limit of the site. All others get half an hour: evaluation and
+#: snapshots take minutes, and a compilation up to that long.
 PHASE_LIMITS: Final = {
-    "eval": 1800.0,
-    "checkpoint": 1800.0,
-    "compile": 1800.0,
-    "init": 1800.0,
     "data": 600.0,
     "train": 300.0,
     "idle": 86400.0,
-    "end": 1800.0,
 }
 
 #: Larger numbers in a context (and "not a number") are mistakes.
 _NUMBER_MAX: Final = 1e15
-
-
-def normal_pci(text: str) -> str:
-    """Return a PCI address as `dddd:bb:dd` in lower case, without its function digit.
-
-    Other text is returned unchanged.
-    """
-    match = _PCI.fullmatch(text.strip())
-    if not match:
-        return text
-    domain, bus, device = match.groups()
-    return f"{int(domain or '0', 16):04x}:{int(bus, 16):02x}:{int(device, 16):02x}"
-
-
-def pci_function(text: str) -> str | None:
-    """Return the function digit of a PCI address; None: the address has none."""
-    return text.rpartition(".")[2] if _PCI.fullmatch(text.strip()) and "." in text else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,9 +1,12 @@
-"""What the analysis of some files hands to the verdict."""
+"""The analyzer of each kind of file, and what it hands to the verdict."""
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
+from importlib import import_module
 
+from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding
+from detectors.inspect.input.kinds import ANALYZERS
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unread import Unread
 
@@ -30,3 +33,13 @@ class FileBatch:
     forms: Mapping[Source, Sequence[EvidenceLine]] = field(default_factory=dict)
     has_finished: bool = False
     has_work_left: bool = False
+
+
+Analyzer = Callable[[Sequence[Source], Context], FileBatch]
+
+
+def analyzer_of(kind: str) -> Analyzer:
+    """Import and return the function that analyzes files of a kind."""
+    module, _, name = ANALYZERS[kind].partition(":")
+    analyzer: Analyzer = getattr(import_module(module), name)
+    return analyzer

@@ -1,12 +1,9 @@
 """Run opened files through the stages of `inspect`, which `docs/architecture.md` describes."""
 
-from collections.abc import Sequence
-from functools import partial
-
 from detectors.inspect.answer import Answer, FilesVerdict, JobOutcome
 from detectors.inspect.context import Context
-from detectors.inspect.file_batch import FileBatch
-from detectors.inspect.input.kinds import KINDS, analyzer_of
+from detectors.inspect.file_batch import FileBatch, analyzer_of
+from detectors.inspect.input.kinds import KINDS
 from detectors.inspect.input.mixed_kinds import OtherLines
 from detectors.inspect.input.opening import Inputs
 from detectors.inspect.input.sources import Progress, Source
@@ -68,10 +65,10 @@ def _analyze_machines(
         if kind == "train_log" or (sources := by_kind.get(kind)) is None:
             continue
         for source in sources:
-            source.on_progress(progress)
+            source.on_progress = progress
         other_lines = [OtherLines(source, kind) for source in sources if inputs.is_kind_guessed]
         try:
-            batches[kind] = analyze_despite_bugs(partial(_analyze, kind), kind, sources, context)
+            batches[kind] = analyze_despite_bugs(analyzer_of(kind), kind, sources, context)
         except InputError as error:
             if len(by_kind) == 1 and not any(lines.excerpt() for lines in other_lines):
                 raise
@@ -79,19 +76,6 @@ def _analyze_machines(
         for other_kind, excerpt in filter(None, (lines.excerpt() for lines in other_lines)):
             by_kind.setdefault(other_kind, []).append(excerpt)
     return by_kind, [batches[kind] for kind in by_kind if kind in batches]
-
-
-def _analyze(kind: str, sources: Sequence[Source], context: Context) -> FileBatch:
-    """Analyze files of a kind. Only kernel logs and scrapes can be valid and not understood."""
-    if kind == "kmsg":
-        from detectors.inspect.kernel.analysis import analyze_kernel_logs
-
-        return analyze_kernel_logs(sources, context)
-    if kind == "metrics":
-        from detectors.inspect.scrapes.analysis import analyze_scrapes
-
-        return analyze_scrapes(sources, context)
-    return FileBatch(kind, sources, analyzer_of(kind)(sources, context))
 
 
 def _with_job_name(job: JobOutcome) -> FilesVerdict:

@@ -7,6 +7,7 @@ from typing import cast
 import msgspec
 
 from detectors.inspect.context import Context, InventoryPart
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import EvidenceLine, Finding, FindingData, XidOccurrence, finding
 from detectors.inspect.input.sources import Source
 from detectors.inspect.signal_replay import is_finding
@@ -27,9 +28,10 @@ CUT_OFF_SECONDS = 30.0
 LINES_MAX = 200_000
 
 
-def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
+def analyze(sources: Sequence[Source], context: Context) -> FileBatch:
     """Return one finding per incident, in the order in which they were opened."""
-    return [found for source in sources for found in _analyze_one(source, context)]
+    findings = [found for source in sources for found in _analyze_one(source, context)]
+    return FileBatch("trace", sources, findings)
 
 
 def _analyze_one(source: Source, context: Context) -> list[Finding]:

@@ -47,7 +47,7 @@ def judge(batches: Sequence[FileBatch], context: Context, *, is_kind_guessed: bo
     unread = [lines for batch in batches for lines in batch.unread]
     kernel_logs = [sampled for batch in batches for sampled in batch.forms.items()]
     for batch in () if is_explained or has_failures else batches:
-        for source in _sources_of("train_log", [batch]):
+        for source in _job_logs([batch]):
             lines = _unknown_failures(source, batch, context)
             unknown += [(source, line) for line in lines]
             unread.append(_fatal_among(lines, source, batch, context))
@@ -65,7 +65,7 @@ def judge(batches: Sequence[FileBatch], context: Context, *, is_kind_guessed: bo
         return FilesVerdict(findings, None)
     for source, forms in kernel_logs:
         unknown += [(source, line) for line in unknown_of_kernel(source, forms, context.messages)]
-    for source in _sources_of("train_log", batches):
+    for source in _job_logs(batches):
         for line in errors_of_commands(source, context.messages):
             is_notice = is_only_a_notice(line.text, has_finished=False)
             if not (is_notice or is_only_a_result(line.text) or continues_after(source, line.line)):
@@ -115,8 +115,8 @@ def _failed_commands(lines: list[EvidenceLine], context: Context) -> list[Findin
     return [replace(unknown, headline=headline)]
 
 
-def _sources_of(kind: str, batches: Sequence[FileBatch]) -> list[Source]:
-    return [source for batch in batches if batch.kind == kind for source in batch.sources]
+def _job_logs(batches: Sequence[FileBatch]) -> list[Source]:
+    return [source for batch in batches if batch.kind == "train_log" for source in batch.sources]
 
 
 def _is_understood(batches: Sequence[FileBatch], *, is_kind_guessed: bool) -> bool:

@@ -1,14 +1,18 @@
 """Helpers for tests of `inspect`: cases with the expected answer, and lines of trainers."""
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from detectors.inspect.context import make_context
+from detectors.inspect.context import Context, make_context
+from detectors.inspect.file_batch import analyzer_of
 from detectors.inspect.findings import Finding, strongest_first
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
+from detectors.inspect.input.spool import InputSpool
+from detectors.inspect.train_log.jobs import split_jobs
+from detectors.inspect.train_log.outcomes import judge_job
 
 
 @dataclass(frozen=True)
@@ -28,12 +32,25 @@ class Case:
     context: dict[str, Any] = field(default_factory=dict)
 
 
+def findings_of(kind: str, sources: Sequence[Source], context: Context) -> list[Finding]:
+    """Return the findings of files of one kind, without any other files."""
+    if kind != "train_log":
+        return analyzer_of(kind)(sources, context).findings
+    with InputSpool() as spool:
+        outcomes = [
+            judge_job(job, [], context, lambda _: None, is_kind_guessed=False)
+            for job in split_jobs(sources, spool, context.messages)
+        ]
+    assert not [text for job in outcomes for batch in job.batches for text in batch.failures]
+    return [found for job in outcomes for found in job.verdict.findings]
+
+
 def check(case: Case, kind: str, tmp_path: Path) -> None:
     """Analyze the case's text as a file of `kind` and compare the answer."""
     file = tmp_path / "input.txt"
     file.write_text(case.text, encoding="utf-8")
     found = strongest_first(
-        analyzer_of(kind)([Source(file)], make_context(json.loads(json.dumps(case.context))))
+        findings_of(kind, [Source(file)], make_context(json.loads(json.dumps(case.context))))
     )
     _compare(case, found)
 

@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from inspect_cases import findings_of
 
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
 
 BOOT = "Mar 12 07:00:01 n1 kernel: Linux version 5.15.0-105-generic (gcc 11.4.0) #115 SMP\n"
@@ -49,7 +49,7 @@ LOGS = {
 def findings(folder: Path, kind: str, text: str, context: dict[str, Any]) -> list[Finding]:
     path = folder / "input.txt"
     path.write_text(text)
-    found = analyzer_of(kind)([Source(path)], make_context(context))
+    found = findings_of(kind, [Source(path)], make_context(context))
     return [finding for finding in found if finding.response not in ("ignore", "watch")]
 
 
@@ -161,7 +161,7 @@ def test_crash_of_a_process_that_a_memory_error_ended_is_no_error_of_its_own(
     )
     file = tmp_path / "kernel.log"
     file.write_text(text)
-    found = {finding.fault for finding in analyzer_of("kmsg")([Source(file)], make_context({}))}
+    found = {finding.fault for finding in findings_of("kmsg", [Source(file)], make_context({}))}
     assert found == {"gpu.ecc_contained" if code == 94 else "gpu.ecc_uncontained"} | (
         {"job.app_error"} if own_error else set()
     )

@@ -4,9 +4,10 @@ import json
 from pathlib import Path
 from typing import Any
 
+from inspect_cases import findings_of
+
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
 
 HEADER: dict[str, Any] = {
@@ -30,7 +31,7 @@ HEADER: dict[str, Any] = {
 def found(kind: str, text: str, tmp_path: Path, **context: Any) -> list[Finding]:
     file = tmp_path / "input.txt"
     file.write_text(text, encoding="utf-8")
-    return analyzer_of(kind)([Source(file)], make_context(context))
+    return findings_of(kind, [Source(file)], make_context(context))
 
 
 def trace(*signals: dict[str, Any]) -> str:

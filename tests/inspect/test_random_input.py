@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from inspect_cases import findings_of
 from support.examples import examples
 
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
 from outrider.catalogue import RESPONSES
 from outrider.errors import InputError
@@ -88,7 +88,7 @@ def analyzed(text: str, context: dict[str, Any], kind: str) -> list[Finding]:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "input.txt"
         path.write_text(text, encoding="utf-8", errors="replace")
-        return analyzer_of(kind)([Source(path)], make_context(json.loads(json.dumps(context))))
+        return findings_of(kind, [Source(path)], make_context(json.loads(json.dumps(context))))
 
 
 def check(found: list[Finding]) -> None:
@@ -168,7 +168,7 @@ def test_folder_of_rank_logs_is_one_incident(tmp_path: Path) -> None:
             "2026-06-11 03:00:00 INFO starting\n" * 50 + text
         )
     sources = [Source(path, file=str(path)) for path in sorted(tmp_path.iterdir())]
-    found = analyzer_of("train_log")(sources, make_context({"job": "j1"}))
+    found = findings_of("train_log", sources, make_context({"job": "j1"}))
     assert [(finding.fault, finding.subject) for finding in found] == [
         ("job.oom", Subject(job="j1", rank=2))
     ]

@@ -20,7 +20,7 @@ import msgspec
 import pytest
 import test_exporter_scrapes
 import test_port_scrapes
-from inspect_cases import Case, megatron, steps
+from inspect_cases import Case, findings_of, megatron, steps
 from scrape_cases import page
 from test_exporter_scrapes import gpus
 from test_kernel_logs import SCENARIOS as KERNEL_LOGS
@@ -30,10 +30,7 @@ from test_train_log_variants import CASES
 from collectors.logs import Logs
 from detectors.inspect.context import Context, make_context
 from detectors.inspect.findings import Finding, strongest_first
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
-from detectors.inspect.kernel import analysis as kmsg
-from detectors.inspect.scrapes import analysis
 from detectors.inspect.scrapes.series_table import read_table
 from detectors.inspect.scrapes.signals import gpu_signals, signals
 from detectors.inspect.train_log import step_metrics
@@ -286,7 +283,7 @@ def kernel_log(name: str, tmp_path: Path) -> Inspected:
     path = tmp_path / "kernel.log"
     path.write_text(text)
     context = make_context(KERNEL_SITE)
-    found = strongest_first(kmsg.analyze([Source(path)], context))
+    found = strongest_first(findings_of("kmsg", [Source(path)], context))
     recorded = _kernel_signals(text, context)
     stops = dies = None
     if found and found[0].response == "restart":
@@ -327,7 +324,7 @@ def metrics_page(name: str, tmp_path: Path) -> Inspected:
     path = tmp_path / "page.prom"
     path.write_text(text)
     context = make_context(site)
-    found = strongest_first(analysis.analyze([Source(path)], context))
+    found = strongest_first(findings_of("metrics", [Source(path)], context))
     table = read_table([Source(path)], context)
     recorded = [
         msgspec.structs.replace(signal, t=signal.t + BEFORE_SECONDS)
@@ -383,7 +380,7 @@ def step_log(name: str, tmp_path: Path) -> Inspected:
     path.write_text(case.text, encoding="utf-8")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(step_metrics.StepLines, "judge", record)
-        found = analyzer_of("train_log")([Source(path)], make_context(case.context))
+        found = findings_of("train_log", [Source(path)], make_context(case.context))
     job = next(str(signal.job) for signal in recorded)
     return Inspected(strongest(found), recorded, partial(live, job=job))
 

@@ -4,11 +4,10 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from inspect_cases import Case, steps
+from inspect_cases import Case, findings_of, steps
 from test_train_log_variants import CASES
 
 from detectors.inspect.context import Context, make_context
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
 from detectors.replay.runner import Replay
 from outrider.catalogue.message_book import MESSAGES, KnownMessage
@@ -88,7 +87,7 @@ CAUSES = [entry for entry in MESSAGES.of("job") if entry.role == "cause"]
 def test_every_cause_has_one_answer(entry: KnownMessage, tmp_path: Path) -> None:
     text = entry.examples[0]
     (tmp_path / "log").write_text(("" if entry.before_steps else steps(1, 4)) + text)
-    (found,) = analyzer_of("train_log")([Source(tmp_path / "log")], Context())
+    (found,) = findings_of("train_log", [Source(tmp_path / "log")], Context())
     (incident,), actions = live(*printed(text), EXIT, has_steps=not entry.before_steps)
     assert incident.fault == found.fault == entry.fault
     assert entry.meaning in incident.explanation and entry.meaning in found.explanation
@@ -101,7 +100,7 @@ def test_every_cause_has_one_answer(entry: KnownMessage, tmp_path: Path) -> None
 def test_training_log_has_one_cause(case: Case, tmp_path: Path) -> None:
     """Where `inspect` names a message, witnesses do so from all lines of that rank."""
     (tmp_path / "log").write_text(case.text, encoding="utf-8")
-    found = analyzer_of("train_log")([Source(tmp_path / "log")], make_context(case.context))
+    found = findings_of("train_log", [Source(tmp_path / "log")], make_context(case.context))
     for finding in found:
         entry = MESSAGES.named(finding.data.message or "")
         if (
@@ -135,7 +134,7 @@ def test_training_log_has_one_cause(case: Case, tmp_path: Path) -> None:
 )
 def test_message_of_several_lines_has_one_answer(text: str, name: str, tmp_path: Path) -> None:
     (tmp_path / "log").write_text(text)
-    (found,) = analyzer_of("train_log")([Source(tmp_path / "log")], Context())
+    (found,) = findings_of("train_log", [Source(tmp_path / "log")], Context())
     (incident,), _ = live(*printed(text), EXIT, has_steps=False)
     assert (found.data.message, incident.fault) == (name, found.fault)
 
@@ -173,7 +172,7 @@ def test_last_words_name_only_an_exit_that_follows_them(
     blocks: tuple[str, ...], expected: str | None, is_one_block: bool, tmp_path: Path
 ) -> None:
     (tmp_path / "log").write_text("".join(blocks))
-    (found,) = analyzer_of("train_log")([Source(tmp_path / "log")], Context())
+    (found,) = findings_of("train_log", [Source(tmp_path / "log")], Context())
     signals = printed("".join(blocks)) if is_one_block else printed(*blocks)
     (incident,), _ = live(*signals, EXIT, has_steps=False)
     assert (found.data.message, incident.fault) == (expected, found.fault)
@@ -239,7 +238,7 @@ def test_kernel_message_pages_until_a_rank_fails_on_its_node(name: str) -> None:
 def test_a_memory_error_counts_although_another_error_came_first(first, error, tmp_path):
     text = f"{first}\nRuntimeError: {error}\n"
     (tmp_path / "log").write_text(text)
-    found = analyzer_of("train_log")([Source(tmp_path / "log")], Context())
+    found = findings_of("train_log", [Source(tmp_path / "log")], Context())
     (incident,), _ = live(*printed(text), EXIT)
     assert (found[0].fault, incident.fault) == ("gpu.ecc_contained", "gpu.ecc_contained")
 
@@ -261,12 +260,12 @@ def test_a_devices_error_counts_while_a_programs_error_is_handled(error, fault, 
     )
     text = "".join(f"[rank3]: {line}\n" for line in lines)
     (tmp_path / "log").write_text(text)
-    found = analyzer_of("train_log")([Source(tmp_path / "log")], Context())
+    found = findings_of("train_log", [Source(tmp_path / "log")], Context())
     (incident,), _ = live(*printed(text), EXIT)
     assert (found[0].fault, incident.fault) == (fault, fault)
 
 
 def test_an_interrupted_run_does_not_excuse_the_failed_start_below_it(tmp_path):
     (tmp_path / "log").write_text("KeyboardInterrupt\na.py: error: unrecognized arguments: -x\n")
-    found = analyzer_of("train_log")([Source(tmp_path / "log")], Context())
+    found = findings_of("train_log", [Source(tmp_path / "log")], Context())
     assert [finding.data.message for finding in found] == ["wrong_arguments"]

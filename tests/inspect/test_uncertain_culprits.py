@@ -5,10 +5,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from inspect_cases import findings_of
 
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
 from detectors.inspect.output.progress import PROGRESS_FILES_MIN, reading_progress
 
@@ -16,7 +16,7 @@ from detectors.inspect.output.progress import PROGRESS_FILES_MIN, reading_progre
 def answer(tmp_path: Path, kind: str, text: str) -> Finding:
     file = tmp_path / "input.log"
     file.write_text(text)
-    (finding,) = analyzer_of(kind)([Source(file)], make_context({}))
+    (finding,) = findings_of(kind, [Source(file)], make_context({}))
     return finding
 
 

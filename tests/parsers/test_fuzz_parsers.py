@@ -82,10 +82,10 @@ def test_inspect_accepts_random_files(tmp_path: Path, file_lines: list[str]) -> 
     path = tmp_path / "file"
     path.write_text("\n".join(file_lines), encoding="utf-8", errors="replace")
     context = Context(node="n1")
-    for finding in kmsg.analyze([Source(path)], context):
+    for finding in kmsg.analyze_kernel_logs([Source(path)], context).findings:
         finding.to_json()
     with suppress(InputError):
-        for finding in analysis.analyze([Source(path)], context):
+        for finding in analysis.analyze_scrapes([Source(path)], context).findings:
             finding.to_json()
 
 

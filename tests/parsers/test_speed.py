@@ -5,7 +5,7 @@ from pathlib import Path
 
 from detectors.inspect.context import Context
 from detectors.inspect.input.sources import Source
-from detectors.inspect.kernel.analysis import analyze
+from detectors.inspect.kernel.analysis import analyze_kernel_logs
 
 ORDINARY = (
     "[{n}.000001] perf: interrupt took too long ({n} > 2500), lowering "
@@ -24,7 +24,7 @@ def test_reads_a_large_log_fast_enough(tmp_path: Path) -> None:
         "".join((RELEVANT if n % 200 == 0 else ORDINARY).format(n=n) for n in range(lines))
     )
     started = time.process_time()
-    analyze([Source(path)], Context(node="n1"))
+    analyze_kernel_logs([Source(path)], Context(node="n1"))
     # 300,000 to 500,000 lines a second are normal. The bound is a quarter of the promised 150,000,
     # for a busy machine.
     assert lines / (time.process_time() - started) > 37_500

@@ -28,6 +28,7 @@ from outrider.fleet import Fleet, Job, Node
 from outrider.fleet_change import FleetChange
 from outrider.incidents import StopKind
 from outrider.job_keys import job_key, name_of
+from outrider.pci_addresses import normal_pci
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import (
     NUMBER,
@@ -69,22 +70,11 @@ GPUS_MAX: Final = 128
 #: The same code reported of two half-known GPUs of one node within this time is about one GPU. An
 #: exporter is scraped every 15 s, and its scrape may be late by as much.
 JOIN_SECONDS: Final = 35.0
-_PCI: Final = re.compile(
-    r"(?:([0-9a-fA-F]{1,8}):)?([0-9a-fA-F]{1,2}):([0-9a-fA-F]{1,2})(?:\.[0-7])?"
-)
 
 
 def observed_t(signal: Signal, payload: Payload, now: float) -> float:
     """Return when the fact of a signal was observed; it may have been delivered much later."""
     return min(signal.t, now, now if payload.observed_s is None else payload.observed_s)
-
-
-def normal_pci(text: str) -> str:
-    """Return one spelling of a PCI address: `dddd:bb:dd`, lower case, no function digit."""
-    match = _PCI.fullmatch(text.strip())
-    if match is None:
-        return text
-    return f"{int(match[1] or '0', 16):04x}:{int(match[2], 16):02x}:{int(match[3], 16):02x}"
 
 
 @dataclass(slots=True, eq=False)

@@ -9,6 +9,7 @@ from typing import Any, Final
 from detectors.inspect.context import Context
 from detectors.inspect.dump.flight import DumpFile, analyze_flight_records
 from detectors.inspect.dump.stacks import analyze_stacks
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import EvidenceLine, Finding, finding
 from detectors.inspect.input.sources import Source
 from outrider.errors import InputError
@@ -27,7 +28,7 @@ _RANK_IN_PATH: Final = (
 _RANK_IN_JSON: Final = re.compile(r'"rank": ?(\d{1,7}),')
 
 
-def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
+def analyze(sources: Sequence[Source], context: Context) -> FileBatch:
     """Return the findings of all dumps; those of one kind are analyzed together.
 
     What cannot be used is left out with a warning.
@@ -61,7 +62,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     found += analyze_flight_records(flights.dumps, context, flights.damaged)
     if stacks.processes or stacks.kernels:
         found += analyze_stacks(stacks, context, locations)
-    return found
+    return FileBatch("dump", sources, found)
 
 
 class _FlightRecords:

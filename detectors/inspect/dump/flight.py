@@ -23,10 +23,10 @@ from detectors.core.rules.analysis.collective_waits import (
     progress_of,
 )
 from detectors.inspect.context import Context
-from detectors.inspect.findings import EvidenceLine, Finding, finding
+from detectors.inspect.findings import EvidenceLine, Finding, finding, list_ranks
 from outrider.parsers.dumps.flight import RankDump
 from outrider.parsers.dumps.flight_progress import other_end, summarize
-from outrider.signals import GroupRecord, Subject
+from outrider.signals import GroupRecord
 
 #: Ranks without a dump that are at most this part of all may be dead; more are missing data.
 MINORITY: Final = 0.34
@@ -191,20 +191,6 @@ def _lines(
     return shown
 
 
-def _subject(ranks: tuple[int, ...], context: Context) -> Subject:
-    if len(ranks) == 1:
-        return context.rank_subject(ranks[0])
-    nodes = {context.ranks[rank][0] for rank in ranks if rank in context.ranks}
-    node = nodes.pop() if len(nodes) == 1 else None
-    return Subject(job=context.job_name, rank=ranks[0], node=node)
-
-
-def _names(ranks: tuple[int, ...]) -> str:
-    if len(ranks) == 1:
-        return f"Rank {ranks[0]}"
-    return f"Ranks {', '.join(map(str, ranks[:8]))}{' ..' if len(ranks) > 8 else ''}"
-
-
 def _blame(
     head: Head, waits: list[CollectiveWait], latest: dict[int, DumpFile], context: Context
 ) -> Finding:
@@ -215,26 +201,26 @@ def _blame(
     call = f"{_operation(first)} of group {first.group}"
     if head.stuck and all(wait.unfinished for wait in direct):
         seen = (
-            f"The GPU of {_names(head.ranks).lower()} stopped before the end of a collective that "
+            f"The GPU of {list_ranks(head.ranks)} stopped before the end of a collective that "
             f"others completed; they wait in {call}."
         )
         text = f"{seen} The cause is that GPU or its links, not the program."
     elif head.stuck:
         seen = text = (
-            f"All ranks called {call}, but the GPU of {_names(head.ranks).lower()} does not start "
+            f"All ranks called {call}, but the GPU of {list_ranks(head.ranks)} does not start "
             "it: what runs before it there does not end."
         )
     else:
         others = len({wait.group for wait in waits}) - 1
         chain = f" {others} other groups wait further down the chain." if others else ""
         seen = (
-            f"{_names(head.ranks)} never came to {call} and waits for no other: the head of the "
-            f"chain.{chain}"
+            f"{list_ranks(head.ranks).capitalize()} never came to {call} and waits for no other: "
+            f"the head of the chain.{chain}"
         )
         text = f"{seen} The cause is on its host or in its code, not in the network."
     return finding(
         "job.hang",
-        _subject(head.ranks, context),
+        context.ranks_subject(head.ranks),
         text,
         evidence=_lines(
             head.ranks, latest, direct + [wait for wait in waits if wait not in direct]
@@ -314,7 +300,7 @@ def _without_dump(
     """Return the finding about ranks that have no dump, where all that have one wait for them."""
     ranks = head.ranks
     total = len({rank for wait in waits for rank in (*wait.waiting, *wait.absent, *wait.unknown)})
-    nodes = {context.ranks[rank][0] for rank in ranks if rank in context.ranks}
+    nodes = context.nodes_of(ranks)
     if len(ranks) > max(1, total * MINORITY) and len(nodes) != 1:
         return finding(
             "job.hang",
@@ -328,9 +314,9 @@ def _without_dump(
     whole_node = whole_node and set(ranks) == set(context.ranks_on(next(iter(nodes))))
     return finding(
         "node.lost" if whole_node else "job.hang",
-        _subject(ranks, context),
-        f"{_names(ranks)} left no dump, and all others wait for it: killed or frozen, for a "
-        "killed rank never dumps.",
+        context.ranks_subject(ranks),
+        f"{list_ranks(ranks).capitalize()} left no dump, and all others wait for it: killed or "
+        "frozen, for a killed rank never dumps.",
         evidence=_lines((), latest, waits),
         culprit="node",
         response="restart",

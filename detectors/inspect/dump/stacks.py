@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from detectors.inspect.context import Context
+from detectors.inspect.file_batch import analyzer_of
 from detectors.inspect.findings import EvidenceLine, Finding, finding
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.kernel.embedded_lines import KernelLines
 from outrider.catalogue import Culprit, Repair, Response
 from outrider.parsers.dumps.stack_activity import Activity, thread_activity
@@ -102,7 +102,7 @@ class KernelReport:
             return []
         source = KernelLines([(number, None, text) for number, text in self.section.lines])
         context = replace(context, node=self.section.node or context.node)
-        found = analyzer_of("kmsg")([source], context)  # type: ignore[list-item]
+        found = analyzer_of("kmsg")([source], context).findings  # type: ignore[list-item]
         return [
             source.moved(candidate)
             for candidate in found
@@ -174,11 +174,7 @@ class RankState:
 
 def _rank_state(process: ProcessStack, context: Context, file: str | None) -> RankState:
     what, frame = activity(process)
-    node = (
-        process.node
-        or (context.ranks[process.rank][0] if process.rank in context.ranks else None)
-        or context.node
-    )
+    node = process.node or context.rank_subject(process.rank).node or context.node
     return RankState(process, what, frame, node, process.rank, file)
 
 
@@ -364,10 +360,6 @@ def _runs_python(process: ProcessStack) -> bool:
     )
 
 
-#: Activities of a process that waits for the others.
-_WAITING: Final = frozenset({"collective"})
-
-
 def analyze_stacks(
     dump: StackDump, context: Context, files: dict[int, str | None]
 ) -> list[Finding]:
@@ -393,8 +385,8 @@ def analyze_stacks(
         len(gpu) <= max(1, len(ranks) * OUTLIER_SHARE) or len({state.node for state in gpu}) == 1
     ):
         return [_driver(gpu, kernel, context)]
-    waiting = [state for state in ranks if state.activity in _WAITING]
-    others = [state for state in ranks if state.activity not in _WAITING]
+    waiting = [state for state in ranks if state.activity == "collective"]
+    others = [state for state in ranks if state.activity != "collective"]
     if storage and (len(others) == len(storage) or any(state.blocked for state in storage)):
         return [_storage(storage, ranks, kernel, context)]
     if not ranks:
@@ -426,7 +418,6 @@ def _early(
             "s.",
             evidence=[state.evidence() for state in blocked],
             response="watch",
-            state="open",
         )
     ]
 

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from detectors.inspect.context import Context
-from detectors.inspect.findings import Finding
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.history.episodes import NodeHistory
 from detectors.inspect.history.records import History, HistoryGap
 from detectors.inspect.input.sources import Source
@@ -38,7 +38,7 @@ FILE_BYTES_MAX: Final = 256 << 20
 _T_MAX: Final = 7.3e9
 
 
-def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
+def analyze(sources: Sequence[Source], context: Context) -> FileBatch:
     """Return the incidents of saved answers that come with files of other kinds."""
     history = read_files(sources, context, ())
     for text in [*history.notes, *(f"Not read: {reason}" for reason in history.unread)]:
@@ -46,7 +46,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
     for is_blind, text in history.coverage().gap_lines():
         if is_blind:
             sources[0].note(text)
-    return [incident.finding() for incident in history.incidents]
+    return FileBatch("query_range", sources, [past.finding() for past in history.incidents])
 
 
 def read_files(sources: Sequence[Source], context: Context, fleet: Iterable[Node]) -> History:

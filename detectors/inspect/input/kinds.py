@@ -1,17 +1,14 @@
 """The kinds of input, and how a file's kind is guessed from its first 64 KiB.
 
-Each kind has a function `analyze(sources, context) -> list[Finding]`, which has no side effect but
-reading its sources. Its module is imported when a file of that kind is read.
+Each kind but `train_log`, whose files are first split into jobs, has an analyzer. That has no
+side effect but reading its sources. Its module is imported when a file of that kind is read.
 """
 
 import re
-from collections.abc import Callable, Sequence
 from functools import lru_cache
-from importlib import import_module
 from typing import Final
 
 from detectors.inspect.context import Context
-from detectors.inspect.findings import Finding
 from detectors.inspect.input.result_lines import ends_with_results, has_series
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unknown_lines import has_failure
@@ -34,26 +31,17 @@ from outrider.parsers.training.loss_history import is_history
 from outrider.parsers.training.scanner import parse_line
 from outrider.parsers.training.tensorboard_events import is_events
 
-Analyzer = Callable[[Sequence[Source], Context], list[Finding]]
-
 #: kind -> "module:function" that analyzes it.
-KINDS: Final[dict[str, str]] = {
-    "kmsg": "detectors.inspect.kernel.analysis:analyze",
-    "train_log": "detectors.inspect.train_log:analyze",
-    "metrics": "detectors.inspect.scrapes.analysis:analyze",
-    "dump": "detectors.inspect.dump:analyze",
+ANALYZERS: Final = {
+    "kmsg": "detectors.inspect.kernel.analysis:analyze_kernel_logs",
+    "metrics": "detectors.inspect.scrapes.analysis:analyze_scrapes",
+    "dump": "detectors.inspect.dump.analysis:analyze",
     "report": "detectors.inspect.reports.analysis:analyze",
     "trace": "detectors.inspect.trace:analyze",
     "loss_history": "detectors.inspect.train_log.loss_history:analyze",
     "query_range": "detectors.inspect.history.from_files:analyze",
 }
-
-
-def analyzer_of(kind: str) -> Analyzer:
-    """Import and return the function that analyzes files of a kind."""
-    module, _, name = KINDS[kind].partition(":")
-    analyzer: Analyzer = getattr(import_module(module), name)
-    return analyzer
+KINDS: Final = tuple(dict.fromkeys(("kmsg", "train_log", *ANALYZERS)))
 
 
 #: Lines of the kernel's drivers without any prefix (dmesg --notime), or within another's line.

@@ -165,10 +165,6 @@ TAIL_BYTES: Final = 1 << 18
 Progress = Callable[[int], None]
 
 
-def _ignore(_count: int) -> None:
-    pass
-
-
 def _size_bytes(path: Path | None) -> int:
     return path.stat().st_size if path and path.is_file() else 0
 
@@ -202,9 +198,10 @@ class Source:
         self.name = str(path) if path else "standard input"
         self.file = file
         with _InputErrors(self.name):
-            self._again = content is not None or (path is not None and path.is_file())
+            self.can_read_again = content is not None or (path is not None and path.is_file())
             self.size = content.size_bytes if content else _size_bytes(path)
-        self._progress: Progress = _ignore
+        #: Called with the number of (compressed) bytes after each read.
+        self.on_progress: Progress = lambda _count: None
         self.note: Note = quiet
         #: Called with each block that is read, and the number of its first line.
         self.on_block: Callable[[int, bytes], None] | None = None
@@ -230,7 +227,7 @@ class Source:
         if b"\n" not in self.head and self.head.count(b"\r") > 1 and self.head[:1] not in b"\r\x80":
             self._ends_lines_with_cr = True
             self.head = self.head.replace(b"\r", b"\n")
-        if self._again:
+        if self.can_read_again:
             stream.close()
         else:
             self._stream = stream
@@ -259,10 +256,6 @@ class Source:
         view.excused = lines
         return view
 
-    def on_progress(self, progress: Progress) -> None:
-        """Set the function that is called with the number of (compressed) bytes after each read."""
-        self._progress = progress
-
     def _open(self) -> BinaryIO:
         """Open the stream at its start."""
         try:
@@ -282,7 +275,7 @@ class Source:
 
         Standard input and pipes can be read only once.
         """
-        if self._again:
+        if self.can_read_again:
             return self._open(), b""
         assert self._stream is not None, "a stream is read once"
         stream = self._stream
@@ -302,11 +295,6 @@ class Source:
         return recode
 
     @property
-    def can_read_again(self) -> bool:
-        """Whether the content can be read more than once: a file can, a pipe cannot."""
-        return self._again
-
-    @property
     def is_tar(self) -> bool:
         """Whether it is a tar archive."""
         return self._raw_head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in self._raw_head[:257]
@@ -320,10 +308,6 @@ class Source:
     def head_text(self) -> str:
         """The beginning as text, without terminal colours and without what is around the lines."""
         return visible(self._head).decode("utf-8", "replace")
-
-    def count_bytes(self, count: int) -> None:
-        """Report that the raw stream has read `count` more bytes."""
-        self._progress(count)
 
     def blocks(self) -> Iterator[bytes]:
         """Yield the content in blocks that end at a newline, without what is around the lines.
@@ -446,7 +430,7 @@ class _Counted(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         """Read into a buffer and count the bytes."""
         count: int = self._raw.readinto(buffer) or 0
-        self._owner.count_bytes(count)
+        self._owner.on_progress(count)
         return count
 
     def close(self) -> None:

@@ -83,37 +83,27 @@ def unread_finding(unread: Sequence[Unread], found: Sequence[Finding]) -> Findin
     )
     records = [parse_line(line.text) for line in lines if HEADER not in line.text]
     kinds = {record and record.kind for record in records}
-    if _NCCL_WARN_PREFIX not in lines[0].text or kinds != {"nccl_warn"}:
-        before = next(filter(None, (sample.before_traceback for sample in unread)), None)
-        return blind if has_severe or before is None else _with_error_before(blind, before)
-    return _with_first_warning(blind)
-
-
-def _with_error_before(found: Finding, error: EvidenceLine) -> Finding:
-    """Quote the error above a traceback that is cut off. No entry matches it, so it is no fault."""
+    if _NCCL_WARN_PREFIX in lines[0].text and kinds == {"nccl_warn"}:
+        headline = "NCCL gives a warning that Outrider does not know"
+        quote = lines[0].text.rpartition(_NCCL_WARN_PREFIX)[2][:_QUOTED_CHARS_MAX].strip()
+        step = "Look that message up; NCCL_DEBUG=INFO shows what led to it."
+        return _quoting(blind, lines[0], headline, quote, step)
+    before = next(filter(None, (sample.before_traceback for sample in unread)), None)
+    if has_severe or before is None:
+        return blind
     headline = "A traceback is cut off, and Outrider does not know the error above it"
-    quote = error.text[-_QUOTED_CHARS_MAX:]
+    quote = before.text[-_QUOTED_CHARS_MAX:]
+    return _quoting(blind, before, headline, quote, "Look that message up.")
+
+
+def _quoting(found: Finding, line: EvidenceLine, headline: str, quote: str, step: str) -> Finding:
+    """Put an unknown error first. No entry matches it, so no fault is named."""
     return replace(
         found,
         headline=headline,
         explanation=f'{headline}. Its own words: "{quote}". {found.explanation}',
-        evidence=tuple(dict.fromkeys((error, *found.evidence)))[:EVIDENCE_MAX],
-        next_steps=("Look that message up.", *found.next_steps),
-    )
-
-
-def _with_first_warning(found: Finding) -> Finding:
-    """Quote NCCL's first warning. Nothing shows that a rank has ended, so no fault is named."""
-    headline = "NCCL gives a warning that Outrider does not know"
-    quote = found.evidence[0].text.rpartition(_NCCL_WARN_PREFIX)[2][:_QUOTED_CHARS_MAX].strip()
-    return replace(
-        found,
-        headline=headline,
-        explanation=f'{headline}. Its own words: "{quote}". {found.explanation}',
-        next_steps=(
-            "Look that message up; NCCL_DEBUG=INFO shows what led to it.",
-            *found.next_steps,
-        ),
+        evidence=tuple(dict.fromkeys((line, *found.evidence)))[:EVIDENCE_MAX],
+        next_steps=(step, *found.next_steps),
     )
 
 

@@ -154,13 +154,8 @@ def _event_key(signal: Signal) -> str:
     return f"{signal.kind} {event} {signal.pci or signal.nic or signal.server}"
 
 
-def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
-    """Return the incidents that kernel logs show, machine by machine."""
-    return analyze_kernel_logs(sources, context).findings
-
-
 def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatch:
-    """Return those incidents, and the lines that no rule has read."""
+    """Return the incidents of each machine, and the lines that no rule has read."""
     machines: dict[str | None, _Machine] = {}
     unread = Unread()
     understood: set[str] = set()

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Final
 
 from detectors.inspect.context import Context
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import EvidenceLine, Finding, message_finding, soften
 from detectors.inspect.input.sources import HEAD_BYTES, Source
 from detectors.inspect.reports.machines import ToolReport, by_files, by_prompts, reports_of
@@ -38,13 +39,14 @@ _AROUND_OUTPUT: Final = re.compile(
 Reported = tuple[KnownMessage, Subject, EvidenceLine]
 
 
-def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
+def analyze(sources: Sequence[Source], context: Context) -> FileBatch:
     """Return one finding for each GPU, node or job that a report shows as not healthy.
 
     Raises:
         InputError: a file is not such a report, is too large, or has no result.
     """
-    return judge([report for source in sources for report in _reports(source, context)], context)
+    reports = [report for source in sources for report in _reports(source, context)]
+    return FileBatch("report", sources, judge(reports, context))
 
 
 def judge(reports: Sequence[ToolReport], context: Context) -> list[Finding]:

@@ -26,13 +26,8 @@ from outrider.parsers.scrapes.dcgm import HEALTH_STATUS
 from outrider.signals import Subject
 
 
-def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
-    """Return the incidents that one scrape or several show."""
-    return analyze_scrapes(sources, context).findings
-
-
 def analyze_scrapes(sources: Sequence[Source], context: Context) -> FileBatch:
-    """Return those incidents, and which files have a known series."""
+    """Return the incidents of one scrape or several, and which files have a known series."""
     table = read_table(sources, context)
     found = _replayed(table, context) + _silent(table, context)
     found += by_subject(_fields(table, context), context)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from detectors.inspect.context import Context, normal_pci
+from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine
 from detectors.inspect.input.machine_labels import NO_NAMES, Spellings, file_names, listed
 from detectors.inspect.input.sources import Source
@@ -21,6 +21,7 @@ from outrider.errors import InputError
 from outrider.parsers.scrapes import dcgm, ports
 from outrider.parsers.scrapes.exposition import BadSampleError, ExpositionReader, Sample
 from outrider.parsers.text.parallel_shell import host_lines
+from outrider.pci_addresses import normal_pci
 
 #: Points kept of one series: a day of scrapes each half minute.
 _POINTS_MAX: Final = 3000
@@ -39,7 +40,6 @@ class DeviceSeries:
     """One measure of one device. Points are (time in seconds, value or None, line number)."""
 
     file: str | None
-    first_line: int
     points: list[tuple[float, float | None, int]] = field(default_factory=list)
     text: str = ""
     labels: dict[str, str] = field(default_factory=dict)
@@ -223,7 +223,7 @@ class SeriesTable:
                 self.source.note_gap(f"has more than {_SERIES_MAX} series: split it by machines")
                 return
             self.kept += 1
-            series = device.series[target.key] = DeviceSeries(self.source.file, line)
+            series = device.series[target.key] = DeviceSeries(self.source.file)
         elif series.points[-1][0] == t and _may_be_another(device, target, series, value):
             self.source.note_gap(
                 f"line {line} gives a series a second value at one time, and such lines are not "

@@ -341,7 +341,7 @@ def cause_finding(
         case _:
             if signal := _EXIT_SIGNALS.get(exit_code(event) or 0):
                 return signal_finding(signal, subject, evidence, context, cascade)
-            error = _trailing_error(event, log)
+            error = next(failures_before(log.source_of(event), event.line, log.messages), None)
             return _plain_exit(event, subject, evidence, error)
 
 
@@ -648,15 +648,6 @@ def _nan(
         if "input" in (event.details.where or "") or "batch" in (event.details.where or "")
         else "app",
         next_steps=("Repeat the step from the snapshot with this rank on another GPU.",),
-    )
-
-
-def _trailing_error(end: LogRecord, log: TrainingLog) -> EvidenceLine | None:
-    """Return the error that was printed before a rank's exit, where no entry matches it."""
-    sources = (source for source in log.sources if source.file == end.file)
-    return next(
-        (line for source in sources for line in failures_before(source, end.line, log.messages)),
-        None,
     )
 
 

@@ -44,7 +44,7 @@ def work_back(found: Finding, log: TrainingLog) -> Finding:
     if not (chain or found.data.message or found.fault == "job.rank_exit"):
         return found  # it is about the metrics or the machine, and no process has failed
     death = chain[0].evidence() if chain else found.evidence[0]
-    source = next(source for source in log.sources if source.file == death.file)
+    source = log.source_of(death)
     lacks_reason = _lacks_reason(found, chain, log)
     if chain:
         found = _with_traceback(found, chain)

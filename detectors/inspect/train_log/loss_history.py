@@ -6,6 +6,7 @@ from dataclasses import replace
 from msgspec import UNSET
 
 from detectors.inspect.context import Context
+from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import Finding
 from detectors.inspect.input.sources import Source
 from detectors.inspect.train_log.loss_regressions import RunEnding
@@ -21,7 +22,7 @@ from outrider.parsers.training.loss_history import (
 from outrider.signals import StepPayload
 
 
-def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
+def analyze(sources: Sequence[Source], context: Context) -> FileBatch:
     """Return for each run the finding that explains its others.
 
     Raises:
@@ -43,7 +44,7 @@ def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
         raise errors[0]
     for parse_error in errors:
         sources[0].note(f"skipped: {parse_error}")
-    return found
+    return FileBatch("loss_history", sources, found)
 
 
 def _judge(

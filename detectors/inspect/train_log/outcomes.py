@@ -9,12 +9,11 @@ from detectors.inspect.context import Context
 from detectors.inspect.file_batch import FileBatch
 from detectors.inspect.findings import Finding
 from detectors.inspect.input.result_lines import continues_after
-from detectors.inspect.input.sources import Progress, Source
-from detectors.inspect.input.spool import InputSpool
+from detectors.inspect.input.sources import Progress
 from detectors.inspect.ranking import lower, report
 from detectors.inspect.train_log.analysis import analyze_attempt
 from detectors.inspect.train_log.attempts import period_of
-from detectors.inspect.train_log.jobs import AttemptLog, JobLogs, split_jobs
+from detectors.inspect.train_log.jobs import AttemptLog, JobLogs
 from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.records import LATE_STEPS_MAX, TrainingLog
 from detectors.inspect.train_log.trouble import CONTEXT_LOST
@@ -23,18 +22,6 @@ from outrider.parsers.text.prefixes import seconds_between
 
 #: Earlier attempts with the same failure that an explanation lists.
 _REPETITIONS_NAMED: Final = 5
-
-
-def analyze(sources: Sequence[Source], context: Context) -> list[Finding]:
-    """Return the findings of training logs without any other files."""
-    with InputSpool() as spool:
-        jobs = split_jobs(sources, spool, context.messages)
-        outcomes = [
-            judge_job(job, [], context, lambda _: None, is_kind_guessed=False) for job in jobs
-        ]
-    if failures := [text for job in outcomes for batch in job.batches for text in batch.failures]:
-        raise RuntimeError(failures[0])
-    return [found for job in outcomes for found in job.verdict.findings]
 
 
 def judge_job(
@@ -54,7 +41,7 @@ def judge_job(
     batches = []
     for attempt in job.attempts:
         for source in attempt.sources:
-            source.on_progress(progress)
+            source.on_progress = progress
         batch, log = analyze_attempt(attempt.sources, context, log)
         batches.append(batch)
     newest = judge([*beside, batches[-1]], context, is_kind_guessed=is_kind_guessed)

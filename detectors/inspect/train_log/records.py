@@ -356,6 +356,10 @@ class TrainingLog:
         )
         return RunEnding.REACHED if is_over and not self.has_work_left() else RunEnding.UNKNOWN
 
+    def source_of(self, line: EvidenceLine | LogRecord) -> Source:
+        """Return the file that has a line."""
+        return next(source for source in self.sources if source.file == line.file)
+
     def last_progress_in(self, source: Source) -> int:
         """Return the number of a file's last line with a step or an epoch; 0 if it has none."""
         last = self.last_epoch

@@ -65,7 +65,7 @@ def _destructor_finding(source: Source, log: TrainingLog, context: Context) -> F
 def _by_trace(found: Finding, log: TrainingLog) -> Finding:
     """Name the part of NCCL in which an error without a warning began."""
     failure = found.evidence[0]
-    source = next(source for source in log.sources if source.file == failure.file)
+    source = log.source_of(failure)
     first = None
     for number, text in (line for line in source.last_lines() if line[0] < failure.line):
         # Devices that NCCL passes over leave traces too, before it chooses its network.
@@ -97,20 +97,14 @@ def _explained(found: Finding, log: TrainingLog, context: Context) -> Finding:
     )
     if is_far and parse_line(first.text, book=log.messages) is None:
         first = rest[0]
-    sources = (source for source in log.sources if source.file == first.file)
-    trailing = (
-        _trailing_error_finding(source, first.line + 1, found, log, context) for source in sources
-    )
-    return next(trailing, None) or _with_ended_worker(found, log)
+    trailing = _trailing_error_finding(log.source_of(first), first.line + 1, found, log, context)
+    return trailing or _with_ended_worker(found, log)
 
 
 def _with_ended_worker(candidate: Finding, log: TrainingLog) -> Finding:
     """Report which helper process has ended, if the first error is its owner's report of that."""
     first = candidate.evidence[0]
-    source = next((source for source in log.sources if source.file == first.file), None)
-    if source is None:
-        return candidate
-    above = (text for number, text in source.last_lines() if number < first.line)
+    above = (text for number, text in log.source_of(first).last_lines() if number < first.line)
     if (entry := entry_of_lost_worker(first.text, above, log.messages)) is None:
         return candidate
     found = message_finding(entry, candidate.subject, candidate.evidence)

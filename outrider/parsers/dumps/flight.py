@@ -80,7 +80,6 @@ class RecordedCall(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     #: Sender and receiver of a point-to-point call, as ranks inside the group.
     source: int | None = None
     target: int | None = None
-    created_s: float | None = None
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -341,7 +340,6 @@ def _call(entry: dict[Any, Any]) -> RecordedCall | None:
         source, target = (
             (int(ends[1]), int(ends[3])) if ends[2] == "->" else (int(ends[3]), int(ends[1]))
         )
-    created = _integer(entry.get("time_created_ns"))
     return RecordedCall(
         group=_group_name(entry),
         seq=seq,
@@ -352,7 +350,6 @@ def _call(entry: dict[Any, Any]) -> RecordedCall | None:
         source=source,
         target=target,
         shape=_shape(entry),
-        created_s=created / 1e9 if created else None,
     )
 
 

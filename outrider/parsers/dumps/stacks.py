@@ -76,11 +76,10 @@ class KernelSection:
 
 @dataclass(slots=True)
 class StackDump:
-    """All sections of a file; `unread` counts lines of no known form."""
+    """All sections of a file."""
 
     processes: list[ProcessStack] = field(default_factory=list)
     kernels: list[KernelSection] = field(default_factory=list)
-    unread: int = 0
 
 
 _SECTION: Final = re.compile(
@@ -175,8 +174,6 @@ def _process_line(
         frames = process.threads[-1].frames
         if len(frames) < FRAMES_MAX:
             frames.append(Frame(match["function"].strip(), match["file"]))
-    elif line.strip() and not line.startswith("Python v") and process is None:
-        dump.unread += 1
     return process
 
 

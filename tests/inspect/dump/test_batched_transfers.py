@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from inspect_cases import findings_of
 
 from detectors.core.rules.analysis.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
 from drills.simulate.stalled_cluster import HANGS, PAUSES, draw_hang, draw_pause, play
 from outrider.parsers.dumps.flight import make_dump
@@ -101,7 +101,7 @@ def verdicts(folder: Path, dumps: list[Dump]) -> list[tuple[int | None, bool] | 
     for rank, raw in enumerate(dumps):
         (folder / f"rank_{rank}").write_bytes(pickle.dumps(raw))
         sources.append(Source(folder / f"rank_{rank}", file=f"rank_{rank}"))
-    found = analyzer_of("dump")(sources, make_context({}))
+    found = findings_of("dump", sources, make_context({}))
     return [
         (head.ranks[0], head.stuck) if head else None,
         (found[0].subject.rank, found[0].culprit == "gpu") if found else None,

@@ -7,10 +7,10 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from inspect_cases import findings_of
 
 from detectors.core.rules.analysis.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
 from drills.harness.ports import free_port
 from outrider.parsers.dumps.flight import make_dump, read_pickle
@@ -56,7 +56,7 @@ def test_flight_records_of_real_pytorch_name_the_late_rank(tmp_path: Path) -> No
         [sys.executable, "-c", SCRIPT, str(tmp_path), str(free_port())], check=True, timeout=120
     )
     sources = [Source(path, file=str(path)) for path in sorted(tmp_path.glob("trace_rank_*"))]
-    found = analyzer_of("dump")(sources, make_context(json.loads('{"job": "j1"}')))
+    found = findings_of("dump", sources, make_context(json.loads('{"job": "j1"}')))
     assert [(finding.fault, finding.subject.rank, finding.response) for finding in found] == [
         ("job.hang", 2, "restart")
     ]

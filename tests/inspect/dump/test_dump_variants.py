@@ -7,10 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from inspect_cases import Case, check
+from inspect_cases import Case, check, findings_of
 
 from detectors.inspect.context import make_context
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
 from outrider.errors import InputError
 
@@ -634,7 +633,7 @@ def test_pickle_and_json_give_the_same_answer(tmp_path: Path) -> None:
         path = tmp_path / f"nccl_trace_rank_{rank}"
         path.write_bytes(pickle.dumps(raw, protocol=2))
         folder.append(Source(path, file=str(path)))
-    found = analyzer_of("dump")(folder, make_context(JOB))
+    found = findings_of("dump", folder, make_context(JOB))
     assert [(finding.fault, finding.subject.rank) for finding in found] == [("job.hang", 5)]
 
 
@@ -650,11 +649,11 @@ def test_refuses_pickle_with_code_without_running_it(protocol: int, tmp_path: Pa
     pickle.dump({"entries": [Bomb()]}, content, protocol=protocol)
     path.write_bytes(b"\x80\x02" + content.getvalue() if protocol < 2 else content.getvalue())
     with pytest.raises(InputError, match="code in it"):
-        analyzer_of("dump")([Source(path)], make_context({}))
+        findings_of("dump", [Source(path)], make_context({}))
 
 
 def test_refuses_files_that_are_not_dumps(tmp_path: Path) -> None:
     path = tmp_path / "x.txt"
     path.write_text("nothing of interest\n")
     with pytest.raises(InputError, match="holds no flight record"):
-        analyzer_of("dump")([Source(path)], make_context({}))
+        findings_of("dump", [Source(path)], make_context({}))

@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from inspect_cases import findings_of
 
 from detectors.core.rules.analysis.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
-from detectors.inspect.input.kinds import analyzer_of, guess_kind
+from detectors.inspect.input.kinds import guess_kind
 from detectors.inspect.input.sources import Source
 from outrider.errors import InputError
 from outrider.parsers.dumps.flight import make_dump
@@ -62,7 +63,7 @@ def blamed(folder: Path, files: dict[str, bytes]) -> list[tuple[str, int | None]
         (folder / name).write_bytes(content)
     sources = [Source(folder / name, file=name) for name in sorted(files)]
     assert {guess_kind(source) for source in sources} == {"dump"}
-    found = analyzer_of("dump")(sources, make_context({}))
+    found = findings_of("dump", sources, make_context({}))
     return [(finding.culprit, finding.subject.rank) for finding in found]
 
 
@@ -126,5 +127,5 @@ def test_dumps_without_records_are_refused(tmp_path: Path, raw: Any) -> None:
         blamed(tmp_path, pickles({0: raw}))
 
 
-def test_huge_number_is_unknown() -> None:
-    assert make_dump([{"seq_id": 1, "time_created_ns": 10**400}]).calls[0].created_s is None
+def test_huge_time_does_not_spoil_a_record() -> None:
+    assert make_dump([{"seq_id": 1, "time_created_ns": 10**400}]).calls[0].seq == 1

@@ -4,10 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
+from inspect_cases import findings_of
 
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import EvidenceLine, Finding, finding
-from detectors.inspect.input.kinds import analyzer_of
 from detectors.inspect.input.sources import Source
 from detectors.inspect.joining import join
 from outrider.signals import Subject
@@ -103,8 +103,8 @@ def test_report_of_the_driver_explains_a_rank_that_stopped_on_its_gpu(
     dump.write_text("".join(json.dumps(record) + "\n" for record in records))
     (joined,) = join(
         {
-            "kmsg": analyzer_of("kmsg")([Source(log)], context),
-            "dump": analyzer_of("dump")([Source(dump)], context),
+            "kmsg": findings_of("kmsg", [Source(log)], context),
+            "dump": findings_of("dump", [Source(dump)], context),
         }
     )
     assert (joined.fault, joined.culprit, joined.response) == (fault, culprit, "restart")

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from inspect_cases import findings_of
 
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding, strongest_first
 from detectors.inspect.input.sources import Source
-from detectors.inspect.kernel.analysis import analyze
 from outrider.signals import Subject
 
 SITE: dict[str, Any] = {
@@ -36,7 +36,7 @@ def ask(tmp_path: Path):
         path = tmp_path / "kernel.log"
         path.write_text(text)
         return strongest_first(
-            analyze([Source(path)], make_context(SITE if site is None else site))
+            findings_of("kmsg", [Source(path)], make_context(SITE if site is None else site))
         )
 
     return ask
@@ -600,7 +600,7 @@ def test_site_overrides_an_error_code(tmp_path: Path) -> None:
             "63": CodeOverride(response="drain", repair="replace_part", why="the provider's advice")
         }
     )
-    (finding,) = analyze([Source(path)], replace(make_context(SITE), overrides=section))
+    (finding,) = findings_of("kmsg", [Source(path)], replace(make_context(SITE), overrides=section))
     assert (finding.response, finding.repair) == ("drain", "replace_part")
 
 

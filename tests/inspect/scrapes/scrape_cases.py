@@ -7,7 +7,7 @@ from typing import Any
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding, strongest_first
 from detectors.inspect.input.sources import Source
-from detectors.inspect.scrapes.analysis import analyze
+from detectors.inspect.scrapes.analysis import analyze_scrapes
 
 Rows = list[str]
 
@@ -24,7 +24,7 @@ def findings_of(text: str, folder: Path, site: dict[str, Any]) -> list[Finding]:
     """Return the findings of a page, the strongest first."""
     path = folder / "page.prom"
     path.write_text(text)
-    return strongest_first(analyze([Source(path)], make_context(site)))
+    return strongest_first(analyze_scrapes([Source(path)], make_context(site)).findings)
 
 
 def check_finding(
