@@ -51,8 +51,9 @@ _FATAL: Final = re.compile(
 #: A notice says how its program continues.
 _WORKAROUND: Final = re.compile(r"[.,;] (?:so |will )?(?:treat|using|skipp|assum|default|continu)")
 _GIVES_UP: Final = re.compile(
-    r"\b(?:g(?:iving|ave) up|bailing out|(?:retries|attempts) exhausted|no retries left"
-    rf"|exhausted (?:\w+ ){{0,2}}(?:retries|attempts))\b(?!.*{_WORKAROUND.pattern})"
+    r"\b(?:(?:g(?:iving|ave) up|bailing out)(?=[^\w\s]| *$| (?:after|\w+ing)\b)"
+    r"|(?:retries|attempts) exhausted|no retries left|exhausted (?:\w+ ){0,2}(?:retries|attempts))"
+    rf"(?!.*{_WORKAROUND.pattern})"
 )
 #: A program announces its own exit. With another object, the verb is about one of its parts.
 _LEAVES: Final = re.compile(
@@ -60,8 +61,10 @@ _LEAVES: Final = re.compile(
     r"(?:exiting|quitting|terminating|stopping|halting|shutting down)"
     r"(?: now| (?:the )?(?:program|training|job|run))?(?:\W*$|: | (?:because|due|after|as)\b)"
 )
+#: Reasons for a regular exit, and helpers that come and go during a run.
 _AS_PLANNED: Final = re.compile(
-    r"\b(?:saved|saving|reached|done|finished|complete|success|request)"
+    r"\b(?:saved|saving|reached|done|finished|complete|success|request|max_|early|patience)"
+    r"|(?:worker|thread)[\W\d]+(?:exit|quit|terminat|stop|shut)"
 )
 _LEVEL: Final = re.compile(r"\b(?:warn(?:ing)?|info)\b|(?:^|(?<=\[))[wi]\d{0,4} ")
 _FAILED: Final = re.compile(
