@@ -213,6 +213,115 @@ def test_import_after_a_change_of_its_surroundings_is_repeated(start, tmp_path, 
     assert Job(start, script).restart()[1] == [under_python(tmp_path), ["lib_before"]]
 
 
+@pytest.mark.parametrize(
+    "before",
+    [
+        "warnings.filterwarnings('ignore')",
+        "warnings.resetwarnings(); warnings.simplefilter('once', append=True)",
+    ],
+)
+def test_warning_filters_have_the_same_order_as_under_python(start, tmp_path, before):
+    def ignore(text: str, options: str = "") -> str:
+        return f"import warnings\nwarnings.filterwarnings('ignore', '{text}', {options})\n"
+
+    install(
+        tmp_path,
+        a=ignore("last", "append=True") + ignore("a") + ignore("twice"),
+        again=ignore("twice"),
+        caught=ignore("caught"),
+        skipped=ignore("skipped"),
+        inner=ignore("inner"),
+        outer=ignore("before") + "import lib_inner\n" + ignore("after") + "os.getenv('RANK')",
+        resets="import warnings\nwarnings.resetwarnings()\n" + ignore("only"),
+    )
+    script = f"""
+        import warnings
+        {before}
+        import lib_a
+        warnings.filterwarnings("error", "between")
+        import lib_again
+        with warnings.catch_warnings():
+            import lib_caught
+        if not os.path.exists("flag"):
+            import lib_skipped
+        import lib_outer
+        result = list(map(str, warnings.filters))
+        import lib_resets
+        result += map(str, warnings.filters)
+    """
+    job = Job(start, script)
+    (tmp_path / "flag").touch()
+    second, warm = job.restart()[1]
+    assert second == under_python(tmp_path)
+    assert len(warm) == 6 and "lib_outer" not in warm
+
+
+LOGGING_LIBRARY = """
+import logging
+LOG = logging.getLogger("a")
+LOG.addHandler(logging.StreamHandler())
+LOG.setLevel(logging.WARNING)
+LOG.propagate = False
+"""
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        "logging.basicConfig(level=logging.INFO)",
+        "for log in map(logging.getLogger, 'ab'): log.setLevel(40); log.addHandler(Handler())",
+        "if os.path.exists('flag'): logging.getLogger('a').setLevel(40)",
+        "logging.config.dictConfig({'version': 1})",
+    ],
+)
+def test_loggers_are_configured_as_under_python(start: Start, tmp_path: Path, before: str) -> None:
+    install(
+        tmp_path,
+        a=LOGGING_LIBRARY,
+        b="import logging\nLOG = logging.getLogger('b')\nPART = logging.getLogger('b.c.d')\n"
+        "if not LOG.hasHandlers(): LOG.addHandler(logging.StreamHandler())\n"
+        "if not LOG.level: LOG.setLevel(10)",
+    )
+    script = f"""
+        import logging.config
+        from logging import Handler
+        {before}
+        import lib_a, lib_b
+        logging.basicConfig()
+        result = [
+            [log is logging.getLogger(log.name), log.getEffectiveLevel(), log.isEnabledFor(30)]
+            + [log.propagate, log.parent.name, *(type(each).__name__ for each in log.handlers)]
+            for log in (lib_a.LOG, lib_b.LOG, lib_b.PART)
+        ]
+    """
+    job = Job(start, script)
+    (tmp_path / "flag").touch()
+    assert job.restart()[1] == [under_python(tmp_path), ["lib_a", "lib_b"]]
+
+
+@pytest.mark.parametrize(
+    ("change", "warm"),
+    [
+        ("sys.stderr = io.StringIO()", ["lib_before"]),
+        ("import lib_wraps", ["lib_before"]),
+        ("if os.path.exists('flag'): sys.stderr = io.StringIO()", ["lib_a", "lib_before"]),
+    ],
+)
+def test_library_logs_to_a_stream_that_was_replaced_before(start, tmp_path, change, warm):
+    install(tmp_path, before="", wraps="import io\nsys.stderr = io.StringIO()", a=LOGGING_LIBRARY)
+    script = f"""
+        import io, lib_before
+        {change}
+        import lib_a
+        lib_a.LOG.error("text")
+        result = getattr(sys.stderr, "getvalue", str)()
+        sys.stderr = sys.__stderr__
+    """
+    job = Job(start, script)
+    (tmp_path / "flag").touch()
+    assert job.restart()[1] == ["text\n", warm]
+
+
 def test_other_threads_do_not_keep_a_module_from_being_warm(start: Start, tmp_path: Path) -> None:
     install(tmp_path, a="getattr(sys.modules['__main__'], 'meanwhile', int)()")
     script = """

@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import logging
 import mmap
 import os
 import random
@@ -56,11 +57,11 @@ def shared_state() -> dict[str, object]:
         RANDOM: random.getstate(),
         _THREADS: frozenset(threading.enumerate()),
         "sets a signal handler": [signal.getsignal(number) for number in _SIGNALS],
+        "replaces sys.stdout or sys.stderr": streams(),
+        "configures logging": (logging.root.level, *logging.root.handlers),
     }
     with contextlib.suppress(OSError):
         state["changes the current folder"] = os.getcwd()
-    if (root := getattr(sys.modules.get("logging"), "root", None)) is not None:
-        state["configures logging"] = (root.level, *root.handlers)
     if (generator := getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None)) is not None:
         with contextlib.suppress(AttributeError, KeyError):  # the script has set another kind
             bits = generator._bit_generator.state["state"]
@@ -72,6 +73,11 @@ def shared_state() -> dict[str, object]:
         state["changes torch's defaults"] = torch_defaults()
         state["changes torch's settings"] = [_setting(torch, name) for name in _TORCH_SETTINGS]
     return state
+
+
+def streams() -> tuple[object, object]:
+    """Return the standard streams, which libraries keep in log handlers and default arguments."""
+    return sys.stdout, sys.stderr
 
 
 def _setting(torch: Any, function: str) -> object:
@@ -95,6 +101,7 @@ def surroundings() -> dict[str, object]:
     found: dict[str, object] = {
         "the arguments": sys.argv[1:],
         "the CPU affinity": os.sched_getaffinity(0),
+        "the class of loggers": logging.getLoggerClass(),
     }
     with contextlib.suppress(OSError):
         found["the current folder"] = os.getcwd()

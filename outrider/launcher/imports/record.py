@@ -24,6 +24,7 @@ class ImportStep:
         path: `sys.path`, if it has changed since then.
         statement: the names in the import statement of such code that has led to it; empty: none.
         needs: the earlier steps whose modules it imports.
+        importer: the installed module that imports it, and that each rank runs; empty: none.
     """
 
     modules: list[str]
@@ -31,6 +32,7 @@ class ImportStep:
     path: list[str] | None = None
     statement: list[str] = field(default_factory=list)
     needs: list[int] = field(default_factory=list)
+    importer: str = ""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -41,6 +43,7 @@ class ImportRecord:
         sources: path -> digest of the project's own files that it has run.
         left_out: the installed modules that a warm process must not load.
         reasons: module -> why it is left out; none for those that only import such a module.
+        logger_changes: the settings of loggers that imports have changed, as `LOGGER:SETTING`.
         cache_folders: kind of compile cache -> its folder.
         changed: a file that has changed since the warm process was prepared.
         mismatch: the step of the warm process whose conditions were different in this rank.
@@ -50,6 +53,7 @@ class ImportRecord:
     sources: dict[str, str] = field(default_factory=dict)
     left_out: list[str] = field(default_factory=list)
     reasons: dict[str, str] = field(default_factory=dict)
+    logger_changes: list[str] = field(default_factory=list)
     cache_folders: dict[str, str] = field(default_factory=dict)
     changed: str = ""
     mismatch: int | None = None
@@ -82,6 +86,7 @@ class ImportRecord:
                 whole.steps += [ImportStep(**step) for step in part["steps"]]
                 whole.sources |= part["sources"]
                 whole.reasons |= part["reasons"]
+                whole.logger_changes += part["logger_changes"]
                 whole.cache_folders |= part["cache_folders"]
                 whole.changed = whole.changed or part["changed"]
                 whole.mismatch = part["mismatch"] if whole.mismatch is None else whole.mismatch

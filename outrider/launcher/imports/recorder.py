@@ -18,6 +18,7 @@ from types import CodeType, FrameType
 
 from outrider.launcher.imports import process_state
 from outrider.launcher.imports.hooks import with_packages
+from outrider.launcher.imports.loggers import logger_changes, logger_settings
 from outrider.launcher.imports.namespaces import Namespaces, namespace_of
 from outrider.launcher.imports.own_code import OwnCode
 from outrider.launcher.imports.record import SECRET_NAME, ImportRecord, ImportStep
@@ -77,6 +78,8 @@ class ImportRecorder:
         self._state = process_state.shared_state()
         self._surroundings = process_state.surroundings()
         self._moved: list[str] = []  # those of them that the script has changed
+        self._streams = process_state.streams()
+        self._loggers = logger_settings()
         self._is_unseeded = True  # the generator of `random`
         self._raw_variables = dict(process_state.raw_variables())
         self._variables = self._recorded_variables = process_state.variables()
@@ -142,6 +145,8 @@ class ImportRecorder:
             self._leave_out()
         elif any(process_state.torch_defaults()):
             self._leave_out("follows a change of torch's default type or device")
+        elif process_state.streams() != self._streams:
+            self._leave_out("follows a change of sys.stdout or sys.stderr")
         elif self._moved:
             self._leave_out(f"follows a change of {self._moved[0]}")
 
@@ -221,6 +226,7 @@ class ImportRecorder:
 
     def _begin_outermost(self) -> None:
         self._moved = process_state.changes(self._surroundings, process_state.surroundings())
+        self._loggers = logger_settings()
         native = process_state.native_variables()
         for name, value in process_state.differences(self._native_variables, native).items():
             if self._variables.get(name) != value:  # set by `os.putenv`, or by native code
@@ -252,6 +258,7 @@ class ImportRecorder:
         self._leave_out_importers()
         left_out = [load.name for load in self._loads if load.name in self._left_out]
         record = ImportRecord(steps=self._steps(), left_out=left_out, reasons=self._reasons)
+        record.logger_changes = [change.key for change in logger_changes(self._loggers).changes]
         record.append_to(self._report)
         self._loads = []
         self._reasons = {}
@@ -291,6 +298,7 @@ class ImportRecorder:
                     variables={name: changed[name] for name in changed if name not in hidden},
                     path=load.path if load.path != self._recorded_path else None,
                     statement=load.statement,
+                    importer=load.parent.name if load.parent is not None else "",
                 )
                 steps.append(step)
                 self._step_count += 1

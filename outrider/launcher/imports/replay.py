@@ -9,10 +9,12 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from outrider.launcher.imports import process_state
+from outrider.launcher.imports.loggers import WarmLoggers, logger_changes, logger_settings
 from outrider.launcher.imports.namespaces import Namespaces, Replacement
 from outrider.launcher.imports.record import ImportRecord, ImportStep
 from outrider.launcher.imports.variable_reads import variable_reads
 from outrider.launcher.imports.warm_modules import LoadedStep, WarmModules, origin_of
+from outrider.launcher.imports.warning_filters import filter_changes, filters_restored
 
 #: What `--preload torch` loads. The first optimizer imports `torch._dynamo`.
 TORCH: Final = (
@@ -71,7 +73,7 @@ def replay(record: ImportRecord) -> WarmModules:
     left_out = set(record.left_out).difference(*(step.modules for step in record.steps))
     steps = []
     namespaces = Namespaces()
-    with _files_read() as files, _without_output():
+    with _files_read() as files, _without_output(), filters_restored():
         for index, step in enumerate(record.steps):
             try:
                 steps.append(_load_step(step, left_out, namespaces))
@@ -84,7 +86,8 @@ def replay(record: ImportRecord) -> WarmModules:
         for patch in loaded.patches:
             patch.namespace[patch.name] = patch.old
         files.update(loaded.files, loaded.libraries)
-    return WarmModules(steps, record.sources, files)
+    loggers = WarmLoggers([loaded.loggers for loaded in steps], record.logger_changes)
+    return WarmModules(steps, record.sources, files, loggers)
 
 
 def _load_step(step: ImportStep, left_out: set[str], namespaces: Namespaces) -> LoadedStep:
@@ -98,9 +101,10 @@ def _load_step(step: ImportStep, left_out: set[str], namespaces: Namespaces) -> 
     files = process_state.open_files()
     threads = _native_threads()
     state = process_state.shared_state()
+    loggers = logger_settings()
     read: set[str] = set()
     scanned: set[str] = set()
-    with variable_reads(read.add, scanned.update):
+    with variable_reads(read.add, scanned.update), filter_changes() as filters:
         for name in step.modules:
             if name not in sys.modules:
                 importlib.import_module(name)
@@ -131,6 +135,8 @@ def _load_step(step: ImportStep, left_out: set[str], namespaces: Namespaces) -> 
         before=before,
         changes=process_state.differences(before, process_state.variables()),
         patches=_patches(step, namespaces),
+        filters=filters,
+        loggers=logger_changes(loggers),
         origins={name: origin_of(name, path) for name in step.modules if "." not in name},
         new_folders=[(at, folder) for at, folder in enumerate(sys.path) if folder not in path],
     )

@@ -11,9 +11,11 @@ from types import FrameType
 
 from outrider.launcher.imports import process_state
 from outrider.launcher.imports.hooks import with_packages
+from outrider.launcher.imports.loggers import LoggerChanges, WarmLoggers
 from outrider.launcher.imports.namespaces import Replacement
 from outrider.launcher.imports.record import SECRET_NAME, ImportStep, digest_of
 from outrider.launcher.imports.variable_reads import is_scanned_for
+from outrider.launcher.imports.warning_filters import FilterChanges
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,6 +29,7 @@ class LoadedStep:
         draws: it has drawn numbers from `random`, which was not seeded.
         changes: the variables that it has set.
         patches: what it has replaced in other packages.
+        filters, loggers: what it has done to the filters of `warnings`, and to named loggers.
         origins: top-level module -> where `sys.path` led for it.
         new_folders: what it has added to `sys.path`, with the positions.
     """
@@ -41,6 +44,8 @@ class LoadedStep:
     before: dict[str, str]
     changes: dict[str, str | None]
     patches: list[Replacement]
+    filters: FilterChanges
+    loggers: LoggerChanges
     origins: dict[str, str | None]
     new_folders: list[tuple[int, str]]
 
@@ -57,12 +62,18 @@ class WarmModules:
     Args:
         sources: path -> digest of the project's files that the recorded rank has run.
         files: those that the imports have read.
+        loggers: repeats what they have done to loggers.
     """
 
     def __init__(
-        self, steps: Sequence[LoadedStep], sources: Mapping[str, str], files: Iterable[str]
+        self,
+        steps: Sequence[LoadedStep],
+        sources: Mapping[str, str],
+        files: Iterable[str],
+        loggers: WarmLoggers,
     ) -> None:
         self.steps = steps
+        self.loggers = loggers
         self.step_of = {name: at for at, step in enumerate(steps) for name in step.modules}
         #: The names in an import statement -> the last step that it has led to.
         self.last_of = {tuple(step.recorded.statement): at for at, step in enumerate(steps)}
@@ -102,6 +113,8 @@ class WarmImports:
         self._on_mismatch = on_mismatch
         self._on_torch = on_torch
         self._pending = set(range(len(warm.steps)))
+        #: The steps whose filters and loggers are not set yet. They include the pending ones.
+        self._unconfigured = set(self._pending)
         self._unseeded = {process_state.RANDOM: random.getstate()}
         self._pid = os.getpid()
         self._lock = threading.RLock()
@@ -109,19 +122,28 @@ class WarmImports:
     @property
     def has_pending_effects(self) -> bool:
         """Whether a module that this rank has not imported yet would change something."""
-        steps = (self._warm.steps[index] for index in self._pending.copy())
-        return any(step.changes or step.patches or step.new_folders for step in steps)
+        steps = (self._warm.steps[index] for index in self._unconfigured.copy())
+        return any(
+            step.changes or step.patches or step.new_folders or step.filters or step.loggers
+            for step in steps
+        )
 
     def on_request(self, names: Sequence[str], caller: FrameType) -> None:
         step_of = self._warm.step_of
-        wanted = {step_of.get(name, -1) for name in (*with_packages(names[0]), *names)}
-        wanted.add(self._warm.last_of.get(tuple(names), -1))
-        if self._pending.isdisjoint(wanted) or os.getpid() != self._pid:
+        named = {step_of.get(name, -1) for name in (*with_packages(names[0]), *names)}
+        wanted = {*named, self._warm.last_of.get(tuple(names), -1)}
+        if self._unconfigured.isdisjoint(wanted):
+            return
+        if os.getpid() != self._pid:  # such as a data loader, whose copy of the lock may be held
+            self._configure(named)
             return
         with self._lock:
             indices = self._with_earlier(wanted & self._pending)
             self._pending.difference_update(indices)
             self._reach(indices)
+            # An importer may set filters of its own first, or import within `catch_warnings`.
+            steps = self._warm.steps
+            self._configure(named | {at for at in indices if not steps[at].recorded.importer})
         if step_of.get("torch", -1) in indices:
             self._on_torch()
 
@@ -129,7 +151,12 @@ class WarmImports:
         """Do nothing: this module is not warm."""
 
     def after_load(self, spec: ModuleSpec, *, is_loaded: bool) -> None:
-        """Do nothing."""
+        """Complete the steps that this module has reached without a sign."""
+        if os.getpid() == self._pid:
+            with self._lock:
+                steps = self._warm.steps
+                reached = self._unconfigured - self._pending
+                self._configure({at for at in reached if steps[at].recorded.importer == spec.name})
 
     def _with_earlier(self, wanted: set[int]) -> list[int]:
         """Return pending steps with those that they need, and those that have given no sign.
@@ -137,20 +164,27 @@ class WarmImports:
         Others stay pending: only the recorded rank, or only a first start, may import them.
         """
         steps = self._warm.steps
-        found = self._with_needed(wanted)
+        found = self._with_needed(wanted, self._pending)
         for index in sorted(self._pending - found):
             if index < max(wanted, default=0) and not steps[index].is_named:
                 top = self._warm.step_of.get(steps[index].recorded.modules[0].partition(".")[0])
                 if top == index or top in found or top not in self._pending:
-                    found |= self._with_needed({index})
+                    found |= self._with_needed({index}, self._pending)
         return sorted(found)
 
-    def _with_needed(self, indices: set[int]) -> set[int]:
+    def _with_needed(self, indices: set[int], among: set[int]) -> set[int]:
         found: set[int] = set()
-        while indices := (indices & self._pending) - found:
+        while indices := (indices & among) - found:
             found |= indices
             indices = {need for at in indices for need in self._warm.steps[at].recorded.needs}
         return found
+
+    def _configure(self, indices: set[int]) -> None:
+        """Set the filters and loggers of steps, and of those that they need."""
+        for index in sorted(self._with_needed(indices, self._unconfigured)):
+            self._unconfigured.discard(index)
+            self._warm.steps[index].filters.apply()
+            self._warm.loggers.apply(self._warm.steps[index].loggers)
 
     def _reach(self, indices: Sequence[int]) -> None:
         for index in indices:
