@@ -57,9 +57,10 @@ class OrderBoard:
         #: Node -> a number that none of its own orders is above.
         self._own: dict[str, int] = {}
         self._shared: list[_SharedOrder] = []
-        self._waiting: dict[str, set[asyncio.Future[None]]] = {}
+        # Dictionaries keep their order, so that a run in virtual time can be repeated exactly.
+        self._waiting: dict[str, dict[asyncio.Future[None], None]] = {}
         #: A time of the event loop -> the waits that end then.
-        self._ending: dict[float, set[asyncio.Future[None]]] = {}
+        self._ending: dict[float, dict[asyncio.Future[None], None]] = {}
         #: Node -> the `after` of its requests that got `LATER_ORDERS`, and their number.
         self._offers: dict[str, tuple[int, int]] = {}
 
@@ -77,7 +78,7 @@ class OrderBoard:
                 self._shared.append(_SharedOrder(added.order, frozenset(added.nodes), until))
                 nodes.update(added.nodes)
         self._position = position
-        for node in nodes:
+        for node in sorted(nodes):
             _wake(self._waiting.get(node, ()))
 
     async def poll(self, node: str, after: int, seconds: float, agent_format: int = 1) -> bytes:
@@ -125,14 +126,14 @@ class OrderBoard:
         waiter: asyncio.Future[None] = loop.create_future()
         if until not in self._ending:
             loop.call_at(until, self._end_waits, until)
-        together = self._ending.setdefault(until, set())
-        together.add(waiter)
-        self._waiting.setdefault(node, set()).add(waiter)
+        together = self._ending.setdefault(until, {})
+        together[waiter] = None
+        self._waiting.setdefault(node, {})[waiter] = None
         try:
             await waiter
         finally:
-            together.discard(waiter)
-            self._waiting[node].discard(waiter)
+            del together[waiter]
+            del self._waiting[node][waiter]
             if not self._waiting[node]:
                 del self._waiting[node]
 
