@@ -310,8 +310,22 @@ def main(arguments: list[str] | None = None) -> None:
     given = sys.argv[1:] if arguments is None else arguments
     if arguments is None:
         collect_rarely(10_000 if BRIEF.isdisjoint(given[:1]) else 50_000)
-    with visible_output() if RAW.isdisjoint(given[:1]) else contextlib.nullcontext():
-        _run(arguments)
+    try:
+        with visible_output() if RAW.isdisjoint(given[:1]) else contextlib.nullcontext():
+            _run(arguments)
+    finally:
+        _flush_output()
+
+
+def _flush_output() -> None:
+    """Drop what a closed pipe does not take. Python would report it at its exit."""
+    try:
+        if sys.stdout is not None and not sys.stdout.closed:
+            sys.stdout.flush()
+    except BrokenPipeError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except OSError:
+        pass  # Python reports a full disk at its exit
 
 
 def _run(arguments: list[str] | None) -> NoReturn:
