@@ -21,7 +21,7 @@ import aiohttp
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.drain_reason import read_fence
 from alerts.schedulers.slurm_rate import RequestBudget, RequestLimit, parse_limit
-from alerts.schedulers.slurm_states import ENDED, FAILED_PROLOG, RUNNING
+from alerts.schedulers.slurm_states import ENDED, FAILED_STARTS, RUNNING
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
 from outrider.config.targets import SlurmTarget
@@ -449,8 +449,8 @@ def parse_job(record: JsonObject) -> SlurmJob:
 def _job_reason(record: JsonObject) -> str:
     """Return why a job waits. JSON has a failed Prolog only in the description."""
     reason = str(record.get("state_reason") or record.get("reason") or "")
-    texts = (record.get("state_description"), reason.replace("_", " "))
-    return FAILED_PROLOG if FAILED_PROLOG in texts else reason
+    texts = (str(record.get("state_description")), reason.replace("_", " "))
+    return next((text for text in texts if text in FAILED_STARTS), reason)
 
 
 def _wall_time(value: Any) -> float:
