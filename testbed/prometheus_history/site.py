@@ -92,6 +92,7 @@ class Machine:
         for gpu in range(gpus):
             self.set("GPU_UTIL", gpu, start, end, 99)
             self.set("SM_CLOCK", gpu, start, end, 1980)
+            self.set("CLOCKS_EVENT_REASONS", gpu, start, end, 0)
 
 
 def _xid_79(node: Machine, t: float, part: int, gpus: int) -> None:
@@ -349,7 +350,7 @@ class Site:
     def _base(self, metric: str, load: int, variant: int) -> Samples | float:
         noise = np.random.default_rng([load, variant, len(metric)]).random(len(self.times))
         # Jobs run for hours, with idle times between them.
-        busy = np.sin(self.times / HOUR / (2 + load) + load) > -0.8
+        busy = np.sin((self.times - self.times[0]) / HOUR / (2 + load) + load) > -0.8
         match metric:
             case "GPU_TEMP":
                 return np.where(busy, 62, 31) + np.round(6 * noise)
