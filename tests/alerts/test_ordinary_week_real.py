@@ -182,8 +182,10 @@ def test_a_lost_node_costs_one_restart_and_the_job_can_be_submitted_again(site: 
         assert [incident.fault for incident in found] == ["node.lost"], [
             incident.explanation for incident in found
         ]
-        moved = (site.restarts(number), site.ranks(number, 2)[2][1])
-        assert moved == (1, site.nodes[-1]), site.story()
+        # Another rank gets the spare if the site has yet to read that an earlier drain has ended.
+        used = {name for _, name in site.ranks(number, 2).values()}
+        moved = (site.restarts(number), node in used, site.nodes[-1] in used)
+        assert moved == (1, False, True), site.story()
         assert site.status().out_of_service[node].fault == "node.lost"
         site.cancel_all()
         assert_protected(site, train(site, "impatient"), job="impatient")

@@ -36,7 +36,7 @@ def test_each_kind_has_a_payload() -> None:
 
 def test_rules_take_the_payload_of_their_kind() -> None:
     engine = Engine(small_fleet(), Policy(), "w1", WITNESSES)
-    assert engine.rules.handlers.keys() == KINDS.keys(), "some rule reads each kind"
+    assert engine.rules.handlers.keys() == KINDS.keys() - {"restart_phases"}  # only recorded
     for kind, handlers in engine.rules.handlers.items():
         for handler in handlers:
             wanted = get_annotations(handler, eval_str=True)["payload"]
