@@ -126,11 +126,10 @@ class OutageRun:
         """Return how many restarts of the job the ledger has recorded."""
         async with self._site.reading() as ledger:
             audit = await ledger.audit(ROWS_MAX)
-        return sum(
-            (entry.what, entry.action) == ("action", "restart")
-            and msgspec.json.decode(entry.target or b"{}").get("job") == self._plan.job
-            for entry in audit
-        )
+        restarts = (entry for entry in audit if (entry.what, entry.action) == ("action", "restart"))
+        targets = (msgspec.json.decode(entry.target or b"{}") for entry in restarts)
+        # An order that amends one for the same attempt does not count towards the limit.
+        return len({each.get("attempt") for each in targets if each.get("job") == self._plan.job})
 
     async def _close_cause(self, machine: Machine) -> None:
         machine.repair()
