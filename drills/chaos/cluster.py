@@ -26,7 +26,7 @@ from outrider.signals import Signal
 from outrider.system.site_commands import CommandResult
 
 #: Failures of Outrider that leave it able to see and to decide.
-_OF_RECEIVER: Final = (FailureKind.RECEIVER_DOWN, FailureKind.RECEIVER_ANSWERS_LOST)
+_RECEIVER_FAILURES: Final = (FailureKind.RECEIVER_DOWN, FailureKind.RECEIVER_ANSWERS_LOST)
 
 
 class ChaosCluster:
@@ -131,7 +131,7 @@ class ChaosCluster:
 
     def is_site_down(self) -> bool:
         """Return whether Outrider has a failure."""
-        return any(kind not in _OF_RECEIVER for kind, _ in +self.failures)
+        return any(kind not in _RECEIVER_FAILURES for kind, _ in +self.failures)
 
     def scheduler_target(
         self, check: SpareCheck, ledger: Ledger

@@ -47,7 +47,7 @@ _FLAWS: Final = {
     Kind.SPARE_BREAKS: Flaw.FAILS_STARTS,
     Kind.PROLOG_FAILS: Flaw.FAILS_PROLOG,
 }
-_OF_FREE_NODES: Final = (Kind.SPARE_BREAKS, Kind.PROLOG_FAILS, Kind.DRAIN_FREE)
+_FREE_NODE_EVENTS: Final = (Kind.SPARE_BREAKS, Kind.PROLOG_FAILS, Kind.DRAIN_FREE)
 
 
 class People:
@@ -167,7 +167,7 @@ class Events:
         ranks = training.live_ranks()
         rank = ranks[event.rank % len(ranks)] if ranks else None
         node: str | None = rank.node if rank is not None else cluster.story.nodes[event.rank]
-        if event.kind in _OF_FREE_NODES:
+        if event.kind in _FREE_NODE_EVENTS:
             node = self._free_node(event.job)
         if node is None:
             return

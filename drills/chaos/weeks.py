@@ -12,10 +12,16 @@ GAP_SECONDS: Final = (0.5, 2.0, 6.0, 20.0, 50.0)
 #: Durations of events that end by themselves.
 LASTS_SECONDS: Final = (5.0, 20.0, 60.0, 150.0)
 #: Events that come with other users and with administrators.
-_OF_OTHERS: Final = (Kind.QUEUE, Kind.SWEEP, Kind.PROLOG_FAILS, Kind.DRAIN_FREE, Kind.UNCORDON)
+_SHARED_CLUSTER_EVENTS: Final = (
+    Kind.QUEUE,
+    Kind.SWEEP,
+    Kind.PROLOG_FAILS,
+    Kind.DRAIN_FREE,
+    Kind.UNCORDON,
+)
 #: How often an event of a job's own week is drawn; others: 1.
 _WEIGHTS: Final = {Kind.RANK_KILLED: 3.0, Kind.GPU_LOST: 4.0, Kind.POWER_LOST: 2.0}
-_NOT_DRAWN: Final = (*_OF_OTHERS, Kind.LATE_XID, Kind.JITTER)
+_NOT_DRAWN: Final = (*_SHARED_CLUSTER_EVENTS, Kind.LATE_XID, Kind.JITTER)
 #: The limit of a cluster this small, which a sweep's restarts would use up if they counted.
 _SMALL_LIMIT: Final = "[policy]\ncluster_actions_per_hour = 12\n"
 
@@ -70,7 +76,7 @@ def _with_others(story: Story) -> Story:
     requests_nodes = story.scheduler == "slurm" and chance.random() < 0.6
     jobs = [replace(job, requests_nodes=requests_nodes) for job in (first, *others)]
     events = list(story.events)
-    for kind in chance.choices(_OF_OTHERS, (3, 2, 1, 1, 1), k=chance.randint(0, 3)):
+    for kind in chance.choices(_SHARED_CLUSTER_EVENTS, (3, 2, 1, 1, 1), k=chance.randint(0, 3)):
         near = chance.choice(story.events)
         t = max(0.0, near.t + chance.choice((-40.0, -5.0, -5.0, 3.0, 30.0)))
         events.append(replace(near, t=round(t, 1), kind=kind, seconds=chance.choice(LASTS_SECONDS)))

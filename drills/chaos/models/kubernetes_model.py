@@ -189,7 +189,7 @@ class KubernetesModel:
             pod["status"]["phase"] = "Failed" if code else "Succeeded"
             job = _job_of(pod)
             self._backoff_t[job] = now + BACKOFF_SECONDS
-            if code and code not in REPLACED_CODES and not self.has_ended(job):
+            if code and code not in REPLACED_CODES and not self._has_ended(job):
                 self._note(f"kubernetes: {job} has failed")
                 failed = {"type": "Failed", "status": "True", "reason": "PodFailurePolicy"}
                 _change(self.objects[JOBS][job], {"status": {"conditions": [failed]}})
@@ -331,7 +331,7 @@ class KubernetesModel:
     def reboot(self, node: str) -> None:
         pass
 
-    def has_ended(self, job: str) -> bool:
+    def _has_ended(self, job: str) -> bool:
         found = self.objects[JOBS].get(job)
         return found is None or bool(found["status"].get("conditions"))
 

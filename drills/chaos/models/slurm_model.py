@@ -298,9 +298,6 @@ class SlurmModel:
     def is_in_service(self, node: str) -> bool:
         return not (self._nodes[node].is_drained or self._nodes[node].is_down)
 
-    def has_ended(self, job: str) -> bool:
-        return self._named(job).state not in _ACTIVE
-
     def nodes_for(self, job: str) -> list[str]:
         spares = (found for found in self._jobs.values() if found.submission.spare_of == job)
         held = [name for found in (self._named(job), *spares) for name in found.tasks]
