@@ -3,7 +3,7 @@ import { html, useState } from "./vendor/preact-htm.js";
 import { faultText, t } from "./i18n.js";
 import { ask, isOpen, state } from "./store.js";
 import { Durations } from "./timeline.js";
-import { clock, figure, link, NodeLink, span, text, timeOfDay, useAnswer } from "./ui.js";
+import { clock, figure, link, NodeLink, span, stopsWork, text, timeOfDay, useAnswer } from "./ui.js";
 import { ticksOf } from "./charts.js";
 
 const ROWS_MAX = 12;
@@ -38,8 +38,7 @@ function outagesOf(intervals, incidents) {
     }
   }
   const hasBegunIn = (outage) => (incident) => seconds(incident.opened) > outage.begin - EARLY_SECONDS && seconds(incident.opened) <= outage.end;
-  const isRestarting = (incident) => incident.response === "restart" || Object.keys(incident.standstills || {}).length > 0;
-  return found.map((outage) => ({ ...outage, causes: incidents.filter(hasBegunIn(outage)).sort((a, b) => isRestarting(b) - isRestarting(a)) }));
+  return found.map((outage) => ({ ...outage, causes: incidents.filter(hasBegunIn(outage)).sort((a, b) => stopsWork(b) - stopsWork(a)) }));
 }
 
 /** `range`: [from, to] in seconds since 1970, as the charts have it. */
@@ -53,8 +52,7 @@ export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
   const anchored = (wall) => (share(wall) < 60 ? { left: `${share(wall)}%` } : { right: `${100 - share(wall)}%` });
   const parts = intervals.flatMap((interval, at) => states(interval, job.marks, Boolean(job.standing) && at === intervals.length - 1)).filter((part) => part.end > from);
   const nodes = [...new Set(real.map((incident) => text(incident.subject?.node)))];
-  const actions = job.marks.filter((mark) => mark.wall > from && (mark.kind === "attempt" || (mark.text === "committed" && mark.cause === "emergency")));
-  const restarts = actions.filter((mark) => mark.kind === "attempt");
+  const restarts = job.marks.filter((mark) => mark.wall > from && mark.kind === "attempt");
   const shown = outages.find((outage) => outage.begin === chosen);
   const about = (outage) => `${clock(outage.begin)}, ${span(outage.end - outage.begin)}${outage.causes.length ? `: ${faultText(outage.causes[0].fault, state.faults)}` : ""}`;
   return html`<section class="lanes" aria-labelledby="lanes"><h2 id="lanes">${t("Time line")}</h2>

@@ -66,10 +66,11 @@ export const figure = (value, digits = 4) => (typeof value === "number" ? Number
 
 export const Chip = ({ state }) => html`<span class=${`chip s-${text(state)}`}>${t(text(state).replaceAll("_", " "))}</span>`;
 
+export const stopsWork = (incident) => incident.response === "restart" || Object.keys(incident.standstills || {}).length > 0;
+
 /** An incident's state. A confirmed one is red only if work has stopped or is being stopped. */
 export function IncidentChip({ incident }) {
-  const stops = incident.response === "restart" || Object.keys(incident.standstills || {}).length > 0;
-  const harm = !["confirmed", "acting"].includes(incident.state) || stops ? "" : ["drain", "page"].includes(incident.response) ? "s-fault" : "s-finding";
+  const harm = !["confirmed", "acting"].includes(incident.state) || stopsWork(incident) ? "" : ["drain", "page"].includes(incident.response) ? "s-fault" : "s-finding";
   return html`<span class=${`chip ${harm || `s-${text(incident.state)}`}`}>${t(text(incident.state))}</span>`;
 }
 
