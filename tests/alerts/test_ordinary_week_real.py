@@ -175,6 +175,8 @@ def test_a_hang_names_its_rank_and_its_restart_is_no_new_fault(site: SlurmSite, 
 def test_a_lost_node_costs_one_restart_and_the_job_can_be_submitted_again(site: SlurmSite) -> None:
     number = train(site, "impatient")  # its limit for hangs is below that for silent nodes
     node = site.ranks(number)[2][1]
+    # A node that the site still takes for drained, from an earlier test, would get the spare.
+    site.until(lambda: not site.status().node_states, 180)
     site.until(lambda: site.nodes[-1] in site.status().spares)
     with site.outage(node):
         site.wait_for_steps(number, 2)
@@ -182,10 +184,8 @@ def test_a_lost_node_costs_one_restart_and_the_job_can_be_submitted_again(site: 
         assert [incident.fault for incident in found] == ["node.lost"], [
             incident.explanation for incident in found
         ]
-        # Another rank gets the spare if the site has yet to read that an earlier drain has ended.
-        used = {name for _, name in site.ranks(number, 2).values()}
-        moved = (site.restarts(number), node in used, site.nodes[-1] in used)
-        assert moved == (1, False, True), site.story()
+        moved = (site.restarts(number), site.ranks(number, 2)[2][1])
+        assert moved == (1, site.nodes[-1]), site.story()
         assert site.status().out_of_service[node].fault == "node.lost"
         site.cancel_all()
         assert_protected(site, train(site, "impatient"), job="impatient")
