@@ -80,7 +80,8 @@ def table_row(kind: FaultKind) -> str:
 
 def test_the_documentation_describes_every_kind() -> None:
     page = (Path(__file__).parents[2] / "docs/how-to/drill.md").read_text()
-    found = [line for line in page.splitlines() if line.startswith("| `")]
+    section = page.partition("\n## The campaign\n")[2].partition("\n## ")[0]
+    found = [line for line in section.splitlines() if line.startswith("| `")]
     assert found == [table_row(kind) for kind in KINDS.values()]
 
 
