@@ -44,7 +44,7 @@ from detectors.ledger.protocol import Audit, Ledger, LedgerError, OutboxRow, Row
 from detectors.witness.api import server
 from detectors.witness.fleet_file import POLL_SECONDS as FLEET_POLL_SECONDS
 from detectors.witness.fleet_file import FleetFile
-from detectors.witness.service_reports import DELIVERER, ServiceReporter
+from detectors.witness.status.service_reports import DELIVERER, ServiceReporter
 from outrider import __version__
 from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection

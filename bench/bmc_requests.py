@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from detectors.witness.bmc_parts import BmcParts
+from detectors.witness.sources.bmc_parts import BmcParts
 from outrider.system.clock import ManualClock
 
 

@@ -24,7 +24,7 @@ from pathlib import Path
 from alerts.rules.prometheus import rule_file
 from alerts.rules.recording import RECORDING, SLOW_INTERVAL, SLOW_RECORDING
 from alerts.rules.yaml import dump
-from collectors.agent.metrics import MetricsExposition, metric_family
+from collectors.agent.base.metrics import MetricsExposition, metric_family
 from dashboards.grafana.shipped import dashboards
 from outrider.config.alerts import AlertsConfig
 from outrider.metrics import AGENT_METRICS

@@ -23,10 +23,10 @@ from pathlib import Path
 import msgspec
 import torch
 
-from collectors.agent.partner import PartnerSettings
-from collectors.agent.partner_copies import CopyReceiver
-from collectors.agent.partner_sender import CopySender
-from collectors.agent.slots import ConnectedRank
+from collectors.agent.base.slots import ConnectedRank
+from collectors.agent.copies.partner import PartnerSettings
+from collectors.agent.copies.partner_copies import CopyReceiver
+from collectors.agent.copies.partner_sender import CopySender
 from outrider.protocol import area
 from outrider.protocol.copy_wire import receive_into
 from outrider.sdk.save import writer

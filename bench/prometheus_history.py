@@ -18,7 +18,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from detectors.witness.prometheus_watch import PrometheusWatch
+from detectors.witness.sources.prometheus_watch import PrometheusWatch
 from outrider.config.prometheus import PrometheusSection
 from outrider.fleet import Fleet, Node
 from outrider.system.clock import ManualClock

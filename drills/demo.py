@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from alerts.targets.webhook import WebhookVerificationError, verify
 from alerts.webhook_schema import Data, read_message
-from detectors.witness.chart_data import ROWS_MAX
+from detectors.witness.status.chart_data import ROWS_MAX
 from drills.demo_metrics import (
     GPUS,
     HOT_CELSIUS,

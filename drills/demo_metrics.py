@@ -14,8 +14,8 @@ from typing import Final, Literal
 
 from aiohttp import web
 
-from collectors.agent.job_metrics import JobMetrics
-from collectors.agent.metrics import MetricFamily, MetricsExposition, metric_family
+from collectors.agent.base.metrics import MetricFamily, MetricsExposition, metric_family
+from collectors.agent.jobs.job_metrics import JobMetrics
 from outrider import __version__
 from outrider.coverage import COLLECTORS
 from outrider.parsers.scrapes.dcgm import field_names

@@ -11,7 +11,7 @@ from detectors.ledger.protocol import Commit, LeaderState
 from detectors.witness.history.files import HistoryFiles
 from detectors.witness.history.job_time import UsageInterval, Use
 from detectors.witness.history.node_log import NodeLogEntry
-from detectors.witness.ledger_writes import LedgerWrites
+from detectors.witness.leading.ledger_writes import LedgerWrites
 from outrider.catalogue import FAULTS
 from outrider.config.ledger import LedgerSection
 from outrider.config.site import Config

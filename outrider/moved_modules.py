@@ -26,6 +26,27 @@ _MOVES: Final = {
     ("detectors.witness", "detectors.witness.local_state"): (
         "engine_memory_files journal kept_commands"
     ),
+    ("collectors.agent", "collectors.agent.base"): ("loop metrics metrics_server slots state"),
+    ("collectors.agent", "collectors.agent.uplink"): (
+        "heartbeats launcher_keys outgoing quiet_ports rank_locations settled_counters spool"
+        " transport"
+    ),
+    ("collectors.agent", "collectors.agent.copies"): (
+        "partner partner_copies partner_messages partner_sender partner_store"
+    ),
+    ("collectors.agent", "collectors.agent.jobs"): (
+        "job_metrics job_owners local_socket lost_ranks rank_stacks ranks snapshot_progress"
+    ),
+    ("detectors.witness", "detectors.witness.intake"): (
+        "heartbeat_receiver job_descriptions job_membership job_reports node_rights routine_queue"
+    ),
+    ("detectors.witness", "detectors.witness.sources"): (
+        "bmc_sensors power prometheus_watch redfish"
+    ),
+    ("detectors.witness", "detectors.witness.leading"): ("leader ledger_writes snapshot_waits"),
+    ("detectors.witness", "detectors.witness.status"): (
+        "chart_data fleet_coverage metrics node_states recent_state"
+    ),
     ("detectors.core", "detectors.core.cluster"): (
         "engine_memory exit_keys job_starts job_stops state table_quotas thresholds topology window"
     ),
@@ -107,7 +128,7 @@ MOVED: Final = {
     "detectors.inspect.train_log.last_words": "detectors.inspect.train_log.trailing_errors",
     "detectors.inspect.train_log.setbacks": "detectors.inspect.train_log.loss_regressions",
     "detectors.core.standstills": "detectors.core.leader.jobs.outages",
-    "collectors.agent.rank_places": "collectors.agent.rank_locations",
+    "collectors.agent.rank_places": "collectors.agent.uplink.rank_locations",
     "dashboards.console.pages": "dashboards.console.routes",
     "dashboards.report.page": "dashboards.report.html_document",
     "detectors.core.job_pace": "detectors.core.rules.analysis.job_step_time",

@@ -29,8 +29,8 @@ from detectors.ledger.views import (
 )
 from detectors.witness.api import operators, reports
 from detectors.witness.api.server import Access, HttpRoutes, Role, serve
-from detectors.witness.metrics import Histograms, Metrics
-from detectors.witness.recent_state import RecentState
+from detectors.witness.status.metrics import Histograms, Metrics
+from detectors.witness.status.recent_state import RecentState
 from drills.harness.ports import free_port
 from outrider.config.console import ConsoleSection
 from outrider.config.ledger import LedgerSection

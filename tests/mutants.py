@@ -88,7 +88,7 @@ AREAS = {
         ("outrider.sdk.state.loader_positions", "outrider.sdk.restore.world_size_change:_position"),
         ("sdk/test_loader_positions.py",),
     ),
-    "coverage": Area(("detectors.witness.fleet_coverage",), ("witness/test_coverage.py",)),
+    "coverage": Area(("detectors.witness.status.fleet_coverage",), ("witness/test_coverage.py",)),
     "plans": Area(("detectors.core.leader.jobs.restart_plans",), ("core/test_restart_plans.py",)),
     "controller": Area(
         ("detectors.core.leader.jobs.job_controller",), ("core/test_job_controller.py",)

@@ -8,8 +8,8 @@ from collections import Counter
 
 import msgspec
 
-from collectors.agent.loop import EventLoop
-from collectors.agent.state import boot_id
+from collectors.agent.base.loop import EventLoop
+from collectors.agent.base.state import boot_id
 from collectors.agent.supervisor import CollectorState, Supervisor
 from collectors.runtime.discovery import DiscoveredCollectors
 from collectors.runtime.fork_server import ReadResult

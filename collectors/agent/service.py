@@ -12,29 +12,29 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from collectors.agent.base.loop import EventLoop
+from collectors.agent.base.metrics import MetricFamily, MetricsExposition, metric_family
+from collectors.agent.base.metrics_server import MetricsServer
+from collectors.agent.base.slots import NodeSlots
+from collectors.agent.base.state import Folders, boot_id, lower_oom_score, next_start
 from collectors.agent.collector_reports import CollectorReports
-from collectors.agent.heartbeats import (
+from collectors.agent.copies.partner import PartnerCopies, PartnerSettings
+from collectors.agent.jobs.job_metrics import JobMetrics
+from collectors.agent.jobs.job_owners import JobOwners
+from collectors.agent.jobs.local_socket import LocalSocketServer
+from collectors.agent.jobs.rank_stacks import StackSampler
+from collectors.agent.jobs.ranks import RankManager
+from collectors.agent.supervisor import Supervisor
+from collectors.agent.uplink.heartbeats import (
     HeartbeatSender,
     HeartbeatSocket,
     heartbeat_addresses,
 )
-from collectors.agent.job_metrics import JobMetrics
-from collectors.agent.job_owners import JobOwners
-from collectors.agent.launcher_keys import LauncherKeys
-from collectors.agent.local_socket import LocalSocketServer
-from collectors.agent.loop import EventLoop
-from collectors.agent.metrics import MetricFamily, MetricsExposition, metric_family
-from collectors.agent.metrics_server import MetricsServer
-from collectors.agent.outgoing import OutgoingSignals
-from collectors.agent.partner import PartnerCopies, PartnerSettings
-from collectors.agent.pod_jobs import PodJobLookup
-from collectors.agent.rank_stacks import StackSampler
-from collectors.agent.ranks import RankManager
-from collectors.agent.slots import NodeSlots
-from collectors.agent.spool import CHECK_SECONDS, Spool
-from collectors.agent.state import Folders, boot_id, lower_oom_score, next_start
-from collectors.agent.supervisor import Supervisor
-from collectors.agent.transport import WitnessLink, all_read_summaries
+from collectors.agent.uplink.launcher_keys import LauncherKeys
+from collectors.agent.uplink.outgoing import OutgoingSignals
+from collectors.agent.uplink.pod_jobs import PodJobLookup
+from collectors.agent.uplink.spool import CHECK_SECONDS, Spool
+from collectors.agent.uplink.transport import WitnessLink, all_read_summaries
 from collectors.runtime.discovery import DiscoveredCollectors, make_context
 from collectors.runtime.files import replace_file
 from collectors.runtime.memory import release_free_memory

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from collectors.agent.loop import EventLoop
-from collectors.agent.metrics import MetricFamily, metric_family
+from collectors.agent.base.loop import EventLoop
+from collectors.agent.base.metrics import MetricFamily, metric_family
 from collectors.runtime.call_status import (
     ActiveCall,
     CallStatus,

@@ -24,7 +24,7 @@ from detectors.ledger.views import (
 )
 from detectors.witness.api.server import HttpRoutes, Refusal
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
-from detectors.witness.node_states import NodeStates
+from detectors.witness.status.node_states import NodeStates
 from outrider.fleet import Fleet
 from outrider.incidents import OPEN
 

@@ -23,7 +23,7 @@ from detectors.ledger.views import JobLine, JobStatus, read_leader_state
 from detectors.prometheus.exporter_gaps import NEVER_SEEN, seen_faults, unseen_faults
 from detectors.witness.api.operators import WALL_MAX, list_incidents
 from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer, number
-from detectors.witness.recent_state import JobEvent, JobHistory
+from detectors.witness.status.recent_state import JobEvent, JobHistory
 from outrider.catalogue import FAULTS
 from outrider.catalogue.codes import CodeBook
 from outrider.catalogue.own_alerts import OWN_ALERTS

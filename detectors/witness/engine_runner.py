@@ -22,9 +22,9 @@ from detectors.ledger.protocol import (
     OrderTo,
     encode_body,
 )
-from detectors.witness.job_descriptions import Slots
-from detectors.witness.job_entries import JobEntries
-from detectors.witness.job_membership import (
+from detectors.witness.intake.job_descriptions import Slots
+from detectors.witness.intake.job_entries import JobEntries
+from detectors.witness.intake.job_membership import (
     JobAssembler,
     LauncherPrecedence,
     restarted_in_place,

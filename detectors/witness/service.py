@@ -43,7 +43,6 @@ from detectors.ledger.views import (
     read_leader_state,
     read_view,
 )
-from detectors.witness.alert_states import NOTIFY
 from detectors.witness.api import (
     agents,
     coverage,
@@ -56,21 +55,29 @@ from detectors.witness.api import (
 )
 from detectors.witness.api.agent_protocol import AgentConnections
 from detectors.witness.api.server import Access, HttpRoutes, Role, answer, serve
-from detectors.witness.bmc_sensors import BmcSensors
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.fleet_follower import FleetFollower
-from detectors.witness.health import DirectPath, ServiceFacts, judge_health
-from detectors.witness.heartbeat_receiver import DATAGRAMS_PER_ITERATION, HeartbeatReceiver
 from detectors.witness.history.leader_history import HEALTH_PATH
 from detectors.witness.history.recorder import HistoryRecorder
-from detectors.witness.leader import Leader
+from detectors.witness.intake.heartbeat_receiver import DATAGRAMS_PER_ITERATION, HeartbeatReceiver
+from detectors.witness.intake.node_rights import NodeRights
+from detectors.witness.intake.routine_queue import RoutineQueue
+from detectors.witness.leading.leader import Leader
 from detectors.witness.local_state.acknowledged import AcknowledgedStore
 from detectors.witness.local_state.engine_memory_files import EngineMemoryFiles
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.local_state.journal_retention import JournalRetention
 from detectors.witness.local_state.kept_commands import KeptCommands
 from detectors.witness.local_state.state_folder import mark_format
-from detectors.witness.metrics import (
+from detectors.witness.operator_input import MOVED, PLANNED, RELEASED, REVOKED, begin_if_due
+from detectors.witness.order_board import OrderBoard
+from detectors.witness.sources.bmc_sensors import BmcSensors
+from detectors.witness.sources.node_probes import NodeProbes
+from detectors.witness.sources.power import PowerProbes
+from detectors.witness.sources.prometheus_watch import PrometheusWatch
+from detectors.witness.status.alert_states import NOTIFY
+from detectors.witness.status.health import DirectPath, ServiceFacts, judge_health
+from detectors.witness.status.metrics import (
     Metrics,
     Reading,
     Records,
@@ -82,16 +89,9 @@ from detectors.witness.metrics import (
     open_incidents,
     undelivered_alerts,
 )
-from detectors.witness.node_probes import NodeProbes
-from detectors.witness.node_rights import NodeRights
-from detectors.witness.node_states import Incident, NodeStates
-from detectors.witness.operator_input import MOVED, PLANNED, RELEASED, REVOKED, begin_if_due
-from detectors.witness.order_board import OrderBoard
-from detectors.witness.power import PowerProbes
-from detectors.witness.prometheus_watch import PrometheusWatch
-from detectors.witness.recent_state import RecentState
-from detectors.witness.routine_queue import RoutineQueue
-from detectors.witness.service_reports import ServiceReport, ServiceReporter, read_reports
+from detectors.witness.status.node_states import Incident, NodeStates
+from detectors.witness.status.recent_state import RecentState
+from detectors.witness.status.service_reports import ServiceReport, ServiceReporter, read_reports
 from outrider import __version__
 from outrider.catalogue.codes import CodeBook
 from outrider.config.agent import AgentSection

@@ -22,7 +22,7 @@ from typing import Final
 
 from aiohttp import web
 
-from collectors.agent.transport import orders_path
+from collectors.agent.uplink.transport import orders_path
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Ledger
 from detectors.operators import up

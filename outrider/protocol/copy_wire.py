@@ -2,7 +2,7 @@
 
 The node that keeps copies begins each connection with 16 random bytes. A header is its length (4
 bytes), JSON, and 16 bytes of keyed BLAKE2s of the random bytes and the JSON. The agents' side, and
-what follows a header, is in `collectors.agent.partner_messages`.
+what follows a header, is in `collectors.agent.copies.partner_messages`.
 """
 
 import hmac

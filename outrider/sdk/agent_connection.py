@@ -87,7 +87,7 @@ class AgentFiles:
 class RankHello(TypedDict):
     """First line to the agent, without the keys that are None.
 
-    `collectors.agent.local_socket.ClientHello` reads it.
+    `collectors.agent.jobs.local_socket.ClientHello` reads it.
     """
 
     hello: str

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from collectors.agent import transport
-from collectors.agent.spool import Spool
-from collectors.agent.transport import Headers
+from collectors.agent.uplink import transport
+from collectors.agent.uplink.spool import Spool
+from collectors.agent.uplink.transport import Headers
 from outrider.config.witness import Member
 from outrider.launcher.handshake import ClientHandshake, Session
 from outrider.launcher.messages import FromLauncher, ToLauncher, decode_to_launcher, encode

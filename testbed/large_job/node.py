@@ -17,14 +17,14 @@ from typing import Final, cast
 
 from msgspec.structs import replace
 
-from collectors.agent.local_socket import JobDescription, RankEvent, decode_line
-from collectors.agent.loop import EventLoop
-from collectors.agent.outgoing import OutgoingSignals
-from collectors.agent.partner import PartnerCopies
-from collectors.agent.ranks import MembershipReporter, ProgressReporter, RankManager, RankNames
-from collectors.agent.slots import ConnectedRank, NodeSlots
-from collectors.agent.spool import Spool
-from collectors.agent.transport import node_headers
+from collectors.agent.base.loop import EventLoop
+from collectors.agent.base.slots import ConnectedRank, NodeSlots
+from collectors.agent.copies.partner import PartnerCopies
+from collectors.agent.jobs.local_socket import JobDescription, RankEvent, decode_line
+from collectors.agent.jobs.ranks import MembershipReporter, ProgressReporter, RankManager, RankNames
+from collectors.agent.uplink.outgoing import OutgoingSignals
+from collectors.agent.uplink.spool import Spool
+from collectors.agent.uplink.transport import node_headers
 from outrider.config.agent import AgentSection
 from outrider.config.policy import Policy
 from outrider.config.witness import Member

@@ -18,10 +18,10 @@ from typing import Final, TypeVar
 import msgspec
 
 from alerts.webhook_schema import Data, read_message
-from collectors.agent.heartbeats import HeartbeatSender, HeartbeatSocket
-from collectors.agent.loop import EventLoop
-from collectors.agent.partner import PartnerCopies, PartnerSettings
-from collectors.agent.slots import NodeSlots
+from collectors.agent.base.loop import EventLoop
+from collectors.agent.base.slots import NodeSlots
+from collectors.agent.copies.partner import PartnerCopies, PartnerSettings
+from collectors.agent.uplink.heartbeats import HeartbeatSender, HeartbeatSocket
 from detectors.ledger import make_ledger
 from detectors.ledger.etcd import EtcdLedger
 from detectors.ledger.protocol import StoredIncident

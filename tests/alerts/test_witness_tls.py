@@ -11,8 +11,8 @@ from aiohttp import web
 from tls_files import authority, openssl, signed
 
 from alerts.schedulers.witness_client import SignalSender
-from collectors.agent.spool import Spool
-from collectors.agent.transport import WitnessLink
+from collectors.agent.uplink.spool import Spool
+from collectors.agent.uplink.transport import WitnessLink
 from detectors.operators.doctor import request_orders
 from detectors.witness.api import server
 from detectors.witness.api.client import Client

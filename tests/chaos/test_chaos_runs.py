@@ -21,8 +21,8 @@ from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
 from detectors.ledger import statements
 from detectors.ledger.protocol import Lease
 from detectors.ledger.sqlite import SqliteLedger
-from detectors.witness import leader
-from detectors.witness.ledger_writes import LedgerWrites
+from detectors.witness.leading import leader
+from detectors.witness.leading.ledger_writes import LedgerWrites
 from detectors.witness.local_state.acknowledged import AcknowledgedStore
 from drills.chaos import run
 from drills.chaos.plan import make_plan
@@ -96,7 +96,7 @@ def take_failed_deliveries_for_done(patch: Patch) -> None:
 
 
 def start_each_leader_without_state(patch: Patch) -> None:
-    patch.setattr("detectors.witness.leader.decode_state", lambda _: CouncilState())
+    patch.setattr("detectors.witness.leading.leader.decode_state", lambda _: CouncilState())
 
 
 def believe_old_votes(patch: Patch) -> None:

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from collectors.agent.metrics import MetricsExposition, metric_family
+from collectors.agent.base.metrics import MetricsExposition, metric_family
+from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot
+from collectors.agent.jobs.ranks import ProgressReporter
 from collectors.agent.once import read_once
-from collectors.agent.ranks import ProgressReporter
 from collectors.agent.service import OrderFilter
-from collectors.agent.slots import ConnectedRank, NodeSlots, Slot
 from collectors.runtime.call_status import ActiveCall, CallStatus, create_status_memory
 from collectors.runtime.discovery import DiscoveredCollectors
 from collectors.runtime.fork_server import start_fork_server
@@ -334,7 +334,7 @@ def test_refuses_copy_larger_than_free_memory(tmp_path: Path) -> None:
 def test_ranks_that_ask_at_once_get_half_of_the_nodes_free_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("collectors.agent.slots.free_bytes", lambda: 14 << 20)
+    monkeypatch.setattr("collectors.agent.base.slots.free_bytes", lambda: 14 << 20)
     monkeypatch.setattr(Slot, "reserve", lambda _: None)  # no allocation has begun yet
     table = NodeSlots(tmp_path, "b")
     for slot in range(8):
@@ -345,7 +345,7 @@ def test_ranks_that_ask_at_once_get_half_of_the_nodes_free_memory(
 
 
 def test_refuses_more_slots_than_allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("collectors.agent.slots.SLOTS_MAX", 1)
+    monkeypatch.setattr("collectors.agent.base.slots.SLOTS_MAX", 1)
     table = NodeSlots(tmp_path, "b")
     assert Assignment(table, rank()).slot is not None
     assert "slots are in use" in Assignment(table, rank(slot=1)).reason

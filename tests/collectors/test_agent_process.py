@@ -18,7 +18,7 @@ import pytest
 from agent_site import Site
 
 import outrider
-from collectors.agent.spool import read_segment
+from collectors.agent.uplink.spool import read_segment
 from drills.harness.emulated_node import EmulatedNode
 from outrider.config.security import write_secret
 from outrider.launcher.agent_link import AgentLink, report_preflight
@@ -42,7 +42,7 @@ HELLO = {
 NOT_NEEDED = {
     "asyncio",
     "click",
-    "collectors.agent.partner_copies",
+    "collectors.agent.copies.partner_copies",
     "importlib.metadata",
     "logging",
     "outrider.snapshots",

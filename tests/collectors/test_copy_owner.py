@@ -7,14 +7,14 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from collectors.agent import ranks as ranks_module
-from collectors.agent import removed_areas
-from collectors.agent.job_owners import JobOwners
-from collectors.agent.local_socket import ExitReport, RankEvent
-from collectors.agent.partner import PartnerCopies, PartnerSettings
-from collectors.agent.partner_store import CopyStore
-from collectors.agent.ranks import RankManager
-from collectors.agent.slots import ConnectedRank, NodeSlots
+from collectors.agent.base import removed_areas
+from collectors.agent.base.slots import ConnectedRank, NodeSlots
+from collectors.agent.copies.partner import PartnerCopies, PartnerSettings
+from collectors.agent.copies.partner_store import CopyStore
+from collectors.agent.jobs import ranks as ranks_module
+from collectors.agent.jobs.job_owners import JobOwners
+from collectors.agent.jobs.local_socket import ExitReport, RankEvent
+from collectors.agent.jobs.ranks import RankManager
 from outrider.protocol import area, cells, progress_page
 from outrider.protocol.wire import Order
 from outrider.system.clock import ManualClock

@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from collectors.agent import lost_ranks
-from collectors.agent.lost_ranks import LostRankWriter
-from collectors.agent.ranks import RankManager
-from collectors.agent.slots import ConnectedRank, NodeSlots
+from collectors.agent.base.slots import ConnectedRank, NodeSlots
+from collectors.agent.jobs import lost_ranks
+from collectors.agent.jobs.lost_ranks import LostRankWriter
+from collectors.agent.jobs.ranks import RankManager
 from collectors.runtime.pidfd import process_start_ticks
 from outrider.protocol.wire import Order
 from outrider.system.clock import ManualClock

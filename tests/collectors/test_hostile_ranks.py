@@ -16,8 +16,13 @@ from typing import Any
 import pytest
 from agent_site import Site
 
-from collectors.agent.local_socket import EVENTS_BURST, EVENTS_PER_SECOND, JOB_NAMES_MAX, RANK_KINDS
-from collectors.agent.slots import SLOTS_MAX
+from collectors.agent.base.slots import SLOTS_MAX
+from collectors.agent.jobs.local_socket import (
+    EVENTS_BURST,
+    EVENTS_PER_SECOND,
+    JOB_NAMES_MAX,
+    RANK_KINDS,
+)
 from outrider.protocol import area, progress_page
 from outrider.protocol.cells import SideCell
 from outrider.signals import KINDS

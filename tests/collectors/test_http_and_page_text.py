@@ -10,8 +10,8 @@ from http.client import HTTPException
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from collectors.agent.metrics import MetricsExposition, metric_family
-from collectors.agent.transport import _Connection
+from collectors.agent.base.metrics import MetricsExposition, metric_family
+from collectors.agent.uplink.transport import _Connection
 from outrider.config.witness import Member
 
 OK = b"HTTP/1.1 200 OK\r\n"

@@ -13,7 +13,7 @@ import pytest
 
 from collectors.processes import Processes, ProcessInfo, identify_rank, pod_uid, select_ranks
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
-from detectors.witness.job_membership import JobAssembler
+from detectors.witness.intake.job_membership import JobAssembler
 from drills.harness.ports import free_port
 from outrider.config.collectors import CollectorsSection
 from outrider.rank_environment import (

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from agent_site import Site
 
-from collectors.agent.job_owners import JOBS_MAX, RESTART_SECONDS, JobOwners
+from collectors.agent.jobs.job_owners import JOBS_MAX, RESTART_SECONDS, JobOwners
 from outrider.system.clock import ManualClock
 from testbed.fake_witness import AgentClient
 

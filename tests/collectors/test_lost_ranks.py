@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from collectors.agent.loop import EventLoop
-from collectors.agent.lost_ranks import LostRankWriter
-from collectors.agent.slots import ConnectedRank
+from collectors.agent.base.loop import EventLoop
+from collectors.agent.base.slots import ConnectedRank
+from collectors.agent.jobs.lost_ranks import LostRankWriter
 from outrider.protocol import area
 from outrider.protocol.wire import Order
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from collectors.agent.loop import EventLoop
-from collectors.agent.metrics import MetricsExposition
-from collectors.agent.metrics_server import REQUEST_SECONDS, SCRAPES_MAX, MetricsServer
+from collectors.agent.base.loop import EventLoop
+from collectors.agent.base.metrics import MetricsExposition
+from collectors.agent.base.metrics_server import REQUEST_SECONDS, SCRAPES_MAX, MetricsServer
 from outrider.system.clock import ManualClock
 
 REQUEST = b"GET /metrics HTTP/1.0\r\nAuthorization: Bearer token\r\n\r\n"

@@ -5,9 +5,9 @@ import math
 import msgspec
 import pytest
 
-from collectors.agent import outgoing
-from collectors.agent.outgoing import OutgoingSignals
-from collectors.agent.spool import Spool
+from collectors.agent.uplink import outgoing
+from collectors.agent.uplink.outgoing import OutgoingSignals
+from collectors.agent.uplink.spool import Spool
 from outrider.signals import Signal
 
 

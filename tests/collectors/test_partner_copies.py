@@ -15,15 +15,15 @@ from urllib.parse import parse_qs, urlsplit
 import msgspec
 import pytest
 
-from collectors.agent import partner_sender, partner_store
-from collectors.agent.partner import PartnerCopies, PartnerSettings
-from collectors.agent.partner_copies import (
+from collectors.agent.base.slots import ConnectedRank, NodeSlots
+from collectors.agent.copies import partner_sender, partner_store
+from collectors.agent.copies.partner import PartnerCopies, PartnerSettings
+from collectors.agent.copies.partner_copies import (
     UNPROVEN_MAX,
     CopyHeader,
     CopyReceiver,
     CopySender,
 )
-from collectors.agent.slots import ConnectedRank, NodeSlots
 from outrider.config.witness import Member
 from outrider.protocol import area
 from outrider.protocol.copy_wire import (
@@ -226,7 +226,7 @@ def test_hands_a_copy_back_for_the_key_of_its_attempt_only(tmp_path):
 
 
 def test_keeps_no_copies_of_other_nodes_without_free_memory(tmp_path, monkeypatch):
-    monkeypatch.setattr("collectors.agent.partner_store.free_bytes", lambda: 20_000)
+    monkeypatch.setattr("collectors.agent.copies.partner_store.free_bytes", lambda: 20_000)
     pair = Pair(tmp_path)
     pair.copy(4, b"x")
     assert not pair.sender.send_new()
@@ -288,7 +288,7 @@ def test_keeps_the_older_copy_if_a_newer_one_arrives_damaged(tmp_path, monkeypat
         receive_into(connection, target)
         target[0] ^= 1
 
-    monkeypatch.setattr("collectors.agent.partner_copies.receive_into", damaging)
+    monkeypatch.setattr("collectors.agent.copies.partner_copies.receive_into", damaging)
     pair.copy(5, b"evil")
     assert pair.sender.send_new() == 0
     assert pair.kept() == {4: b"good"}
@@ -304,7 +304,7 @@ def test_does_not_send_a_copy_that_the_rank_replaces_meanwhile(tmp_path, monkeyp
         calls.append(descriptor)
         return read(descriptor) if len(calls) == 1 else []
 
-    monkeypatch.setattr("collectors.agent.partner_copies.area.read_labels", replaced)
+    monkeypatch.setattr("collectors.agent.copies.partner_copies.area.read_labels", replaced)
     assert pair.sender.send_new() == 0
     assert pair.kept() == {}
 
@@ -467,7 +467,9 @@ def test_a_forged_area_neither_stops_other_jobs_nor_fills_memory(tmp_path, room,
 
 
 def test_connections_without_a_key_do_not_block_the_port(tmp_path, monkeypatch):
-    monkeypatch.setattr("collectors.agent.partner_copies.KEY_SECONDS", 600)  # as if they trickled
+    monkeypatch.setattr(
+        "collectors.agent.copies.partner_copies.KEY_SECONDS", 600
+    )  # as if they trickled
     pair = Pair(tmp_path)
     with contextlib.ExitStack() as opened:
         idle = []

@@ -5,11 +5,11 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from collectors.agent.outgoing import OutgoingSignals
-from collectors.agent.quiet_ports import USUAL_RATES
+from collectors.agent.uplink.outgoing import OutgoingSignals
+from collectors.agent.uplink.quiet_ports import USUAL_RATES
 from detectors.core.rules.network import port_counters as rule
 from detectors.core.witness.engine import Engine
-from detectors.witness.routine_queue import RoutineQueue
+from detectors.witness.intake.routine_queue import RoutineQueue
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
 from outrider.incidents import Vote

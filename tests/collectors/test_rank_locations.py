@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from collectors.agent.outgoing import OutgoingSignals
-from collectors.agent.rank_locations import ATTACH_SECONDS, KNOWN_SECONDS
-from collectors.agent.ranks import MembershipReporter
-from collectors.agent.slots import ConnectedRank
+from collectors.agent.base.slots import ConnectedRank
+from collectors.agent.jobs.ranks import MembershipReporter
+from collectors.agent.uplink.outgoing import OutgoingSignals
+from collectors.agent.uplink.rank_locations import ATTACH_SECONDS, KNOWN_SECONDS
 from outrider.signals import Signal
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import runtime_samples
 
-from collectors.agent.loop import EventLoop
+from collectors.agent.base.loop import EventLoop
 from collectors.agent.supervisor import Supervisor
 from collectors.runtime.discovery import DiscoveredCollectors, discover_collectors
 from collectors.runtime.fork_server import start_fork_server

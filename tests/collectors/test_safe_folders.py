@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 from agent_site import Site
 
-from collectors.agent.slots import NodeSlots
-from collectors.agent.state import Folders, next_start
+from collectors.agent.base.slots import NodeSlots
+from collectors.agent.base.state import Folders, next_start
 from collectors.flight import Flight
 from collectors.logs import FileFollower
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings

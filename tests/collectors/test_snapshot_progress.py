@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from collectors.agent.lost_ranks import LostRankWriter
-from collectors.agent.ranks import ProgressReporter, RankManager
-from collectors.agent.slots import RESERVE_NOW_BYTES, ConnectedRank, NodeSlots, Slot
-from collectors.agent.snapshot_progress import SnapshotProgress
+from collectors.agent.base.slots import RESERVE_NOW_BYTES, ConnectedRank, NodeSlots, Slot
+from collectors.agent.jobs.lost_ranks import LostRankWriter
+from collectors.agent.jobs.ranks import ProgressReporter, RankManager
+from collectors.agent.jobs.snapshot_progress import SnapshotProgress
 from outrider.protocol.area import EACH_STEP
 from outrider.protocol.cells import SideCell, TrainerCell
 from outrider.protocol.wire import Order

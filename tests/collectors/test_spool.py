@@ -5,8 +5,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from collectors.agent import spool as module
-from collectors.agent.spool import Spool, SpoolEntry
+from collectors.agent.uplink import spool as module
+from collectors.agent.uplink.spool import Spool, SpoolEntry
 from outrider.signals import Signal
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from collectors.agent.spool import Spool
-from collectors.agent.transport import WitnessLink
+from collectors.agent.uplink.spool import Spool
+from collectors.agent.uplink.transport import WitnessLink
 from outrider.config.witness import Member
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, decode_batch

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from collectors.agent.ranks import RankManager
-from collectors.agent.slots import ConnectedRank, NodeSlots
+from collectors.agent.base.slots import ConnectedRank, NodeSlots
+from collectors.agent.jobs.ranks import RankManager
 from collectors.runtime.pidfd import process_start_ticks
 from outrider.system.clock import ManualClock
 

@@ -12,13 +12,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from collectors.agent import state as agent_state
-from collectors.agent.local_socket import LocalSocketServer
-from collectors.agent.loop import EventLoop
-from collectors.agent.lost_ranks import LostRankWriter
-from collectors.agent.ranks import RankManager
-from collectors.agent.slots import ConnectedRank, NodeSlots
-from collectors.agent.state import set_aside_foreign
+from collectors.agent.base import state as agent_state
+from collectors.agent.base.loop import EventLoop
+from collectors.agent.base.slots import ConnectedRank, NodeSlots
+from collectors.agent.base.state import set_aside_foreign
+from collectors.agent.jobs.local_socket import LocalSocketServer
+from collectors.agent.jobs.lost_ranks import LostRankWriter
+from collectors.agent.jobs.ranks import RankManager
 from collectors.processes import ProcessInfo, RankProcess, of_first_user, select_ranks
 from outrider.config import agent as agent_config
 from outrider.protocol.wire import Order

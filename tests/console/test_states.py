@@ -18,7 +18,7 @@ from detectors.ledger.views import (
     read_view,
     read_views,
 )
-from detectors.witness.node_states import incident_nodes
+from detectors.witness.status.node_states import incident_nodes
 from outrider.fleet import Fleet, Node
 
 FLEET = Fleet(nodes=(Node(node="n1", rack="r1"), Node(node="n2", rack="r1")), spares=("n2",))

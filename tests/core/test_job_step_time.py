@@ -6,7 +6,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from collectors.agent.ranks import ProgressReporter
+from collectors.agent.jobs.ranks import ProgressReporter
 from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy

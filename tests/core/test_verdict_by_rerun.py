@@ -8,7 +8,7 @@ import pytest
 from rerun_job import NODE, RANK, STEP, ReplayedJob
 
 from detectors.core.rules.analysis.rerun_comparison import StepMetrics, compare
-from detectors.witness.metrics import DecisionCounts
+from detectors.witness.status.metrics import DecisionCounts
 from detectors.witness.webhook_bodies import action_orders, action_row
 from outrider.config.policy import FaultRule, Policy, ScopeRule
 from outrider.incidents import Replace, RerunVerdict, State

@@ -19,14 +19,14 @@ from alerts.deliverer import DelivererMetrics
 from alerts.rules.prometheus import rule_file
 from alerts.rules.recording import SLOW_INTERVAL
 from alerts.rules.yaml import dump
-from collectors.agent.job_metrics import JobMetrics
-from collectors.agent.metrics import MetricFamily, MetricsExposition, metric_family
+from collectors.agent.base.metrics import MetricFamily, MetricsExposition, metric_family
+from collectors.agent.jobs.job_metrics import JobMetrics
 from collectors.scrape_targets import targets
 from detectors.core.leader.council import Council
 from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.incident_record import IncidentRecord, updated_record
 from detectors.ledger.views import JobStatus, read_leader_state
-from detectors.witness.metrics import (
+from detectors.witness.status.metrics import (
     DecisionCounts,
     Metrics,
     fleet_state,
@@ -34,8 +34,8 @@ from detectors.witness.metrics import (
     job_state,
     open_incidents,
 )
-from detectors.witness.node_states import NodeStates
-from detectors.witness.recent_state import RecentState
+from detectors.witness.status.node_states import NodeStates
+from detectors.witness.status.recent_state import RecentState
 from drills.harness.ports import free_port
 from outrider.config.alerts import AlertsConfig
 from outrider.config.policy import Policy

@@ -26,7 +26,7 @@ from alerts.schedulers.kube_api import KubeApi
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.schedulers.node_reports import read_kubernetes
 from alerts.webhook_schema import Data
-from collectors.agent.pod_jobs import PodJobLookup
+from collectors.agent.uplink.pod_jobs import PodJobLookup
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import OutboxRow
 from detectors.witness.api.client import Client

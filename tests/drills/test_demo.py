@@ -14,10 +14,10 @@ from alerts.webhook_schema import Data
 from detectors.core.witness.engine import Engine
 from detectors.ledger import make_ledger
 from detectors.ledger.incident_record import read_records
-from detectors.witness.chart_data import ErrorSeries
 from detectors.witness.history.files import HistoryFiles
 from detectors.witness.history.node_log import NodeLog
 from detectors.witness.history.report import Period, site_report
+from detectors.witness.status.chart_data import ErrorSeries
 from drills import demo
 from drills.demo import JOBS, NODES, DemoFleet, prepare
 from outrider.config.fleet import FleetSection

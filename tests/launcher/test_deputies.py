@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from collectors.agent.local_socket import decode_line
+from collectors.agent.jobs.local_socket import decode_line
 from outrider.launcher import coordinator_link
 from outrider.launcher.agent_link import description_line
 from outrider.launcher.coordinator import Coordinator, JobPlan, Phase

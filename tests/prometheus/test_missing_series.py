@@ -14,7 +14,7 @@ from detectors.inspect.command import inspect
 from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.node_signals import NodeSignals
 from detectors.replay.runner import Replay
-from detectors.witness.prometheus_watch import PrometheusWatch
+from detectors.witness.sources.prometheus_watch import PrometheusWatch
 from outrider.config.policy import FaultRule, Policy
 from outrider.config.prometheus import PrometheusSection
 from outrider.fleet import Fleet, Job, Node

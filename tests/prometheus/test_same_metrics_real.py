@@ -47,7 +47,7 @@ def run_job(witness: Witness, start_seconds: float) -> None:
 async def test_witnesses_that_were_down_and_nodes_without_agents(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("detectors.witness.prometheus_watch.START_SECONDS", 0.0)
+    monkeypatch.setattr("detectors.witness.sources.prometheus_watch.START_SECONDS", 0.0)
     make_secrets(tmp_path)
     members = free_members(3)
     settings = watch_settings(tmp_path, members)

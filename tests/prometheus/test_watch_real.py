@@ -17,8 +17,8 @@ from aiohttp import web
 
 from detectors.ledger.incident_record import detection_seconds, updated_record
 from detectors.replay.runner import Replay
-from detectors.witness.prometheus_watch import PrometheusWatch
 from detectors.witness.service import Witness
+from detectors.witness.sources.prometheus_watch import PrometheusWatch
 from drills.harness.settings import free_members, make_secrets, watch_settings
 from outrider.config.policy import Policy
 from outrider.config.prometheus import PrometheusSection
@@ -78,7 +78,7 @@ async def watching(url: str, t: float, *nodes: str | Node) -> AsyncIterator[Watc
 def as_a_large_fleet(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Read only the nodes that a screen marks."""
     if "store_url" in request.fixturenames:
-        monkeypatch.setattr("detectors.witness.prometheus_watch.SMALL_FLEET", 0)
+        monkeypatch.setattr("detectors.witness.sources.prometheus_watch.SMALL_FLEET", 0)
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ async def test_a_frozen_exporter_and_two_machines_of_one_name_are_blind_spots(
 async def test_lost_redundancy_in_ipmi_exporter_pages_until_it_is_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("detectors.witness.prometheus_watch.SMALL_FLEET", 0)
+    monkeypatch.setattr("detectors.witness.sources.prometheus_watch.SMALL_FLEET", 0)
     start = 1_772_582_400
     times = np.arange(start, start + 2 * HOUR, 60)
     block = Block(times)
@@ -256,7 +256,7 @@ async def test_three_witnesses_confirm_a_scraped_xid_and_then_their_blindness(
 ) -> None:
     if shutil.which("prometheus") is None:
         pytest.skip("Prometheus is not installed")
-    monkeypatch.setattr("detectors.witness.prometheus_watch.START_SECONDS", 0.0)
+    monkeypatch.setattr("detectors.witness.sources.prometheus_watch.START_SECONDS", 0.0)
     labels = 'gpu="0",UUID="GPU-1",pci_bus_id="00000000:3B:00.0",hostname="n1"'
     page = [f"DCGM_FI_DEV_GPU_TEMP{{{labels}}} 60\n"]
 

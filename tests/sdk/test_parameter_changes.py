@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import outrider
-from collectors.agent.ranks import ProgressReporter
+from collectors.agent.jobs.ranks import ProgressReporter
 from detectors.core.witness.engine import Engine
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node

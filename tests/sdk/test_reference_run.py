@@ -3,7 +3,7 @@
 from sdk_fakes import until
 
 import outrider
-from collectors.agent.ranks import ProgressReporter
+from collectors.agent.jobs.ranks import ProgressReporter
 from outrider.protocol import progress_page
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.watch.reference_run import ReferenceRun

@@ -9,7 +9,7 @@ import torch
 from sdk_fakes import until
 
 import outrider
-from collectors.agent.ranks import ProgressReporter
+from collectors.agent.jobs.ranks import ProgressReporter
 from outrider.protocol import progress_page
 from outrider.protocol.area import EACH_STEP
 from outrider.sdk import overhead

@@ -12,8 +12,8 @@ import pytest
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.ranks import read_map
 from alerts.schedulers.slurm_api import read_records
-from collectors.agent.local_socket import LocalSocketServer, decode_line
-from collectors.agent.loop import EventLoop
+from collectors.agent.base.loop import EventLoop
+from collectors.agent.jobs.local_socket import LocalSocketServer, decode_line
 from collectors.provider import _parse_object
 from collectors.runtime.types import CollectorError
 from detectors.ledger.views import CouncilView, read_leader_state

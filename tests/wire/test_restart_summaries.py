@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collectors.agent.outgoing import EXPECTED_SECONDS, OutgoingSignals
+from collectors.agent.uplink.outgoing import EXPECTED_SECONDS, OutgoingSignals
 from detectors.core.rules.jobs.resume import BOOKKEEPING
 from detectors.witness.api.agents import SignalIntake, pass_on
 from detectors.witness.api.batch_scheduler import has_fault

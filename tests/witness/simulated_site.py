@@ -21,7 +21,7 @@ from detectors.core.leader.council import Council
 from detectors.ledger.protocol import Commit, Control, LedgerError
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.leader import Leader
+from detectors.witness.leading.leader import Leader
 from detectors.witness.local_state.journal import Journal
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy

@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from collectors.agent import transport
-from collectors.agent.spool import SpoolEntry
+from collectors.agent.uplink import transport
+from collectors.agent.uplink.spool import SpoolEntry
 from detectors.ledger.protocol import OrderTo
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.api import agent_protocol, agents

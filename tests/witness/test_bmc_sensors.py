@@ -10,11 +10,11 @@ from support.fake_redfish import CHASSIS, WELL, chassis_resources
 from detectors.ledger.protocol import Control
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import read_leader_state
-from detectors.witness.bmc_sensors import CONTROL_KIND, BmcSensors
-from detectors.witness.fleet_coverage import FleetCoverage
-from detectors.witness.metrics import coverage_readings
-from detectors.witness.recent_state import RecentState
-from detectors.witness.redfish import RedfishClient
+from detectors.witness.sources.bmc_sensors import CONTROL_KIND, BmcSensors
+from detectors.witness.sources.redfish import RedfishClient
+from detectors.witness.status.fleet_coverage import FleetCoverage
+from detectors.witness.status.metrics import coverage_readings
+from detectors.witness.status.recent_state import RecentState
 from outrider.config.ledger import LedgerSection
 from outrider.config.power import PowerSection
 from outrider.fleet import Fleet, Node

@@ -13,9 +13,9 @@ from collectors.agent.supervisor import CollectorState
 from detectors.ledger.views import CouncilView, SiteStatus, read_leader_state
 from detectors.operators import commands
 from detectors.witness.api import client as api_client
-from detectors.witness.fleet_coverage import FleetCoverage
-from detectors.witness.metrics import coverage_readings
-from detectors.witness.recent_state import RecentState
+from detectors.witness.status.fleet_coverage import FleetCoverage
+from detectors.witness.status.metrics import coverage_readings
+from detectors.witness.status.recent_state import RecentState
 from outrider.coverage import (
     COLLECTOR_REPORT,
     GAPS_MAX,

@@ -23,7 +23,7 @@ from detectors.operators.doctor import (
 from detectors.operators.up import write_starter
 from detectors.witness.api import trial_heartbeats
 from detectors.witness.api.server import Access, HttpRoutes
-from detectors.witness.heartbeat_receiver import HeartbeatReceiver
+from detectors.witness.intake.heartbeat_receiver import HeartbeatReceiver
 from drills.harness.ports import free_port
 from outrider.config.agent import AgentSection
 from outrider.config.alerts import AlertsConfig

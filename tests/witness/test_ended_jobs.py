@@ -18,8 +18,13 @@ from detectors.ledger.views import StatusView, read_view
 from detectors.operators.terminal_output import print_status
 from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.local_state.journal import Journal
-from detectors.witness.recent_state import KEPT_SECONDS, QUIET_SECONDS, UNHEARD_SECONDS, RecentState
 from detectors.witness.service import Witness
+from detectors.witness.status.recent_state import (
+    KEPT_SECONDS,
+    QUIET_SECONDS,
+    UNHEARD_SECONDS,
+    RecentState,
+)
 from drills.harness.settings import free_members, make_secrets, watch_settings
 from outrider.config.policy import Policy
 from outrider.config.site import read_config

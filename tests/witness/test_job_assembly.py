@@ -10,7 +10,7 @@ from witness_doubles import FLEET, FakeEngine
 
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.job_membership import JOBS_MAX, JobAssembler
+from detectors.witness.intake.job_membership import JOBS_MAX, JobAssembler
 from detectors.witness.local_state.journal import Journal
 from outrider.signals import Signal
 from outrider.system.clock import ManualClock

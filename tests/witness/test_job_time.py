@@ -7,7 +7,7 @@ from witness_doubles import FLEET
 
 from detectors.witness.history import node_log
 from detectors.witness.history.recorder import HistoryRecorder
-from detectors.witness.recent_state import RecentState
+from detectors.witness.status.recent_state import RecentState
 from outrider.fleet import Fleet
 from outrider.formats import LaterFormatError
 from outrider.signals import Signal

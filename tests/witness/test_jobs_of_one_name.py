@@ -5,12 +5,12 @@ import os
 
 import pytest
 
-from collectors.agent.job_owners import JobOwners
+from collectors.agent.jobs.job_owners import JobOwners
 from detectors.ledger.views import JobStatus, SiteStatus
 from detectors.witness.api.operators import Refusal, find_job
 from detectors.witness.api.teams import JobScope
-from detectors.witness.job_entries import JobEntries
-from detectors.witness.recent_state import RecentState
+from detectors.witness.intake.job_entries import JobEntries
+from detectors.witness.status.recent_state import RecentState
 from outrider.fleet import Fleet
 from outrider.signals import Signal
 from outrider.system.clock import SystemClock

@@ -7,9 +7,9 @@ import pytest
 from test_node_rights import Site, description, membership
 
 from detectors.ledger.protocol import OrderTo
-from detectors.witness.job_descriptions import BatchDecoder
-from detectors.witness.job_membership import typed_job
-from detectors.witness.node_rights import NodeRights
+from detectors.witness.intake.job_descriptions import BatchDecoder
+from detectors.witness.intake.job_membership import typed_job
+from detectors.witness.intake.node_rights import NodeRights
 from detectors.witness.order_board import OrderBoard
 from outrider.fleet import Job
 from outrider.protocol.wire import FORMAT, Order, decode_orders, rank_ranges

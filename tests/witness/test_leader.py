@@ -12,7 +12,7 @@ from detectors.core.leader.council import Council
 from detectors.core.leader.orders.gate import FENCE_LEAD_MAX
 from detectors.core.leader.orders.pages import Mute
 from detectors.ledger.protocol import ConflictError, Control
-from detectors.witness.leader import FENCE_EPOCH, MILESTONES_SECONDS
+from detectors.witness.leading.leader import FENCE_EPOCH, MILESTONES_SECONDS
 from outrider.config.policy import Policy
 from outrider.incidents import (
     Action,

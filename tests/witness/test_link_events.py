@@ -1,6 +1,6 @@
 """The repeated state of a large fleet's healthy links does not displace the nodes' events."""
 
-from detectors.witness.recent_state import CHARTED_NODES_MAX, RecentState
+from detectors.witness.status.recent_state import CHARTED_NODES_MAX, RecentState
 from outrider.fleet import Fleet, Node
 from outrider.signals import Signal
 from outrider.system.clock import SystemClock

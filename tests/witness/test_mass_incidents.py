@@ -15,7 +15,7 @@ from detectors.core.leader.reconciler import INCIDENTS_AT_ONCE
 from detectors.ledger.protocol import Commit
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.leader import FAULTS_PER_ROUND, Leader, VoteBacklog
+from detectors.witness.leading.leader import FAULTS_PER_ROUND, Leader, VoteBacklog
 from detectors.witness.local_state.journal import Journal
 from outrider.config.ledger import LedgerSection
 from outrider.config.policy import Policy

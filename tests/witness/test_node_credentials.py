@@ -9,14 +9,14 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 from witness_doubles import FLEET
 
-from collectors.agent.launcher_keys import LauncherKeys
+from collectors.agent.uplink.launcher_keys import LauncherKeys
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import SiteStatus
 from detectors.witness.api import agents, operators
 from detectors.witness.api.server import Access, HttpRoutes, Role
-from detectors.witness.metrics import Histograms, Metrics
-from detectors.witness.node_rights import NodeRights
+from detectors.witness.intake.node_rights import NodeRights
 from detectors.witness.operator_input import REVOKED
+from detectors.witness.status.metrics import Histograms, Metrics
 from outrider.config.policy import Policy
 from outrider.config.site import Config
 from outrider.config.witness import Member

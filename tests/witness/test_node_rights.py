@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from detectors.witness.node_rights import (
+from detectors.witness.intake.node_rights import (
     JOB_COUNTS_SECONDS,
     JOBS_OF_NODE_MAX,
     MAJORITY_SECONDS,

@@ -21,7 +21,7 @@ from detectors.witness.api import operators
 from detectors.witness.api.client import RefusedError
 from detectors.witness.api.operators import check_approval
 from detectors.witness.api.server import Access, HttpRoutes, Refusal, Role
-from detectors.witness.metrics import Histograms, Metrics
+from detectors.witness.status.metrics import Histograms, Metrics
 from outrider.config.policy import Policy, ScopeRule
 from outrider.config.site import Config
 from outrider.incidents import OperatorEvent

@@ -6,7 +6,7 @@ import math
 import pytest
 
 from detectors.witness.api.batch_scheduler import BATCHES_PER_ITERATION, BatchScheduler, has_fault
-from detectors.witness.routine_queue import WARNING_SECONDS, RoutineQueue
+from detectors.witness.intake.routine_queue import WARNING_SECONDS, RoutineQueue
 from outrider.signals import Signal, encode_batch
 
 NODES = [f"n{number}" for number in range(100)]

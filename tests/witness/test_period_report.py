@@ -20,10 +20,10 @@ from detectors.witness.history.coverage_log import CoverageSpan, period_coverage
 from detectors.witness.history.job_time import UsageInterval
 from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.history.recorder import HistoryRecorder
-from detectors.witness.ledger_writes import LedgerWrites
-from detectors.witness.metrics import Histograms, Metrics
-from detectors.witness.recent_state import RecentState
+from detectors.witness.leading.ledger_writes import LedgerWrites
 from detectors.witness.service import OUTAGE_REFRESH_SECONDS
+from detectors.witness.status.metrics import Histograms, Metrics
+from detectors.witness.status.recent_state import RecentState
 from outrider.config.policy import Policy
 from outrider.config.security import SecuritySection, write_secret
 from outrider.config.site import read_config

@@ -9,9 +9,9 @@ import pytest
 from aiohttp import web
 from support.fake_redfish import CHASSIS, LOGIN, FakeBmc, chassis_resources
 
-from detectors.witness.bmc_parts import SEARCH_SECONDS
-from detectors.witness.bmc_sensors import BmcSensors
-from detectors.witness.power import PowerProbes
+from detectors.witness.sources.bmc_parts import SEARCH_SECONDS
+from detectors.witness.sources.bmc_sensors import BmcSensors
+from detectors.witness.sources.power import PowerProbes
 from outrider.config.power import PowerSection
 from outrider.fleet import Fleet, Node
 from outrider.signals import Signal

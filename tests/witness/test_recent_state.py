@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from witness_doubles import FLEET
 
-from detectors.witness import recent_state as module
-from detectors.witness.recent_state import RecentState
+from detectors.witness.status import recent_state as module
+from detectors.witness.status.recent_state import RecentState
 from outrider.signals import Signal
 from outrider.system.clock import ManualClock
 

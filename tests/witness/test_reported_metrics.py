@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collectors.agent.ranks import ProgressReporter
+from collectors.agent.jobs.ranks import ProgressReporter
 from detectors.replay.trace import read_header, read_signals
 from detectors.witness.api.agents import SignalIntake
 from detectors.witness.local_state.journal import Journal, merge

@@ -16,8 +16,8 @@ from detectors.ledger.views import SiteStatus
 from detectors.witness.api import agents, operators
 from detectors.witness.api.agents import SignalIntake
 from detectors.witness.api.server import Access, HttpRoutes, Role
-from detectors.witness.metrics import Histograms, Metrics
-from detectors.witness.routine_queue import RoutineQueue
+from detectors.witness.intake.routine_queue import RoutineQueue
+from detectors.witness.status.metrics import Histograms, Metrics
 from outrider.config.policy import Policy
 from outrider.config.site import Config
 from outrider.protocol.step_summaries import summarize

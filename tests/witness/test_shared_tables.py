@@ -6,7 +6,7 @@ import pytest
 from witness_doubles import FLEET
 
 from detectors.core.witness.engine import Engine
-from detectors.witness.leader import RECENT_MAX, RecentSignals
+from detectors.witness.leading.leader import RECENT_MAX, RecentSignals
 from detectors.witness.service import Witness
 from outrider.config.policy import Policy
 from outrider.signals import Signal
@@ -30,7 +30,7 @@ def test_jobs_of_one_node_displace_only_its_own(witness: Witness) -> None:
 
 
 def test_a_job_whose_history_had_no_room_is_not_gone(witness, monkeypatch) -> None:
-    monkeypatch.setattr("detectors.witness.recent_state.JOBS_MAX", 50)
+    monkeypatch.setattr("detectors.witness.status.recent_state.JOBS_MAX", 50)
     for number in range(60):
         witness.engine.observe(job(f"n{number}", f"j{number}", "agent", slots=[[f"n{number}", 0]]))
     assert not witness.recent_state.is_gone("j0")

@@ -7,9 +7,9 @@ import pytest
 
 from detectors.ledger.views import JobStatus
 from detectors.operators.node_lists import chosen_nodes
-from detectors.witness.health import ServiceFacts, judge_health
-from detectors.witness.node_probes import NodeProbes
-from detectors.witness.service_reports import DELIVERER, ServiceReport, ServiceReporter
+from detectors.witness.sources.node_probes import NodeProbes
+from detectors.witness.status.health import ServiceFacts, judge_health
+from detectors.witness.status.service_reports import DELIVERER, ServiceReport, ServiceReporter
 from drills.harness.settings import node_settings
 from outrider.config.agent import AgentSection
 from outrider.config.fleet import FleetSection

@@ -11,7 +11,7 @@ from witness_doubles import FLEET, FakeCouncil, Office, action, change, vote
 from detectors.core.leader.council import Council
 from detectors.core.leader.stored_state import decode_state
 from detectors.ledger.protocol import Control
-from detectors.witness.leader import stored_commands
+from detectors.witness.leading.leader import stored_commands
 from outrider.config.policy import Policy
 from outrider.formats import LaterFormatError
 from outrider.incidents import ActionResult, OperatorEvent, ResultDetail, Verdict, Vote, VoteDetails
@@ -187,7 +187,7 @@ async def test_drops_the_oldest_closed_records_first(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Operators would be notified again of incidents that a leader forgot."""
-    monkeypatch.setattr("detectors.witness.leader.RECORDS_MAX", 2)
+    monkeypatch.setattr("detectors.witness.leading.leader.RECORDS_MAX", 2)
     for name in ("i1", "i2"):
         await office.turn(change("resolved", incident=name))
     await office.begin()

@@ -6,7 +6,7 @@ import pytest
 from witness_doubles import record
 
 from detectors.ledger.incident_record import detection_seconds, recovery_milestone, recovery_seconds
-from detectors.witness.metrics import Histograms, Metrics
+from detectors.witness.status.metrics import Histograms, Metrics
 from outrider.incidents import Evidence
 from outrider.signals import Signal, Subject
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from detectors.witness.node_rights import REPORT_SECONDS, NodeRights
+from detectors.witness.intake.node_rights import REPORT_SECONDS, NodeRights
 from outrider.fleet import Job
 from outrider.signals import Signal
 

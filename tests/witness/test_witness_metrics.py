@@ -7,8 +7,8 @@ from detectors.core.leader.council import Council
 from detectors.core.leader.council_state import NodeCheck
 from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.views import read_leader_state
-from detectors.witness.metrics import DecisionCounts, fleet_state, open_incidents
-from detectors.witness.node_states import NodeStates
+from detectors.witness.status.metrics import DecisionCounts, fleet_state, open_incidents
+from detectors.witness.status.node_states import NodeStates
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, NodeTarget, State

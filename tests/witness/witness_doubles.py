@@ -11,8 +11,8 @@ from detectors.ledger.incident_record import IncidentRecord
 from detectors.ledger.protocol import LeaderState
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.witness.engine_runner import EngineRunner
-from detectors.witness.leader import Leader
-from detectors.witness.ledger_writes import LedgerWrites
+from detectors.witness.leading.leader import Leader
+from detectors.witness.leading.ledger_writes import LedgerWrites
 from detectors.witness.local_state.journal import Journal
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import (

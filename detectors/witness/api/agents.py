@@ -11,10 +11,10 @@ from aiohttp import web
 
 from detectors.witness.api.batch_scheduler import BatchScheduler, has_fault
 from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer, number
-from detectors.witness.job_descriptions import BatchDecoder
-from detectors.witness.node_rights import NodeRights
+from detectors.witness.intake.job_descriptions import BatchDecoder
+from detectors.witness.intake.node_rights import NodeRights
+from detectors.witness.intake.routine_queue import RoutineQueue, may_wait
 from detectors.witness.order_board import OrderBoard
-from detectors.witness.routine_queue import RoutineQueue, may_wait
 from outrider.protocol import restart_summaries, step_summaries
 from outrider.protocol.credentials import NAME_MAX
 from outrider.protocol.wire import (

@@ -44,7 +44,6 @@ from detectors.witness.api.server import (
     small_body,
 )
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
-from detectors.witness.metrics import Metrics
 from detectors.witness.operator_input import (
     LASTING,
     ONCE_SECONDS,
@@ -53,6 +52,7 @@ from detectors.witness.operator_input import (
     forget_xids,
     put_command,
 )
+from detectors.witness.status.metrics import Metrics
 from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet

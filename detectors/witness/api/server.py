@@ -33,10 +33,10 @@ from aiohttp.http import HttpProcessingError
 from detectors.ledger.protocol import Ledger, LedgerError
 from detectors.ledger.views import SiteStatus
 from detectors.witness.api.teams import WHOLE_SITE, JobScope
-from detectors.witness.fleet_coverage import FleetCoverage
 from detectors.witness.history.leader_history import LeaderHistory
 from detectors.witness.history.recorder import HistoryRecorder
-from detectors.witness.recent_state import RecentState
+from detectors.witness.status.fleet_coverage import FleetCoverage
+from detectors.witness.status.recent_state import RecentState
 from outrider.config.security import SecuritySection, Team, read_secrets
 from outrider.config.site import Config
 from outrider.deprecation import renamed_names

@@ -15,7 +15,7 @@ from detectors.witness.history.coverage_log import CoverageLog, PeriodCoverage, 
 from detectors.witness.history.files import HistoryFiles
 from detectors.witness.history.job_time import JobNow, JobTime, UsageInterval
 from detectors.witness.history.node_log import NodeLog, NodeLogEntry
-from detectors.witness.recent_state import JobHistory, RecentState, StepPoint
+from detectors.witness.status.recent_state import JobHistory, RecentState, StepPoint
 from outrider.fleet import Fleet
 from outrider.job_keys import id_of
 from outrider.signals import Signal

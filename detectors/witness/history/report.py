@@ -11,10 +11,10 @@ from typing import Final
 import msgspec
 
 from detectors.ledger.incident_record import IncidentRecord
-from detectors.witness.alert_states import NOTIFY
 from detectors.witness.history.coverage_log import PeriodCoverage
 from detectors.witness.history.job_time import UsageInterval
 from detectors.witness.history.node_log import NodeLogEntry
+from detectors.witness.status.alert_states import NOTIFY
 from outrider.coverage import Coverage
 from outrider.incidents import CONFIRMED, MACHINE_CULPRITS
 

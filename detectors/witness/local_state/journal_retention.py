@@ -25,7 +25,7 @@ from detectors.witness.local_state.journal_files import (
     header_line,
 )
 from detectors.witness.local_state.journal_lines import beats_line, read_lines
-from detectors.witness.recent_state import READINGS
+from detectors.witness.status.recent_state import READINGS
 from outrider.config.witness import WitnessSection
 from outrider.errors import InputError
 from outrider.protocol.step_summaries import STEPS

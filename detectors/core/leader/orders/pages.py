@@ -1,6 +1,7 @@
 """Page for an incident that the controllers cannot deal with. A page touches no job and no node.
 
-Of every other confirmed incident, operators get a notice (`detectors.witness.ledger_writes`).
+Of every other confirmed incident, operators get a notice
+(`detectors.witness.leading.ledger_writes`).
 """
 
 from enum import Enum, auto

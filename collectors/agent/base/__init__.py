@@ -1,0 +1,1 @@
+"""What all parts of the agent use: its event loop, folders, memory files and metrics."""

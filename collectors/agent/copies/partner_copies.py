@@ -1,0 +1,252 @@
+"""Replicate rank state to a partner node, so that it survives the loss of its own node.
+
+    python -m collectors.agent.copies.partner_copies
+
+The agent starts this process, and passes its settings on standard input.
+
+Ranks whose state no other node holds copy it after each step into their node's memory. This
+process sends the copies to the partner node of their job (`partner_sender`), and receives and
+serves those of the node whose partner this one is. The agent's own loop would be held up by so many
+bytes. The protocol is in `partner_messages`.
+"""
+
+import contextlib
+import os
+import secrets
+import socket
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from collectors.agent.base.removed_areas import open_rank_file
+from collectors.agent.base.slots import ConnectedRank
+from collectors.agent.copies.partner import PartnerSettings
+from collectors.agent.copies.partner_messages import (
+    GO_ON,
+    KEPT,
+    KEY_SECONDS,
+    NOT_KEPT,
+    PIECE_BYTES,
+    REFUSED,
+    CopyHeader,
+    FetchRequest,
+)
+from collectors.agent.copies.partner_sender import CopySender
+from collectors.agent.copies.partner_store import TIDY_SECONDS, CopyStore, pieces
+from outrider.protocol import area
+from outrider.protocol.copy_wire import (
+    NONCE_BYTES,
+    TIMEOUT_SECONDS,
+    SignedHeader,
+    receive_header,
+    receive_into,
+    send_header,
+    send_header_slowly,
+)
+from outrider.protocol.wire import UNREADABLE
+from outrider.snapshots.digest import SLOW_KIND, Digest
+from outrider.snapshots.errors import RestoreError
+
+#: Connections that have shown a key, and those that have not yet.
+RECEIVERS_MAX: Final = 64
+UNPROVEN_MAX: Final = 128
+
+
+class _ConnectionPool:
+    """A bounded set of connections. A new one displaces the oldest of the peer that has most."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._peers: dict[socket.socket, str] = {}
+        self._lock = threading.Lock()
+
+    def add(self, connection: socket.socket, peer: str) -> None:
+        with self._lock:
+            self._peers[connection] = peer
+            if len(self._peers) > self._size:
+                counts = Counter(self._peers.values())
+                oldest = max(self._peers, key=lambda connection: counts[self._peers[connection]])
+                del self._peers[oldest]
+                with contextlib.suppress(OSError):
+                    oldest.shutdown(socket.SHUT_RDWR)  # its thread wakes up and closes it
+
+    def discard(self, connection: socket.socket) -> None:
+        with self._lock:
+            self._peers.pop(connection, None)
+
+
+class CopyReceiver:
+    """Receives copies from the node whose partner this one is."""
+
+    def __init__(self, settings: PartnerSettings) -> None:
+        self._keys = settings.keys
+        self._credential = settings.credential
+        self._store = CopyStore(settings)
+        family = socket.AF_INET6 if ":" in settings.address else socket.AF_INET
+        self._server = socket.create_server((settings.address, settings.port), family=family)
+        self.port: int = self._server.getsockname()[1]
+        self._unproven = _ConnectionPool(UNPROVEN_MAX)
+        self._proven = _ConnectionPool(RECEIVERS_MAX)
+        self._sending: dict[str, socket.socket] = {}
+        self._is_stopped = False
+
+    def run(self) -> None:
+        """Receive copies until `stop`, each connection in a thread."""
+        self._server.settimeout(TIDY_SECONDS)
+        while not self._is_stopped:
+            self._store.unmap_removed()
+            try:
+                connection, peer = self._server.accept()
+            except TimeoutError:
+                continue
+            except OSError:
+                if self._is_stopped:
+                    break
+                raise
+            self._unproven.add(connection, peer[0])
+            threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
+        self._server.close()
+
+    def stop(self) -> None:
+        """Make `run` close the port and return. Transfers that have begun continue."""
+        self._is_stopped = True
+        with contextlib.suppress(OSError):  # `run` may have closed it already
+            self._server.shutdown(socket.SHUT_RDWR)
+
+    def _serve(self, connection: socket.socket) -> None:
+        try:
+            connection.settimeout(KEY_SECONDS)  # until the sender has shown its key
+            nonce = secrets.token_bytes(NONCE_BYTES)
+            connection.sendall(nonce)
+            signed = receive_header(connection)
+            if (request := msgspec.json.decode(signed.body, type=FetchRequest)).fetch:
+                self._serve_copy(connection, nonce, signed, request)
+            else:
+                connection.sendall(self._receive_copy(connection, nonce, signed))
+        except (OSError, ValueError, RestoreError, *UNREADABLE):
+            return  # an unfinished copy is labelled as such
+        finally:
+            self._unproven.discard(connection)
+            self._proven.discard(connection)
+            connection.close()
+
+    def _admit(self, connection: socket.socket, peer: str) -> None:
+        """Put a connection that has shown its key out of the reach of those that have none."""
+        self._unproven.discard(connection)
+        self._proven.add(connection, peer)
+        connection.settimeout(TIMEOUT_SECONDS)
+
+    def _serve_copy(
+        self, connection: socket.socket, nonce: bytes, signed: SignedHeader, request: FetchRequest
+    ) -> None:
+        path = self._store.path(request.fetch, request.slot)
+        rank = msgspec.json.decode(path.with_suffix(".json").read_bytes(), type=ConnectedRank)
+        key = rank.copies_key.encode()
+        if not key or not signed.is_signed(key, nonce):
+            return
+        self._admit(connection, f"user {rank.uid}")
+        with os.fdopen(open_rank_file(path), "rb") as file:
+            labels = area.read_labels(file.fileno())
+            wanted = (label for label in labels if request.first <= label.step <= request.last)
+            label = next(wanted, area.Label(half=0))
+            if not label.length or label.digest.startswith((request.digest, SLOW_KIND)):
+                answer = msgspec.json.encode({"length": label.length, "digest": label.digest})
+                send_header(connection, key, nonce, answer)
+            else:
+                _send_slow_digest(connection, key, nonce, file.fileno(), label)
+            if label.length:
+                connection.sendfile(file, area.half_start(file.fileno(), label.half), label.length)
+
+    def _receive_copy(self, connection: socket.socket, nonce: bytes, signed: SignedHeader) -> bytes:
+        header = msgspec.json.decode(signed.body, type=CopyHeader)
+        key = next((key for key in self._keys_of(header) if signed.is_signed(key, nonce)), None)
+        if key is None:
+            return REFUSED
+        self._admit(connection, f"node {header.sender}")
+        with self._only_transfer(header.sender, connection):
+            return KEPT if self._store_copy(connection, header, key, nonce) else NOT_KEPT
+
+    @contextlib.contextmanager
+    def _only_transfer(self, sender: str, connection: socket.socket) -> Iterator[None]:
+        """Refuse a second copy of a node at a time: together they could exceed its part."""
+        if sender and self._sending.setdefault(sender, connection) is not connection:
+            raise OSError(f"{sender} is sending another copy")
+        try:
+            yield
+        finally:
+            self._sending.pop(sender, None)
+
+    def _store_copy(
+        self, connection: socket.socket, header: CopyHeader, key: bytes, nonce: bytes
+    ) -> bool:
+        digest = Digest(header.digest.partition(":")[0])
+
+        def fill(target: memoryview) -> str:
+            if header.streamed:
+                connection.sendall(GO_ON)
+            for at in range(0, len(target), PIECE_BYTES):
+                with target[at : at + PIECE_BYTES] as piece:
+                    receive_into(connection, piece)
+                    digest.update(piece)
+            expected = header.digest.encode()
+            if header.streamed:
+                trailer = receive_header(connection)
+                expected = trailer.body if trailer.is_signed(key, nonce) else b""
+            return str(digest) if str(digest).encode() == expected else ""
+
+        length = header.streamed or header.length
+        return length > 0 and self._store.keep(
+            header.rank, header.step, length, fill, header.sender
+        )
+
+    def _keys_of(self, header: CopyHeader) -> tuple[bytes, ...]:
+        """Return the keys that may have signed a header."""
+        if self._credential is None:
+            return self._keys
+        if header.rank.slot != header.rank.rank:
+            return ()  # a key is for one rank, and copies are kept by slot
+        return (self._credential.copy_key(header.sender, header.rank.job, header.rank.rank),)
+
+
+def _send_slow_digest(
+    connection: socket.socket, key: bytes, nonce: bytes, descriptor: int, label: area.Label
+) -> None:
+    """Answer a rank that cannot compute the label's digest, and that waits two seconds at most."""
+
+    def answer(digest: Digest) -> bytes:
+        return msgspec.json.encode({"length": label.length, "digest": str(digest)})
+
+    digest = Digest(SLOW_KIND)
+    check = Digest(label.digest.partition(":")[0])
+
+    def parts() -> Iterator[bytes]:
+        for piece in pieces(descriptor, area.half_start(descriptor, label.half), label.length):
+            digest.update(piece)
+            check.update(piece)
+            yield b""
+        if str(check) != label.digest:
+            raise OSError("the copy is damaged")
+        yield answer(digest)
+
+    send_header_slowly(connection, key, nonce, len(answer(digest)), parts())
+
+
+def main() -> None:
+    """Receive and send until the agent ends."""
+    settings = msgspec.json.decode(sys.stdin.buffer.readline(), type=PartnerSettings)
+    try:
+        receiver = CopyReceiver(settings)
+    except OSError as error:
+        where = f"{settings.address}:{settings.port}"
+        sys.exit(f"outrider: no copies from other nodes: TCP port {where}: {error.strerror}")
+    for loop in (receiver.run, CopySender(settings).run):
+        threading.Thread(target=loop, daemon=True).start()
+    sys.stdin.buffer.read()  # ends with the agent
+
+
+if __name__ == "__main__":
+    main()

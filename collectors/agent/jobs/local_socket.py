@@ -1,0 +1,685 @@
+"""The Unix socket on which ranks and launchers of this node talk to the agent: JSON lines.
+
+Peer credentials are checked. A client can only disturb its own connection: the length of lines, the
+rate of events and the kinds of signals are limited.
+"""
+
+import contextlib
+import json
+import os
+import pwd
+import re
+import socket
+import struct
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Protocol, TypeVar
+
+import msgspec
+
+from collectors.agent.base.loop import EventLoop
+from collectors.agent.base.slots import ConnectedRank
+from collectors.runtime.pidfd import process_start_ticks
+from outrider.errors import InputError
+from outrider.job_keys import job_key, may_be_same
+from outrider.protocol.wire import UNREADABLE, Order
+from outrider.restart_phases import RestartPhases
+from outrider.signals import KINDS, JobOwner, NodeCheckResult, SignalData
+from outrider.timeout_order import SiteTimeouts
+
+#: A flight record of thousands of groups fits.
+LINE_BYTES_MAX = 1 << 20
+CONNECTIONS_MAX = 512
+#: Events of one connection: a burst, and the mean rate above which they are dropped and counted.
+EVENTS_BURST = 500.0
+EVENTS_PER_SECOND = 50.0
+#: All ranks of a user may send as much as this many connections; all his launchers as much as one.
+USER_RANKS = 16
+#: Time after which a user's lines wait for the loop's next turn, so that heartbeats are sent. One
+#: read has few enough bytes to end soon after it.
+USER_SLICE_SECONDS = 0.05
+READ_BYTES = 8192
+#: Names of jobs that one user may have used within `JOB_NAME_SECONDS`.
+JOB_NAMES_MAX = 128
+JOB_NAME_SECONDS = 600.0
+#: What is read of a process's table of mounts, and how many folders of it are kept.
+MOUNTS_BYTES_MAX = 1 << 19
+SHARED_FOLDERS_MAX = 128
+#: What is kept of one stack.
+STACK_LINES_MAX = 110
+STACK_LINE_BYTES_MAX = 700
+
+#: Kinds that a rank may send: those about its job. No user can fake a GPU fault through the socket.
+RANK_KINDS = frozenset(
+    kind for kind, layer in KINDS.items() if layer in ("communication", "application")
+)
+
+_MOUNT_DEPTH_MAX = 16
+_OCTAL = re.compile(r"\\([0-7]{3})")
+_PEER = struct.Struct("3i")
+_Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
+_Bytes = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+_Message = TypeVar("_Message", bound=msgspec.Struct)
+
+
+#: Submission of a job: a number or an identifier of a scheduler.
+_Launch = Annotated[str, msgspec.Meta(max_length=64)]
+
+
+class ClientHello(msgspec.Struct, kw_only=True):
+    """First line of a connection. `hello`: `rank`, `launcher`, or `stack` for a rank's stacks.
+
+    `secrets`: a launcher asks for those of its user and job.
+    """
+
+    hello: str
+    job: str = ""
+    attempt: _Count = 1
+    slot: _Count = -1
+    rank: _Count = -1
+    world: _Count = 0
+    pid: int = 0
+    copy_bytes: _Bytes = 0
+    saves: bool = False
+    fence: _Bytes = 0
+    gpu: _Count | None = None
+    gpu_uuid: Annotated[str, msgspec.Meta(max_length=80)] = ""
+    launch: _Launch = ""
+    owner: JobOwner | None = None
+    base: _Count | None = None
+    snapshots: str = ""
+    partner: str = ""
+    second_partner: str = ""
+    copies_key: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$", max_length=32)] = ""
+    secrets: bool = False
+    dump_prefix: str = ""
+
+
+class RankEvent(msgspec.Struct, kw_only=True):
+    """A signal that a rank sends about itself."""
+
+    kind: str
+    value: float | int | str | None = None
+    data: SignalData = {}
+    text: str | None = None
+
+
+class ExitReport(msgspec.Struct, kw_only=True):
+    """A launcher's report that a process has exited.
+
+    `code` < 0: minus the signal. `error`: the exception with which its output ends.
+    """
+
+    job: str
+    attempt: int
+    rank: int
+    code: int
+    launch: _Launch | None = None
+    slot: int = -1
+    pid: int = 0
+    reason: str | None = None
+    error: str = ""
+
+
+class JobDescription(msgspec.Struct, kw_only=True):
+    """A launcher's description of a job that starts. It locates ranks in one of three ways.
+
+    Attributes:
+        slots: node and GPU of each rank.
+        nodes: each node with the number of its ranks, which use its GPUs from 0.
+        members, world: rank and GPU of this node's ranks, and the number of all ranks.
+    """
+
+    job: str
+    attempt: int
+    slots: list[tuple[str, int]] | msgspec.UnsetType = msgspec.UNSET
+    nodes: list[tuple[str, _Count]] | msgspec.UnsetType = msgspec.UNSET
+    members: list[tuple[_Count, _Count]] | msgspec.UnsetType = msgspec.UNSET
+    world: _Count | msgspec.UnsetType = msgspec.UNSET
+    launch: _Launch | None = None
+    groups: dict[str, list[list[int]]] = {}
+    limits: dict[str, float] = {}
+    synchronous: bool = True
+    launcher: bool = False
+    spares: list[str] = []
+    batch_host: str = ""
+    owner: JobOwner | msgspec.UnsetType = msgspec.UNSET
+    nodes_min: _Count | msgspec.UnsetType = msgspec.UNSET
+    requests_nodes: bool | msgspec.UnsetType = msgspec.UNSET
+    fence: _Bytes = 0
+
+    def __post_init__(self) -> None:
+        if [self.slots, self.nodes, self.members].count(msgspec.UNSET) != 2:
+            raise ValueError("a job needs one of `slots`, `nodes` and `members`")
+
+
+class PreflightReport(msgspec.Struct, kw_only=True):
+    """A launcher's report of this node's result in `outrider run --preflight`."""
+
+    result: NodeCheckResult
+    reason: str = ""
+
+
+class RestartReport(msgspec.Struct, kw_only=True):
+    """A launcher's report of the time from a fault to the first step of `attempt`."""
+
+    job: str
+    launch: _Launch
+    attempt: _Count
+    phases: RestartPhases
+
+
+class _Line(msgspec.Struct, kw_only=True):
+    hello: str | None = None
+    event: RankEvent | None = None
+    exit: ExitReport | None = None
+    job: JobDescription | str | None = None
+    preflight: PreflightReport | None = None
+    restarted: RestartReport | None = None
+
+
+def decode_line(line: bytes, frames: int = 200) -> _Line:
+    """Decode a client's line, using up `frames` stack frames first.
+
+    This rejects nesting that is too deep for a witness, which decodes at a greater stack depth. One
+    such signal would make the witness refuse its whole batch.
+    """
+    return decode_line(line, frames - 1) if frames else _decode(line, _Line)
+
+
+class ConnectionHandler(Protocol):
+    """Receives the messages of all connections."""
+
+    def may_use_job(self, job: str, uid: int, pid: int) -> bool: ...
+
+    def claim_job(self, job: str, uid: int, pid: int) -> bool: ...
+
+    def former_rank(self, job: str) -> int | None: ...
+
+    def on_rank_hello(self, rank: ConnectedRank, connection: "Connection") -> None: ...
+
+    def on_rank_event(self, rank: ConnectedRank, event: RankEvent) -> None: ...
+
+    def on_exit_report(self, report: ExitReport, uid: int) -> None: ...
+
+    def on_restart_report(self, report: RestartReport, uid: int) -> None: ...
+
+    def on_preflight(self, report: PreflightReport, uid: int) -> None: ...
+
+    def on_job_description(self, job: JobDescription, uid: int) -> None: ...
+
+
+def shared_folders(pid: int) -> tuple[str, ...]:
+    """Return the mounts that a process can write to and that the agent has at the same path.
+
+    It is `/` unless one of them is in a container. No file system is asked, as it could hang.
+    """
+    try:
+        own, other = _read_mounts("self"), _read_mounts(str(pid))
+    except OSError:
+        return ()
+    if own == other:
+        return ("/",)
+    mounts = _parse_mounts(own)
+    shared: list[Path] = []
+    for point, (origin, writable) in sorted(_parse_mounts(other).items()):
+        if not writable or (shared and point.is_relative_to(shared[-1])):
+            continue
+        above = next((path for path in (point, *point.parents) if path in mounts), None)
+        if above is not None and mounts[above][0] / point.relative_to(above) == origin:
+            shared.append(point)
+    return tuple(map(str, shared[:SHARED_FOLDERS_MAX]))
+
+
+def _read_mounts(process: str) -> str:
+    with Path(f"/proc/{process}/mountinfo").open("rb") as file:
+        return file.read(MOUNTS_BYTES_MAX).decode(errors="replace")
+
+
+def _parse_mounts(text: str) -> dict[Path, tuple[Path, bool]]:
+    """Return mount point -> file system with the folder in it, and whether it is writable.
+
+    Source: proc_pid_mountinfo(5). Two mounts of one `server:/export` may differ in their device.
+    """
+    mounts = {}
+    for line in text.split("\n")[:-1]:
+        fields = [_OCTAL.sub(lambda code: chr(int(code[1], 8)), field) for field in line.split(" ")]
+        device, root, point, options = fields[2:6]
+        kind, source = fields[fields.index("-") + 1 :][:2]
+        system = f"{kind} {source}" if ":/" in source else device
+        if point.count("/") <= _MOUNT_DEPTH_MAX:
+            mounts[Path(point)] = (Path(system + root), options.startswith("rw"))
+    return mounts
+
+
+class _LineRate:
+    """A token bucket for the events of `connections` connections."""
+
+    def __init__(self, connections: int = 1) -> None:
+        self._cost = 1 / connections
+        self._tokens = EVENTS_BURST
+        self._refilled_at = 0.0
+
+    def allow(self, now: float) -> bool:
+        refill = (now - self._refilled_at) * EVENTS_PER_SECOND
+        self._tokens = min(EVENTS_BURST, self._tokens + refill)
+        self._refilled_at = now
+        if self._tokens < self._cost:
+            return False
+        self._tokens -= self._cost
+        return True
+
+
+class UserLimits:
+    """What one user may send, however often he connects."""
+
+    def __init__(self) -> None:
+        self.ranks = _LineRate(USER_RANKS)
+        self.launchers = _LineRate()
+        #: Hash of a job's name, which may be long -> when it was last used.
+        self._names: dict[int, float] = {}
+        #: Time that his lines have taken in this turn of the loop.
+        self.slice_seconds = 0.0
+
+    def end_slice(self) -> None:
+        """Let the user's lines be read again."""
+        self.slice_seconds = 0.0
+
+    def use_name(self, job: str, now: float) -> None:
+        """Count the name of a job. Raises ValueError if it is one too many."""
+        if hash(job) not in self._names:
+            self._names = {key: t for key, t in self._names.items() if now - t < JOB_NAME_SECONDS}
+            if len(self._names) >= JOB_NAMES_MAX:
+                raise ValueError(
+                    f"this user named {JOB_NAMES_MAX} jobs within {JOB_NAME_SECONDS:g} s"
+                )
+        self._names[hash(job)] = now
+
+
+class Connection:
+    """One connected client.
+
+    `rank` is set after the `hello` of a rank, also one for stacks that names it; `job` after a
+    launcher described its job.
+    """
+
+    def __init__(
+        self, server: "LocalSocketServer", connection: socket.socket, peer: tuple[int, int, int]
+    ) -> None:
+        self._server = server
+        self._connection = connection
+        self.pid, self.uid, self.gid = peer
+        self.rank: ConnectedRank | None = None
+        self.role = ""
+        self.job = ""  # the key of a launcher's
+        #: What a connection for stacks has sent since the last request.
+        self.stack_lines: list[str] = []
+        self._buffer = bytearray()
+        self._rate = _LineRate()
+        self._limits = server.users[self.uid]
+        # Now, and not at the `hello`: a client could wait until another process has its pid.
+        self._shared_folders = shared_folders(self.pid)
+
+    def reply(self, message: Mapping[str, object], descriptors: Sequence[int] = ()) -> None:
+        """Send one line. Disconnects a client that does not read: replies are short and few."""
+        try:
+            socket.send_fds(self._connection, [msgspec.json.encode(message) + b"\n"], descriptors)
+        except OSError:
+            self.close()
+
+    def close(self) -> None:
+        """Disconnect the client."""
+        self._server.remove(self)
+        self._connection.close()
+
+    def fileno(self) -> int:
+        return self._connection.fileno()
+
+    def read(self) -> None:
+        """Read what has arrived and handle the complete lines, if the user has time left."""
+        if self._limits.slice_seconds >= USER_SLICE_SECONDS:
+            return
+        loop = self._server.loop
+        began = loop.clock.monotonic()
+        try:
+            self._read()
+        finally:
+            self._limits.slice_seconds += loop.clock.monotonic() - began
+            loop.call_later(0.0, self._limits.end_slice)
+
+    def _read(self) -> None:
+        try:
+            chunk = self._connection.recv(READ_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            chunk = b""
+        if not chunk:
+            self.close()
+            return
+        self._buffer += chunk
+        lines: list[bytearray] = []
+        if b"\n" in chunk:
+            *lines, self._buffer = self._buffer.split(b"\n")
+        for line in lines:
+            self._handle(bytes(line))
+            if self.fileno() < 0:
+                return
+        if len(self._buffer) > LINE_BYTES_MAX:
+            self._server.bad_lines += 1
+            self.close()
+
+    def _handle(self, line: bytes) -> None:
+        if not line.strip():
+            return
+        if self.role == "stack":
+            if len(self.stack_lines) < STACK_LINES_MAX:
+                self.stack_lines.append(line[:STACK_LINE_BYTES_MAX].decode(errors="replace"))
+            return
+        try:
+            message = decode_line(line)
+            if message.hello is not None:
+                self._on_hello(_decode(line, ClientHello))
+            elif not self._dispatch(message):
+                raise ValueError("this client may not send such a line")
+        except (ValueError, OverflowError, *UNREADABLE) as error:
+            self._server.bad_lines += 1
+            self.reply({"ok": False, "error": str(error)[:300]})
+
+    def _on_hello(self, hello: ClientHello) -> None:
+        if self.role:
+            raise ValueError("hello was received already: open a new connection")
+        if hello.hello == "launcher":
+            self._on_launcher_hello(hello)
+        elif hello.hello == "rank":
+            valid_job = 0 < len(hello.job) <= 100
+            if not valid_job or hello.slot < 0 or hello.rank < 0 or hello.copy_bytes < 0:
+                raise ValueError(
+                    "a rank's hello needs job (up to 100 characters), slot, rank and copy_bytes"
+                )
+            self._check_job(hello.job, hello.launch)
+            self.role = "rank"
+            self.rank = ConnectedRank(
+                job=hello.job,
+                slot=hello.slot,
+                rank=hello.rank,
+                attempt=hello.attempt,
+                world=hello.world,
+                copy_bytes=hello.copy_bytes,
+                saves=hello.saves,
+                fence=hello.fence,
+                gpu=hello.gpu,
+                gpu_uuid=hello.gpu_uuid,
+                launch=hello.launch,
+                owner=hello.owner,
+                base=hello.base,
+                snapshots=hello.snapshots,
+                dump_prefix=hello.dump_prefix,
+                shared_folders=self._shared_folders,
+                partner=hello.partner,
+                second_partner=hello.second_partner,
+                copies_key=hello.copies_key,
+                pid=self.pid,
+                uid=self.uid,
+                gid=self.gid,
+            )
+            self._server.handler.on_rank_hello(self.rank, self)
+        elif hello.hello == "stack":
+            self._on_stack_hello(hello)
+        else:
+            raise ValueError("hello is `rank`, `launcher` or `stack`")
+
+    def _on_stack_hello(self, hello: ClientHello) -> None:
+        if hello.job and hello.rank >= 0:
+            self._check_job(hello.job, hello.launch)
+            self.rank = ConnectedRank(
+                job=hello.job,
+                slot=hello.rank,
+                rank=hello.rank,
+                attempt=hello.attempt,
+                launch=hello.launch,
+                pid=self.pid,
+                uid=self.uid,
+                gid=self.gid,
+                start_ticks=process_start_ticks(self.pid),
+            )
+        self.role = "stack"
+
+    def _on_launcher_hello(self, hello: ClientHello) -> None:
+        self.role = "launcher"
+        server = self._server
+        answer = {"ok": True, "node": server.node, "acts": server.acts, "parts": True}
+        answer["phases"] = True
+        if server.is_quarantined:
+            answer["quarantined"] = True
+        if server.is_broken:
+            answer["broken"] = True
+        if hello.job:
+            # From now on, and on a spare too. If the name is taken, each later line is refused.
+            with contextlib.suppress(ValueError):
+                self._check_job(hello.job, hello.launch)
+        if hello.job and server.timeouts is not None:
+            timeouts = server.timeouts(hello.job, self.uid, hello.owner)
+            answer |= {"timeouts": msgspec.to_builtins(timeouts), "acts": timeouts.acts}
+        if hello.job and (rank := server.handler.former_rank(hello.job)) is not None:
+            answer["former_rank"] = rank
+        if hello.secrets and server.secrets is not None:
+            secrets = server.secrets(self.uid, hello.job)
+            answer |= {"secrets": secrets or [], "pending": secrets is None}
+        self.reply(answer)
+
+    def _dispatch(self, message: _Line) -> bool:
+        """Handle a line after the `hello`; return False if this client may not send it."""
+        handler = self._server.handler
+        match (self.role, message):
+            case ("rank", _Line(event=RankEvent() as event)) if self.rank is not None:
+                if event.kind not in RANK_KINDS:
+                    raise ValueError(f"a rank cannot send {event.kind!r}")
+                self._check_job(
+                    self.rank.job, self.rank.launch
+                )  # it may have started since the `hello`
+                if self._within_rate(self._rate, self._limits.ranks):
+                    handler.on_rank_event(self.rank, event)
+            case ("launcher", _Line(exit=ExitReport() as report)):
+                self._check_job(report.job, report.launch)
+                if self._within_rate(self._limits.launchers):
+                    handler.on_exit_report(report, self.uid)
+            case ("launcher", _Line(restarted=RestartReport() as restart)):
+                self._check_job(restart.job, restart.launch)
+                if self._within_rate(self._limits.launchers):
+                    handler.on_restart_report(restart, self.uid)
+            case ("launcher", _Line(preflight=PreflightReport() as preflight)):
+                if self._within_rate(self._limits.launchers):
+                    handler.on_preflight(preflight, self.uid)
+            case ("launcher", _Line(job=JobDescription() as job)):
+                self._check_job(job.job, job.launch)
+                self.job = job_key(job.job, job.launch)
+                if self._within_rate(self._limits.launchers):
+                    handler.on_job_description(job, self.uid)
+            case _:
+                return False
+        return True
+
+    def _check_job(self, job: str, launch: str | None) -> None:
+        """Raise ValueError unless this client may send messages about a job."""
+        key = job_key(job, launch)
+        self._limits.use_name(key, self._server.loop.clock.monotonic())
+        # Root in a container is a user like any other.
+        owns_node = self.uid in (0, os.getuid()) and "/" in self._shared_folders
+        handler = self._server.handler
+        # A rank keeps its job by its slot, which it may not get.
+        check = handler.claim_job if self.role == "launcher" else handler.may_use_job
+        if not check(key, self.uid, self.pid) and not owns_node:
+            raise ValueError(f"ranks of another user run as job {job!r} on this node")
+
+    def _within_rate(self, *rates: _LineRate) -> bool:
+        now = self._server.loop.clock.monotonic()
+        allowed = all(rate.allow(now) for rate in rates)
+        self._server.events_dropped += not allowed
+        return allowed
+
+
+class LocalSocketServer:
+    """The listening socket.
+
+    Counts what it rejects: `bad_lines`, `events_dropped`, and `refused` connections.
+
+    Args:
+        loop: the agent's loop.
+        path: of the socket; an old one is replaced (the agent holds the lock of its folder).
+        node: name of the node.
+        acts: whether the site restarts jobs by itself (mode `act`).
+        timeouts: returns the site's time-outs for a job of a user, and whether it acts for that.
+        secrets: returns the launchers' secrets for a user and job; None: not known yet.
+        users: names or numbers of users that may connect, besides root and the agent's own.
+        handler: receives the messages.
+
+    Raises:
+        InputError: a user is unknown, or the socket cannot be created.
+    """
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        path: Path,
+        node: str,
+        users: tuple[str | int, ...],
+        handler: ConnectionHandler,
+        *,
+        acts: bool = False,
+        timeouts: Callable[[str, int, JobOwner | None], SiteTimeouts] | None = None,
+        secrets: Callable[[int, str], list[bytes] | None] | None = None,
+    ) -> None:
+        self.loop = loop
+        self.node = node
+        self.acts = acts
+        self.is_quarantined = False
+        self.is_broken = False
+        self._broken_number = 0
+        self.timeouts = timeouts
+        self.secrets = secrets
+        self.handler = handler
+        self.bad_lines = 0
+        self.events_dropped = 0
+        self.refused = 0
+        self.users = {uid: UserLimits() for uid in (0, os.getuid(), *map(_user_number, users))}
+        self._connections: set[Connection] = set()
+        path.unlink(missing_ok=True)
+        flags = socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
+        self._socket = socket.socket(socket.AF_UNIX, flags)
+        try:
+            self._socket.bind(str(path))
+            # Other users can reach the check of credentials only if the configuration lists some.
+            path.chmod(0o666 if users else 0o600)
+            self._socket.listen(64)
+        except OSError as error:
+            reason = error.strerror or error
+            raise InputError(f"cannot listen: {reason}", file=str(path)) from None
+        loop.watch(self._socket, self._accept)
+
+    def connected(self, role: str) -> int:
+        """Return how many clients with that role are connected."""
+        return sum(connection.role == role for connection in self._connections)
+
+    def stack_connections(self) -> list[Connection]:
+        """Return the connections on which ranks give their stacks."""
+        return [connection for connection in self._connections if connection.role == "stack"]
+
+    def order_restart(self, order: Order) -> int:
+        """Pass a restart order to the launchers of its job on this node; return their number."""
+        body = {
+            "attempt": order.attempt or 0,
+            "fence": order.fence,
+            "without": order.without,
+            "reason": order.reason,
+            "resume": order.resume,
+        }
+        if order.placement is not None:
+            body["placement"] = msgspec.to_builtins(order.placement)
+        return self._notify_launchers(
+            {"restart": body}, order.job and job_key(order.job, order.launch)
+        )
+
+    def order_hold(self, order: Order) -> int:
+        """Have the launchers of a job wait with a restart of their own; return their number."""
+        body = {"attempt": order.attempt or 0, "seconds": order.deadline_s or 0.0}
+        return self._notify_launchers(
+            {"hold": body}, order.job and job_key(order.job, order.launch)
+        )
+
+    def notify_broken(self, order: Order) -> None:
+        """Tell all launchers whether this node is broken. Each witness sends each such order."""
+        if order.number >= self._broken_number:
+            self._broken_number = order.number
+            self.is_broken = bool(order.broken)
+            self._notify_launchers({"broken": self.is_broken})
+
+    def notify_released(self) -> int:
+        """Notify all launchers that this node is in service again; return their number."""
+        self.is_quarantined = self.is_broken = False
+        self._broken_number = 0  # a new ledger counts from 1
+        return self._notify_launchers({"released": True})
+
+    def notify_out_of_service(self) -> None:
+        """Notify all launchers that the site drains this node."""
+        self.is_quarantined = True
+        self._notify_launchers({"taken_out": True})
+
+    def _notify_launchers(self, message: dict[str, object], job: str | None = None) -> int:
+        launchers = [
+            connection
+            for connection in self._connections
+            if connection.role == "launcher" and (job is None or may_be_same(job, connection.job))
+        ]
+        for launcher in launchers:
+            launcher.reply(message)
+        return len(launchers)
+
+    def remove(self, connection: Connection) -> None:
+        """Stop watching a connection that is being closed."""
+        self.loop.unwatch(connection)
+        self._connections.discard(connection)
+
+    def close(self) -> None:
+        """Stop listening and close all connections."""
+        self.loop.unwatch(self._socket)
+        self._socket.close()
+        for connection in list(self._connections):
+            connection.close()
+
+    def _accept(self) -> None:
+        try:
+            channel, _ = self._socket.accept()
+        except OSError:
+            return
+        channel.setblocking(False)
+        credentials = channel.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
+        peer = _PEER.unpack(credentials)
+        if peer[1] not in self.users or self._at_limit(peer[1]):
+            self.refused += 1
+            channel.close()
+            return
+        connection = Connection(self, channel, peer)
+        self._connections.add(connection)
+        self.loop.watch(connection, connection.read)
+
+    def _at_limit(self, uid: int) -> bool:
+        """Return whether a user has as many connections as are free for all others."""
+        own = sum(connection.uid == uid for connection in self._connections)
+        return own >= CONNECTIONS_MAX - len(self._connections)
+
+
+def _decode(line: bytes, kind: type[_Message]) -> _Message:
+    """Decode a message. Accepts NaN and Infinity, which Python's `json` writes."""
+    if b"NaN" in line or b"Infinity" in line:
+        return msgspec.convert(json.loads(line), kind)
+    return msgspec.json.decode(line, type=kind)
+
+
+def _user_number(user: str | int) -> int:
+    if isinstance(user, int):
+        return user
+    try:
+        return pwd.getpwnam(user).pw_uid
+    except KeyError:
+        raise InputError(f"no user {user!r} on this machine", key="agent.users") from None

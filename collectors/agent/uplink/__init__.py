@@ -1,0 +1,1 @@
+"""The agent's traffic with the witnesses: signals and their filters, heartbeats, requests."""

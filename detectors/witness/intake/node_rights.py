@@ -1,0 +1,468 @@
+"""Limits what a node's agent may report: its own node, and jobs that have ranks on it.
+
+An agent with a credential of its own may be in the hands of an attacker. So what it reports about
+other nodes counts only where they agree:
+
+- A signal about a rank counts if the job's known members have that rank on the node. While members
+  are changing it waits. What a node reads of ranks elsewhere, in a log that all ranks share, counts
+  as a report about the job, not about those ranks.
+- A node joins a known job only if a member confirms it, if a restart gave it a slot, or if the job
+  no longer runs where it was. Where members report only their own ranks, it may fill a vacant rank.
+- A description that places ranks on other nodes waits until those nodes report the job, too.
+
+An honest agent passes on what its users report, and cannot determine who owns a job on other nodes.
+So a node on which another user has a job's key neither joins that job, nor describes one with its
+nodes. Only this rule also holds for agents with the token that all nodes share.
+
+No I/O; time is an argument.
+"""
+
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec import structs
+
+from detectors.witness.intake.job_descriptions import Slots
+from detectors.witness.intake.job_membership import typed_job
+from detectors.witness.intake.job_reports import JobReport, JobReports, StartReports
+from outrider.fleet import Job
+from outrider.signals import Signal, reported_key
+
+#: Kinds that witnesses and operators produce, never agents.
+NOT_FROM_AGENTS: Final = frozenset(
+    {"heartbeat", "power", "maintenance", "witness", "node_report", "metrics_store", "suspension"}
+)
+#: Sources that only witnesses, operators and the configuration have.
+RESERVED_SOURCES: Final = frozenset({"operator", "witness", "site"})
+#: Sources whose signals come from the processes of a node's users.
+USER_SOURCES: Final = frozenset({"launcher", "sdk", "page", "agent", "processes"})
+#: Kinds that are read in a log, which may be that of all ranks of a job.
+READ_IN_LOGS: Final = frozenset({"step", "collective_timeout", "collective_error", "rank_error"})
+#: How long a signal waits for the members of its job, seconds. Agents report membership at once.
+WAIT_SECONDS: Final = 30.0
+#: How long a report of a job waits, seconds: agents repeat it every five minutes.
+REPORT_SECONDS: Final = 400.0
+#: Without a report of some nodes for this long, a majority of those named is enough, seconds.
+MAJORITY_SECONDS: Final = 10.0
+#: Signals of one node about one job that wait, and jobs about which any wait.
+WAITING_MAX: Final = 256
+WAITING_JOBS_MAX: Final = 1_000
+#: Jobs that one node reports at once, more than any node runs; and jobs reported in all.
+JOBS_OF_NODE_MAX: Final = 64
+JOBS_MAX: Final = 10_000
+#: A job counts for its node while it runs, and at least this long after a report, seconds.
+JOB_COUNTS_SECONDS: Final = 60.0
+#: If more nodes wait for a job, a report that changes nothing leaves them to the next tick.
+RETRIED_AT_ONCE_MAX: Final = 64
+
+_NO_REPORTS: Final = JobReports()
+
+
+@dataclass(slots=True)
+class _Waiting:
+    """What waits of one node about one job, each with the time when it was received.
+
+    Attributes:
+        reports: its description of the whole job and its report of its own ranks, oldest first.
+    """
+
+    reports: list[tuple[float, Signal, JobReport]] = field(default_factory=list)
+    signals: deque[tuple[float, Signal]] = field(default_factory=lambda: deque(maxlen=WAITING_MAX))
+
+
+class NodeRights:
+    """Lets through what agents may report.
+
+    Args:
+        jobs: where the ranks of each job are.
+        is_silent: returns whether a node sends no heartbeats, as far as this witness can tell.
+        is_over: returns whether a job no longer runs where its members were.
+        user_of: returns the user who runs a known job; None: that is not known.
+        key_of: returns the key of a signal's job, by which all of these name it.
+
+    Attributes:
+        refused: signals that were not let through, by reason.
+        assigned: job -> spares to which recent restarts move its slots.
+        on_wait: called with each signal that has to wait for the members of its job.
+    """
+
+    def __init__(
+        self,
+        jobs: Mapping[str, Job],
+        is_silent: Callable[[str], bool],
+        is_over: Callable[[str], bool],
+        user_of: Callable[[str], int | None] = lambda job: None,
+        key_of: Callable[[Signal], str] = reported_key,
+    ) -> None:
+        self._key_of = key_of
+        self._user_of = user_of
+        self._jobs = jobs
+        self._is_silent = is_silent
+        self._is_over = is_over
+        self._reports: OrderedDict[str, JobReports] = OrderedDict()
+        #: Node -> jobs that it reports and when it last did, the newest at the end.
+        self._reported_by: dict[str, OrderedDict[str, float]] = {}
+        self._waiting: OrderedDict[str, dict[str, _Waiting]] = OrderedDict()
+        self._members_of: dict[str, tuple[Job, frozenset[str]]] = {}
+        #: Job -> a node whose report was missing at the last check of a description.
+        self._awaited: dict[str, str] = {}
+        #: Large job -> the job as it was known, and whether it is over; until the tick.
+        self._over: dict[str, tuple[Job, bool]] = {}
+        self.assigned: Mapping[str, set[str]] = {}
+        self.refused: Counter[str] = Counter()
+        self.on_wait: Callable[[Signal], None] = lambda signal: None
+
+    def admit(self, node: str | None, signal: Signal, now: float) -> Iterator[Signal]:
+        """Yield what may be judged now: the signal, and earlier ones that waited for it.
+
+        Each must be judged before the next is asked for, because it may change a job's members.
+
+        Args:
+            node: whose credential the sender has; None: one that is not bound to a node.
+        """
+        if node is None:
+            if signal.kind == "job" and signal.node is not None and signal.job is not None:
+                self._note(signal.node, signal, now)
+            if self._is_of_other_user(signal):
+                self.refused["foreign_user"] += 1
+            else:
+                yield signal
+            return
+        own = of_node(signal, node)
+        if own is None:
+            self.refused["foreign"] += 1
+        elif own.job is None:
+            yield own
+        elif own.kind == "job":
+            yield from self._admit_report(node, own, self._key_of(own), now)
+        else:
+            yield from self._admit_of_job(node, own, self._key_of(own), now)
+
+    def admits_whole(self, node: str | None, summary: Signal) -> bool:
+        """Return whether `admit` would only yield each signal of a summary as it is."""
+        shared = structs.replace(summary, data=summary.data["same"])
+        key = self._key_of(shared)
+        job = self._jobs.get(key)
+        if job is None:
+            return False
+        if node is None:
+            return not self._is_of_other_user(shared)
+        if of_node(summary, node) is not summary or node in self._waiting.get(key, ()):
+            return False
+        slots, ranks = job.slots, summary.data["ranks"]
+        if isinstance(slots, Slots) and ranks == slots.ranks_of.get(node):
+            return True
+        return all(0 <= rank < len(slots) and slots[rank][0] == node for rank in ranks)
+
+    def _admit_report(self, node: str, signal: Signal, job: str, now: float) -> Iterator[Signal]:
+        report = typed_job(signal)
+        if report is None:
+            self.refused["malformed_job"] += 1
+        elif not self._make_room(node, job, now):
+            self.refused["too_many_jobs"] += 1
+        else:
+            new = self._note(node, report, now)
+            waiting = self._queue(job, node)
+            # Few nodes describe a large job, so the reports of their ranks must not displace that.
+            waiting.reports = [
+                (received, earlier, old)
+                for received, earlier, old in waiting.reports
+                if old.nodes and not new.nodes and old.start == new.start
+            ]
+            waiting.reports.append((now, report, new))
+            yield from self._retry(job, node, now)
+
+    def _admit_of_job(self, node: str, signal: Signal, job: str, now: float) -> Iterator[Signal]:
+        waiting = self._waiting.get(job, {}).get(node)
+        if waiting is None or not waiting.signals:
+            allowed = self._allowed_part(node, signal)
+            if allowed is not None:
+                yield allowed
+                return
+        report = self._reports.get(job, _NO_REPORTS).get(node)
+        if report is None or (signal.rank is not None and signal.rank not in report.ranks):
+            self.refused["foreign_job"] += 1
+            return
+        self.on_wait(signal)
+        self.hold(signal, now)
+        yield from self._retry(job, node, now)
+
+    def hold(self, signal: Signal, now: float) -> None:
+        """Let a signal wait until its node is known to have its rank."""
+        self._queue(self._key_of(signal), str(signal.node)).signals.append((now, signal))
+
+    def advance(self, now: float) -> Iterator[Signal]:
+        """Yield signals that have waited and may be judged now; drop those that are too old."""
+        self._over.clear()
+        self._awaited = {job: node for job, node in self._awaited.items() if job in self._waiting}
+        for job in list(self._waiting):
+            for node in list(self._waiting.get(job, ())):
+                yield from self._retry(job, node, now)
+
+    def forget_job(self, key: str) -> None:
+        """Forget the reports of a job that is over, unless some wait: those are of a new start."""
+        self._members_of.pop(key, None)
+        if key not in self._waiting:
+            for node in self._reports.pop(key, ()):
+                self._reported_by[node].pop(key, None)
+
+    def may_copy(self, node: str, partner: str, job: str, rank: int) -> bool:
+        """Return whether a node has a rank whose state the partner may keep for it."""
+        return any(
+            known.slots[rank][0] == node and partner in self._members(key)
+            for key, known in self._jobs.items()
+            if known.job == job and 0 <= rank < len(known.slots)
+        )
+
+    # --- two users with one key ---
+
+    def _is_of_other_user(self, signal: Signal) -> bool:
+        """Return whether a signal comes from another user than its job's, on another node."""
+        key, node = self._key_of(signal), signal.node
+        if not key or node is None or signal.source not in USER_SOURCES:
+            return False
+        if not (members := self._members(key)) or node in members:
+            return False
+        report = self._reports.get(key, _NO_REPORTS).get(node)
+        user = signal.data.get("user", report.user if report is not None else None)
+        if not self._is_foreign_user(key, user):
+            return False
+        if signal.kind != "job" or report is None:
+            return True
+        return not self._has_left(key) or self._takes_nodes_of_other_user(key, report)
+
+    def _is_foreign_user(self, key: str, user: object) -> bool:
+        """Return whether a user is neither a known job's, nor root."""
+        return user != 0 and self._user_of(key) not in (None, user)
+
+    def _takes_nodes_of_other_user(self, key: str, report: JobReport) -> bool:
+        """Return whether a report places ranks where the job's key is another user's."""
+        if not self._is_foreign_user(key, report.user):
+            return False
+        reports = self._reports[key]
+        return any(
+            (theirs := reports.get(node)) is None or theirs.user != report.user
+            for node in report.nodes & self._members(key)
+        )
+
+    # --- what waits ---
+
+    def _queue(self, job: str, node: str) -> _Waiting:
+        waiting = self._waiting.setdefault(job, {}).setdefault(node, _Waiting())
+        if len(self._waiting) > WAITING_JOBS_MAX:
+            self._waiting.popitem(last=False)
+            self.refused["too_many"] += 1
+        return waiting
+
+    def _retry(self, job: str, node: str, now: float) -> Iterator[Signal]:
+        """Yield what one node may report now; if that is the job itself, also what others may."""
+        waiting = self._waiting.get(job, {}).get(node)
+        reports = len(waiting.reports) if waiting is not None else 0
+        known = self._jobs.get(job)
+        yield from self._retry_node(job, node, now)
+        if waiting is None or len(waiting.reports) == reports:
+            return
+        others = self._waiting.get(job, {})
+        if self._jobs.get(job) is not known:
+            retried = list(others)
+        elif len(others) <= RETRIED_AT_ONCE_MAX:  # a report changes nothing for signals of others
+            retried = [other for other, other_state in others.items() if other_state.reports]
+        else:
+            return
+        for other in retried:
+            yield from self._retry_node(job, other, now)
+
+    def _retry_node(self, job: str, node: str, now: float) -> Iterator[Signal]:
+        waiting = self._waiting.get(job, {}).get(node)
+        if waiting is None:
+            return
+        for _ in range(len(waiting.reports)):
+            received, signal, report = entry = waiting.reports.pop(0)
+            if self._may_describe(job, node, report, now - received):
+                yield structs.replace(signal, t=now)
+            elif now - received < REPORT_SECONDS:
+                waiting.reports.append(entry)
+            else:
+                self.refused["unconfirmed_job"] += 1
+        for _ in range(len(waiting.signals)):
+            received, signal = waiting.signals.popleft()
+            allowed = self._allowed_part(node, signal)
+            if allowed is not None:
+                yield structs.replace(allowed, t=now)
+            elif now - received < WAIT_SECONDS:
+                waiting.signals.append((received, signal))
+            else:
+                self.refused["foreign_rank"] += 1
+        if not waiting.reports and not waiting.signals:
+            queues = self._waiting.get(job, {})
+            queues.pop(node, None)
+            if not queues:
+                self._waiting.pop(job, None)
+
+    def _allowed_part(self, node: str, signal: Signal) -> Signal | None:
+        """Return what a node may report of its ranks, or of a job that it is a member of."""
+        key = self._key_of(signal)
+        job = self._jobs.get(key)
+        if job is None:
+            return signal  # nothing is judged of an unknown job
+        rank = signal.rank
+        if rank is not None and 0 <= rank < len(job.slots) and job.slots[rank][0] == node:
+            return signal
+        if node not in self._members(key):
+            return None
+        if rank is None:
+            return signal
+        report = self._reports.get(key, _NO_REPORTS).get(node)
+        if signal.kind in READ_IN_LOGS and (report is None or rank not in report.ranks):
+            return structs.replace(signal, rank=None)
+        return None
+
+    # --- reports of jobs ---
+
+    def _make_room(self, node: str, job: str, now: float) -> bool:
+        """Return whether a node may report a job, if need be in place of one that is over."""
+        own_reports = self._reported_by.get(node)
+        if own_reports is None or job in own_reports or len(own_reports) < JOBS_OF_NODE_MAX:
+            return True
+        for key, reported_t in own_reports.items():
+            if now - reported_t < JOB_COUNTS_SECONDS:
+                break
+            if key not in self._jobs or self._is_over(key):
+                self._forget(node, key)
+                return True
+        return False
+
+    def _forget(self, node: str, job: str) -> None:
+        """Forget a node's report of a job, and what waits with it."""
+        del self._reported_by[node][job]
+        self._members_of.pop(job, None)
+        if job in self._reports:
+            self._reports[job].remove(node)
+        self._waiting.get(job, {}).pop(node, None)
+        for table in (self._reports, self._waiting):
+            if job in table and not table[job]:
+                del table[job]
+
+    def _note(self, node: str, signal: Signal, now: float) -> JobReport:
+        """Keep what a node reports of a job, and return it."""
+        key = self._key_of(signal)
+        report = self._reports.setdefault(key, JobReports()).add(node, signal)
+        self._reports.move_to_end(key)
+        own_reports = self._reported_by.setdefault(node, OrderedDict())
+        own_reports[key] = now
+        own_reports.move_to_end(key)
+        if len(own_reports) > JOBS_OF_NODE_MAX:
+            self._forget(node, next(iter(own_reports)))
+        if len(self._reports) > JOBS_MAX:
+            self._reports.popitem(last=False)
+        return report
+
+    def _may_describe(self, key: str, node: str, report: JobReport, waited: float) -> bool:
+        """Return whether a node's report of a job can be taken as it is."""
+        reports = self._reports.get(key, _NO_REPORTS)
+        if node not in reports:
+            return False  # the node has reported many other jobs since
+        members = self._members(key)
+        assigned = self.assigned.get(key, ()) if members else ()
+        if node not in members and self._is_foreign_user(key, report.user):
+            assigned = ()  # a spare has its slot for the job's user
+        if not members or node in members or node in assigned:
+            return self._is_agreed(key, node, report, waited, members, assigned)
+        totals = reports.totals(members, assigned)
+        if self._is_vouched_for(key, node, report, totals.of_start(report.start)):
+            return self._is_agreed(key, node, report, waited, members, assigned)
+        if report.nodes and node not in report.nodes:
+            return False  # it would start the job over as soon as that has ended
+        may_replace = totals.outnumbers(report) or self._has_left(key)
+        if not may_replace or self._takes_nodes_of_other_user(key, report):
+            return False
+        return self._is_agreed(key, node, report, waited, frozenset(), ())
+
+    def _has_left(self, key: str) -> bool:
+        """Return what `is_over` does, which may look at every node of the job."""
+        known, is_over = self._over.get(key, (None, False))
+        if known is not self._jobs[key]:
+            is_over = self._is_over(key)
+            if len(self._reports[key]) > RETRIED_AT_ONCE_MAX:
+                self._over[key] = (self._jobs[key], is_over)
+        return is_over
+
+    def _is_agreed(
+        self,
+        key: str,
+        node: str,
+        report: JobReport,
+        waited: float,
+        members: frozenset[str],
+        assigned: Collection[str],
+    ) -> bool:
+        """Return whether the nodes that a report adds to a job have reported that job, too."""
+        reports = self._reports[key]
+        is_late = waited >= MAJORITY_SECONDS
+        awaited = self._awaited.get(key, "")
+        is_needed = awaited in report.nodes and awaited not in members and awaited not in assigned
+        if is_needed and self._is_missing(awaited, reports) and not is_late:
+            return False
+        others = (report.nodes - members).difference(assigned, (node,))
+        missing = [other for other in others if self._is_missing(other, reports)]
+        if missing:
+            self._awaited[key] = missing[0]
+        agreeing = len(others) + 1 - len(missing)
+        return not missing or (is_late and agreeing >= 2 and agreeing > len(missing))
+
+    def _is_vouched_for(self, key: str, node: str, report: JobReport, same: StartReports) -> bool:
+        """Return whether the members' reports of the `same` start have this node or room for it."""
+        if any(node in nodes for nodes in same.named):
+            return True
+        if not report.ranks or max(report.ranks) >= report.world:
+            return False
+        if self._is_foreign_user(key, report.user):
+            return False
+        attempts = [
+            attempt
+            for world, user, attempt in same.runs
+            if world == report.world
+            if user == report.user or 0 in (user, report.user)
+        ]
+        if not attempts or any(rank in same.ranks for rank in report.ranks):
+            return False
+        job = self._jobs[key]
+        if report.world != len(job.slots) or max(attempts) > job.attempt:
+            return True
+        # A witness that has just started lacks the reports of some members.
+        return not any(self._is_missing(job.slots[rank][0], same.nodes) for rank in report.ranks)
+
+    def _is_missing(self, node: str, reports: Container[str]) -> bool:
+        """Return whether a node is alive but does not report a job."""
+        return node not in reports and not self._is_silent(node)
+
+    def _members(self, key: str) -> frozenset[str]:
+        """Return the nodes of a known job, spares included."""
+        job = self._jobs.get(key)
+        if job is None:
+            self._members_of.pop(key, None)
+            return frozenset()
+        known = self._members_of.get(key)
+        if known is None or known[0] is not job:
+            known = self._members_of[key] = job, frozenset({node for node, _ in job.slots})
+        return known[1]
+
+
+def of_node(signal: Signal, node: str) -> Signal | None:
+    """Return what a node's agent may report without regard to jobs; None: nothing.
+
+    It speaks about its own node; only an answer to a probe is about another one.
+    """
+    if signal.kind in NOT_FROM_AGENTS or signal.source in RESERVED_SOURCES:
+        return None
+    if signal.witness is not None or signal.job == "":
+        return None
+    if signal.kind == "probe":
+        return structs.replace(signal, data={**signal.data, "by": node}, job=None)
+    if signal.node not in (None, node):
+        return None
+    if signal.kind == "job" and (signal.job is None or "over" in signal.data):
+        return None
+    return signal if signal.node == node else structs.replace(signal, node=node)

@@ -1,0 +1,156 @@
+"""Judge the site's health, and which alerts Prometheus's rules have to send. No I/O."""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec import UNSET
+
+from detectors.ledger.views import JobStatus
+from detectors.witness.status.service_reports import DELIVERER, ServiceReport
+from outrider.cli.plurals import counted
+from outrider.config.alerts import AlertsConfig
+from outrider.coverage import Coverage
+from outrider.incident_alerts import IncidentAlert
+from outrider.incidents import Lifecycle
+from outrider.shell_commands import outrider_command
+from outrider.site_health import HEALTH_STATES, HealthCheck, HealthProblem, SiteHealth
+
+#: A deliverer or a pager that is away for less is being restarted, seconds.
+FALLBACK_SECONDS: Final = 30.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServiceFacts:
+    """What the ledger shows of Outrider's services. `witnesses`: whether each is up."""
+
+    witnesses: Mapping[str, bool] = field(default_factory=dict)
+    has_leader: bool = True
+    has_deliverer: bool = True
+    reports: Mapping[str, ServiceReport] = field(default_factory=dict)
+
+    @property
+    def failing_pagers(self) -> dict[str, str]:
+        """Those that do not accept the deliverer's alerts, with the reason."""
+        return self.reports.get(DELIVERER, ServiceReport()).pagers if self.has_deliverer else {}
+
+
+def judge_health(
+    services: ServiceFacts,
+    coverage: Coverage,
+    jobs: Collection[JobStatus],
+    incidents: int,
+    alerts: Iterable[IncidentAlert],
+) -> SiteHealth:
+    """Return the verdict. `incidents`: how many open ones need attention; `alerts`: theirs."""
+    problems = [*_of_services(services), *_of_configuration(services), *_of_jobs(jobs)]
+    if not coverage.is_complete:
+        problems.append(
+            HealthProblem(
+                HealthCheck.COVERAGE,
+                "degraded",
+                "faults would go unnoticed on some nodes",
+                "run `outrider doctor` on the nodes that are blind",
+            )
+        )
+    if incidents:
+        is_critical = any(alert.severity == "critical" and not alert.is_over for alert in alerts)
+        text = counted(incidents, "incident is open", "incidents are open")
+        problems.append(
+            HealthProblem(
+                HealthCheck.INCIDENTS,
+                "failing" if is_critical else "degraded",
+                text,
+                "see `outrider incidents`",
+            )
+        )
+    problems.sort(key=lambda problem: -HEALTH_STATES.index(problem.state))
+    return SiteHealth(problems[0].state if problems else "healthy", tuple(problems))
+
+
+def _of_services(services: ServiceFacts) -> Iterator[HealthProblem]:
+    down = [name for name, is_up in services.witnesses.items() if not is_up]
+    start = f"start {', '.join(down)}"
+    if down and 2 * len(down) >= len(services.witnesses):
+        text = f"{len(down)} of {len(services.witnesses)} witnesses are down: no fault is confirmed"
+        yield HealthProblem(HealthCheck.QUORUM, "failing", text, start)
+    elif not services.has_leader:
+        text = "no witness leads: nothing is decided"
+        yield HealthProblem(HealthCheck.QUORUM, "failing", text, "see the witnesses' logs")
+    elif down:
+        text = counted(len(down), "witness is down", "witnesses are down")
+        yield HealthProblem(HealthCheck.QUORUM, "degraded", text, start)
+    if not services.has_deliverer:
+        text = "the deliverer is down: no order and no page is sent"
+        yield HealthProblem(HealthCheck.DELIVERER, "failing", text, "restart it, and see its log")
+    for name, error in services.failing_pagers.items():
+        fix = f"correct it, and try it with `{outrider_command('test', name)}`"
+        yield HealthProblem(HealthCheck.PAGER, "failing", f"{name} gets no alerts ({error})", fix)
+
+
+def _of_configuration(services: ServiceFacts) -> Iterator[HealthProblem]:
+    running = {f"witness {name}": is_up for name, is_up in services.witnesses.items()}
+    running[DELIVERER] = services.has_deliverer
+    reports = {
+        name: report for name, report in sorted(services.reports.items()) if running.get(name)
+    }
+    for error in sorted({report.file_error for report in reports.values()} - {""}):
+        text = f"the services would not start with their file: {error}"
+        yield HealthProblem(
+            HealthCheck.CONFIGURATION, "degraded", text, "see `outrider config check`"
+        )
+    if outdated := {name: report.changed for name, report in reports.items() if report.changed}:
+        sections = ", ".join(sorted({f"[{name}]" for names in outdated.values() for name in names}))
+        text = f"the file has changes in {sections} that are not in force"
+        yield HealthProblem(
+            HealthCheck.CONFIGURATION, "degraded", text, f"restart {', '.join(outdated)}"
+        )
+
+
+def _of_jobs(jobs: Collection[JobStatus]) -> Iterator[HealthProblem]:
+    stuck = sum(job.condition is not UNSET and job.condition.needs_person for job in jobs)
+    idle = sum(
+        job.lifecycle == Lifecycle.STALLED or (job.standstill is not UNSET and not job.is_over)
+        for job in jobs
+    )
+    if stuck:
+        text = counted(stuck, "job is down and needs a person", "jobs are down and need a person")
+        yield HealthProblem(HealthCheck.JOBS, "failing", text, "follow the advice on each job")
+    if idle > stuck:
+        text = counted(idle - stuck, "job makes no steps", "jobs make no steps")
+        yield HealthProblem(HealthCheck.JOBS, "degraded", text, "see the state of each job")
+
+
+class DirectPath:
+    """Follows which pagers the deliverer reaches.
+
+    Args:
+        counts_notify: whether `[[alerts.notify]]` stands in for Alertmanager. A site without
+            `[site] notify` may use it for a chat, and rely on the rules for its pager.
+    """
+
+    def __init__(self, settings: AlertsConfig, *, counts_notify: bool) -> None:
+        self._alertmanagers = settings.alertmanagers
+        self._notify = settings.notify if counts_notify and not settings.alertmanagers else ()
+        self._failing_since: dict[str, float] = {}
+
+    def follow(self, services: ServiceFacts, now: float) -> None:
+        """Note which pagers are not reached now."""
+        names = [target.name for group in (self._alertmanagers, self._notify) for target in group]
+        self._failing_since = {
+            name: self._failing_since.get(name, now)
+            for name in names
+            if not services.has_deliverer or name in services.failing_pagers
+        }
+
+    def delivers(self, alert: IncidentAlert, now: float) -> bool:
+        """Return whether a pager gets an alert from the deliverer."""
+        wanting = [
+            target for target in self._notify if not target.why_unwanted(alert.severity, alert.job)
+        ]
+        return any(
+            now < self._failing_since.get(target.name, now) + FALLBACK_SECONDS
+            for group in (self._alertmanagers, wanting)
+            for target in group
+            if not target.types or "incident.confirmed" in target.types
+        )

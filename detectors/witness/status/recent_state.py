@@ -1,0 +1,671 @@
+"""What one witness saw recently, for display: job histories, events of nodes, newest heartbeats.
+
+No judgement depends on it, only what nodes may report (`node_rights`). It is kept in memory only,
+and every part is bounded.
+"""
+
+import math
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+
+from detectors.core.cluster.table_quotas import eviction_candidates
+from detectors.ledger.views import JobStatus, read_view
+from detectors.witness.intake.job_descriptions import Slots
+from detectors.witness.intake.job_membership import RANK_SOURCES
+from detectors.witness.status.chart_data import (
+    ErrorSeries,
+    GaugeSeries,
+    HighestCosts,
+    RankWork,
+    finite,
+)
+from outrider.fleet import Fleet
+from outrider.job_keys import id_of, name_of
+from outrider.protocol.restart_summaries import NodeRanks
+from outrider.protocol.step_summaries import NodeSteps
+from outrider.protocol.wire import Heartbeat
+from outrider.signals import JobOwner, Signal, as_metric_value, is_writing, reported_key
+from outrider.system.clock import Clock
+
+#: Steps kept of one job: enough for a plot as wide as a screen; older ones are thinned out.
+POINTS_MAX = 2_000
+#: Jobs kept; the one without news for the longest time is dropped first.
+JOBS_MAX = 1024
+#: Events of all nodes together, about 1 kB each.
+EVENTS_MAX = 20_000
+#: Newest readings of counters and clocks of all nodes together.
+READINGS_MAX = 20_000
+#: Nodes that were displayed recently, and the readings kept for each beyond `READINGS_MAX`.
+WATCHED_MAX = 64
+WATCHED_READINGS_MAX = 256
+#: In a fleet up to this size the gauges of all nodes are kept, else those of displayed ones.
+CHARTED_NODES_MAX = 256
+CHARTED_GPUS_MAX = 16
+#: Starts, snapshots and exits kept of one job.
+JOB_EVENTS_MAX = 200
+#: How long a job that is not running is shown, by state, seconds: a failed one may be started
+#: again, and the nodes of one that is not heard may come back.
+KEPT_SECONDS = {"ended": 600.0, "failed": 3600.0, "unknown": 3600.0}
+#: Silence of all ranks after which a job's state is unknown, seconds: three reports of the agents,
+#: which come every five minutes.
+UNHEARD_SECONDS = 900.0
+#: The same if its nodes send no heartbeats either; a node counts as lost after 35 s.
+QUIET_SECONDS = 60.0
+
+#: A node without heartbeats for this long is silent: a few are lost now and then.
+SILENT_SECONDS = 10.0
+#: Agents report running ranks every five minutes: after this long without a report none run.
+UNREPORTED_SECONDS = 330.0
+
+#: Kinds of which only the newest signal of each part is kept.
+READINGS: Final = frozenset(
+    {"gpu_state", "port_counters", "ecc", "row_remap", "nvlink", "pcie", "gpu_count", "storage"}
+)
+#: Kinds that make up a job's history.
+HISTORY: Final = frozenset({"step", "phase", "job", "snapshot", "process_exit"})
+
+
+@dataclass(slots=True)
+class StepPoint:
+    """One finished step.
+
+    Attributes:
+        wall: seconds since 1970.
+        loss: may be NaN or infinite; None: unknown.
+        step_s: duration, seconds; None: unknown.
+    """
+
+    wall: float
+    step: int
+    loss: float | None
+    step_s: float | None
+
+
+class JobEvent(msgspec.Struct, kw_only=True):
+    """A start, snapshot or exit in a job's history; `count`: reports of the same."""
+
+    wall: float
+    kind: str
+    step: Any
+    text: str
+    cause: str
+    rank: int | None
+    count: int = 1
+
+
+@dataclass(slots=True)
+class JobHistory:
+    """Steps, starts and state of one job. Times are the witness's clock, seconds.
+
+    Attributes:
+        job: how lists and metrics name it: its key if another job had its name when it began.
+        source: who described the job: `site` (the configuration), else the signal's source.
+        epoch: how often it has begun to count its attempts again.
+        timeouts: node -> time-outs of collectives that its ranks reported.
+        shed: number of points that were thinned out.
+        exits: rank -> exit code in this attempt.
+        ended_t: when the last rank ended; None: some are running.
+        heard_t: when a running rank was heard last.
+        unheard_since: since when the ranks have been silent for too long; None: they are heard.
+        forgotten: the witnesses no longer track it; it is only shown.
+        reporter: the node that described it last, or else named it first.
+    """
+
+    key: str
+    job: str
+    attempt: int = 1
+    slots: tuple[tuple[str, int], ...] = ()
+    user: int | None = None
+    owner: JobOwner = field(default_factory=JobOwner)
+    spares: tuple[str, ...] = ()
+    source: str = "site"
+    epoch: int = 0
+    phase: str | None = None
+    step: int = -1
+    points: list[StepPoint] = field(default_factory=list)
+    shed: int = 0
+    work: RankWork = field(default_factory=RankWork)
+    costs: HighestCosts = field(default_factory=HighestCosts)
+    events: deque[JobEvent] = field(default_factory=lambda: deque(maxlen=JOB_EVENTS_MAX))
+    exits: dict[int, Any] = field(default_factory=dict)
+    timeouts: Counter[str] = field(default_factory=Counter)
+    ended_t: float | None = None
+    heard_t: float = -math.inf
+    unheard_since: float | None = None
+    forgotten: bool = False
+    reporter: str | None = None
+
+    @property
+    def ended(self) -> str | None:
+        """`ended` (all exit codes are 0) or `failed`; None: it runs, or that is unknown."""
+        if self.ended_t is None:
+            return None
+        return "ended" if all(code == 0 for code in self.exits.values()) else "failed"
+
+    @property
+    def state(self) -> str:
+        """`running`, `ended`, `failed` or `unknown`: silent without having ended."""
+        return self.ended or ("running" if self.unheard_since is None else "unknown")
+
+    def has_point(self, steps: NodeSteps) -> bool:
+        """Return whether steps add only the work of their ranks to the newest point."""
+        return (
+            bool(self.points)
+            and steps.step == self.step
+            and steps.shared.attempt == self.attempt
+            and not self.exits
+            and (not steps.each.loss or self.points[-1].loss is not None)
+            and self.work.ends_with(steps.step)
+        )
+
+    def running_nodes(self) -> set[str]:
+        """Return the nodes of ranks that did not end."""
+        return {node for rank, (node, _) in enumerate(self.slots) if rank not in self.exits}
+
+    def is_unheard(self, now: float, heard: Mapping[str, float], known: Container[str]) -> bool:
+        """Return whether the job's ranks have been silent for too long.
+
+        Args:
+            now: monotonic seconds.
+            heard: node -> its newest heartbeat.
+            known: nodes whose heartbeats are kept.
+        """
+        silence = now - self.heard_t
+        if self.ended_t is not None or silence < QUIET_SECONDS:
+            return False
+        return silence >= UNHEARD_SECONDS or all(
+            node in known and now - heard.get(node, -math.inf) >= QUIET_SECONDS
+            for node in self.running_nodes()
+        )
+
+
+class RecentState:
+    """Recent state of jobs and nodes.
+
+    Attributes:
+        heard: node -> time of its newest heartbeat, on the clock of `now`.
+        agentless: the nodes that are watched through Prometheus, with what it measures of them.
+        jobs: histories by key, the job heard last at the end.
+        started_t: since when this witness listens.
+        on_step: called once for each finished step of a job.
+    """
+
+    def __init__(
+        self, fleet: Fleet, clock: Clock, key_of: Callable[[Signal], str] = reported_key
+    ) -> None:
+        self._key_of = key_of
+        self.fleet = fleet
+        self.started_t = clock.monotonic()
+        self.heard: dict[str, float] = {}
+        self.agentless: Mapping[str, Collection[str]] = {}
+        self.jobs: OrderedDict[str, JobHistory] = OrderedDict()
+        for job in fleet.jobs:
+            self.jobs[job.key] = JobHistory(job.key, job.job, job.attempt, job.slots)
+        self.on_step: Callable[[JobHistory, StepPoint], None] = lambda history, point: None
+        self._clock = clock
+        #: Dropped for want of room: jobs for `pop_ended`, and when a running one was last.
+        self._evicted: deque[str] = deque(maxlen=JOBS_MAX)
+        self._running_evicted_t = -math.inf
+        #: The job that was dropped last, until its successor has taken over its charts.
+        self._dropped: JobHistory | None = None
+        self._known = frozenset(node.node for node in fleet.nodes)
+        #: Node -> its boot, and when it was first heard after another boot (monotonic seconds).
+        self._boots: dict[str, tuple[Any, float]] = {}
+        self._events: deque[tuple[float, Signal]] = deque(maxlen=EVENTS_MAX)
+        #: Ports whose last report was that they are down or slow.
+        self._bad_links: OrderedDict[tuple[object, ...], bool] = OrderedDict()
+        self._readings: dict[str, dict[tuple[str, Any], tuple[float, Signal]]] = {}
+        self._readings_count = 0
+        #: Node -> GPU -> its recent gauges.
+        self.gauges: dict[str, dict[int, GaugeSeries]] = {}
+        #: Node -> its recent error counts.
+        self.errors: dict[str, ErrorSeries] = {}
+        self._watched: OrderedDict[str, None] = OrderedDict()
+
+    def set_fleet(self, fleet: Fleet) -> None:
+        """Take other nodes, and drop what is kept of those that have left."""
+        self.fleet = fleet
+        before, self._known = self._known, frozenset(node.node for node in fleet.nodes)
+        for node in before - self._known:
+            self._readings_count -= len(self._readings.pop(node, ()))
+            for table in (self.heard, self._boots, self.gauges, self.errors, self._watched):
+                table.pop(node, None)
+
+    def now(self) -> float:
+        """Return monotonic seconds, the clock of `heard`."""
+        return self._clock.monotonic()
+
+    # --- input ---
+
+    def on_heartbeat(self, node: str, boot: str | None = None) -> None:
+        """Note a heartbeat; those of unknown nodes are ignored."""
+        if node not in self._known:
+            return
+        now = self.heard[node] = self._clock.monotonic()
+        before = self._boots.get(node)
+        if before is None or before[0] != boot:
+            self._boots[node] = boot, (-math.inf if before is None else now)
+
+    def on_heartbeats(self, beats: Iterable[Heartbeat]) -> None:
+        """Note heartbeats that were received together."""
+        now, heartbeat_times, boots = self._clock.monotonic(), self.heard, self._boots
+        for beat in beats:
+            if (known := boots.get(beat.node)) is not None and known[0] == beat.boot:
+                heartbeat_times[beat.node] = now
+            else:
+                self.on_heartbeat(beat.node, beat.boot)
+
+    def on_members(self, signal: Signal) -> None:
+        """Note a node's report on a job's ranks: they are running."""
+        history = self.jobs.get(self._key_of(signal))
+        if history is not None:
+            history.heard_t = self._clock.monotonic()
+
+    def on_signal(self, signal: Signal) -> None:
+        """Note any other signal."""
+        if signal.kind in HISTORY:
+            if signal.job is not None and not is_writing(signal):
+                self._add_to_history(signal)
+        elif signal.kind in READINGS:
+            self._add_reading(signal)
+        elif signal.kind == "link" and self._repeats_good_link(signal):
+            return
+        elif signal.node is not None or signal.switch is not None:
+            self._events.append((self._clock.wall(), signal))
+            if signal.kind == "collective_timeout" and signal.node in self._known:
+                self._count_timeout(signal)
+
+    def _repeats_good_link(self, signal: Signal) -> bool:
+        """Return whether a port of a large fleet is well, as before. That would displace events."""
+        port, data = (signal.node, signal.nic, signal.port), signal.data
+        if signal.source != "ports" or len(self._known) <= CHARTED_NODES_MAX:
+            return False
+        if data.get("state") == "up" and data.get("rate_gbps") == data.get("rate_max_gbps"):
+            return not self._bad_links.pop(port, False)
+        self._bad_links[port] = True
+        if len(self._bad_links) > EVENTS_MAX:
+            self._bad_links.popitem(last=False)
+        return False
+
+    def on_node_steps(self, steps: NodeSteps) -> None:
+        """Note the steps of a node's ranks, none of which `on_signal` has got."""
+        history = self.jobs.get(self._key_of(steps.first))
+        if history is not None and history.has_point(steps):
+            history.heard_t = self._clock.monotonic()
+        else:
+            self.on_signal(steps.first)
+            history = self.jobs.get(self._key_of(steps.first))
+            if history is None or not self._check_attempt(history, steps.first):
+                return
+            for rank in steps.ranks:
+                history.exits.pop(rank, None)
+        history.work.add_others(steps)
+        history.costs.add_others(steps)
+
+    def on_node_ranks(self, ranks: NodeRanks) -> None:
+        """Note the other ranks of a report of which `on_signal` has got the first."""
+        first, others = ranks.first, ranks.ranks[1:]
+        history = self.jobs.get(self._key_of(first))
+        if history is None or not self._check_attempt(history, first):
+            return
+        self._note_ranks(history, first, others)
+        if first.kind != "phase":
+            self._add_event(history, first, len(others))
+
+    def _count_timeout(self, signal: Signal) -> None:
+        if (history := self.jobs.get(self._key_of(signal))) is not None:
+            history.timeouts[str(signal.node)] += 1
+
+    # --- jobs ---
+
+    def listed(self) -> list[JobHistory]:
+        """Return the jobs with known ranks, the most recently updated first."""
+        self._update_silent_nodes()
+        return [history for history in reversed(self.jobs.values()) if history.slots]
+
+    def find(self, job: str) -> JobHistory | None:
+        """Return the job that lists show by this word, or whose key it is."""
+        listed = (history for history in self.jobs.values() if history.job == job and history.slots)
+        return next(listed, self.jobs.get(job))
+
+    def pass_on_names(self, finished: Container[str]) -> None:
+        """List another job by the name of one that its controller has as finished.
+
+        A witness that has started since did not see it end, and takes it for running.
+        """
+        histories = [history for history in self.jobs.values() if history.slots]
+        others = {name_of(job.key): job for job in histories if job.key not in finished}
+        for history in histories:
+            if history.key in finished and (heir := others.get(history.job)) is not None:
+                heir.job, history.job = history.job, history.key
+
+    def drop(self, key: str) -> None:
+        """Stop showing a job that has made way for another."""
+        self._dropped = self.jobs.pop(key, None)
+
+    def job_states(self) -> dict[str, JobStatus]:
+        """Return what the ranks of each listed job show, for `CouncilView.with_conditions`."""
+        now = self._clock.monotonic()
+        return {
+            history.job: JobStatus(
+                attempt=history.attempt,
+                ranks=len(history.slots),
+                ended=history.ended,
+                spares=history.spares,
+                state=history.state,
+                name=name_of(history.key),
+                id=id_of(history.key),
+                user=history.user,
+                owner=history.owner,
+                saving=(history.ended is None and history.costs.maximum()) or msgspec.UNSET,
+                heard_s=(
+                    round(now - history.heard_t, 1) if math.isfinite(history.heard_t) else None
+                ),
+            )
+            for history in self.listed()
+        }
+
+    def busy_spares(self) -> set[str]:
+        """Return the spares of the configuration on which a job runs or waits."""
+        spares = set(self.fleet.spares)
+        running = (job for job in self.jobs.values() if spares and job.state == "running")
+        held = ({*job.spares, *(node for node, _ in job.slots)} for job in running)
+        return {node for nodes in held for node in nodes & spares}
+
+    def is_running(self, job: str) -> bool:
+        """Return whether running ranks of a job send signals to this witness."""
+        self._update_silent_nodes()
+        return job in self.jobs and self.jobs[job].state == "running"
+
+    def is_silent(self, node: str) -> bool:
+        """Return whether a node sends no heartbeats; one not heard yet may, right after a start."""
+        heartbeat_t = self.heard.get(node, self.started_t)
+        return self._clock.monotonic() - heartbeat_t >= SILENT_SECONDS
+
+    def is_gone(self, job: str) -> bool:
+        """Return whether a job no longer runs on the nodes where its ranks were."""
+        history = self.jobs.get(job)
+        if history is None:
+            return self._clock.monotonic() - self._running_evicted_t >= UNREPORTED_SECONDS
+        if history.ended_t is not None:
+            return True
+        if self._clock.monotonic() - max(history.heard_t, self.started_t) >= UNREPORTED_SECONDS:
+            return True
+        return bool(history.slots) and all(map(self.is_silent, history.running_nodes()))
+
+    def pop_ended(self, standing: Container[str] = ()) -> list[str]:
+        """Return the jobs that the witnesses may forget, each once.
+
+        A job that ended well is returned at once, one that may still be recovered later. They are
+        listed for a while longer. The jobs in `standing` are kept: their incidents must stay open.
+        """
+        self._update_silent_nodes()
+        now = self._clock.monotonic()
+        names = [name for name in self._evicted if name not in self.jobs]
+        self._evicted.clear()
+        for name, history in list(self.jobs.items()):
+            since = history.unheard_since if history.ended_t is None else history.ended_t
+            if since is None or (name in standing and history.state != "ended"):
+                continue
+            late = now - since >= KEPT_SECONDS[history.state]
+            if late and history.state == "unknown" and self._may_be_running(history, now):
+                continue
+            if not history.forgotten and (late or history.state == "ended"):
+                history.forgotten = True
+                names.append(name)
+            if late:
+                del self.jobs[name]
+        return names
+
+    def _update_silent_nodes(self) -> None:
+        now = self._clock.monotonic()
+        for history in self.jobs.values():
+            if not history.is_unheard(now, self.heard, self._known):
+                history.unheard_since = None
+            elif history.unheard_since is None:
+                history.unheard_since = now
+
+    def _may_be_running(self, history: JobHistory, now: float) -> bool:
+        """Return whether a silent job may run: its silence may have another reason."""
+        nodes = history.running_nodes()
+        beating = {node for node, at in self.heard.items() if now - at < QUIET_SECONDS}
+        if not beating or 2 * len(beating - nodes) < len(self._known - nodes):
+            return True  # this witness hears less than half of the other nodes
+        if history.source in RANK_SOURCES:
+            return False  # agents report running ranks again and again
+        if history.source == "site":
+            return bool(history.slots)  # the configuration has it until it is changed
+        return any(self._boots[node][1] <= history.heard_t for node in beating & nodes)
+
+    def _evict(self) -> None:
+        """Drop one history, if possible not that of a running job."""
+        names = eviction_candidates({name: job.reporter for name, job in self.jobs.items()})
+        histories = (self.jobs[name] for name in names)
+        idle = (
+            history.key for history in histories if not history.slots or history.ended_t is not None
+        )
+        history = self.jobs.pop(next(idle, names[0]))
+        if history.ended_t is None:
+            self._running_evicted_t = self._clock.monotonic()
+        elif not history.forgotten:
+            self._evicted.append(history.key)
+
+    def _add_to_history(self, signal: Signal) -> None:
+        key = self._key_of(signal)
+        history = self.jobs.get(key)
+        if history is None:
+            if len(self.jobs) >= JOBS_MAX:
+                self._evict()
+            history = self.jobs[key] = JobHistory(key, key, reporter=signal.node)
+        self.jobs.move_to_end(key)
+        if not self._check_attempt(history, signal):
+            return
+        self._note_ranks(history, signal, () if signal.rank is None else (signal.rank,))
+        match signal.kind:
+            case "job":
+                history.reporter = signal.node
+                history.source = signal.source or history.source
+                history.user = signal.data.get("user", history.user)
+                if owner := signal.data.get("owner"):
+                    history.owner = read_view(JobOwner, owner)
+                if not history.slots:
+                    self._take_name(history)
+                self._set_slots(history, signal.data.get("slots"))
+                spares = signal.data.get("spares")
+                history.spares = tuple(map(str, spares)) if isinstance(spares, list | tuple) else ()
+            case "step":
+                self._add_step(history, signal)
+            case "phase":
+                history.phase = str(signal.value)
+                if history.phase == "init":  # another run of the same process counts from 0
+                    history.step = -1
+            case _:
+                self._add_event(history, signal)
+
+    def _take_name(self, history: JobHistory) -> None:
+        """List a new job by its name if that is free, and continue the charts of its run."""
+        name = name_of(history.key)
+        before, self._dropped = self._dropped, None
+        holder = self.find(name)
+        if holder is not None and holder.slots:
+            has_stopped = bool(holder.exits) or holder.state != "running"
+            if not (holder.forgotten or (has_stopped and holder.user == history.user)):
+                return
+            before = holder
+            holder.job = holder.key
+            if holder.forgotten:
+                del self.jobs[holder.key]
+        history.job = name
+        if before is not None and (name_of(before.key), before.user) == (name, history.user):
+            history.points[:0], history.shed = before.points, before.shed
+            history.events.extendleft(reversed(before.events))
+            history.events.append(self._add_job_event("attempt", None, str(history.attempt)))
+
+    def _note_ranks(self, history: JobHistory, signal: Signal, ranks: Iterable[int]) -> None:
+        """Note what a signal shows about whether its ranks run."""
+        if signal.kind == "process_exit":
+            for rank in ranks:
+                if 0 <= rank < len(history.slots):
+                    history.exits[rank] = signal.value
+                    if len(history.exits) == len(history.slots) and history.ended_t is None:
+                        history.ended_t = self._clock.monotonic()
+        elif signal.value != "end":
+            history.heard_t = self._clock.monotonic()
+            if signal.kind in ("step", "phase"):
+                history.ended_t = None
+                for rank in ranks:
+                    history.exits.pop(rank, None)
+
+    def _check_attempt(self, history: JobHistory, signal: Signal) -> bool:
+        """Begin a new attempt if the signal belongs to one. Return False if it is of an old one."""
+        attempt = signal.value if signal.kind == "job" else signal.data.get("attempt")
+        if not isinstance(attempt, int):
+            return True
+        # A job that ended and is started again may count its attempts from the beginning.
+        epoch = int(signal.data.get("epoch") or 0) if signal.kind == "job" else 0
+        has_ended = history.ended_t is not None and signal.kind == "job"
+        started_again = has_ended or epoch > history.epoch
+        history.epoch = max(history.epoch, epoch)
+        if attempt < history.attempt and not started_again:
+            return False
+        if attempt > history.attempt or started_again:
+            history.attempt = attempt
+            history.step = -1
+            history.phase = None
+            history.exits = {}
+            history.costs = HighestCosts()
+            history.ended_t = None
+            history.forgotten = False
+            history.events.append(self._add_job_event("attempt", None, str(attempt)))
+        return True
+
+    @staticmethod
+    def _set_slots(history: JobHistory, slots: Any) -> None:
+        if isinstance(slots, Slots):
+            history.slots = slots
+        elif isinstance(slots, list | tuple):
+            pairs = [
+                slot
+                for slot in slots
+                if isinstance(slot, list | tuple) and len(slot) == 2 and isinstance(slot[1], int)
+            ]
+            history.slots = tuple((str(node), gpu) for node, gpu in pairs)
+
+    def _finished_wall(self, step: Signal) -> float:
+        """Return when a step was finished: its report may have waited at the agent, or here."""
+        observed = finite(step.data.get("observed_s"))  # 0: before its node's last boot
+        waited = max(0.0, self._clock.monotonic() - observed) if observed else 0.0
+        return self._clock.wall() - waited - (finite(step.data.get("age_s")) or 0.0)
+
+    def _add_step(self, history: JobHistory, signal: Signal) -> None:
+        if not isinstance(signal.value, int | float) or not math.isfinite(signal.value):
+            return
+        step = int(signal.value)
+        wall = self._finished_wall(signal)
+        if signal.rank is not None:
+            history.work.add(signal.rank, len(history.slots), step, wall, signal.data)
+        history.costs.add(wall, signal.data)
+        loss = as_metric_value(signal.data.get("loss"))
+        if step < history.step and history.phase == "end":
+            history.step = -1
+        if step <= history.step:
+            if step == history.step and loss is not None and history.points:
+                point = history.points[-1]
+                # One rank's NaN counts for the whole step, whichever rank reports first.
+                if point.loss is None or not math.isfinite(loss):
+                    point.loss = loss
+            return
+        history.step = step
+        history.phase = "train"
+        history.points.append(StepPoint(wall, step, loss, finite(signal.data.get("step_s"))))
+        self.on_step(history, history.points[-1])
+        if len(history.points) > POINTS_MAX:
+            half = POINTS_MAX // 2
+            history.points[:half] = history.points[:half:2]
+            history.shed += half - half // 2
+
+    def _add_event(self, history: JobHistory, signal: Signal, count: int = 1) -> None:
+        """Add a snapshot's state or a rank's end; the same report of many ranks is one event."""
+        if signal.kind == "snapshot":
+            text = str(signal.data.get("state", ""))
+        else:
+            text = str(signal.data.get("reason") or signal.value)
+        for event in islice(reversed(history.events), 4):
+            if (event.kind, event.text, event.step) == (signal.kind, text, signal.value):
+                event.count += count
+                return
+        cause = str(signal.data.get("cause", ""))
+        history.events.append(
+            self._add_job_event(signal.kind, signal.value, text, cause, signal.rank)
+        )
+
+    def _add_job_event(
+        self, kind: str, step: Any, text: str, cause: str = "", rank: int | None = None
+    ) -> JobEvent:
+        return JobEvent(
+            wall=self._clock.wall(), kind=kind, step=step, text=text, cause=cause, rank=rank
+        )
+
+    # --- nodes ---
+
+    def watch(self, node: str) -> list[tuple[float, Signal]]:
+        """Return the newest readings of a node, and keep all of them for a while from now on.
+
+        Returns:
+            (seconds since 1970, signal) pairs.
+        """
+        if not self._is_charted(node):
+            for wall, signal in self._readings.get(node, {}).values():
+                if signal.kind in ErrorSeries.KINDS:
+                    self._add_errors(wall, signal)
+        self._watched[node] = None
+        self._watched.move_to_end(node)
+        if len(self._watched) > WATCHED_MAX:
+            oldest, _ = self._watched.popitem(last=False)
+            if not self._is_charted(oldest):
+                self.gauges.pop(oldest, None)
+                self.errors.pop(oldest, None)
+        return list(self._readings.get(node, {}).values())
+
+    def events(self, node: str, limit: int = 50) -> list[tuple[float, Signal]]:
+        """Return (seconds since 1970, signal) of a node's newest events, newest first."""
+        found = []
+        for entry in reversed(self._events):
+            if entry[1].node == node:
+                found.append(entry)
+                if len(found) == limit:
+                    break
+        return found
+
+    def _is_charted(self, node: str) -> bool:
+        return len(self._known) <= CHARTED_NODES_MAX or node in self._watched
+
+    def _add_errors(self, wall: float, signal: Signal) -> None:
+        self.errors.setdefault(str(signal.node), ErrorSeries()).add(wall, signal)
+
+    def _add_reading(self, signal: Signal) -> None:
+        if signal.node is None or signal.node not in self._known:
+            return
+        gpu = signal.gpu if signal.kind == "gpu_state" else None
+        if gpu is not None and 0 <= gpu < CHARTED_GPUS_MAX and self._is_charted(signal.node):
+            series = self.gauges.setdefault(signal.node, {}).setdefault(gpu, GaugeSeries())
+            series.add(self._clock.wall(), signal.data)
+        if signal.kind in ErrorSeries.KINDS and self._is_charted(signal.node):
+            self._add_errors(self._clock.wall(), signal)
+        readings = self._readings.setdefault(signal.node, {})
+        part = (signal.nic, signal.port, signal.mount) if signal.gpu is None else signal.gpu
+        part_key = (signal.kind, part)
+        if part_key not in readings:
+            if signal.node in self._watched:
+                has_space = len(readings) < WATCHED_READINGS_MAX
+            else:
+                has_space = self._readings_count < READINGS_MAX
+            if not has_space:
+                return
+            self._readings_count += 1
+        readings[part_key] = (self._clock.wall(), signal)
