@@ -8,10 +8,10 @@ import msgspec
 from outrider.check_nodes.records import CheckFinding, CheckVerdict, SpeedSummary
 from outrider.check_nodes.speeds import speed_text
 from outrider.cli.plurals import counted
-from outrider.launcher.messages import Preflight
 from outrider.launcher.preflight import NodeResult
 from outrider.parsers.text.hostlist import compress
 from outrider.protocol.check_output import CHECK_OUTPUT_MAX
+from outrider.signals import NodeCheckResult
 
 JSON_FORMAT: Final = 1
 #: Reasons in the line of one node. JSON has all.
@@ -60,7 +60,7 @@ def as_json(verdict: CheckVerdict) -> str:
 
 def node_results(verdict: CheckVerdict) -> dict[str, NodeResult]:
     """Return the result of each node for itself. A node that was only late has not failed."""
-    results: dict[str, Preflight] = dict.fromkeys(verdict.nodes, "passed")
+    results: dict[str, NodeCheckResult] = dict.fromkeys(verdict.nodes, "passed")
     failed: set[str] = set()
     reasons: dict[str, list[str]] = defaultdict(list)
     for finding in verdict.findings:

@@ -1,4 +1,4 @@
-"""The launcher's connection to its node's agent: the protocol is in docs/reference/contracts.md.
+"""The launcher's connection to its node's agent: see `outrider.protocol.local_socket`.
 
 Through it the witnesses receive which ranks run where and how they ended, and send their restart
 orders. A launcher works without it, and continues when the agent is restarted.
@@ -6,7 +6,7 @@ orders. A launcher works without it, and continues when the agent is restarted.
 
 import asyncio
 import contextlib
-import json
+import functools
 import os
 import socket
 import time
@@ -18,9 +18,21 @@ import msgspec
 
 from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.messages import RestartOrder, Start
-from outrider.protocol.wire import Placement
+from outrider.protocol.local_socket.launcher import (
+    ClientLine,
+    ExitReport,
+    JobDescription,
+    LauncherAnswer,
+    LauncherHello,
+    Notice,
+    PreflightReport,
+    RestartReport,
+    encode,
+)
+from outrider.protocol.wire import UNREADABLE
 from outrider.rank_environment import MEMORY_DIR, RUN_DIR
 from outrider.restart_phases import RestartPhases
+from outrider.signals import JobOwner, NodeCheckResult
 from outrider.system.own_job import own_owner
 from outrider.system.safe_paths import check_listener
 from outrider.timeout_order import SiteTimeouts
@@ -84,13 +96,9 @@ class AgentLink:
         self._writer: asyncio.StreamWriter | None = None
         self._pending: deque[bytes] = deque(maxlen=PENDING_MAX)
         self._described: tuple[str, Start] | None = None
-        #: The agent reads descriptions with `nodes` or `members` in place of `slots`.
-        self._takes_parts = False
-        #: It reads `restarted`. One of an earlier release would close the connection.
-        self._takes_phases = False
+        self._answer = LauncherAnswer()
         self._task: asyncio.Task[None] | None = None
         self._answered = asyncio.Event()
-        self._node = ""
         self._job = ""
 
     async def connect(self, job: str) -> str:
@@ -99,7 +107,7 @@ class AgentLink:
         self._task = asyncio.create_task(self._run())
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._answered.wait(), ANSWER_SECONDS)
-        return self._node
+        return self._answer.node
 
     def is_held(self, attempt: int) -> bool:
         """Return whether the site has asked the launchers to wait with a restart of an attempt."""
@@ -114,7 +122,7 @@ class AgentLink:
             self._task.cancel()
 
     def describe(self, job: str, start: Start, *, at_once: bool = True) -> None:
-        """Report an attempt. Not `at_once`: only to the next agent."""
+        """Report an attempt. Without `at_once`, it is sent only after a reconnection."""
         self._described = (job, start)
         if at_once and self._writer is not None and not self._writer.is_closing():
             self._writer.write(self._description())
@@ -125,7 +133,7 @@ class AgentLink:
         return description_line(
             *self._described,
             self._batch_host,
-            is_short=self._takes_parts,
+            is_short=self._answer.parts,
             nodes_min=self._nodes_min,
             requests_nodes=self._requests_nodes,
         )
@@ -146,9 +154,9 @@ class AgentLink:
 
     def report_restart(self, job: str, start: Start, phases: RestartPhases) -> None:
         """Report where the time until an attempt's first step went."""
-        body = {"job": job, "launch": start.launch, "attempt": start.attempt, "phases": phases}
-        if self._takes_phases:
-            self._send(msgspec.json.encode({"restarted": body}) + b"\n")
+        report = RestartReport(job=job, launch=start.launch, attempt=start.attempt, phases=phases)
+        if self._answer.phases:
+            self._send(encode(ClientLine(restarted=report)))
 
     def _send(self, line: bytes) -> None:
         if self._writer is not None and not self._writer.is_closing():
@@ -158,7 +166,7 @@ class AgentLink:
 
     async def _run(self) -> None:
         while True:
-            with contextlib.suppress(OSError, ValueError):
+            with contextlib.suppress(OSError, ValueError, *UNREADABLE):
                 await self._follow()
             self._writer = None
             await asyncio.sleep(RETRY_SECONDS)
@@ -167,27 +175,10 @@ class AgentLink:
         reader, writer = await asyncio.open_unix_connection(self._path)
         try:
             check_listener(writer.get_extra_info("socket"))
-            hello = {
-                "hello": "launcher",
-                "pid": os.getpid(),
-                "job": self._job,
-                "launch": self._launch,
-                "owner": own_owner(),
-            }
-            writer.write(json.dumps(hello).encode() + b"\n")
-            answer = json.loads(await reader.readline())
-            self._node = str(answer.get("node", ""))
-            self.site_acts = bool(answer.get("acts"))
-            self.is_quarantined = bool(answer.get("quarantined"))
-            self.is_broken = bool(answer.get("broken"))
-            if self._batch_host and isinstance(rank := answer.get("former_rank"), int):
-                self.former_rank = (
-                    rank  # elsewhere than in Slurm, users choose each node's position
-                )
-            self._takes_parts = bool(answer.get("parts"))
-            self._takes_phases = bool(answer.get("phases"))
-            with contextlib.suppress(msgspec.ValidationError):
-                self.timeouts = msgspec.convert(answer.get("timeouts"), SiteTimeouts)
+            owner = JobOwner(**own_owner())
+            hello = LauncherHello(pid=os.getpid(), job=self._job, launch=self._launch, owner=owner)
+            writer.write(encode(hello))
+            self._on_answer(msgspec.json.decode(await reader.readline(), type=LauncherAnswer))
             # An agent that was restarted has no record of the running attempt.
             for line in [self._description(), *self._pending]:
                 writer.write(line)
@@ -195,47 +186,56 @@ class AgentLink:
             self._writer = writer
             self._answered.set()
             while line := await reader.readline():
-                match json.loads(line):
-                    case {"restart": {"attempt": int(attempt), "fence": int(fence)} as order}:
-                        self._hold = (0, 0.0)
-                        self._on_order(
-                            RestartOrder(
-                                attempt=attempt,
-                                fence=fence,
-                                without=tuple(map(str, order.get("without") or ())),
-                                reason=str(order.get("reason") or ""),
-                                # An older site does not report it, and its state may be corrupted.
-                                discard_copies=order.get("resume") != "newest",
-                                placement=msgspec.convert(order.get("placement"), Placement | None),
-                            )
-                        )
-                    case {"hold": {"attempt": int(attempt), "seconds": float(seconds)}}:
-                        self._hold = (attempt, time.monotonic() + seconds)
-                    case {"taken_out": True}:
-                        self.is_out_of_service = True
-                    case {"broken": bool(is_broken)}:
-                        self.is_broken = is_broken
-                        self.on_broken()
-                    case {"released": True}:
-                        self.is_out_of_service = self.is_quarantined = self.is_broken = False
-                        self._on_release()
-                    case _:
-                        pass
+                self._on_notice(msgspec.json.decode(line, type=Notice))
         finally:
             writer.close()
 
+    def _on_answer(self, answer: LauncherAnswer) -> None:
+        self._answer = answer
+        self.site_acts = bool(answer.acts)
+        self.is_quarantined = answer.quarantined
+        self.is_broken = answer.broken
+        self.timeouts = answer.timeouts or self.timeouts
+        # Outside Slurm, users choose each node's position.
+        if self._batch_host and answer.former_rank is not None:
+            self.former_rank = answer.former_rank
 
-def report_preflight(path: str, result: str, reason: str) -> None:
+    def _on_notice(self, notice: Notice) -> None:
+        if (restart := notice.restart) is not None:
+            self._hold = (0, 0.0)
+            order = RestartOrder(
+                attempt=restart.attempt,
+                fence=restart.fence,
+                without=restart.without,
+                reason=restart.reason or "",
+                # An older site does not report it, and its state may be corrupted.
+                discard_copies=restart.resume != "newest",
+                placement=restart.placement,
+            )
+            self._on_order(order)
+        elif notice.hold is not None:
+            self._hold = (notice.hold.attempt, time.monotonic() + notice.hold.seconds)
+        elif notice.taken_out:
+            self.is_out_of_service = True
+        elif notice.broken is not None:
+            self.is_broken = notice.broken
+            self.on_broken()
+        elif notice.released:
+            self.is_out_of_service = self.is_quarantined = self.is_broken = False
+            self._on_release()
+
+
+def report_preflight(path: str, result: NodeCheckResult, reason: str) -> None:
     """Report this node's result to its agent, if one answers. The launcher may end right after."""
     lines = (
-        {"hello": "launcher", "pid": os.getpid()},
-        {"preflight": {"result": result, "reason": reason}},
+        encode(LauncherHello(pid=os.getpid())),
+        encode(ClientLine(preflight=PreflightReport(result=result, reason=reason))),
     )
     with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(ANSWER_SECONDS)
         connection.connect(path)
         check_listener(connection)
-        connection.sendall(b"".join(json.dumps(line).encode() + b"\n" for line in lines))
+        connection.sendall(b"".join(lines))
         connection.shutdown(socket.SHUT_WR)
         while connection.recv(4096):  # until the agent has read both
             pass
@@ -255,50 +255,50 @@ def description_line(
     Args:
         is_short: the agent reads the forms for large jobs. If not, only deputies describe the job.
     """
-    body: dict[str, object] = {
-        "job": job,
-        "launch": start.launch,
-        "attempt": start.attempt,
-        "fence": start.fence,
-        "spares": start.spares,
-        "launcher": True,
-        "batch_host": batch_host,
-        # In parts too: a witness may complete the job's description from any of them.
-        "nodes_min": nodes_min,
-        "requests_nodes": requests_nodes,
-    }
-    if not start.is_part:
-        body["owner"] = own_owner()
-    nodes = list(zip(start.slots, start.ranks, strict=True))
     if start.is_part and not is_short:
         return b""
+    describe = functools.partial(
+        JobDescription,
+        job=job,
+        launch=start.launch,
+        attempt=start.attempt,
+        fence=start.fence,
+        spares=list(start.spares),
+        launcher=True,
+        batch_host=batch_host,
+        # In parts too: a witness may complete the job's description from any of them.
+        nodes_min=nodes_min,
+        requests_nodes=requests_nodes,
+    )
+    nodes = list(zip(start.slots, start.ranks, strict=True))
+    owner = JobOwner(**own_owner())
     if start.is_part:
-        body["members"] = [[start.first_rank(0) + gpu, gpu] for gpu in range(start.ranks[0])]
-        body["world"] = start.world
+        members = [(start.first_rank(0) + gpu, gpu) for gpu in range(start.ranks[0])]
+        description = describe(members=members, world=start.world)
     elif is_short and len(nodes) > DEPUTIES:
-        body["nodes"] = nodes
+        description = describe(nodes=nodes, owner=owner)
     else:
-        body["slots"] = [[node, gpu] for node, count in nodes for gpu in range(count)]
-    return json.dumps({"job": body}, separators=(",", ":")).encode() + b"\n"
+        slots = [(node, gpu) for node, count in nodes for gpu in range(count)]
+        description = describe(slots=slots, owner=owner)
+    return encode(ClientLine(job=description))
 
 
 def exit_line(
     job: str, start: Start, rank: int, pid: int, code: int, *, ended: bool, error: str = ""
 ) -> bytes:
     """Return the line that reports a rank's end. `ended`: its launcher ended it."""
-    body: dict[str, object] = {
-        "job": job,
-        "launch": start.launch,
-        "attempt": start.attempt,
-        "slot": rank,
-        "rank": rank,
-        "pid": pid,
-        "code": code,
-        "reason": "cancelled" if ended else None,
-    }
-    if error:
-        body["error"] = error
-    return json.dumps({"exit": body}).encode() + b"\n"
+    report = ExitReport(
+        job=job,
+        launch=start.launch,
+        attempt=start.attempt,
+        slot=rank,
+        rank=rank,
+        pid=pid,
+        code=code,
+        reason="cancelled" if ended else None,
+        error=error,
+    )
+    return encode(ClientLine(exit=report))
 
 
 def default_socket(environment: dict[str, str]) -> str:

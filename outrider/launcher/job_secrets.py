@@ -10,7 +10,6 @@ launcher's loop, nor its exit.
 
 import asyncio
 import contextlib
-import json
 import math
 import os
 import socket
@@ -26,6 +25,7 @@ from typing import Final
 import msgspec
 
 from outrider.formats import refusal
+from outrider.protocol.local_socket.launcher import LauncherAnswer, LauncherHello, encode
 from outrider.protocol.wire import UNREADABLE
 from outrider.snapshots.layout import job_folder
 from outrider.system.atomic_files import temporary_beside
@@ -195,25 +195,18 @@ def _check_private(path: Path, status: os.stat_result) -> None:
         raise OSError(f"is open to other users (mode {mode:04o}): remove it")
 
 
-class _AgentAnswer(msgspec.Struct):
-    """An agent of an earlier release answers with neither field."""
-
-    secrets: tuple[bytes, ...] = ()
-    pending: bool = False
-
-
 def secrets_of_site(agent: str, job: str) -> tuple[bytes, ...]:
     """Return the secrets that the node's agent derives for this user and job. Raises OSError."""
-    hello = {"hello": "launcher", "pid": os.getpid(), "job": job, "secrets": True}
+    hello = LauncherHello(pid=os.getpid(), job=job, secrets=True)
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(AGENT_SECONDS)
         connection.connect(agent)
         check_listener(connection)
-        connection.sendall(json.dumps(hello).encode() + b"\n")
+        connection.sendall(encode(hello))
         with connection.makefile("rb") as lines:
             line = lines.readline(_BYTES_MAX)
     try:
-        answer = msgspec.json.decode(line, type=_AgentAnswer)
+        answer = msgspec.json.decode(line, type=LauncherAnswer)
     except UNREADABLE:
         raise OSError("its agent does not accept this user") from None
     if answer.secrets:

@@ -19,6 +19,7 @@ from outrider.launcher.agent_link import report_preflight
 from outrider.launcher.coordinator import NO_NODE
 from outrider.launcher.launch_plan import LaunchOptions, allocated_nodes, endpoint_text
 from outrider.launcher.messages import Preflight
+from outrider.signals import NodeCheckResult
 from outrider.system.linux import die_with_parent
 
 #: Distance of the check's port from the launchers', so that neither side meets the other.
@@ -33,7 +34,7 @@ class NodeResult(msgspec.Struct, frozen=True):
         reason: what was found, in one line.
     """
 
-    result: Preflight
+    result: NodeCheckResult
     nodes_left: int | None = None
     reason: str = ""
 

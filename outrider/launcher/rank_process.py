@@ -283,16 +283,16 @@ def _without_own_frames(trace: types.TracebackType | None) -> types.TracebackTyp
 
 def _report_stacks_from_the_start() -> None:
     """Let the agent ask where this rank is, so that one that hangs before it attaches is named."""
+    from outrider.protocol.local_socket.rank import StackHello
     from outrider.sdk.watch.stack_reporter import report_stacks
 
-    report_stacks(
-        os.environ["OUTRIDER_AGENT"],
-        threading.get_ident(),
+    hello = StackHello(
         job=os.environ["OUTRIDER_JOB"],
         launch=os.environ.get("OUTRIDER_LAUNCH", ""),
         attempt=int(os.environ["OUTRIDER_ATTEMPT"]),
         rank=int(os.environ["RANK"]),
     )
+    report_stacks(os.environ["OUTRIDER_AGENT"], threading.get_ident(), hello)
 
 
 def _connect_without_backoff(variables: Mapping[str, str]) -> None:

@@ -6,7 +6,6 @@ No call of the side thread blocks, and a lost connection is opened again.
 import collections
 import contextlib
 import io
-import json
 import os
 import socket
 import threading
@@ -15,13 +14,21 @@ import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypedDict
+from typing import Any, Final
 
 from outrider.protocol.area import SharedFile
+from outrider.protocol.local_socket.rank import (
+    RankAnswer,
+    RankEvent,
+    RankHello,
+    Rejection,
+    RerunOrder,
+    StackHello,
+    encode,
+)
 from outrider.rank_environment import AGENT_LOCK, dump_prefix
 from outrider.sdk.log import warn_once
 from outrider.sdk.restore.late_copies import AgentStatus, Silence
-from outrider.sdk.restore.reruns import RerunOrder
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.watch.stack_reporter import report_stacks
 from outrider.system.own_job import own_owner
@@ -35,8 +42,8 @@ _FIRST_ANSWER_SECONDS: Final = 3.0
 _QUERY_POLL_SECONDS: Final = 0.01
 #: The agent reserves the memory before it answers, at about 2 GB a second.
 _RESERVED_BYTES_PER_SECOND: Final = 0.5e9
-#: The files of the agent's answer, in the order of their descriptors.
-_FILES: Final = ("progress", "copy", "previous")
+#: Descriptors with the agent's answer: the progress page, the copy area, the previous area.
+_FILES_MAX: Final = 3
 
 _passed_files: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
 
@@ -84,58 +91,23 @@ class AgentFiles:
     reads_node_files: bool = False
 
 
-class RankHello(TypedDict):
-    """First line to the agent, without the keys that are None.
-
-    `collectors.agent.jobs.local_socket.ClientHello` reads it.
-    """
-
-    hello: str
-    job: str
-    attempt: int
-    slot: int
-    rank: int
-    world: int
-    pid: int
-    fence: int
-    copy_bytes: int
-    gpu: int | None
-    gpu_uuid: str | None
-    launch: str | None
-    owner: dict[str, str] | None
-    base: int | None
-    snapshots: str | None
-    partner: str | None
-    second_partner: str | None
-    copies_key: str | None
-    saves: bool | None
-    dump_prefix: str | None
-
-
 def rank_hello(identity: RankIdentity) -> RankHello:
     """Return the first line of a rank that asks for no copy area and has no partner."""
-    return {
-        "hello": "rank",
-        "job": identity.job,
-        "attempt": identity.attempt,
-        "slot": identity.slot,
-        "rank": identity.rank,
-        "world": identity.world,
-        "pid": os.getpid(),
-        "fence": identity.fence,
-        "copy_bytes": 0,
-        "gpu": identity.gpu,
-        "gpu_uuid": None,
-        "launch": identity.launch or None,
-        "owner": own_owner() or None,
-        "base": identity.base,
-        "snapshots": str(identity.root) if identity.root else None,
-        "partner": None,
-        "second_partner": None,
-        "copies_key": None,
-        "saves": None,
-        "dump_prefix": dump_prefix(os.environ) or None,
-    }
+    return RankHello(
+        job=identity.job,
+        attempt=identity.attempt,
+        slot=identity.slot,
+        rank=identity.rank,
+        world=identity.world,
+        pid=os.getpid(),
+        fence=identity.fence,
+        gpu=identity.gpu,
+        launch=identity.launch,
+        owner=own_owner() or None,
+        base=identity.base,
+        snapshots=str(identity.root or ""),
+        dump_prefix=dump_prefix(os.environ),
+    )
 
 
 class AgentConnection:
@@ -202,14 +174,9 @@ class AgentConnection:
             text: human-readable detail.
             data: plain JSON; entries that are None are left out.
         """
-        event: dict[str, object] = {
-            "kind": kind,
-            "value": value,
-            "data": {key: item for key, item in data.items() if item is not None},
-        }
-        if text:
-            event["text"] = text
-        self._events.append(json.dumps({"event": event}).encode() + b"\n")
+        known = {key: item for key, item in data.items() if item is not None}
+        event = RankEvent(kind=kind, value=value, data=known, text=text or None)
+        self._events.append(encode(event))
 
     @property
     def is_connected(self) -> bool:
@@ -251,7 +218,7 @@ class AgentConnection:
                 self.silence = self._silence_after(error)
 
     def _silence_after(self, error: Exception) -> Silence | None:
-        """Tell an agent that is restarting from one that was never here, or that turns us away."""
+        """Return "down" if the agent is restarting; None if there is none, or it refuses."""
         was_here = isinstance(error, FileNotFoundError) and os.path.exists(
             Path(self._path).with_name(AGENT_LOCK)
         )
@@ -277,15 +244,14 @@ class AgentConnection:
         self.silence = "late"
         check_listener(connection)
         hello = self._hello()
-        self._reserve_seconds = hello["copy_bytes"] / _RESERVED_BYTES_PER_SECOND
-        known = {name: value for name, value in hello.items() if value is not None}
-        self._unsent = json.dumps(known).encode() + b"\n"
+        self._reserve_seconds = hello.copy_bytes / _RESERVED_BYTES_PER_SECOND
+        self._unsent = encode(hello)
         self._send_pending()
 
     def _receive(self) -> None:
         assert self._socket is not None
         with contextlib.suppress(BlockingIOError):
-            chunk, descriptors, _, _ = socket.recv_fds(self._socket, _LINE_BYTES_MAX, len(_FILES))
+            chunk, descriptors, _, _ = socket.recv_fds(self._socket, _LINE_BYTES_MAX, _FILES_MAX)
             for descriptor in descriptors:
                 os.set_inheritable(descriptor, False)
                 self._passed.append(io.FileIO(descriptor, "r+"))
@@ -299,39 +265,33 @@ class AgentConnection:
                 raise ValueError("the answer is too long")
             return
         self._received = rest
-        answer = json.loads(line)
-        if not answer.get("ok"):
-            error = str(answer.get("error", "the agent refused"))
-            if "copies" not in error or self.refusal:
-                raise ValueError(error)
-            self.refusal = error
+        answer = RankAnswer.decode(line)
+        if isinstance(answer, Rejection):
+            if "copies" not in answer.error or self.refusal:
+                raise ValueError(answer.error)
+            self.refusal = answer.error
             self._socket.close()
             self._connect()
             return
-        paths = (str(answer.get(name, "")) for name in _FILES[len(self._passed) :])
-        files: list[SharedFile] = [*self._passed, *paths]
+        # An agent of the first release passes no descriptors.
+        paths = (answer.progress, answer.copy, answer.previous)
+        files: list[SharedFile] = [*self._passed, *paths[len(self._passed) :]]
         progress, copy, previous = files
-        node, rack, copies_address = (
-            str(answer.get(key, "")) for key in ("node", "rack", "copies_at")
-        )
-        inodes = (_inode(progress), _inode(copy))
-        rerun_settings = (
-            bool(answer.get("figures")),
-            RerunOrder.from_answer(answer.get("replay")),
-        )
-        copies = (rack, copies_address, int(answer.get("partners", 1)))
-        last_attempt = (str(answer.get("gone", "")), bool(answer.get("serves", True)))
         self._on_files(
             AgentFiles(
                 progress,
                 copy,
-                node,
-                inodes,
+                answer.node,
+                (_inode(progress), _inode(copy)),
                 previous,
-                *copies,
-                *rerun_settings,
-                *last_attempt,
-                reads_node_files=bool(answer.get("node_files")),
+                rack=answer.rack,
+                copies_at=answer.copies_at,
+                partners=answer.partners,
+                wants_metrics=answer.figures,
+                rerun=answer.replay,
+                gone=answer.gone,
+                may_serve=answer.serves,
+                reads_node_files=answer.node_files,
             )
         )
         close_files(progress, copy)
@@ -339,8 +299,8 @@ class AgentConnection:
         self._tried.set()
         self._connected = True
         self.silence = None
-        if answer.get("stacks"):
-            report_stacks(self._path, self._training_thread)
+        if answer.stacks:
+            report_stacks(self._path, self._training_thread, StackHello())
 
     def _send(self) -> None:
         """Send events, after the answer only: before, the agent has not registered the rank."""

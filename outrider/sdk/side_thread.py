@@ -7,6 +7,7 @@ thread is caught and logged; the training continues without monitoring.
 """
 
 import contextlib
+import dataclasses
 import math
 import os
 import socket
@@ -18,14 +19,9 @@ from typing import Any, Final
 
 from outrider.protocol import cells, progress_page
 from outrider.protocol.area import EACH_STEP, LAST_CELLS, CopyArea, Label
+from outrider.protocol.local_socket.rank import RankHello
 from outrider.sdk import overhead
-from outrider.sdk.agent_connection import (
-    AgentConnection,
-    AgentFiles,
-    RankHello,
-    close_files,
-    rank_hello,
-)
+from outrider.sdk.agent_connection import AgentConnection, AgentFiles, close_files, rank_hello
 from outrider.sdk.devices import graph_captures
 from outrider.sdk.log import warn_once
 from outrider.sdk.restore.late_copies import AgentStatus
@@ -271,14 +267,15 @@ class SideThread(threading.Thread):
         copy_bytes = 0
         if not self._copier.not_saved and not self._has_no_room():
             copy_bytes = self._wanted_bytes()
-        return rank_hello(self._identity) | {
-            "copy_bytes": copy_bytes,
-            "gpu_uuid": self._gpu_uuid,
-            "partner": self._partners[0] or None,
-            "second_partner": self._partners[1] or None,
-            "copies_key": self._copies_key or None,
-            "saves": (not copy_bytes and not self._copier.not_saved) or None,
-        }
+        return dataclasses.replace(
+            rank_hello(self._identity),
+            copy_bytes=copy_bytes,
+            gpu_uuid=self._gpu_uuid or "",
+            partner=self._partners[0],
+            second_partner=self._partners[1],
+            copies_key=self._copies_key,
+            saves=not copy_bytes and not self._copier.not_saved,
+        )
 
     def _wanted_bytes(self) -> int:
         """Return the capacity to ask for. A larger one would replace the area and its copies."""

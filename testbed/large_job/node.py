@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.slots import ConnectedRank, NodeSlots
 from collectors.agent.copies.partner import PartnerCopies
-from collectors.agent.jobs.local_socket import JobDescription, RankEvent, decode_line
+from collectors.agent.jobs.local_socket import decode_line
 from collectors.agent.jobs.ranks import MembershipReporter, ProgressReporter, RankManager, RankNames
 from collectors.agent.uplink.outgoing import OutgoingSignals
 from collectors.agent.uplink.spool import Spool
@@ -31,6 +31,8 @@ from outrider.config.witness import Member
 from outrider.launcher import messages
 from outrider.launcher.agent_link import description_line, exit_line
 from outrider.protocol.cells import SideCell, TrainerCell
+from outrider.protocol.local_socket.launcher import JobDescription
+from outrider.protocol.local_socket.rank import RankEvent
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, SignalData, encode_batch
 from testbed.large_job.connections import (

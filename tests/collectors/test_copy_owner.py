@@ -1,6 +1,7 @@
 """How long an agent keeps a job's copies, and whose make room for a job that starts."""
 
 import itertools
+import json
 import os
 from unittest.mock import Mock
 
@@ -13,9 +14,10 @@ from collectors.agent.copies.partner import PartnerCopies, PartnerSettings
 from collectors.agent.copies.partner_store import CopyStore
 from collectors.agent.jobs import ranks as ranks_module
 from collectors.agent.jobs.job_owners import JobOwners
-from collectors.agent.jobs.local_socket import ExitReport, RankEvent
 from collectors.agent.jobs.ranks import RankManager
 from outrider.protocol import area, cells, progress_page
+from outrider.protocol.local_socket.launcher import ExitReport
+from outrider.protocol.local_socket.rank import RankEvent
 from outrider.protocol.wire import Order
 from outrider.system.clock import ManualClock
 
@@ -82,7 +84,7 @@ class Node:
         while not connection.reply.called:
             self.settle()
             self.waiting.pop()()
-        return connection.reply.call_args.args[0]
+        return json.loads(connection.reply.call_args.args[0])
 
     def slot(self, job, number=0):
         return next(slot for slot in self.table if (slot.rank.job, slot.rank.slot) == (job, number))

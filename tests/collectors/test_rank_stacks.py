@@ -15,12 +15,13 @@ from testbed.fake_witness import AgentClient
 RANK = """
 import ctypes, os, sys, threading, time
 from outrider.protocol.device_position import DevicePosition
+from outrider.protocol.local_socket.rank import RankHello
 from outrider.sdk.agent_connection import AgentConnection
 from outrider.sdk.watch import stack_reporter
 
 rank = int(sys.argv[2])
 stack_reporter.device_position = lambda: DevicePosition(7, 4, 30, 3 - rank, rank == 0, True)
-hello = {"hello": "rank", "job": "j1", "slot": rank, "rank": rank, "world": 4, "copy_bytes": 0}
+hello = RankHello(job="j1", slot=rank, rank=rank, world=4)
 agent = AgentConnection(
     sys.argv[1], hello=lambda: hello, reconnect_seconds=0.05, on_files=lambda files: None
 )

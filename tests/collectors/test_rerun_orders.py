@@ -40,6 +40,7 @@ def test_only_later_attempts_of_the_submission_get_the_order(
         "last": 23,
         "earliest": 3,
         "fence": 5,
+        "skips": False,
     }
     other = answer(attempt=3, fence=6, launch="8")
     assert other["ok"] and "replay" not in other

@@ -31,7 +31,7 @@ def test_only_a_running_rank_that_does_not_connect_is_idle(tmp_path, what, phase
             emit=sent.append,
             step_seconds=0.0,
             launchers=lambda: 0,
-            partner=Mock(resolve=str, partners=1),
+            partner=Mock(resolve=str, partners=1, rack="", destination=""),
             on_change=Mock(),
         )
         ranks.adopt()

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from outrider.launcher.agent_link import AgentLink
+from outrider.protocol.local_socket.rank import RankHello
 from outrider.sdk.agent_connection import AgentConnection
 
 
@@ -35,7 +36,7 @@ def test_sends_nothing_to_an_agent_of_another_user(shared: Path, owner: int, tru
             os.seteuid(0)
         connection = AgentConnection(
             path,
-            hello=lambda: {"hello": "rank", "copy_bytes": 0},
+            hello=lambda: RankHello(job="j", slot=0, rank=0),
             reconnect_seconds=1.0,
             on_files=lambda files: None,
         )

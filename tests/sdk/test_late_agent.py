@@ -5,13 +5,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from outrider.protocol.local_socket.rank import RankHello
 from outrider.rank_environment import AGENT_LOCK
 from outrider.sdk.agent_connection import AgentConnection
 
 
 def connection_to(path):
     return AgentConnection(
-        str(path), hello=lambda: {"copy_bytes": 1}, reconnect_seconds=1, on_files=Mock()
+        str(path),
+        hello=lambda: RankHello(job="j", slot=0, rank=0, copy_bytes=1),
+        reconnect_seconds=1,
+        on_files=Mock(),
     )
 
 

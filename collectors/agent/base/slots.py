@@ -94,22 +94,14 @@ def _cut_back(areas: list[tuple[int, int]]) -> None:
 
 
 class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
-    """A rank as described by its `hello`. `pid`, `uid` and `gid` come from the kernel.
+    """A rank: the fields of its `RankHello`, and what the agent adds.
 
-    saves: it writes snapshots, even if the agent keeps no copies for it.
-    gpu: its index on the node, if known.
-    gpu_uuid: of the GPU that it trains on; empty: unknown.
-    launch: which submission of the job it belongs to; empty: unknown.
-    start_ticks: when the process started, in clock ticks since boot.
-    base: the job's attempt, where torchrun's agents count restarts for each node and `attempt`
-        includes them, so that the ranks of a job disagree on it. None: `attempt` is the job's.
-    snapshots: folder of all snapshots, as the rank sees it; empty: none.
-    dump_prefix: of its flight recorder's dumps, as it was when the rank connected; empty: unknown.
-    shared_folders: those that the rank can write to and that are the same for the agent.
-    partner: `address:port` where copies of this rank's state are kept as well; empty: nowhere.
-    second_partner: the same of a further node.
-    copies_key: for which a partner hands these copies to a later attempt.
-    disowned: its state may be corrupt, so no later attempt gets its copies.
+    Attributes:
+        pid, uid, gid: from the kernel.
+        start_ticks: when the process started, in clock ticks since boot.
+        shared_folders: those that the rank can write to and that are the same for the agent.
+        partner, second_partner: `address:port` of the nodes that the hello names; empty: none.
+        disowned: its state may be corrupt, so no later attempt gets its copies.
     """
 
     job: str

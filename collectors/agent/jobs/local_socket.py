@@ -1,7 +1,8 @@
 """The Unix socket on which ranks and launchers of this node talk to the agent: JSON lines.
 
-Peer credentials are checked. A client can only disturb its own connection: the length of lines, the
-rate of events and the kinds of signals are limited.
+The messages are defined in `outrider.protocol.local_socket`. Peer credentials are checked. A client
+can only disturb its own connection: the length of lines, the rate of events and the kinds of
+signals are limited.
 """
 
 import contextlib
@@ -11,9 +12,9 @@ import pwd
 import re
 import socket
 import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Annotated, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -22,9 +23,29 @@ from collectors.agent.base.slots import ConnectedRank
 from collectors.runtime.pidfd import process_start_ticks
 from outrider.errors import InputError
 from outrider.job_keys import job_key, may_be_same
+from outrider.protocol.local_socket import launcher as launcher_messages
+from outrider.protocol.local_socket import rank as rank_messages
+from outrider.protocol.local_socket.launcher import (
+    ClientLine,
+    ExitReport,
+    HoldNotice,
+    JobDescription,
+    LauncherAnswer,
+    LauncherHello,
+    Notice,
+    PreflightReport,
+    RestartNotice,
+    RestartReport,
+)
+from outrider.protocol.local_socket.rank import (
+    RankEvent,
+    RankHello,
+    Rejection,
+    StackHello,
+    check_bounds,
+)
 from outrider.protocol.wire import UNREADABLE, Order
-from outrider.restart_phases import RestartPhases
-from outrider.signals import KINDS, JobOwner, NodeCheckResult, SignalData
+from outrider.signals import KINDS, JobOwner
 from outrider.timeout_order import SiteTimeouts
 
 #: A flight record of thousands of groups fits.
@@ -33,7 +54,7 @@ CONNECTIONS_MAX = 512
 #: Events of one connection: a burst, and the mean rate above which they are dropped and counted.
 EVENTS_BURST = 500.0
 EVENTS_PER_SECOND = 50.0
-#: All ranks of a user may send as much as this many connections; all his launchers as much as one.
+#: All ranks of a user may send as much as this many connections; all launchers as much as one.
 USER_RANKS = 16
 #: Time after which a user's lines wait for the loop's next turn, so that heartbeats are sent. One
 #: read has few enough bytes to end soon after it.
@@ -57,134 +78,16 @@ RANK_KINDS = frozenset(
 _MOUNT_DEPTH_MAX = 16
 _OCTAL = re.compile(r"\\([0-7]{3})")
 _PEER = struct.Struct("3i")
-_Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
-_Bytes = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
-_Message = TypeVar("_Message", bound=msgspec.Struct)
+_Message = TypeVar("_Message")
 
 
-#: Submission of a job: a number or an identifier of a scheduler.
-_Launch = Annotated[str, msgspec.Meta(max_length=64)]
-
-
-class ClientHello(msgspec.Struct, kw_only=True):
-    """First line of a connection. `hello`: `rank`, `launcher`, or `stack` for a rank's stacks.
-
-    `secrets`: a launcher asks for those of its user and job.
-    """
-
-    hello: str
-    job: str = ""
-    attempt: _Count = 1
-    slot: _Count = -1
-    rank: _Count = -1
-    world: _Count = 0
-    pid: int = 0
-    copy_bytes: _Bytes = 0
-    saves: bool = False
-    fence: _Bytes = 0
-    gpu: _Count | None = None
-    gpu_uuid: Annotated[str, msgspec.Meta(max_length=80)] = ""
-    launch: _Launch = ""
-    owner: JobOwner | None = None
-    base: _Count | None = None
-    snapshots: str = ""
-    partner: str = ""
-    second_partner: str = ""
-    copies_key: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$", max_length=32)] = ""
-    secrets: bool = False
-    dump_prefix: str = ""
-
-
-class RankEvent(msgspec.Struct, kw_only=True):
-    """A signal that a rank sends about itself."""
-
-    kind: str
-    value: float | int | str | None = None
-    data: SignalData = {}
-    text: str | None = None
-
-
-class ExitReport(msgspec.Struct, kw_only=True):
-    """A launcher's report that a process has exited.
-
-    `code` < 0: minus the signal. `error`: the exception with which its output ends.
-    """
-
-    job: str
-    attempt: int
-    rank: int
-    code: int
-    launch: _Launch | None = None
-    slot: int = -1
-    pid: int = 0
-    reason: str | None = None
-    error: str = ""
-
-
-class JobDescription(msgspec.Struct, kw_only=True):
-    """A launcher's description of a job that starts. It locates ranks in one of three ways.
-
-    Attributes:
-        slots: node and GPU of each rank.
-        nodes: each node with the number of its ranks, which use its GPUs from 0.
-        members, world: rank and GPU of this node's ranks, and the number of all ranks.
-    """
-
-    job: str
-    attempt: int
-    slots: list[tuple[str, int]] | msgspec.UnsetType = msgspec.UNSET
-    nodes: list[tuple[str, _Count]] | msgspec.UnsetType = msgspec.UNSET
-    members: list[tuple[_Count, _Count]] | msgspec.UnsetType = msgspec.UNSET
-    world: _Count | msgspec.UnsetType = msgspec.UNSET
-    launch: _Launch | None = None
-    groups: dict[str, list[list[int]]] = {}
-    limits: dict[str, float] = {}
-    synchronous: bool = True
-    launcher: bool = False
-    spares: list[str] = []
-    batch_host: str = ""
-    owner: JobOwner | msgspec.UnsetType = msgspec.UNSET
-    nodes_min: _Count | msgspec.UnsetType = msgspec.UNSET
-    requests_nodes: bool | msgspec.UnsetType = msgspec.UNSET
-    fence: _Bytes = 0
-
-    def __post_init__(self) -> None:
-        if [self.slots, self.nodes, self.members].count(msgspec.UNSET) != 2:
-            raise ValueError("a job needs one of `slots`, `nodes` and `members`")
-
-
-class PreflightReport(msgspec.Struct, kw_only=True):
-    """A launcher's report of this node's result in `outrider run --preflight`."""
-
-    result: NodeCheckResult
-    reason: str = ""
-
-
-class RestartReport(msgspec.Struct, kw_only=True):
-    """A launcher's report of the time from a fault to the first step of `attempt`."""
-
-    job: str
-    launch: _Launch
-    attempt: _Count
-    phases: RestartPhases
-
-
-class _Line(msgspec.Struct, kw_only=True):
-    hello: str | None = None
-    event: RankEvent | None = None
-    exit: ExitReport | None = None
-    job: JobDescription | str | None = None
-    preflight: PreflightReport | None = None
-    restarted: RestartReport | None = None
-
-
-def decode_line(line: bytes, frames: int = 200) -> _Line:
+def decode_line(line: bytes, frames: int = 200) -> ClientLine:
     """Decode a client's line, using up `frames` stack frames first.
 
     This rejects nesting that is too deep for a witness, which decodes at a greater stack depth. One
     such signal would make the witness refuse its whole batch.
     """
-    return decode_line(line, frames - 1) if frames else _decode(line, _Line)
+    return decode_line(line, frames - 1) if frames else _decode(line, ClientLine)
 
 
 class ConnectionHandler(Protocol):
@@ -271,14 +174,14 @@ class _LineRate:
 
 
 class UserLimits:
-    """What one user may send, however often he connects."""
+    """What one user may send, over all connections."""
 
     def __init__(self) -> None:
         self.ranks = _LineRate(USER_RANKS)
         self.launchers = _LineRate()
         #: Hash of a job's name, which may be long -> when it was last used.
         self._names: dict[int, float] = {}
-        #: Time that his lines have taken in this turn of the loop.
+        #: Time that the user's lines have taken in this turn of the loop.
         self.slice_seconds = 0.0
 
     def end_slice(self) -> None:
@@ -320,10 +223,10 @@ class Connection:
         # Now, and not at the `hello`: a client could wait until another process has its pid.
         self._shared_folders = shared_folders(self.pid)
 
-    def reply(self, message: Mapping[str, object], descriptors: Sequence[int] = ()) -> None:
+    def reply(self, line: bytes, descriptors: Sequence[int] = ()) -> None:
         """Send one line. Disconnects a client that does not read: replies are short and few."""
         try:
-            socket.send_fds(self._connection, [msgspec.json.encode(message) + b"\n"], descriptors)
+            socket.send_fds(self._connection, [line], descriptors)
         except OSError:
             self.close()
 
@@ -379,64 +282,44 @@ class Connection:
         try:
             message = decode_line(line)
             if message.hello is not None:
-                self._on_hello(_decode(line, ClientHello))
+                self._on_hello(message.hello, line)
             elif not self._dispatch(message):
                 raise ValueError("this client may not send such a line")
         except (ValueError, OverflowError, *UNREADABLE) as error:
             self._server.bad_lines += 1
-            self.reply({"ok": False, "error": str(error)[:300]})
+            self.reply(rank_messages.encode(Rejection(error=str(error)[:300])))
 
-    def _on_hello(self, hello: ClientHello) -> None:
+    def _on_hello(self, role: str, line: bytes) -> None:
         if self.role:
             raise ValueError("hello was received already: open a new connection")
-        if hello.hello == "launcher":
-            self._on_launcher_hello(hello)
-        elif hello.hello == "rank":
-            valid_job = 0 < len(hello.job) <= 100
-            if not valid_job or hello.slot < 0 or hello.rank < 0 or hello.copy_bytes < 0:
-                raise ValueError(
-                    "a rank's hello needs job (up to 100 characters), slot, rank and copy_bytes"
-                )
-            self._check_job(hello.job, hello.launch)
-            self.role = "rank"
-            self.rank = ConnectedRank(
-                job=hello.job,
-                slot=hello.slot,
-                rank=hello.rank,
-                attempt=hello.attempt,
-                world=hello.world,
-                copy_bytes=hello.copy_bytes,
-                saves=hello.saves,
-                fence=hello.fence,
-                gpu=hello.gpu,
-                gpu_uuid=hello.gpu_uuid,
-                launch=hello.launch,
-                owner=hello.owner,
-                base=hello.base,
-                snapshots=hello.snapshots,
-                dump_prefix=hello.dump_prefix,
-                shared_folders=self._shared_folders,
-                partner=hello.partner,
-                second_partner=hello.second_partner,
-                copies_key=hello.copies_key,
-                pid=self.pid,
-                uid=self.uid,
-                gid=self.gid,
-            )
-            self._server.handler.on_rank_hello(self.rank, self)
-        elif hello.hello == "stack":
-            self._on_stack_hello(hello)
+        if role == "launcher":
+            self._on_launcher_hello(_decode(line, LauncherHello))
+        elif role == "rank":
+            self._on_rank_hello(_decode(line, RankHello))
+        elif role == "stack":
+            self._on_stack_hello(_decode(line, StackHello))
         else:
             raise ValueError("hello is `rank`, `launcher` or `stack`")
 
-    def _on_stack_hello(self, hello: ClientHello) -> None:
-        if hello.job and hello.rank >= 0:
+    def _on_rank_hello(self, hello: RankHello) -> None:
+        check_bounds(hello)
+        rank = msgspec.convert(rank_messages.sent_fields(hello), ConnectedRank)
+        self._check_job(hello.job, hello.launch)
+        self.role = "rank"
+        self.rank = msgspec.structs.replace(
+            rank, shared_folders=self._shared_folders, pid=self.pid, uid=self.uid, gid=self.gid
+        )
+        self._server.handler.on_rank_hello(self.rank, self)
+
+    def _on_stack_hello(self, hello: StackHello) -> None:
+        check_bounds(hello)
+        if hello.job and hello.rank is not None:
             self._check_job(hello.job, hello.launch)
             self.rank = ConnectedRank(
                 job=hello.job,
                 slot=hello.rank,
                 rank=hello.rank,
-                attempt=hello.attempt,
+                attempt=1 if hello.attempt is None else hello.attempt,
                 launch=hello.launch,
                 pid=self.pid,
                 uid=self.uid,
@@ -445,53 +328,55 @@ class Connection:
             )
         self.role = "stack"
 
-    def _on_launcher_hello(self, hello: ClientHello) -> None:
+    def _on_launcher_hello(self, hello: LauncherHello) -> None:
         self.role = "launcher"
         server = self._server
-        answer = {"ok": True, "node": server.node, "acts": server.acts, "parts": True}
-        answer["phases"] = True
-        if server.is_quarantined:
-            answer["quarantined"] = True
-        if server.is_broken:
-            answer["broken"] = True
+        answer = LauncherAnswer(
+            ok=True,
+            node=server.node,
+            acts=server.acts,
+            parts=True,
+            phases=True,
+            quarantined=server.is_quarantined,
+            broken=server.is_broken,
+        )
         if hello.job:
-            # From now on, and on a spare too. If the name is taken, each later line is refused.
+            # Claim the job now, also on a spare. If another user has it, later lines are refused.
             with contextlib.suppress(ValueError):
                 self._check_job(hello.job, hello.launch)
+            answer.former_rank = server.handler.former_rank(hello.job)
         if hello.job and server.timeouts is not None:
-            timeouts = server.timeouts(hello.job, self.uid, hello.owner)
-            answer |= {"timeouts": msgspec.to_builtins(timeouts), "acts": timeouts.acts}
-        if hello.job and (rank := server.handler.former_rank(hello.job)) is not None:
-            answer["former_rank"] = rank
+            answer.timeouts = server.timeouts(hello.job, self.uid, hello.owner)
+            answer.acts = answer.timeouts.acts
         if hello.secrets and server.secrets is not None:
             secrets = server.secrets(self.uid, hello.job)
-            answer |= {"secrets": secrets or [], "pending": secrets is None}
-        self.reply(answer)
+            answer.secrets = tuple(secrets or ())
+            answer.pending = secrets is None
+        self.reply(launcher_messages.encode(answer))
 
-    def _dispatch(self, message: _Line) -> bool:
+    def _dispatch(self, message: ClientLine) -> bool:
         """Handle a line after the `hello`; return False if this client may not send it."""
         handler = self._server.handler
         match (self.role, message):
-            case ("rank", _Line(event=RankEvent() as event)) if self.rank is not None:
+            case ("rank", ClientLine(event=RankEvent() as event)) if self.rank is not None:
                 if event.kind not in RANK_KINDS:
                     raise ValueError(f"a rank cannot send {event.kind!r}")
-                self._check_job(
-                    self.rank.job, self.rank.launch
-                )  # it may have started since the `hello`
+                # Another user's job of this name may have started since the `hello`.
+                self._check_job(self.rank.job, self.rank.launch)
                 if self._within_rate(self._rate, self._limits.ranks):
                     handler.on_rank_event(self.rank, event)
-            case ("launcher", _Line(exit=ExitReport() as report)):
+            case ("launcher", ClientLine(exit=ExitReport() as report)):
                 self._check_job(report.job, report.launch)
                 if self._within_rate(self._limits.launchers):
                     handler.on_exit_report(report, self.uid)
-            case ("launcher", _Line(restarted=RestartReport() as restart)):
+            case ("launcher", ClientLine(restarted=RestartReport() as restart)):
                 self._check_job(restart.job, restart.launch)
                 if self._within_rate(self._limits.launchers):
                     handler.on_restart_report(restart, self.uid)
-            case ("launcher", _Line(preflight=PreflightReport() as preflight)):
+            case ("launcher", ClientLine(preflight=PreflightReport() as preflight)):
                 if self._within_rate(self._limits.launchers):
                     handler.on_preflight(preflight, self.uid)
-            case ("launcher", _Line(job=JobDescription() as job)):
+            case ("launcher", ClientLine(job=JobDescription() as job)):
                 self._check_job(job.job, job.launch)
                 self.job = job_key(job.job, job.launch)
                 if self._within_rate(self._limits.launchers):
@@ -587,52 +472,51 @@ class LocalSocketServer:
 
     def order_restart(self, order: Order) -> int:
         """Pass a restart order to the launchers of its job on this node; return their number."""
-        body = {
-            "attempt": order.attempt or 0,
-            "fence": order.fence,
-            "without": order.without,
-            "reason": order.reason,
-            "resume": order.resume,
-        }
-        if order.placement is not None:
-            body["placement"] = msgspec.to_builtins(order.placement)
+        restart = RestartNotice(
+            attempt=order.attempt or 0,
+            fence=order.fence,
+            without=order.without,
+            reason=order.reason,
+            resume=order.resume,
+            placement=order.placement,
+        )
         return self._notify_launchers(
-            {"restart": body}, order.job and job_key(order.job, order.launch)
+            Notice(restart=restart), order.job and job_key(order.job, order.launch)
         )
 
     def order_hold(self, order: Order) -> int:
-        """Have the launchers of a job wait with a restart of their own; return their number."""
-        body = {"attempt": order.attempt or 0, "seconds": order.deadline_s or 0.0}
+        """Ask the launchers of a job to delay their own restart; return their number."""
+        hold = HoldNotice(attempt=order.attempt or 0, seconds=order.deadline_s or 0.0)
         return self._notify_launchers(
-            {"hold": body}, order.job and job_key(order.job, order.launch)
+            Notice(hold=hold), order.job and job_key(order.job, order.launch)
         )
 
     def notify_broken(self, order: Order) -> None:
-        """Tell all launchers whether this node is broken. Each witness sends each such order."""
+        """Notify all launchers whether this node is broken, unless a later order has arrived."""
         if order.number >= self._broken_number:
             self._broken_number = order.number
             self.is_broken = bool(order.broken)
-            self._notify_launchers({"broken": self.is_broken})
+            self._notify_launchers(Notice(broken=self.is_broken))
 
     def notify_released(self) -> int:
         """Notify all launchers that this node is in service again; return their number."""
         self.is_quarantined = self.is_broken = False
         self._broken_number = 0  # a new ledger counts from 1
-        return self._notify_launchers({"released": True})
+        return self._notify_launchers(Notice(released=True))
 
     def notify_out_of_service(self) -> None:
         """Notify all launchers that the site drains this node."""
         self.is_quarantined = True
-        self._notify_launchers({"taken_out": True})
+        self._notify_launchers(Notice(taken_out=True))
 
-    def _notify_launchers(self, message: dict[str, object], job: str | None = None) -> int:
+    def _notify_launchers(self, notice: Notice, job: str | None = None) -> int:
         launchers = [
             connection
             for connection in self._connections
             if connection.role == "launcher" and (job is None or may_be_same(job, connection.job))
         ]
         for launcher in launchers:
-            launcher.reply(message)
+            launcher.reply(launcher_messages.encode(notice))
         return len(launchers)
 
     def remove(self, connection: Connection) -> None:

@@ -14,6 +14,7 @@ from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.slots import ConnectedRank
 from collectors.agent.jobs.local_socket import Connection
 from collectors.runtime.pidfd import open_pidfd
+from outrider.protocol.local_socket.rank import StackRequest, encode
 from outrider.signals import Signal
 from outrider.system.linux import pidfd_send_signal
 
@@ -57,7 +58,7 @@ class StackSampler:
         self._asking.add(job)
         for connection in asked.values():
             connection.stack_lines.clear()
-            connection.reply({"stack": True})
+            connection.reply(encode(StackRequest()))
         began = self._loop.clock.monotonic()
         self._loop.call_later(ANSWER_SECONDS, lambda: self._signal_the_rest(asked, began))
 

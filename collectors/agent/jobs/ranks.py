@@ -20,14 +20,7 @@ from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot, of_newes
 from collectors.agent.copies.copy_owner import CopyOwner
 from collectors.agent.copies.partner import PartnerCopies
 from collectors.agent.jobs.job_owners import RESTART_SECONDS, JobOwners
-from collectors.agent.jobs.local_socket import (
-    Connection,
-    ExitReport,
-    JobDescription,
-    PreflightReport,
-    RankEvent,
-    RestartReport,
-)
+from collectors.agent.jobs.local_socket import Connection
 from collectors.agent.jobs.lost_ranks import LostRankWriter, WrittenSnapshot
 from collectors.agent.jobs.snapshot_progress import SnapshotProgress
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, process_state, read_exit_code
@@ -35,6 +28,13 @@ from collectors.runtime.types import ChangeFilter, LocalRank
 from outrider.job_keys import job_key, may_be_same
 from outrider.protocol.cells import METRICS, SAVING_COSTS, Command, SideCell, TrainerCell
 from outrider.protocol.check_output import CHECK_OUTPUT_MAX
+from outrider.protocol.local_socket.launcher import (
+    ExitReport,
+    JobDescription,
+    PreflightReport,
+    RestartReport,
+)
+from outrider.protocol.local_socket.rank import RankAnswer, RankEvent, Rejection, RerunOrder, encode
 from outrider.protocol.progress_page import can_name
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, SignalData, is_writing, reported_key
@@ -573,33 +573,34 @@ class RankManager:
 
     def _on_assigned(self, slot: Slot | None, reason: str, connection: Connection) -> None:
         if slot is None or slot not in self.table:
-            connection.reply({"ok": False, "error": reason or "another process has the slot now"})
+            connection.reply(encode(Rejection(error=reason or "another process has the slot now")))
             return
         if slot not in self._reporters:
             self._track(slot)
         slot.is_unseen = False
-        answer: dict[str, object] = {
-            "ok": True,
-            "node": self._node,
-            "progress": str(slot.progress),
-            "copy": str(slot.copy),
-            "previous": str(slot.previous) if slot.previous_bytes else "",
-            "rack": self._partner.rack,
-            "copies_at": self._partner.destination,
-            "partners": self._partner.partners,
-            "serves": bool(self._partner.kept(slot.rank.job)),
-            "stacks": True,
-            "node_files": True,
-        }
-        if why := self.copies.why_gone(slot.rank):
-            answer["gone"] = why
-        if self._allows_rerun(slot.rank.job):
-            answer["figures"] = True
-        order = self._rerun_orders.get(slot.rank.job)
-        if order is not None and _follows(slot.rank, order):
-            answer["replay"] = {**msgspec.to_builtins(order.replay), "fence": order.fence}
+        answer = RankAnswer(
+            node=self._node,
+            progress=str(slot.progress),
+            copy=str(slot.copy),
+            previous=str(slot.previous) if slot.previous_bytes else "",
+            gone=self.copies.why_gone(slot.rank) or "",
+            rack=self._partner.rack,
+            copies_at=self._partner.destination,
+            partners=self._partner.partners,
+            serves=bool(self._partner.kept(slot.rank.job)),
+            stacks=True,
+            node_files=True,
+            figures=self._allows_rerun(slot.rank.job),
+            replay=self._rerun_order(slot.rank),
+        )
         with slot.descriptors() as descriptors:
-            connection.reply(answer, descriptors)
+            connection.reply(encode(answer), descriptors)
+
+    def _rerun_order(self, rank: ConnectedRank) -> RerunOrder | None:
+        order = self._rerun_orders.get(rank.job)
+        if order is None or (plan := order.replay) is None or not _follows(rank, order):
+            return None
+        return RerunOrder(order.fence, plan.first, plan.last, plan.earliest, plan.skips)
 
     def on_rank_event(self, rank: ConnectedRank, event: RankEvent) -> None:
         """Forward a rank's event as a signal."""

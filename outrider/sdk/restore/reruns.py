@@ -6,8 +6,9 @@ agent keeps an order permanently, so the job's folder records which one was carr
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final
 
+from outrider.protocol.local_socket.rank import RerunOrder
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.restore.collectives import all_reduce_max, has_process_group
 from outrider.sdk.settings import RankIdentity
@@ -23,24 +24,6 @@ from outrider.snapshots.rollback_history import (
 
 #: Runs of skipped steps that are kept: the newest.
 _SKIPS_MAX: Final = 16
-
-
-class RerunOrder(NamedTuple):
-    """An order to roll back to before step `first`; see `outrider.protocol.wire.RerunPlan`."""
-
-    fence: int
-    first: int
-    last: int
-    earliest: int
-    skips: bool
-
-    @classmethod
-    def from_answer(cls, answer: Any) -> "RerunOrder | None":
-        """Read the order in the agent's answer. Raises KeyError, TypeError or ValueError."""
-        if not answer:
-            return None
-        numbers = (int(answer[name]) for name in ("fence", "first", "last", "earliest"))
-        return cls._make([*numbers, bool(answer.get("skips"))])
 
 
 class Reruns:

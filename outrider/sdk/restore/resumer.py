@@ -8,12 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from outrider.protocol.area import SharedFile
+from outrider.protocol.local_socket.rank import RerunOrder
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.restore.collectives import all_reduce_min_max, first_reason, on_all_ranks
 from outrider.sdk.restore.late_copies import AgentStatus, OwnNode
 from outrider.sdk.restore.lost_steps import EarlierProgress, LossReason, notify_loss, report_start
 from outrider.sdk.restore.own_state import find_own_state
-from outrider.sdk.restore.reruns import RerunOrder, Reruns
+from outrider.sdk.restore.reruns import Reruns
 from outrider.sdk.restore.resume_check import (
     LossCheck,
     probe_output,

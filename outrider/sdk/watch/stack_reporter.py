@@ -11,17 +11,16 @@ The device's position is sent after the stack, because a driver that hangs would
 import contextlib
 import dis
 import faulthandler
-import json
 import os
 import select
 import signal
 import socket
 import sys
 import threading
-from collections.abc import Mapping
 from types import FrameType
 from typing import Final
 
+from outrider.protocol.local_socket.rank import StackHello, encode
 from outrider.sdk.watch.compute_timer import device_position
 from outrider.system.safe_paths import check_listener
 
@@ -38,12 +37,12 @@ class StackReporter(threading.Thread):
     Args:
         path: the agent's socket.
         training_thread: its identifier.
-        identity: job, launch, attempt and rank of a process that has not attached yet.
+        hello: the first line of the connection.
     """
 
-    def __init__(self, path: str, training_thread: int, identity: Mapping[str, object]) -> None:
+    def __init__(self, path: str, training_thread: int, hello: StackHello) -> None:
         super().__init__(name="outrider-stack", daemon=True)
-        self._hello = json.dumps({"hello": "stack", **identity}).encode() + b"\n"
+        self._hello = encode(hello)
         self.path = path
         self.training_thread = training_thread
 
@@ -74,14 +73,14 @@ class StackReporter(threading.Thread):
                     connection.send(position.line().encode())
 
 
-def report_stacks(path: str, training_thread: int, **identity: object) -> None:
+def report_stacks(path: str, training_thread: int, hello: StackHello) -> None:
     """Answer the requests of the agent at `path` from now on; one thread serves the process."""
     for thread in threading.enumerate():
         if isinstance(thread, StackReporter) and thread.path == path:
             thread.training_thread = training_thread
             return
     with contextlib.suppress(RuntimeError):  # no thread can be started
-        StackReporter(path, training_thread, identity).start()
+        StackReporter(path, training_thread, hello).start()
 
 
 def format_stack(frame: FrameType | None) -> str:
