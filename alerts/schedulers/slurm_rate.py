@@ -10,6 +10,8 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
+from outrider.token_bucket import TokenBucket
+
 #: Part of the bucket that polls leave to orders, so that a drain never waits behind them.
 ORDERS_SHARE: Final = 0.6
 
@@ -42,21 +44,18 @@ class RequestBudget:
     """The tokens of one user. All clients of a cluster in this process share it."""
 
     def __init__(self, limit: RequestLimit) -> None:
-        self._per_second = min(limit.refill, limit.burst) / limit.period_seconds
-        # Slurm adds a period's tokens at its end, so it may have fewer than a steady refill gives.
-        self._size = max(2.0, limit.burst - limit.refill)
-        self._tokens = self._size
-        self._counted_t = time.monotonic()
+        self._tokens = TokenBucket(
+            # Slurm adds a period's tokens at its end, so it may have fewer than a steady refill.
+            burst=max(2.0, limit.burst - limit.refill),
+            refill=min(limit.refill, limit.burst),
+            period_seconds=limit.period_seconds,
+            now=time.monotonic(),
+        )
 
     async def take(self, count: int, *, is_poll: bool) -> None:
         """Wait until `count` more requests are allowed."""
-        needed = min(self._size, count + (ORDERS_SHARE * self._size if is_poll else 0.0))
-        while True:
-            now = time.monotonic()
-            refill = (now - self._counted_t) * self._per_second
-            self._tokens = min(self._size, self._tokens + refill)
-            self._counted_t = now
-            if self._tokens >= needed:
-                self._tokens -= count
-                return
-            await asyncio.sleep(max(0.01, (needed - self._tokens) / self._per_second))
+        burst = self._tokens.burst
+        needed = min(burst, count + (ORDERS_SHARE * burst if is_poll else 0.0))
+        while seconds := self._tokens.seconds_until(needed, now := time.monotonic()):
+            await asyncio.sleep(max(0.01, seconds))
+        self._tokens.spend(count, now)

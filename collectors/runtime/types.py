@@ -16,6 +16,7 @@ from outrider.config.catalogue import CatalogueSection
 from outrider.config.collectors import CollectorsSection
 from outrider.protocol.pod_jobs import PodJob
 from outrider.signals import Signal
+from outrider.token_bucket import TokenBucket
 
 #: The group that runs in a thread of the agent: for collectors that read the kernel's memory only,
 #: and call no library that could crash.
@@ -270,8 +271,7 @@ class Counters:
 
 @dataclass
 class _Bucket:
-    tokens: float
-    updated_at: float
+    tokens: TokenBucket
     held: int = 0
     last: Signal | None = None
 
@@ -294,14 +294,14 @@ class RateLimiter:
         """Return whether to send the signal now; otherwise it is counted for `summaries`."""
         bucket = self._buckets.get(key)
         if bucket is None:
-            bucket = self._buckets[key] = _Bucket(self._burst, now)
+            tokens = TokenBucket(
+                burst=self._burst, refill=1, period_seconds=self._seconds_each, now=now
+            )
+            bucket = self._buckets[key] = _Bucket(tokens)
             if len(self._buckets) > self._keys_max:
                 self._buckets.popitem(last=False)
         self._buckets.move_to_end(key)
-        bucket.tokens = min(self._burst, bucket.tokens + self._refill(bucket, now))
-        bucket.updated_at = now
-        if bucket.tokens >= 1.0:
-            bucket.tokens -= 1.0
+        if bucket.tokens.take(1, now):
             return True
         bucket.held += 1
         bucket.last = signal
@@ -315,15 +315,9 @@ class RateLimiter:
         """
         signals = []
         for bucket in self._buckets.values():
-            tokens = bucket.tokens + self._refill(bucket, now)
-            if bucket.last is not None and tokens >= 1.0:
-                bucket.tokens = tokens - 1.0
-                bucket.updated_at = now
+            if bucket.last is not None and bucket.tokens.take(1, now):
                 data = {**bucket.last.data, "count": bucket.held}
                 signals.append(msgspec.structs.replace(bucket.last, data=data))
                 bucket.held = 0
                 bucket.last = None
         return signals
-
-    def _refill(self, bucket: _Bucket, now: float) -> float:
-        return (now - bucket.updated_at) / self._seconds_each

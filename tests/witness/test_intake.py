@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from detectors.witness.api.agents import RateLimit, SignalIntake
+from detectors.witness.api.agents import SignalIntake
 from outrider.protocol.wire import signal_id
 from outrider.signals import Signal, encode_batch
 
@@ -80,11 +80,3 @@ def test_remembers_a_limited_number_of_senders() -> None:
 def test_raises_for_a_body_that_is_not_a_batch(body: bytes) -> None:
     with pytest.raises(msgspec.MsgspecError):
         SignalIntake(10).decode(body, 100.0, None, None)
-
-
-def test_limits_the_rate() -> None:
-    limit = RateLimit(10.0, 0.0)
-    assert limit.allows(10, 0.0)
-    assert not limit.allows(1, 0.0)
-    assert limit.allows(5, 0.5)
-    assert not limit.allows(1, 0.5)

@@ -47,6 +47,7 @@ from outrider.protocol.local_socket.rank import (
 from outrider.protocol.wire import UNREADABLE, Order
 from outrider.signals import KINDS, JobOwner
 from outrider.timeout_order import SiteTimeouts
+from outrider.token_bucket import TokenBucket
 
 #: A flight record of thousands of groups fits.
 LINE_BYTES_MAX = 1 << 20
@@ -155,30 +156,19 @@ def _parse_mounts(text: str) -> dict[Path, tuple[Path, bool]]:
     return mounts
 
 
-class _LineRate:
-    """A token bucket for the events of `connections` connections."""
-
-    def __init__(self, connections: int = 1) -> None:
-        self._cost = 1 / connections
-        self._tokens = EVENTS_BURST
-        self._refilled_at = 0.0
-
-    def allow(self, now: float) -> bool:
-        refill = (now - self._refilled_at) * EVENTS_PER_SECOND
-        self._tokens = min(EVENTS_BURST, self._tokens + refill)
-        self._refilled_at = now
-        if self._tokens < self._cost:
-            return False
-        self._tokens -= self._cost
-        return True
+def _event_bucket(connections: int = 1) -> TokenBucket:
+    """Return the limit for the events of so many connections together."""
+    return TokenBucket(
+        burst=EVENTS_BURST * connections, refill=EVENTS_PER_SECOND * connections, now=0.0
+    )
 
 
 class UserLimits:
     """What one user may send, over all connections."""
 
     def __init__(self) -> None:
-        self.ranks = _LineRate(USER_RANKS)
-        self.launchers = _LineRate()
+        self.ranks = _event_bucket(USER_RANKS)
+        self.launchers = _event_bucket()
         #: Hash of a job's name, which may be long -> when it was last used.
         self._names: dict[int, float] = {}
         #: Time that the user's lines have taken in this turn of the loop.
@@ -218,7 +208,7 @@ class Connection:
         #: What a connection for stacks has sent since the last request.
         self.stack_lines: list[str] = []
         self._buffer = bytearray()
-        self._rate = _LineRate()
+        self._rate = _event_bucket()
         self._limits = server.users[self.uid]
         # Now, and not at the `hello`: a client could wait until another process has its pid.
         self._shared_folders = shared_folders(self.pid)
@@ -397,9 +387,9 @@ class Connection:
         if not check(key, self.uid, self.pid) and not owns_node:
             raise ValueError(f"ranks of another user run as job {job!r} on this node")
 
-    def _within_rate(self, *rates: _LineRate) -> bool:
+    def _within_rate(self, *buckets: TokenBucket) -> bool:
         now = self._server.loop.clock.monotonic()
-        allowed = all(rate.allow(now) for rate in rates)
+        allowed = all(bucket.take(1, now) for bucket in buckets)
         self._server.events_dropped += not allowed
         return allowed
 

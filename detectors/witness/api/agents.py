@@ -29,6 +29,7 @@ from outrider.protocol.wire import (
 )
 from outrider.signals import NUMBER, Signal
 from outrider.system.clock import Clock
+from outrider.token_bucket import TokenBucket
 
 #: Longest long poll, seconds: below the idle limits of common proxies.
 WAIT_MAX = 60.0
@@ -157,41 +158,19 @@ def _on_our_clock(signal: Signal, now: float, sent: float | None, is_same_boot: 
     return msgspec.structs.replace(signal, t=now, data={**signal.data, "observed_s": now - age})
 
 
-class RateLimit:
-    """Allows `rate` signals a second, with a burst of one second."""
-
-    def __init__(self, rate: float, now: float) -> None:
-        self._rate = rate
-        self._left = rate
-        self._updated = now
-
-    def allows(self, count: int, now: float) -> bool:
-        """Return whether `count` more signals are allowed at `now`, seconds."""
-        self._left = min(self._rate, self._left + (now - self._updated) * self._rate)
-        self._updated = now
-        if self._left <= 0:
-            return False
-        self._left -= count
-        return True
-
-    def refund(self, count: int) -> None:
-        """Take back signals that were counted, and turned out not to count."""
-        self._left += count
-
-
 class NodeRates:
     """Limits each node with a credential of its own, so that none uses up the rate of all."""
 
     def __init__(self, rate_max: int) -> None:
         self.rate = max(RATE_OF_NODE_MIN, rate_max / RATE_SHARES)
-        self._limits: dict[str, RateLimit] = {}
+        self._limits: dict[str, TokenBucket] = {}
 
     def allows(self, node: str, count: int, now: float) -> bool:
         """Return whether a node may send `count` more signals at `now`, seconds."""
         limit = self._limits.get(node)
         if limit is None:  # there are no more than credentials were issued for
-            limit = self._limits[node] = RateLimit(self.rate, now)
-        return limit.allows(count, now)
+            limit = self._limits[node] = TokenBucket(burst=self.rate, refill=self.rate, now=now)
+        return limit.take_on_credit(count, now)
 
 
 def _batch_length(body: bytes) -> int:
@@ -279,7 +258,7 @@ class AgentRoutes:
         self._rate_max = rate_max
         self._when_stored = when_stored
         self._can_shed = queue is not None
-        self._limit = RateLimit(float(rate_max), clock.monotonic())
+        self._limit = TokenBucket(burst=rate_max, refill=rate_max, now=clock.monotonic())
         self._node_rates = NodeRates(rate_max)
         self._scheduler = BatchScheduler(self._process_requests)
 
@@ -347,7 +326,7 @@ class AgentRoutes:
             raise Refusal(413, "size", f"at most {count_max:.0f} signals in a batch")
         cost = max(count, size_bytes // SIGNAL_BYTES)
         is_own_limit = sender is not None and not node_rates.allows(sender, cost, now)
-        if is_own_limit or not self._limit.allows(count, now):
+        if is_own_limit or not self._limit.take_on_credit(count, now):
             rate = node_rates.rate if is_own_limit else self._rate_max
             why = f"more than {rate:.0f} signals a second"
             raise Refusal(503, "rate", why, {"Retry-After": "1"})

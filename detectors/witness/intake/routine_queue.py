@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from outrider.job_keys import job_key
 from outrider.protocol.step_summaries import STEPS, is_routine, topics
 from outrider.signals import NUMBER, Signal
+from outrider.token_bucket import TokenBucket
 
 #: Part of the time that routine signals may take, and the longest time at once, seconds.
 TIME_SHARE: Final = 0.5
@@ -58,8 +59,7 @@ class RoutineQueue:
         self._waiting: OrderedDict[_Origin, dict[Hashable, Signal]] = OrderedDict()
         #: Job -> the start and number of its newest step.
         self._newest: dict[str, tuple[object, float]] = {}
-        self._seconds_left = BURST_SECONDS
-        self._refilled_t = monotonic()
+        self._seconds = TokenBucket(burst=BURST_SECONDS, refill=TIME_SHARE, now=monotonic())
         self._shed_t = -math.inf
 
     def __len__(self) -> int:
@@ -67,7 +67,7 @@ class RoutineQueue:
         return len(self._waiting)
 
     def add(self, sender: str | None, signal: Signal) -> None:
-        """Judge a signal, or let it wait."""
+        """Pass a signal on, or queue it if it is routine and the witness is overloaded."""
         origin = (sender, signal.node)
         if not may_wait(signal) or self._is_next_step(signal):
             self._release(origin)
@@ -75,7 +75,7 @@ class RoutineQueue:
             return
         if not self._waiting and (began := self._time_to_work()) is not None:
             self._judge(sender, signal)
-            self._seconds_left -= self._monotonic() - began
+            self._seconds.spend(self._monotonic() - began, began)
             return
         waiting = self._waiting.setdefault(origin, {})
         about = [(signal.nic, signal.port)] if signal.kind == "port_counters" else topics(signal)
@@ -91,10 +91,10 @@ class RoutineQueue:
             self._release(origin)
 
     def advance(self) -> None:
-        """Judge what has waited longest, as far as there is time."""
+        """Pass on the oldest queued signals, until their share of the time is used up."""
         while self._waiting and (began := self._time_to_work()) is not None:
             self._release(next(iter(self._waiting)))
-            self._seconds_left -= self._monotonic() - began
+            self._seconds.spend(self._monotonic() - began, began)
 
     def warnings(self) -> list[str]:
         """Return a warning if signals were shed recently."""
@@ -106,12 +106,9 @@ class RoutineQueue:
         ]
 
     def _time_to_work(self) -> float | None:
-        """Return the time; None: routine signals have had their share."""
+        """Return the current time, or None if routine signals have used up their share of it."""
         now = self._monotonic()
-        refill = (now - self._refilled_t) * TIME_SHARE
-        self._seconds_left = min(BURST_SECONDS, self._seconds_left + refill)
-        self._refilled_t = now
-        return now if self._seconds_left > 0 else None
+        return now if self._seconds.available(now) > 0 else None
 
     def _release(self, origin: _Origin) -> None:
         if (waiting := self._waiting.pop(origin, None)) is not None:
