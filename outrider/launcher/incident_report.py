@@ -1,13 +1,11 @@
 """Print incidents in the job's terminal under `outrider run --watch`."""
 
 import asyncio
-import http.client
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
-from urllib.parse import urlsplit
 
 import msgspec
 
@@ -16,12 +14,13 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
 from outrider.launcher.step_pauses import StepPauses
-from outrider.protocol.wire import UNREADABLE
+from outrider.witness_client import REQUEST_ERRORS, WitnessClient
 
 POLL_SECONDS: Final = 1.0
 #: Faults after which the ranks' stacks are compared.
 HANGS: Final = with_symptom("stall") | {"storage.hang"}
 _ENDED: Final = frozenset({"resolved", "refuted"})
+_ANSWER_BYTES_MAX: Final = 64 << 20
 
 
 class _Incident(msgspec.Struct, frozen=True):
@@ -48,8 +47,11 @@ class IncidentReport:
         last_step_t: Callable[[], float],
     ) -> None:
         site = read_config(config)
-        self._urls = [member.url for member in site.get(WitnessSection).members]
-        self._token = site.get(SecuritySection).viewer_tokens()[0]
+        token = site.get(SecuritySection).viewer_tokens()[0]
+        self._witnesses = [
+            WitnessClient(member, member.trust(), token, POLL_SECONDS)
+            for member in site.get(WitnessSection).members
+        ]
         self._log = say
         self._describe_hang = describe_hang
         self._last_step_t = last_step_t
@@ -87,13 +89,8 @@ class IncidentReport:
 
     def _fetch(self) -> list[_Incident]:
         """Return the newest incidents, from the first witness that answers."""
-        headers = {"Authorization": f"Bearer {self._token}"}
-        for url in self._urls:
-            witness = http.client.HTTPConnection(urlsplit(url).netloc, timeout=POLL_SECONDS)
-            try:
-                with closing(witness):
-                    witness.request("GET", "/v1/incidents?limit=50", headers=headers)
-                    return msgspec.json.decode(witness.getresponse().read(), type=list[_Incident])
-            except (OSError, http.client.HTTPException, *UNREADABLE):
-                continue
+        for witness in self._witnesses:
+            with suppress(*REQUEST_ERRORS):
+                if body := witness.get("/v1/incidents?limit=50", _ANSWER_BYTES_MAX):
+                    return msgspec.json.decode(body, type=list[_Incident])
         return []

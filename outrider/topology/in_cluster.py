@@ -5,7 +5,6 @@ Kubernetes API with the pod's service account, and writes the complete configura
 whenever nodes have changed. Witnesses and deliverers follow that file; an agent is started again.
 """
 
-import contextlib
 import http.client
 import json
 import os
@@ -37,10 +36,12 @@ from outrider.system.atomic_files import replace_file
 from outrider.topology.discovered import to_toml
 from outrider.topology.node_watch import NodeWatch
 from outrider.topology.sources import kubernetes
+from outrider.witness_client import WitnessClient
 
 #: How long the API is tried at the start, and the pause between two attempts, seconds.
 START_SECONDS: Final = 120.0
 RETRY_SECONDS: Final = 2.0
+_ANSWER_BYTES_MAX: Final = 1 << 16
 #: How long a service may take to end, seconds.
 END_SECONDS: Final = 20.0
 #: Variable that tells a service that it runs in a pod of the chart.
@@ -96,20 +97,12 @@ def enroll(config: Config, token_file: Path) -> None:
 
 
 def _request_credential(member: Member, token: str) -> NodeCredential:
-    target = (member.address, member.http_port)
-    seconds = 3 * pod_api.ANSWER_SECONDS
-    connection = (
-        http.client.HTTPSConnection(*target, timeout=seconds, context=member.trust())
-        if member.tls_cert
-        else http.client.HTTPConnection(*target, timeout=seconds)
-    )
-    with contextlib.closing(connection):
-        connection.request("POST", "/v1/enroll", headers={"Authorization": f"Bearer {token}"})
-        answer = connection.getresponse()
-        body = json.load(answer)
-    if answer.status in (401, 403):
+    client = WitnessClient(member, member.trust(), token, 3 * pod_api.ANSWER_SECONDS)
+    status, text = client.request("POST", "/v1/enroll", _ANSWER_BYTES_MAX)
+    body = json.loads(text)
+    if status in (401, 403):
         raise InputError(f"{member.name} refuses to enroll this node: {body['error']}")
-    if answer.status != 200:
+    if status != 200:
         raise OSError(body["error"])
     return NodeCredential.from_line(body["credential"])
 

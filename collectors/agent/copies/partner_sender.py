@@ -7,10 +7,8 @@ sends them from there, and a job that loses this node's partner finds them there
 """
 
 import contextlib
-import http.client
 import os
 import socket
-import ssl
 import sys
 import threading
 import time
@@ -46,6 +44,7 @@ from outrider.protocol.copy_wire import (
 from outrider.protocol.credentials import NodeCredential
 from outrider.protocol.wire import UNREADABLE
 from outrider.snapshots.digest import SLOW_KIND, Digest, digest_kind
+from outrider.witness_client import REQUEST_ERRORS, WitnessClient
 
 #: How often new copies are looked for, seconds.
 POLL_SECONDS: Final = 0.02
@@ -105,8 +104,10 @@ class CopyKeys:
     """Gets the keys with which this node signs copies for other nodes from a witness."""
 
     def __init__(self, credential: NodeCredential, members: tuple[Member, ...]) -> None:
-        self._headers = {"Authorization": f"Bearer {credential.token}"}
-        self._witnesses = [(member, member.trust(as_node=True)) for member in members]
+        self._witnesses = [
+            WitnessClient(member, member.trust(as_node=True), credential.token, KEY_SECONDS)
+            for member in members
+        ]
         #: (partner node, job, rank) -> key.
         self._keys: dict[tuple[str, str, int], bytes] = {}
 
@@ -115,10 +116,12 @@ class CopyKeys:
         cache_key = (partner, rank.job, rank.rank)
         if cache_key not in self._keys:
             query = urlencode({"node": partner, "job": rank.job, "rank": rank.rank})
-            for member, trust in self._witnesses:
-                with contextlib.suppress(OSError, http.client.HTTPException, *UNREADABLE):
-                    self._keys[cache_key] = self._request(member, trust, f"/v1/copy-key?{query}")
-                    break
+            for witness in self._witnesses:
+                with contextlib.suppress(*REQUEST_ERRORS):
+                    if body := witness.get(f"/v1/copy-key?{query}", HEADER_BYTES_MAX):
+                        key = msgspec.json.decode(body, type=_CopyKey).key
+                        self._keys[cache_key] = bytes.fromhex(key)
+                        break
             else:
                 raise OSError(f"no witness gives a key for copies to {partner}")
         return self._keys[cache_key]
@@ -126,21 +129,6 @@ class CopyKeys:
     def forget(self, partner: str, rank: ConnectedRank) -> None:
         """Ask again for the next copy: the partner may have another credential now."""
         self._keys.pop((partner, rank.job, rank.rank), None)
-
-    def _request(self, member: Member, trust: ssl.SSLContext | None, path: str) -> bytes:
-        target = (member.address, member.http_port)
-        connection = (
-            http.client.HTTPConnection(*target, timeout=KEY_SECONDS)
-            if trust is None
-            else http.client.HTTPSConnection(*target, timeout=KEY_SECONDS, context=trust)
-        )
-        with contextlib.closing(connection):
-            connection.request("GET", path, headers=self._headers)
-            answer = connection.getresponse()
-            body = answer.read(HEADER_BYTES_MAX)
-            if answer.status != 200:
-                raise http.client.HTTPException(f"status {answer.status}")
-        return bytes.fromhex(msgspec.json.decode(body, type=_CopyKey).key)
 
 
 class CopySender:

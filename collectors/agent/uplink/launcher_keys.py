@@ -12,9 +12,9 @@ from typing import Final
 
 import msgspec
 
-from collectors.agent.uplink.witness_requests import REQUEST_ERRORS, get
 from outrider.config.witness import Member
 from outrider.protocol.credentials import AgentCredential, job_secret, launcher_key, unwrap_keys
+from outrider.witness_client import REQUEST_ERRORS, WitnessClient
 
 #: Time between two requests: after an answer, without one, and while a launcher waits. Seconds.
 REFRESH_SECONDS: Final = 3600.0
@@ -77,9 +77,9 @@ class LauncherKeys:
     def _request(self, witness: Member) -> tuple[bytes, ...]:
         """Return a witness's keys; none if it does not have the route."""
         credential = self._credential
-        body = get(
-            witness, credential.token, "/v1/launcher-keys", ANSWER_SECONDS, _ANSWER_BYTES_MAX
-        )
+        trust = witness.trust(as_node=True)
+        client = WitnessClient(witness, trust, credential.token, ANSWER_SECONDS)
+        body = client.get("/v1/launcher-keys", _ANSWER_BYTES_MAX)
         if body is None:
             return ()
         return unwrap_keys(msgspec.json.decode(body, type=_Answer).keys, credential.keys[0])

@@ -8,9 +8,9 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from collectors.agent.uplink.witness_requests import REQUEST_ERRORS, get
 from outrider.config.witness import Member
 from outrider.protocol.pod_jobs import PATH, PODS_MAX, PodJob
+from outrider.witness_client import REQUEST_ERRORS, WitnessClient
 
 ANSWER_SECONDS: Final = 15.0
 _ANSWER_BYTES_MAX: Final = 1024 * PODS_MAX
@@ -43,7 +43,9 @@ class PodJobLookup:
         path = f"{PATH}?{urlencode({'uid': pods}, doseq=True)}"
         for witness in self._witnesses:
             with contextlib.suppress(*REQUEST_ERRORS):
-                body = get(witness, self._token, path, ANSWER_SECONDS, _ANSWER_BYTES_MAX)
+                trust = witness.trust(as_node=True)
+                client = WitnessClient(witness, trust, self._token, ANSWER_SECONDS)
+                body = client.get(path, _ANSWER_BYTES_MAX)
                 found = msgspec.json.decode(body or b"{}", type=dict[str, PodJob])
                 self._answered = {uid: found.get(uid, PodJob()) for uid in pods}
                 return

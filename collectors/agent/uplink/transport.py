@@ -27,6 +27,7 @@ from outrider.protocol.wire import (
     decode_orders,
 )
 from outrider.system.tls import EventLog, ReloadingContext
+from outrider.witness_client import connection_to, read_body
 
 #: Bounds of a batch, as in the contract.
 BATCH_SIGNALS_MAX = 500
@@ -63,12 +64,12 @@ def batch_request(entries: list[SpoolEntry]) -> tuple[Headers, bytes]:
 
 
 class _Connection:
-    """An HTTP connection that stays open, and is patient with a witness that answers late.
+    """A persistent HTTP connection that waits longer for a busy witness than for a lost one.
 
     Args:
         headers: sent with every request.
         timeout_seconds: how long the witness's machine may be silent during a request.
-        busy_seconds: how much longer the answer may take while that machine is there.
+        busy_seconds: how much longer the answer may take while that machine answers TCP probes.
 
     Attributes:
         names_format: the last answer with status 200 named a format; None: there was none yet.
@@ -82,11 +83,7 @@ class _Connection:
         timeout_seconds: float,
         busy_seconds: float = 0.0,
     ) -> None:
-        self._http = (
-            http.client.HTTPConnection(member.address, member.http_port)
-            if trust is None
-            else http.client.HTTPSConnection(member.address, member.http_port, context=trust)
-        )
+        self._http = connection_to(member, trust, timeout_seconds)
         self._timeout_seconds = timeout_seconds
         self._busy_seconds = busy_seconds
         self._headers = headers
@@ -106,16 +103,13 @@ class _Connection:
         method = "GET" if body is None else "POST"
         self._http.request(method, path, body, self._headers | (headers or {}))
         with self._http.getresponse() as answer:
-            text = answer.read(ANSWER_BYTES_MAX + 1)
-            if answer.length or len(text) > ANSWER_BYTES_MAX:
-                raise http.client.HTTPException("the answer is incomplete or too long")
+            text = read_body(answer, ANSWER_BYTES_MAX)
         self._set_probing(False)
         if answer.status == 200:
             self.names_format = FORMAT_HEADER in answer.headers
         return answer.status, text
 
     def _connect(self) -> None:
-        self._http.timeout = self._timeout_seconds
         self._http.connect()
         try:
             for option, value in (
