@@ -42,6 +42,7 @@ from outrider.config.site import SiteSection, read_config
 from outrider.errors import InputError
 from outrider.shell_commands import outrider_command
 from outrider.signals import Subject
+from outrider.units import rfc3339_text
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON lines.")
 reason_option = click.option("--reason", default="", help="Why; recorded in the audit log.")
@@ -496,7 +497,7 @@ async def requeue(ledger: Ledger, row_id: str | None, reason: str) -> list[str]:
 def make_test_row(site: str, now_wall: float) -> OutboxRow:
     """Return a message of type `test`."""
     name = f"test-{int(now_wall * 1000):x}"
-    moment = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(now_wall))
+    moment = rfc3339_text(now_wall)
     data = {
         "incident": name,
         "fault": None,

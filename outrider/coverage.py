@@ -6,13 +6,13 @@ the one value that `status`, `doctor`, the console, reports, metrics and `inspec
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
 from typing import Annotated, Final, Literal
 
 import msgspec
 
 from outrider.cli.plurals import counted
 from outrider.parsers.text.hostlist import compress
+from outrider.units import date_text, utc_text
 
 #: Kind of signal -> its name in text.
 KINDS: Final = {
@@ -71,9 +71,9 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
         where = f" on {nodes}" if nodes else ""
         when = ""
         if self.since is not None and self.until is not None:
-            when = f" from {_utc(self.since)} to {_utc(self.until)} UTC"
+            when = f" from {date_text(self.since)} to {utc_text(self.until)}"
         elif self.since is not None:
-            when = f" since {_utc(self.since)} UTC"
+            when = f" since {utc_text(self.since)}"
         return f"{'blind' if self.is_blind else 'not watched'}: {what}{where}{when}: {self.reason}"
 
 
@@ -169,7 +169,7 @@ def collector_gaps(collectors: Mapping[str, CollectorStatus], *, has_gpus: bool)
 
     Args:
         collectors: one that is not listed is switched off.
-        has_gpus: the site's fleet says so.
+        has_gpus: the site's fleet lists GPUs for this node.
     """
     gaps = []
     off = []
@@ -213,7 +213,3 @@ def _shared(gaps: list[Gap], names: list[str]) -> SharedGap:
         count=len(names),
         nodes=host_list(names),
     )
-
-
-def _utc(wall: float) -> str:
-    return datetime.fromtimestamp(wall, UTC).strftime("%Y-%m-%d %H:%M:%S")

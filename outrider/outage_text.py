@@ -1,12 +1,11 @@
 """Describe a job's outage, in the same words for pages, the terminal and the console."""
 
-from datetime import UTC, datetime
-
 from outrider.incidents import PROGRAM_FAILED, UNSEEN, JobCondition, JobOutage
 from outrider.job_keys import name_of
 from outrider.maintenance import split_key
 from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.shell_commands import outrider_command
+from outrider.units import utc_text
 
 
 def restart_advice(job: str, incident: str, refusal: ActionRefusal | None = None) -> str:
@@ -35,11 +34,6 @@ def restart_advice(job: str, incident: str, refusal: ActionRefusal | None = None
 def idle_gpus(count: int) -> str:
     """Return `1 GPU is idle` or `8 GPUs are idle`."""
     return "1 GPU is idle" if count == 1 else f"{count} GPUs are idle"
-
-
-def utc_text(wall: float) -> str:
-    """Return seconds since 1970 as `2026-05-17 09:08:07 UTC`."""
-    return f"{datetime.fromtimestamp(wall, tz=UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def headline(outage: JobOutage) -> str:

@@ -1,9 +1,9 @@
 """Take Kubernetes nodes out of service and back, and keep a job's new pods off some of them."""
 
 import contextlib
+import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import Final
 
 import msgspec
@@ -14,6 +14,7 @@ from alerts.schedulers.kube_api import KubeApi, Missing
 from alerts.schedulers.kube_objects import FENCE, INCIDENT, REASON, read_number
 from alerts.webhook_schema import Data
 from outrider.protocol.wire import JsonObject
+from outrider.units import rfc3339_text
 
 TAINT: Final = "outrider.dev/quarantined"
 CONDITION: Final = "OutriderHealthy"
@@ -177,7 +178,7 @@ class KubeNodes:
             raise SchedulerError(f"no node is called {name}", "no_such_node", again=False) from None
 
     async def _set_condition(self, node: str, healthy: bool, reason: str, message: str) -> None:
-        now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        now = rfc3339_text(time.time())
         condition = {
             "type": CONDITION,
             "status": "True" if healthy else "False",

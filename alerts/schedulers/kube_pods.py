@@ -7,7 +7,6 @@ import json
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import Final
 
 from alerts.schedulers.base import SchedulerError
@@ -24,6 +23,7 @@ from alerts.schedulers.kube_states import (
     why_waiting,
 )
 from outrider.protocol.wire import JsonObject
+from outrider.units import rfc3339_text
 
 #: How long pods may take to end, seconds; then the call fails and the next attempt continues.
 POD_END_SECONDS: Final = 60.0
@@ -272,7 +272,7 @@ class JobPods:
             "status": "True",
             "reason": "DeletionByOutrider",
             "message": "its node was taken out of service",
-            "lastTransitionTime": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
+            "lastTransitionTime": rfc3339_text(time.time()),
         }
         status = {"phase": "Failed", "conditions": [condition]}
         try:

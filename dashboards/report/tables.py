@@ -2,12 +2,12 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 
 from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.history.report import Durations, NodeDowntime, NodeReport, Share, SiteReport
 from outrider.cli.plurals import counted
 from outrider.node_conditions import REPAIRS
+from outrider.units import date_text, duration_text
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,19 +169,12 @@ def node_sections(report: NodeReport) -> list[ReportSection]:
 
 def when(wall: float) -> str:
     """Return a time in UTC, to the minute."""
-    return datetime.fromtimestamp(wall, UTC).strftime("%Y-%m-%d %H:%M")
+    return date_text(wall, seconds=False)
 
 
 def hours(count: float) -> str:
     """Return hours with three digits at least."""
     return f"{count:,.0f}" if count >= 100 else f"{count:.3g}" if count >= 0.001 else "0"
-
-
-def _span(seconds: float) -> str:
-    for unit, size in (("d", 86_400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.1f} {unit}"
-    return f"{seconds:.1f} s"
 
 
 def _share(share: float | None) -> str:
@@ -190,14 +183,15 @@ def _share(share: float | None) -> str:
 
 def _mtbf(share: Share) -> str:
     if share.mtbf_hours is not None:
-        return _span(share.mtbf_hours * 3600)
+        return duration_text(share.mtbf_hours * 3600)
     return "unknown" if share.goodput is None else "no failure"
 
 
 def _durations(found: Durations | None) -> str:
     if found is None:
         return "none to measure"
-    return f"median {_span(found.median_seconds)}, longest {_span(found.longest_seconds)}"
+    median = duration_text(found.median_seconds)
+    return f"median {median}, longest {duration_text(found.longest_seconds)}"
 
 
 def _row(share: Share) -> tuple[str, ...]:
@@ -222,7 +216,7 @@ def _entries(
 ) -> ReportSection:
     rows = [
         (
-            datetime.fromtimestamp(entry.wall, UTC).strftime("%Y-%m-%d %H:%M:%S"),
+            date_text(entry.wall),
             "" if entry.gpu is None else str(entry.gpu),
             ", ".join(f"{key} {value}" for key, value in entry.values.items()),
             entry.text,

@@ -24,7 +24,6 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -75,6 +74,7 @@ from outrider.system.safe_paths import check_folder
 from outrider.system.service_start import bind_error, write_error
 from outrider.system.site_commands import scontrol
 from outrider.system.tls import Validity, accepts_host, server_context, validity_of
+from outrider.units import size_text, utc_text
 
 #: Webhook type that only a target can carry out, except for jobs that `outrider run` started.
 RESTART: Final = "job.restart.requested"
@@ -700,9 +700,7 @@ def _certificate_file(
 
 def _validity(check: str, what: str, validity: Validity) -> CheckResult:
     now = time.time()
-    begins, ends = (
-        datetime.fromtimestamp(when, UTC).strftime("%Y-%m-%d %H:%M UTC") for when in validity
-    )
+    begins, ends = (utc_text(when, seconds=False) for when in validity)
     if now < validity.not_before:
         text = f"{what}: is not valid before {begins}; is this machine's clock right?"
         return CheckResult(check, "fail", text, f"set the clock, or {RENEW}")
@@ -778,7 +776,7 @@ def check_memory_folder(checked: CheckedNode) -> Iterator[CheckResult]:
         )
         yield CheckResult(check, "warn", text)
     free = os.statvfs(existing)
-    yield CheckResult(check, "ok", f"{folder}: {_size(free.f_bavail * free.f_frsize)} free")
+    yield CheckResult(check, "ok", f"{folder}: {size_text(free.f_bavail * free.f_frsize)} free")
 
 
 def check_snapshot_folder(checked: CheckedNode) -> Iterator[CheckResult]:
@@ -816,7 +814,7 @@ def check_snapshot_folder(checked: CheckedNode) -> Iterator[CheckResult]:
     space = os.statvfs(folder)
     free = space.f_bavail * space.f_frsize
     state: CheckState = "ok" if free >= FREE_BYTES_MIN else "warn"
-    text = f"{root}: written, synced and linked in {milliseconds:.0f} ms, {_size(free)} free"
+    text = f"{root}: written, synced and linked in {milliseconds:.0f} ms, {size_text(free)} free"
     yield CheckResult("snapshots", state, text)
 
 
@@ -833,14 +831,6 @@ def _file_system(path: Path) -> str:
         if os.makedev(int(major), int(minor)) == device:
             return behind.split()[0]
     return "a folder" if stat.S_ISDIR(path.stat().st_mode) else ""
-
-
-def _size(count: float) -> str:
-    for unit in ("bytes", "KiB", "MiB", "GiB"):
-        if count < 1024:
-            return f"{count:.0f} {unit}"
-        count /= 1024
-    return f"{count:.1f} TiB"
 
 
 # --- this machine ---

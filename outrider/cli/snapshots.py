@@ -4,7 +4,6 @@ import importlib.util
 import json
 import os
 from collections.abc import Callable, Iterable
-from datetime import datetime
 from pathlib import Path
 
 import click
@@ -28,6 +27,7 @@ from outrider.snapshots.rollback import Rollbacks, read_rollbacks
 from outrider.snapshots.rollback_order import find_choice, roll_back_to
 from outrider.snapshots.run_record import read_record
 from outrider.snapshots.validation import why_invalid
+from outrider.units import date_text, size_text
 
 
 def _refuse_url(_: click.Context, __: click.Parameter, root: Path) -> Path:
@@ -227,7 +227,7 @@ def _why_invalid(snapshot: SnapshotSet) -> str | None:
 
 
 def _note_later_steps(folder: Path, rollbacks: Rollbacks, exported: int) -> None:
-    """Say so if the run has finished steps that its newest valid snapshot lacks."""
+    """Warn if the run has finished steps that its newest valid snapshot lacks."""
     try:
         record = read_record(folder)
     except SnapshotError as error:
@@ -280,7 +280,7 @@ def _print(found: list[SnapshotStatus], *, as_json: bool, empty: str) -> None:
         click.echo(empty)
         return
     table = Table(box=None, header_style="bold", pad_edge=False)
-    for name in ("job", "step", "saved", "cause", "shards", "size", "state"):
+    for name in ("job", "step", "saved (UTC)", "cause", "shards", "size", "state"):
         right = name in ("step", "shards", "size")
         table.add_column(name, justify="right" if right else "left", no_wrap=True)
     for snapshot in found:
@@ -288,22 +288,13 @@ def _print(found: list[SnapshotStatus], *, as_json: bool, empty: str) -> None:
         table.add_row(
             Text(snapshot.job),
             str(snapshot.step),
-            "" if saved is None else datetime.fromtimestamp(saved).strftime("%Y-%m-%d %H:%M:%S"),
+            "" if saved is None else date_text(saved),
             Text(str(snapshot.cause)),
             str(snapshot.shards or ""),
-            _size(snapshot.size_bytes) if snapshot.size_bytes else "",
+            size_text(snapshot.size_bytes) if snapshot.size_bytes else "",
             snapshot.state,
         )
     Terminal().print(table)
     for snapshot in found:
         if snapshot.problem:
             click.echo(f"{snapshot.job} step {snapshot.step}: {snapshot.problem}")
-
-
-def _size(size_bytes: float) -> str:
-    """Return a size with three digits: `1.23 GB`."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if size_bytes < 1000:
-            return f"{size_bytes:.3g} {unit}"
-        size_bytes /= 1000
-    return f"{size_bytes:.3g} TB"

@@ -18,6 +18,7 @@ from outrider.config.site import read_config
 from outrider.errors import InputError, MissingExtraError
 from outrider.plan.calculation import RATES, FleetEstimates, FleetPlan, estimates, make_plan
 from outrider.plan.history import plan_from_history, read_history
+from outrider.units import duration_text, size_text
 
 #: Days for which survival is shown, beside the one of the options.
 SURVIVAL_DAYS = (1 / 24, 1.0, 7.0, 30.0)
@@ -190,24 +191,13 @@ def print_tables(plan: FleetPlan, result: FleetEstimates) -> None:
 
 
 def duration(seconds: float) -> str:
-    """Return seconds in a readable unit."""
-    for unit, size in (("d", law.DAY_SECONDS), ("h", law.HOUR_SECONDS), ("min", 60.0)):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.2f} {unit}"
-    return f"{seconds:.1f} s"
+    """Return a duration with the precision of a plan."""
+    return duration_text(seconds, decimals=2)
 
 
 def percent(share: float) -> str:
     """Return a share as per cent."""
     return f"{share * 100:.2f} %"
-
-
-def size(count: float) -> str:
-    """Return bytes with a decimal prefix."""
-    for prefix, unit in (("P", 1e15), ("T", 1e12), ("G", 1e9), ("M", 1e6)):
-        if count >= unit:
-            return f"{count / unit:.2f} {prefix}B"
-    return f"{count:.0f} B"
 
 
 def _title(plan: FleetPlan) -> str:
@@ -283,11 +273,11 @@ def _node_rows(result: FleetEstimates) -> list[tuple[str, str]]:
             ("Warm standbys, P99", str(result.standby_p99)),
         ]
     if (count := result.checkpoint_bytes) is not None:
-        rows.append(("State to save", size(count)))
+        rows.append(("State to save", size_text(count)))
         if (share := result.checkpoint_bytes_per_node) is not None:
-            rows.append(("State for each node", size(share)))
+            rows.append(("State for each node", size_text(share)))
         if (rate := result.bandwidth_bytes_per_s) is not None:
-            rows.append(("Bandwidth while saving", f"{size(rate)}/s"))
+            rows.append(("Bandwidth while saving", f"{size_text(rate)}/s"))
     return rows
 
 
@@ -301,7 +291,7 @@ def _copy_rows(result: FleetEstimates) -> list[tuple[str, str]]:
     rows = [
         ("Sharded state: copied in memory every", steps(copies.copied_every)),
         ("Overhead of these copies, at assumed speeds", percent(copies.overhead)),
-        ("Host memory of each node", size(copies.host_bytes_per_node)),
+        ("Host memory of each node", size_text(copies.host_bytes_per_node)),
         ("A killed rank costs up to", steps(copies.killed_rank_steps)),
     ]
     if copies.sent_every is None or copies.lost_node_steps is None:
@@ -309,7 +299,7 @@ def _copy_rows(result: FleetEstimates) -> list[tuple[str, str]]:
     return [
         *rows,
         ("Sent to a partner node every", steps(copies.sent_every)),
-        ("Traffic from each node", f"{size(copies.network_bytes_per_s_per_node)}/s"),
+        ("Traffic from each node", f"{size_text(copies.network_bytes_per_s_per_node)}/s"),
         ("A lost node costs up to", steps(copies.lost_node_steps)),
     ]
 

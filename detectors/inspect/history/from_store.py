@@ -13,7 +13,7 @@ from typing import Final
 from detectors.inspect.context import Context
 from detectors.inspect.history.episodes import NodeHistory
 from detectors.inspect.history.query_chunks import QueryChunks, side_by_side, unread_text
-from detectors.inspect.history.records import History, HistoryGap, PastIncident, date_text
+from detectors.inspect.history.records import History, HistoryGap, PastIncident
 from detectors.inspect.history.search import HOUR, FlaggedHours, Search
 from detectors.inspect.history.spot_checks import MARGIN_SECONDS, SpotChecks
 from detectors.prometheus.answers import ResultSeries
@@ -39,6 +39,7 @@ from outrider.cli.plurals import counted
 from outrider.coverage import host_list
 from outrider.errors import InputError
 from outrider.fleet import Node
+from outrider.units import date_text
 
 #: One query for samples covers so many minutes at most.
 SAMPLES_MINUTES_MAX: Final = 200

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from detectors.inspect.history.records import date_text
 from detectors.prometheus.answers import ResultSeries
 from detectors.prometheus.client import Store, StoreError
+from outrider.units import date_text
 
 T = TypeVar("T")
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
 from typing import Final
 
 from detectors.inspect.findings import EvidenceLine, Finding, FindingData, XidOccurrence, finding
@@ -17,14 +16,10 @@ from detectors.prometheus.node_signals import NodeSignals
 from outrider import coverage as watched
 from outrider.catalogue import FAULTS, RESPONSES, Culprit, Repair, Response
 from outrider.signals import Subject
+from outrider.units import date_text
 
 #: A shorter time without series is a boot or a restart: it is listed, but is no blind spot.
 BLIND_SECONDS: Final = 3600.0
-
-
-def date_text(t: float) -> str:
-    """Return a Unix time as `2026-03-01 02:30:00`, in UTC."""
-    return f"{datetime.fromtimestamp(t, UTC):%Y-%m-%d %H:%M:%S}"
 
 
 @dataclass(slots=True, kw_only=True)
