@@ -10,7 +10,7 @@ Source: `outrider/parsers/scrapes/dcgm.py`; the exporter's counters file is
 import math
 from typing import ClassVar
 
-from collectors.runtime.gpu_inventory import GpuInventory, GpuNames, normalize_pci
+from collectors.runtime.gpu_inventory import GpuInventory, GpuNames
 from collectors.runtime.http_fetcher import HttpFetcher, import_requests
 from collectors.runtime.types import (
     CallTracker,
@@ -26,6 +26,7 @@ from collectors.runtime.types import (
 from outrider.config.collectors import CollectorsSection
 from outrider.parsers.scrapes.dcgm import REASONS, GpuLabels, gpu_labels, gpu_measure
 from outrider.parsers.scrapes.exposition import BadSampleError, ExpositionReader
+from outrider.pci_addresses import normal_pci
 from outrider.signals import Signal, SignalData
 
 #: The exporter refreshes its values every 30 s by default, and answers within about 10 ms.
@@ -140,7 +141,7 @@ class Dcgm(Collector):
 
     def _subject(self, scraped: GpuScrape) -> GpuNames:
         known = self._inventory.by_uuid(scraped.labels.uuid)
-        pci = normalize_pci(scraped.labels.pci) if scraped.labels.pci else known and known.pci
+        pci = normal_pci(scraped.labels.pci) if scraped.labels.pci else known and known.pci
         return {"gpu": scraped.labels.gpu, "uuid": scraped.labels.uuid, "pci": pci or None}
 
     def _xid_signals(self, gpus: dict[str, GpuScrape], now: float) -> list[Signal]:

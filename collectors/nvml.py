@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from collectors.runtime.gpu_inventory import GpuInventory, GpuNames, InstalledGpu, normalize_pci
+from collectors.runtime.gpu_inventory import GpuInventory, GpuNames, InstalledGpu
 from collectors.runtime.nvlink_fabric import fabric_problems, read_fabric
 from collectors.runtime.types import (
     CallTracker,
@@ -31,6 +31,7 @@ from collectors.runtime.types import (
     Readings,
 )
 from outrider.parsers.scrapes.dcgm import REASONS
+from outrider.pci_addresses import normal_pci
 from outrider.signals import Signal
 
 #: `NVML_NVLINK_MAX_LINKS`. The reading ends at the first link that a GPU does not have.
@@ -182,7 +183,7 @@ class NvmlReader:
         return InstalledGpu(
             gpu=index,
             uuid=_text(uuid),
-            pci=normalize_pci(_text(bus)),
+            pci=normal_pci(_text(bus)),
             serial=_text(serial or ""),
         )
 

@@ -24,6 +24,7 @@ NAMES = {
     "collectors.frame.changes": "Changes Counters",
     "collectors.frame.flood": "FloodGate",
     "collectors.frame.identity": "Identities Gpu normal_pci",
+    "collectors.runtime.gpu_inventory": "normalize_pci",
     "collectors.http_text": "Fetcher",
     "alerts.senders": "Sender Attempt WebhookSender make_senders make_session whole_text",
     "alerts.schedulers.port": "Scheduler SchedulerError Done NodeState reason_of fence_of node_of"

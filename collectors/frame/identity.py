@@ -1,9 +1,10 @@
 """Deprecated: use `collectors.runtime.gpu_inventory`."""
 
-from collectors.runtime.gpu_inventory import GpuInventory, InstalledGpu, normalize_pci
+from collectors.runtime.gpu_inventory import GpuInventory, InstalledGpu
+from outrider import pci_addresses
 
 Gpu = InstalledGpu
-normal_pci = normalize_pci
+normal_pci = pci_addresses.normal_pci
 
 
 class Identities(GpuInventory):

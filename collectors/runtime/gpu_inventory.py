@@ -10,6 +10,8 @@ from typing import TypedDict
 import msgspec
 
 from collectors.runtime.files import replace_file
+from outrider.deprecation import renamed_names
+from outrider.pci_addresses import normal_pci
 from outrider.protocol.wire import UNREADABLE
 
 FILE = "gpus.json"
@@ -35,20 +37,6 @@ class InstalledGpu(msgspec.Struct, frozen=True, kw_only=True):
 _decode_gpus = msgspec.json.Decoder(list[InstalledGpu]).decode
 
 
-def normalize_pci(address: str) -> str:
-    """Return a bus address as `dddd:bb:dd`.
-
-    Accepts all common forms (`00000000:3B:00.0`, `0000:3b:00`).
-    """
-    parts = address.lower().partition(".")[0].split(":")
-    if len(parts) != 3:
-        return address.lower()
-    try:
-        return f"{int(parts[0], 16):04x}:{parts[1]}:{parts[2]}"
-    except ValueError:
-        return address.lower()
-
-
 class GpuInventory:
     """The inventory file in `folder`, read again when it changes."""
 
@@ -60,7 +48,7 @@ class GpuInventory:
     def by_pci(self, pci: str | None) -> InstalledGpu | None:
         """Return the GPU that was last seen at a bus address."""
         self._refresh()
-        return self._gpus.get(normalize_pci(pci)) if pci else None
+        return self._gpus.get(normal_pci(pci)) if pci else None
 
     def by_uuid(self, uuid: str | None) -> InstalledGpu | None:
         """Return the GPU with that UUID."""
@@ -90,3 +78,6 @@ class GpuInventory:
             return
         self._modified_ns = modified_ns
         self._gpus = {gpu.pci: gpu for gpu in gpus}
+
+
+__getattr__ = renamed_names(__name__, normalize_pci="normal_pci")

@@ -18,10 +18,10 @@ from collectors.agent.service import OrderFilter
 from collectors.runtime.call_status import ActiveCall, CallStatus, create_status_memory
 from collectors.runtime.discovery import DiscoveredCollectors
 from collectors.runtime.fork_server import start_fork_server
-from collectors.runtime.gpu_inventory import normalize_pci
 from collectors.runtime.pidfd import open_pidfd, process_start_ticks, read_exit_code
 from collectors.runtime.types import ChangeFilter, CollectorContext, Counters, RateLimiter
 from outrider.config.collectors import CollectorsSection
+from outrider.pci_addresses import normal_pci
 from outrider.protocol.cells import SideCell, TrainerCell
 from outrider.protocol.probes import classify
 from outrider.protocol.wire import Order
@@ -238,12 +238,13 @@ def test_decreasing_counter_counts_as_reset() -> None:
         ("00000000:3B:00.0", "0000:3b:00"),
         ("0000:3b:00", "0000:3b:00"),
         ("0001:af:00.0", "0001:af:00"),
+        ("0:3:0.0", "0000:03:00"),
         ("junk", "junk"),
         ("x:y:z", "x:y:z"),
     ],
 )
 def test_normalizes_bus_addresses(form: str, normal: str) -> None:
-    assert normalize_pci(form) == normal
+    assert normal_pci(form) == normal
 
 
 def test_call_status_shows_the_active_call() -> None:
