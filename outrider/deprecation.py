@@ -1,8 +1,8 @@
 """Deprecation warnings for names of earlier releases that still work."""
 
 import functools
+import importlib
 import operator
-import sys
 import warnings
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -15,14 +15,22 @@ def warn_renamed(old: str, new: str) -> None:
     warnings.warn(f"{old} is deprecated: use {new}", DeprecationWarning, stacklevel=3)
 
 
-def renamed_names(module: str, **new_names: str) -> Callable[[str], Any]:
-    """Return a `__getattr__` with which a module still offers names under their old spelling."""
+def renamed_names(module: str, **new_names: str | tuple[str, str]) -> Callable[[str], Any]:
+    """Return a `__getattr__` with which a module still offers names under their old spelling.
+
+    Args:
+        new_names: each is a name in the module, or `other.module:name`, which is imported on first
+            use. Of a pair, the first is returned and the second is recommended in the warning.
+    """
 
     def get(name: str) -> Any:
         if name not in new_names:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        warn_renamed(f"{module}.{name}", new_names[name])
-        return getattr(sys.modules[module], new_names[name])
+        new = new_names[name]
+        returned, recommended = (new, new) if isinstance(new, str) else new
+        warn_renamed(f"{module}.{name}", recommended.replace(":", "."))
+        home, _, attribute = returned.rpartition(":")
+        return getattr(importlib.import_module(home or module), attribute)
 
     return get
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from outrider import rank_environment
-from outrider.deprecation import renamed_fields, warn_renamed
+from outrider.deprecation import renamed_fields, renamed_names, warn_renamed
 from outrider.protocol import resume_trace
 from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from outrider.sdk.log import warn_for_job, warn_once
@@ -210,12 +210,7 @@ class _Plan(RunOptions):
         super().__init__(**{"seed": 0, "reseed": True, **given})
 
 
-def __getattr__(name: str) -> type:
-    renamed = {"Place": (RankIdentity, "RankIdentity"), "Plan": (_Plan, "RunOptions")}
-    if name not in renamed:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    warn_renamed(f"{__name__}.{name}", renamed[name][1])
-    return renamed[name][0]
+__getattr__ = renamed_names(__name__, Place="RankIdentity", Plan=("_Plan", "RunOptions"))
 
 
 def why_not_writable(root: Path) -> str:

@@ -11,10 +11,7 @@ fails if the name exists. The scheduler calls `raise_fence` before it starts an 
 library only, except `shard`, which handles tensors.
 """
 
-import importlib
-from typing import Any
-
-from outrider.deprecation import warn_renamed
+from outrider.deprecation import renamed_names
 from outrider.snapshots.errors import RestoreError, SnapshotError, StaleFenceError
 from outrider.snapshots.fence import FenceRecord, check_fence, raise_fence, read_fence
 
@@ -29,8 +26,8 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
-    if name not in ("newest_step", "usable_sets"):
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    warn_renamed(f"{__name__}.{name}", f"{__name__}.restore.{name}")
-    return getattr(importlib.import_module(f"{__name__}.restore"), name)
+__getattr__ = renamed_names(
+    __name__,
+    newest_step="outrider.snapshots.restore:newest_step",
+    usable_sets="outrider.snapshots.restore:usable_sets",
+)
