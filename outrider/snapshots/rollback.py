@@ -18,15 +18,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from outrider.formats import refusal
-from outrider.snapshots.errors import LaterReleaseError, RestoreError
-from outrider.snapshots.fence import DAMAGE_ERRORS
+from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.layout import MANIFEST, first_run_of, run_folders, step_folders, timeline_of
+from outrider.snapshots.versioned_json import VersionedJson
 from outrider.system.atomic_files import replacing
 
 NAME: Final = "ROLLBACK.json"
 #: Format 1 is one request to the next start of one run, which release 0.3.0 marks as done.
 FORMAT: Final = 2
+_FILE: Final = VersionedJson(FORMAT, RestoreError, "damaged: remove it, then repeat the rollback")
 
 
 class Rollback(NamedTuple):
@@ -102,15 +102,7 @@ def read_rollbacks(folder: Path) -> Rollbacks:
 
 def parse_rollbacks(text: bytes, folder: Path, source: str) -> list[Rollback]:
     """Return the rollbacks in a file for a run's folder. Raises as `read_rollbacks` does."""
-    try:
-        table = json.loads(text)
-        if reason := refusal(table["format"], FORMAT):
-            raise LaterReleaseError(f"{source}: {reason}")
-        if table["format"] == 1:
-            return _from_format_1(table, folder)
-        return [_checked(Rollback(**row)) for row in table["rollbacks"]]
-    except DAMAGE_ERRORS:
-        raise RestoreError(f"{source}: damaged: remove it, then repeat the rollback") from None
+    return _FILE.parse(text, source, lambda table: _to_rollbacks(table, folder))
 
 
 def next_timeline(folder: Path) -> int:
@@ -155,13 +147,13 @@ def request_in_format_1(folder: Path, step: int) -> None:
 
 
 def _read(folder: Path) -> list[Rollback]:
-    path = folder / NAME
-    try:
-        return parse_rollbacks(path.read_bytes(), folder, str(path))
-    except (FileNotFoundError, NotADirectoryError):
-        return []
-    except OSError as error:
-        raise RestoreError(f"{path}: cannot be read: {error.strerror}") from None
+    return _FILE.read(folder / NAME, lambda table: _to_rollbacks(table, folder)) or []
+
+
+def _to_rollbacks(table: Any, folder: Path) -> list[Rollback]:
+    if table["format"] == 1:
+        return _from_format_1(table, folder)
+    return [_checked(Rollback(**row)) for row in table["rollbacks"]]
 
 
 def _from_format_1(table: Any, folder: Path) -> list[Rollback]:

@@ -3,20 +3,20 @@
 import json
 import shutil
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from outrider.formats import refusal
 from outrider.snapshots import files
-from outrider.snapshots.errors import LaterReleaseError, SnapshotError
-from outrider.snapshots.fence import DAMAGE_ERRORS
+from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import RANK_STATES, step_folders, timeline_of
 from outrider.snapshots.rollback import Rollbacks
+from outrider.snapshots.versioned_json import VersionedJson
 
 #: Folder with the snapshots that the last rerun rolled back past.
 SET_ASIDE: Final = "set-aside"
 #: File with the `RerunRecord`.
 RERUNS_FILE: Final = "REPLAYS.json"
 FORMAT: Final = 1
+_FILE: Final = VersionedJson(FORMAT, SnapshotError, "not a record of replays")
 
 
 class RerunRecord(NamedTuple):
@@ -59,26 +59,19 @@ def set_aside(folder: Path, after: int, rollbacks: Rollbacks) -> list[int]:
 
 
 def read_reruns(folder: Path) -> RerunRecord:
-    """Return what the job's reruns have left.
+    """Return the record of the job's reruns; an empty one if it has had none.
 
     Raises:
         SnapshotError: the file cannot be read, is damaged, or is of a later release.
     """
-    path = folder / RERUNS_FILE
-    try:
-        table = json.loads(path.read_bytes())
-        if reason := refusal(table["format"], FORMAT):
-            raise LaterReleaseError(f"{path}: {reason}")
-        fence = int(table["fence"])
-        steps = [(int(first), int(last)) for first, last in table["skipped"]]
-        if not all(0 <= first <= last < 1 << 62 for first, last in [*steps, (0, fence)]):
-            raise ValueError
-    except FileNotFoundError:
-        return RerunRecord(0, [])
-    except OSError as error:
-        raise SnapshotError(f"{path}: cannot be read: {error.strerror}") from None
-    except DAMAGE_ERRORS:
-        raise SnapshotError(f"{path}: not a record of replays") from None
+    return _FILE.read(folder / RERUNS_FILE, _to_record) or RerunRecord(0, [])
+
+
+def _to_record(table: Any) -> RerunRecord:
+    fence = int(table["fence"])
+    steps = [(int(first), int(last)) for first, last in table["skipped"]]
+    if not all(0 <= first <= last < 1 << 62 for first, last in [*steps, (0, fence)]):
+        raise ValueError
     return RerunRecord(fence, steps)
 
 

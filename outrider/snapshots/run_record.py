@@ -5,16 +5,16 @@ A start compares it with the step that it restores, to log how many steps are lo
 
 import json
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from outrider.formats import refusal
 from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
-from outrider.snapshots.fence import DAMAGE_ERRORS
+from outrider.snapshots.versioned_json import VersionedJson
 
 NAME: Final = "RUN.json"
 #: Format 1 has no timeline.
 FORMAT: Final = 2
+_FILE: Final = VersionedJson(FORMAT, SnapshotError, "cannot be read: it is damaged")
 
 
 class RunRecord(NamedTuple):
@@ -34,13 +34,8 @@ def write_record(job_folder: Path, record: RunRecord) -> None:
 
 def read_record(job_folder: Path) -> RunRecord | None:
     """Return the record; None: there is none. Raises SnapshotError."""
-    path = job_folder / NAME
-    try:
-        table = json.loads(path.read_bytes())
-        if reason := refusal(table["format"], FORMAT):
-            raise ValueError(reason)
-        return RunRecord(int(table["step"]), bool(table["finished"]), int(table.get("timeline", 0)))
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    except (OSError, *DAMAGE_ERRORS) as error:
-        raise SnapshotError(f"{path}: cannot be read: {error}") from None
+    return _FILE.read(job_folder / NAME, _to_record)
+
+
+def _to_record(table: Any) -> RunRecord:
+    return RunRecord(int(table["step"]), bool(table["finished"]), int(table.get("timeline", 0)))
