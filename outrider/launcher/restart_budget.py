@@ -4,10 +4,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from outrider.launcher.repeated_errors import HELPED_SECONDS, incurable_message
+from outrider.recovery.progress import made_progress
 from outrider.shell_commands import outrider_command
 
-#: An attempt that trains for this long has made progress, as the site counts it, seconds.
-TRAINING_SECONDS: Final = 600.0
 #: Two attempts whose durations differ by less than this share may have failed at the same step.
 SAME_DURATION_SHARE: Final = 0.1
 
@@ -40,10 +39,9 @@ class Failure:
 
 def has_progressed(failure: Failure, before: Failure | None) -> bool:
     """Return whether an attempt has trained long enough to start the count of restarts again."""
-    if not failure.trained or failure.ran_seconds < TRAINING_SECONDS:
-        return False
     difference = abs(failure.ran_seconds - before.ran_seconds) if before else failure.ran_seconds
-    return difference > SAME_DURATION_SHARE * failure.ran_seconds
+    is_same_step = difference <= SAME_DURATION_SHARE * failure.ran_seconds
+    return failure.trained and made_progress(failure.ran_seconds, failed_at_same_step=is_same_step)
 
 
 def why_restart_is_useless(failure: Failure, before: Failure | None) -> str:

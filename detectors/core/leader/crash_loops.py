@@ -1,9 +1,7 @@
 """Detect crash loops by counting a job's consecutive failures; progress resets the count.
 
-A new snapshot is progress. Without one, as for a job with its own checkpoints, the steps decide.
-Some jobs number them from 0 in each attempt, so a long time of training counts as well as a later
-step. A job that fails at the same step again has made no progress, however long it took to get
-there.
+A new snapshot is progress. Without one, as for a job with its own checkpoints, the steps decide
+(`outrider.recovery.progress`).
 """
 
 from dataclasses import dataclass
@@ -11,9 +9,9 @@ from typing import Final
 
 import msgspec
 
-#: An attempt that makes steps for this long has made progress, seconds.
-TRAINING_SECONDS: Final = 600.0
-#: The same for a job of which nothing but its processes is seen, seconds.
+from outrider.recovery.progress import made_progress
+
+#: An attempt of which only the processes are visible has made progress after this long, seconds.
 RUNNING_SECONDS: Final = 3600.0
 #: Failures this close together in a job's steps are at the same step: reports are late. Seconds.
 SAME_STEP_SECONDS: Final = 5.0
@@ -100,9 +98,10 @@ class FailureCount(msgspec.Struct, omit_defaults=True):
 
     def _has_progressed(self, steps: AttemptSteps) -> bool:
         step = steps.step
-        if self.failed_step is not None and abs(step - self.failed_step) <= steps.uncertainty:
-            return False
-        is_further = (
-            self.furthest_step is not None and step > self.furthest_step + steps.uncertainty
+        failed = self.failed_step
+        furthest = self.furthest_step
+        return made_progress(
+            steps.seconds,
+            failed_at_same_step=failed is not None and abs(step - failed) <= steps.uncertainty,
+            got_further=furthest is not None and step > furthest + steps.uncertainty,
         )
-        return is_further or steps.seconds >= TRAINING_SECONDS
