@@ -3,7 +3,7 @@
 python bench/hang_culprits.py [--hangs 450] [--pauses 150] [--seed 1] [--timing] [--no-stacks]
 python bench/hang_culprits.py --cost 10000
 
-Jobs of 32 ranks on 8 nodes (`drills/simulate/stalled_jobs.py`) answer the witnesses' requests with
+Jobs of 32 ranks on 8 nodes (`testbed/hangs/stalled_jobs.py`) answer the witnesses' requests with
 dumps and stacks, which pass through the agent's code, three engines and a council in mode `act`.
 1 % of the dumps are lost. RAS is not simulated. A third of the hangs each are of a host, a loader
 and a device; a device stops in a kernel in 80 % of its cases, else in a collective, which its peers
@@ -16,8 +16,8 @@ import random
 import time
 from collections import Counter, defaultdict
 
-from drills.simulate.hangs import ParallelLayout
-from drills.simulate.stalled_cluster import (
+from testbed.hangs.model import ParallelLayout
+from testbed.hangs.stalled_cluster import (
     HANGS,
     PAUSES,
     STYLES,
@@ -26,7 +26,7 @@ from drills.simulate.stalled_cluster import (
     draw_pause,
     play,
 )
-from drills.simulate.stalled_jobs import StalledJob
+from testbed.hangs.stalled_jobs import StalledJob
 
 
 def hangs(options: argparse.Namespace, rng: random.Random) -> None:

@@ -77,6 +77,7 @@ _MOVES: Final = {
     ("detectors.core.rules", "detectors.core.rules.jobs"): (
         "exits hang loss resume steps stragglers"
     ),
+    ("drills.simulate", "testbed.hangs"): "stalled_cluster stalled_jobs",
     ("drills.drill", "drills.harness"): "processes",
     ("drills.drill", "drills.harness.training"): "cluster nodes records scheduler site",
     ("drills.drill.campaign", "drills.harness.training"): "monitoring",
@@ -172,6 +173,8 @@ MOVED: Final = {
     "outrider.standstill_text": "outrider.outage_text",
     "outrider.system.gzip_pages": "outrider.system.gzip_responses",
     "drills.cluster": "drills.harness",
+    "drills.drill.campaign.pods": "testbed.pods",
+    "drills.simulate.hangs": "testbed.hangs.model",
     "drills.drill.slurm": "drills.harness.training.slurm_scheduler",
     "drills.drill.campaign.cluster": "drills.harness.training.campaign_cluster",
     "drills.drill.campaign.site": "drills.harness.training.campaign_site",

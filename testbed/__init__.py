@@ -1,1 +1,1 @@
-"""Fakes and workloads that only tests and benchmarks use. The wheel does not contain them."""
+"""Fakes and workloads of tests and benchmarks, and the campaign in pods. Not in the wheel."""

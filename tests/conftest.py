@@ -207,7 +207,7 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield Path(built).absolute()
         return
     folder = tmp_path_factory.mktemp("archives")
-    subprocess.run([sys.executable, "-m", "drills.drill.campaign.pods.images", folder], check=True)
+    subprocess.run([sys.executable, "-m", "testbed.pods.images", folder], check=True)
     yield folder
     shutil.rmtree(folder)
 

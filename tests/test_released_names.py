@@ -73,6 +73,11 @@ def test_a_running_release_can_start_its_child_under_the_old_name():
     assert start("detectors.witness.up") == start("detectors.operators.up")
 
 
+def test_the_images_of_pods_are_built_under_the_old_name_too():
+    command = [sys.executable, "-m", "drills.drill.campaign.pods.images", "--help"]
+    assert b"Build the images" in subprocess.check_output(command)
+
+
 def test_a_collector_of_the_first_guide_is_driven_by_todays_calls():
     old = importlib.import_module("collectors.frame.types")
     counters = importlib.import_module("collectors.frame.changes").Counters()

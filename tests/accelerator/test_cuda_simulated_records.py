@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 from own_process import fork, status_of
 
-from drills.simulate.hangs import ParallelLayout
-from drills.simulate.stalled_jobs import Operation, StalledJob
+from testbed.hangs.model import ParallelLayout
+from testbed.hangs.stalled_jobs import Operation, StalledJob
 
 pytestmark = pytest.mark.real
 VICTIM = 2

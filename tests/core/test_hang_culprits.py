@@ -9,13 +9,13 @@ import pytest
 from detectors.core.rules.analysis.device_positions import DevicePositions, LastDevices
 from detectors.core.rules.analysis.rank_positions import name_ranks
 from drills.harness.core_cluster import Cluster, small_fleet
-from drills.simulate.hangs import ParallelLayout
-from drills.simulate.stalled_cluster import Stall, in_step, play
-from drills.simulate.stalled_jobs import StalledJob
 from outrider.parsers.dumps.flight import make_dump
 from outrider.parsers.dumps.flight_progress import summarize
 from outrider.protocol.device_position import DevicePosition
 from outrider.signals import CollectiveErrorPayload, DevicesAt, Signal
+from testbed.hangs.model import ParallelLayout
+from testbed.hangs.stalled_cluster import Stall, in_step, play
+from testbed.hangs.stalled_jobs import StalledJob
 
 LAYOUTS = {
     "ddp": ParallelLayout(1, 1, 4),

@@ -16,8 +16,8 @@ import pytest
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 
-from drills.drill.campaign.pods.images import PARTS, archives
 from drills.harness.disk import unmount
+from testbed.pods.images import PARTS, archives
 
 pytestmark = [
     pytest.mark.real,

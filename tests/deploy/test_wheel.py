@@ -97,6 +97,15 @@ def test_a_project_and_outrider_each_find_their_own_modules(installed: Path, pro
     assert found in watched.stdout
 
 
+@pytest.mark.real
+def test_the_campaign_in_pods_asks_for_a_clone(installed: Path, tmp_path: Path) -> None:
+    (tmp_path / "testbed.py").touch()  # hides the clone's, which an editable installation finds
+    drill = ("drill", "--campaign", "1", "--scheduler", "kubernetes", "--out", "out")
+    done = python(tmp_path, str(installed), "-m", "outrider.cli.shell", *drill)
+    assert done.returncode == 2
+    assert "needs a clone of Outrider's repository" in done.stderr
+
+
 @pytest.mark.parametrize(
     ("name", "group"), [("witness", ""), ("agent", "agent-image"), ("grafana", "grafana-build")]
 )

@@ -10,17 +10,17 @@ from pathlib import Path
 import pytest
 
 from drills.drill.campaign.command import choose_kinds
-from drills.drill.campaign.pods.manifests import FAILURE_POLICY, chart_values, job_object
-from drills.drill.campaign.pods.needs import NOT_IN_PODS, check_images, check_machine
-from drills.drill.campaign.pods.node import PodNode
-from drills.drill.campaign.pods.node_files import write_node_files
-from drills.drill.campaign.pods.site import PodSite
 from drills.faults import KINDS
 from drills.harness.cgroups import NodeGroups, read_hierarchies
 from drills.harness.network import Loopback, Namespaces
 from drills.harness.processes import until
 from drills.job.options import JobOptions
 from outrider.errors import InputError
+from testbed.pods.manifests import FAILURE_POLICY, chart_values, job_object
+from testbed.pods.needs import NOT_IN_PODS, check_images, check_machine
+from testbed.pods.node import PodNode
+from testbed.pods.node_files import write_node_files
+from testbed.pods.site import PodSite
 
 #: Notes what a kubelet would find, and changes nothing.
 KUBELET = """#!/bin/sh
@@ -59,7 +59,7 @@ def test_one_line_names_all_that_is_missing(
 
 def test_images_that_the_nodes_cannot_import_are_refused(tmp_path: Path) -> None:
     (tmp_path / "agent.tar").touch()
-    with pytest.raises(InputError, match=r"lacks base.tar, witness.tar; python -m drills\."):
+    with pytest.raises(InputError, match=r"lacks base.tar, witness.tar; python -m testbed\."):
         check_images(tmp_path)
     with pytest.raises(InputError, match="each node has its own /var/lib"):
         check_images(Path("/var/lib/images"))

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from drills.drill.campaign.pods.needs import missing_on_machine
 from drills.harness.processes import OUTRIDER
+from testbed.pods.needs import missing_on_machine
 
 MISSING = missing_on_machine()
 pytestmark = [

@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 from drills.chaos.models.kubernetes_model import REPLACED_CODES
-from drills.drill.campaign.pods.manifests import FAILURE_POLICY
 from drills.harness.training.slurm_scheduler import BATCH_SCRIPT
+from testbed.pods.manifests import FAILURE_POLICY
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 

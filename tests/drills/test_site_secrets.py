@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from drills.drill.campaign.pods import site as pods
 from drills.harness.network import PREFIX_BITS, Loopback, Namespaces
 from drills.harness.processes import DrillError, cancel_on_interrupt
 from drills.harness.site_secrets import remove_secrets
@@ -17,6 +16,7 @@ from drills.harness.training.campaign_site import NODES, SLURM_NODES, CampaignSi
 from drills.harness.training.cluster import DrillCluster
 from drills.harness.training.site import Site
 from outrider.snapshots.holders import FOLDER, HOLDERS
+from testbed.pods import site as pods
 
 NEVER_ROUTED = [ip_network(text) for text in ("192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24")]
 

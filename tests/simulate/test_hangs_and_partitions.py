@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from detectors.core.rules.analysis.collective_waits import head_of_chain
-from drills.simulate.hangs import KINDS, HangKind, HangModel, ParallelLayout
+from testbed.hangs.model import KINDS, HangKind, HangModel, ParallelLayout
 from testbed.simulator_scenarios import SCENARIOS, Scenario, run_scenario
 
 LAYOUT = ParallelLayout(tensor=2, pipeline=4, data=4)

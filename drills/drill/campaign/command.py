@@ -21,10 +21,7 @@ from rich.table import Table
 
 from detectors.ledger.views import IncidentView
 from drills.accelerator import DEVICE_TYPE
-from drills.drill.campaign.pods.cluster import PodCluster
-from drills.drill.campaign.pods.images import build_images
-from drills.drill.campaign.pods.needs import NOT_IN_PODS, check_images, check_machine
-from drills.drill.campaign.pods.site import PodSite
+from drills.drill.campaign.in_pods import load_pods
 from drills.drill.campaign.results import (
     FaultOutcome,
     KindSummary,
@@ -319,6 +316,7 @@ def choose_kinds(
     Raises:
         InputError: one is unknown, or cannot be caused here.
     """
+    not_in_pods = load_pods().impossible_faults if in_pods else {}
     wanted = [SHORT_NAMES.get(name, name) for given in names for name in given.split(",")]
     for name in wanted:
         if name not in KINDS:
@@ -327,8 +325,8 @@ def choose_kinds(
             )
         if missing := _missing(KINDS[name], network, disk, job):
             raise InputError(f"{name} needs {missing}", key="--fault")
-        if in_pods and name in NOT_IN_PODS:
-            raise InputError(f"{name} needs {NOT_IN_PODS[name]}: not in pods", key="--fault")
+        if name in not_in_pods:
+            raise InputError(f"{name} needs {not_in_pods[name]}: not in pods", key="--fault")
         if KINDS[name].needs_own_site and (in_pods or slurm):
             raise InputError(f"{name} needs the drill's own scheduler", key="--fault")
         if KINDS[name].needs_reruns and "nan-loss" in wanted:
@@ -337,7 +335,7 @@ def choose_kinds(
         name
         for name, kind in KINDS.items()
         if not (kind.needs_own_site or _missing(kind, network, disk, job))
-        and not (in_pods and name in NOT_IN_PODS)
+        and name not in not_in_pods
     ]
 
 
@@ -357,13 +355,10 @@ def _missing(kind: FaultKind, network: Namespaces | Loopback, disk: bool, job: J
 async def prepare_campaign(settings: CampaignSettings, log: Callable[[str], None]) -> None:
     """Do what needs the machine's network, which the campaign leaves. Raises as `run_campaign`."""
     if settings.scheduler == "kubernetes":
-        check_machine(settings.folder)
+        pods = load_pods()
+        pods.check_machine(settings.folder)
         choose_kinds(settings.kinds, Namespaces(), True, settings.job, in_pods=True)
-        if settings.images is None:
-            log("building the images")
-            await build_images(settings.folder / "images")
-        else:
-            check_images(settings.images)
+        await pods.prepare_images(settings.folder, settings.images, log)
 
 
 async def run_campaign(
@@ -386,11 +381,11 @@ async def run_campaign(
     if slurm and (program := missing_program()):
         raise InputError(f"{program} is not installed", key="--scheduler")
     nodes = SLURM_NODES if slurm else NODES
-    site = (PodSite if in_pods else CampaignSite)(
-        folder / "campaign", network, settings.hang_seconds, nodes, slurm=slurm
-    )
-    if isinstance(site, PodSite):
-        site.built_images = settings.images
+    site_folder = folder / "campaign"
+    if in_pods:
+        site = load_pods().site(site_folder, network, settings.hang_seconds, settings.images)
+    else:
+        site = CampaignSite(site_folder, network, settings.hang_seconds, nodes, slurm=slurm)
     # Before any other process starts, because they must all see it.
     disk = mount_disk(site.snapshots(), folder / "snapshots.ext4")
     try:
@@ -449,12 +444,8 @@ async def _play(
     done = len(read_outcomes(results))
     if not read_training(site.records()).digests:
         site.prepare()
-        cluster = (
-            PodCluster(site, plan.seed, plan.job, disk)
-            if isinstance(site, PodSite)
-            else CampaignCluster(site, plan.seed, plan.job, disk)
-        )
-        async with cluster:
+        make_cluster = load_pods().cluster if plan.kubernetes else CampaignCluster
+        async with make_cluster(site, plan.seed, plan.job, disk) as cluster:
             log(f"the site is up; {len(plan.kinds) - done} faults are to come")
             await cluster.submit()
             await Campaign(cluster, plan.kinds, done, results, log).run()

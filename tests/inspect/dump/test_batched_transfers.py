@@ -11,10 +11,10 @@ from inspect_cases import findings_of
 from detectors.core.rules.analysis.collective_waits import head_of_chain
 from detectors.inspect.context import make_context
 from detectors.inspect.input.sources import Source
-from drills.simulate.stalled_cluster import HANGS, PAUSES, draw_hang, draw_pause, play
 from outrider.parsers.dumps.flight import make_dump
 from outrider.parsers.dumps.flight_progress import summarize
 from outrider.signals import GroupRecord
+from testbed.hangs.stalled_cluster import HANGS, PAUSES, draw_hang, draw_pause, play
 
 Dump = dict[str, Any]
 

@@ -9,9 +9,9 @@ import subprocess
 from collections.abc import Sequence
 from typing import Final
 
-from drills.drill.campaign.pods.site import API_PORT, API_SERVICE, SERVICE_RANGE, PodSite
 from drills.harness.processes import DrillError, end, start, until
 from outrider.protocol.wire import JsonObject
+from testbed.pods.site import API_PORT, API_SERVICE, SERVICE_RANGE, PodSite
 
 #: Longest start of the cluster's parts on a slow, busy machine, seconds.
 CLUSTER_UP_SECONDS: Final = 240.0

@@ -4,12 +4,12 @@ import os
 import shlex
 from pathlib import Path
 
-from drills.drill.campaign.pods.node_files import write_node_files
-from drills.drill.campaign.pods.site import CONTROL_NODE, SERVICE_RANGE, PodSite
 from drills.harness.cgroups import NodeGroups
 from drills.harness.processes import DrillError, child_pids, read_process_file, until
 from drills.harness.training.nodes import DrillNode
 from outrider.rank_environment import RUN_DIR
+from testbed.pods.node_files import write_node_files
+from testbed.pods.site import CONTROL_NODE, SERVICE_RANGE, PodSite
 
 
 class PodNode(DrillNode):

@@ -9,14 +9,14 @@ from typing import Any
 import msgspec
 
 from drills.harness.core_cluster import Cluster, small_fleet
-from drills.simulate.hangs import ParallelLayout
-from drills.simulate.stalled_jobs import DeviceStop, StalledJob, Style
 from outrider.config.policy import Policy, ScopeRule
 from outrider.incidents import NodeTarget
 from outrider.parsers.dumps.flight import make_dump
 from outrider.parsers.dumps.flight_progress import summarize
 from outrider.parsers.dumps.stack_locations import stacks_data
 from outrider.signals import Signal, encode_batch
+from testbed.hangs.model import ParallelLayout
+from testbed.hangs.stalled_jobs import DeviceStop, StalledJob, Style
 
 STYLES = ("ddp", "fsdp2", "pipeline")
 HANGS = ("host", "loader", "device")

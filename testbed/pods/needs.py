@@ -5,9 +5,9 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from drills.drill.campaign.pods.images import DOCKERFILE, SOURCE, archives
-from drills.drill.campaign.pods.node_files import OWN_FOLDERS, cni_folder
 from outrider.errors import InputError
+from testbed.pods.images import SOURCE, archives
+from testbed.pods.node_files import OWN_FOLDERS, cni_folder
 
 CHART: Final = SOURCE / "deploy" / "helm" / "outrider"
 PROGRAMS: Final = (
@@ -30,8 +30,6 @@ def missing_on_machine() -> list[str]:
     missing = [name for name in PROGRAMS if shutil.which(name) is None]
     if cni_folder() is None:
         missing.append("the CNI plugins")
-    if not (DOCKERFILE.exists() and CHART.exists()):
-        missing.append("a clone of Outrider's repository to run from")
     if os.geteuid() != 0:
         missing.append("root")
     return missing

@@ -5,10 +5,10 @@ import shlex
 from pathlib import Path
 from typing import Final
 
-from drills.drill.campaign.pods.images import archives, image_name
-from drills.drill.campaign.pods.site import CONTROL_NODE, GPU_LABEL, POD_RANGE, PodSite
 from drills.harness.cgroups import NodeGroups
 from outrider.topology.in_cluster import SPARE_LABEL
+from testbed.pods.images import archives, image_name
+from testbed.pods.site import CONTROL_NODE, GPU_LABEL, POD_RANGE, PodSite
 
 #: Where Debian, Fedora and the plugins' own releases have the CNI plugins.
 CNI_FOLDERS: Final = ("/usr/lib/cni", "/usr/libexec/cni", "/opt/cni/bin")

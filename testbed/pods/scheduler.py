@@ -3,13 +3,13 @@
 import asyncio
 from collections.abc import Mapping
 
-from drills.drill.campaign.pods.control_plane import ControlPlane
-from drills.drill.campaign.pods.manifests import TRAINING, job_endpoint, job_object
-from drills.drill.campaign.pods.site import PodSite
 from drills.harness.processes import OUTRIDER, until
 from drills.harness.training.nodes import DrillNode
 from drills.harness.training.scheduler import DrillScheduler
 from drills.harness.training.site import JOB
+from testbed.pods.control_plane import ControlPlane
+from testbed.pods.manifests import TRAINING, job_endpoint, job_object
+from testbed.pods.site import PodSite
 
 
 class KubernetesJobs(DrillScheduler):

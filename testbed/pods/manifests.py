@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from drills.drill.campaign.pods.images import image_name
-from drills.drill.campaign.pods.site import GPU_LABEL, PodSite
 from drills.harness.training.site import JOB, WITNESSES
 from outrider.launcher.launch_plan import PORT
 from outrider.protocol.wire import JsonObject
 from outrider.rank_environment import RUN_DIR
+from testbed.pods.images import image_name
+from testbed.pods.site import GPU_LABEL, PodSite
 
 #: The namespaces of the chart and of the job.
 RELEASE: Final = "outrider"

@@ -1,7 +1,7 @@
 """Build the images of the project's Dockerfile without a container engine or a registry.
 
 Their base is this machine's Python with a shell, so the pods can load this machine's torch.
-`python -m drills.drill.campaign.pods.images DIR` builds them once for `outrider drill --images`.
+`python -m testbed.pods.images DIR` builds them once for `outrider drill --images`.
 """
 
 import asyncio
@@ -16,11 +16,12 @@ from typing import Final
 
 import click
 
+import testbed
 from drills.harness.disk import mount_memory, unmount
 from drills.harness.processes import DrillError, end, start
 
-#: The clone that this package runs from; an installed wheel has no Dockerfile and no chart.
-SOURCE: Final = Path(__file__).parents[4]
+#: The clone that this package runs from. This module has no `__file__` under its old name.
+SOURCE: Final = Path(testbed.__file__).parents[1]
 DOCKERFILE: Final = SOURCE / "deploy" / "images" / "Dockerfile"
 PARTS: Final = ("agent", "witness")
 _TOOLS: Final = ("/bin/sh", "/bin/sleep", "/bin/cat")

@@ -17,8 +17,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
-from drills.simulate.hangs import ParallelLayout
 from outrider.protocol.device_position import DevicePosition
+from testbed.hangs.model import ParallelLayout
 
 Style = Literal["ddp", "fsdp2", "pipeline"]
 #: How a device stops in an operation: `finished` if the other members still complete it.

@@ -6,16 +6,16 @@ import json
 import os
 import subprocess
 
-from drills.drill.campaign.pods.control_plane import CLUSTER_UP_SECONDS
-from drills.drill.campaign.pods.manifests import RELEASE, WITNESS_USER, chart_values, site_objects
-from drills.drill.campaign.pods.needs import CHART
-from drills.drill.campaign.pods.node import PodNode
-from drills.drill.campaign.pods.scheduler import KubernetesJobs
-from drills.drill.campaign.pods.site import CONTROL_NODE, PodSite
 from drills.harness.disk import Disk, mount_memory, unmount
 from drills.harness.processes import DrillError, until
 from drills.harness.training.campaign_cluster import CampaignCluster
 from drills.job.options import JobOptions
+from testbed.pods.control_plane import CLUSTER_UP_SECONDS
+from testbed.pods.manifests import RELEASE, WITNESS_USER, chart_values, site_objects
+from testbed.pods.needs import CHART
+from testbed.pods.node import PodNode
+from testbed.pods.scheduler import KubernetesJobs
+from testbed.pods.site import CONTROL_NODE, PodSite
 
 
 class PodCluster(CampaignCluster):

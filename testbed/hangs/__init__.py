@@ -1,0 +1,1 @@
+"""Simulated hangs of parallel jobs, against which the search for their culprits is scored."""
