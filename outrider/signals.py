@@ -351,7 +351,7 @@ class NodeCheckPayload(Payload):
 
 
 class StepPayload(Payload):
-    """Durations of a step in seconds, and the figures of training.
+    """Durations of a step in seconds, and its training metrics.
 
     Attributes:
         age_s: time since the step finished.
@@ -398,14 +398,15 @@ _Samples = Annotated[str, msgspec.Meta(max_length=400)]
 
 
 class RankMetricsPayload(Payload):
-    """A rank's own figures of its last steps.
+    """The local loss and gradient norm of a rank's last steps.
 
     Attributes:
-        state: `odd`: its steps have gone wrong; `calm`: they are sound again; `replayed`: it has
-            run the steps of a replay.
-        steps: number, loss, gradient norm and samples of each; the figures as exact text.
-        by_loss: the first wrong step has a wrong loss, and not only a wrong gradient norm.
-        can_skip: the script skips the steps that it is asked to.
+        state: why they are sent. `odd`: the loss or the gradient norm is anomalous; `calm`: both
+            are normal again; `replayed`: the rank has finished the steps of an ordered rerun.
+        steps: step number, loss, gradient norm and samples of each. Loss and norm are text, so
+            that they can be compared exactly.
+        by_loss: in the first anomalous step the loss is affected, not only the gradient norm.
+        can_skip: the script supports an order to skip steps.
     """
 
     state: str | None = None
@@ -748,7 +749,7 @@ class PhasePayload(Payload):
 
 
 class StackLocation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Ranks whose training threads stand at the same place.
+    """Ranks whose training threads have the same stack.
 
     Attributes:
         activity: a `stack_activity.Activity`, `backward`, or `silent` if they gave no stack.
@@ -775,7 +776,7 @@ class DevicesAt(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class StacksPayload(Payload):
-    """Where the ranks of one node stand, and their devices."""
+    """The stacks of one node's ranks, and the positions of their devices."""
 
     places: tuple[StackLocation, ...] = ()
     devices: tuple[DevicesAt, ...] = ()

@@ -309,7 +309,7 @@ class Replay:
         if self._all[0].suspicions.thresholds.is_ongoing:
             self._quiet = QuietTime(self._all, self.council)
         self._probes: set[str] = set()
-        self._out: list[IncidentChange | Action] = []
+        self._decisions: list[IncidentChange | Action] = []
 
     def run(self, signals: Iterable[tuple[int, TraceSignal]]) -> Iterator[IncidentChange | Action]:
         """Yield changes of incidents and actions as they happen."""
@@ -331,7 +331,7 @@ class Replay:
         self._process(signal)
         self._end = max(self._end, signal.t)
         self.count.lines += 1
-        return self._flush() if self._out else self._out
+        return self._flush() if self._decisions else self._decisions
 
     def finish(self, *, after_seconds: float = 0.0) -> list[IncidentChange | Action]:
         """Advance to `after_seconds` after the end of the record and return what follows."""
@@ -343,8 +343,8 @@ class Replay:
         return self._flush()
 
     def _flush(self) -> list[IncidentChange | Action]:
-        out = self._out
-        self._out = []
+        out = self._decisions
+        self._decisions = []
         return out
 
     def _next_time(self) -> float:
@@ -383,7 +383,7 @@ class Replay:
                 self._signal_t = quiet.skip(due, end)
                 if self._signal_t > due:
                     continue
-            decided = len(self._out)
+            decided = len(self._decisions)
             decisions: list[Decision] = []
             for engine in self._all:
                 deadline = engine.next_deadline()
@@ -393,7 +393,7 @@ class Replay:
             deadline = self.council.next_deadline()
             if deadline is not None and deadline <= due:
                 self._handle(self.council.advance(due), due)
-            if quiet is not None and len(self._out) > decided:
+            if quiet is not None and len(self._decisions) > decided:
                 quiet.note_event(due)
 
     def _process(self, signal: Signal) -> None:
@@ -449,7 +449,7 @@ class Replay:
         for decision in decisions:
             match decision:
                 case IncidentChange() | Action():
-                    self._out.append(decision)
+                    self._decisions.append(decision)
                 case ProbeRequest():
                     if decision.decision_id not in self._probes:
                         self._probes.add(decision.decision_id)

@@ -208,7 +208,7 @@ class Coordinator:
         self._first_ranks: dict[str, int] = {}
         self._members_changed = False
         self._layout_t = now
-        self._out: list[tuple[str, ToLauncher]] = []
+        self._outgoing: list[tuple[str, ToLauncher]] = []
 
     @classmethod
     def take_over(
@@ -355,8 +355,8 @@ class Coordinator:
         )
 
     def _take_messages(self) -> list[tuple[str, ToLauncher]]:
-        out = self._out
-        self._out = []
+        out = self._outgoing
+        self._outgoing = []
         return out
 
     def begin(self, fence: int, now: float) -> list[tuple[str, ToLauncher]]:
@@ -387,7 +387,7 @@ class Coordinator:
             node.running = layout.attempt
             node.finished.clear()
             takes_part = node.join.takes_parts and name not in deputies
-            self._out.append((name, part if takes_part else start))
+            self._outgoing.append((name, part if takes_part else start))
         self._unfinished = sum(layout.ranks)
         self._writing_t = -math.inf
         self._drained.clear()
@@ -415,7 +415,7 @@ class Coordinator:
         else:
             reason = ""
         if reason:
-            self._out.append((join.node, Refused(reason=reason)))
+            self._outgoing.append((join.node, Refused(reason=reason)))
             return
         number = known.number if known is not None else len(self.nodes)
         node = JoinedLauncher(join, number, now, running=join.attempt)
@@ -428,7 +428,7 @@ class Coordinator:
             self._record.window_seconds = join.node_failure_seconds
         self.nodes[join.node] = node
         if self.phase is Phase.FINISHED:
-            self._out.append((join.node, Finish(code=self.exit_code or 0)))
+            self._outgoing.append((join.node, Finish(code=self.exit_code or 0)))
             return
         if join.is_new:
             # A scheduler starts a launcher only on a node in service.
@@ -440,7 +440,7 @@ class Coordinator:
             is_stopping = self.phase is Phase.STOPPING and join.attempt == layout.attempt
             seconds = self.plan.grace_seconds if is_stopping and self._stop_is_graceful else 0.0
             stop = Stop(attempt=join.attempt, grace_seconds=seconds, reason="its attempt is over")
-            self._out.append((join.node, stop))
+            self._outgoing.append((join.node, stop))
         elif self.phase is Phase.RUNNING and join.node in self._first_ranks and not join.attempt:
             self._fail(f"the launcher of {join.node} was started again", 1, now)
         self._members_changed = True
@@ -710,7 +710,7 @@ class Coordinator:
         stop = Stop(attempt=attempt, grace_seconds=grace_seconds, reason=reason)
         for name, node in self.nodes.items():
             if node.running and node.lost_t is None:
-                self._out.append((name, stop))
+                self._outgoing.append((name, stop))
         self._stop_by = now + grace_seconds + KILL_SECONDS
         self._stop_is_graceful = grace_seconds > 0
         self._stop_cause = self._failure
@@ -752,7 +752,7 @@ class Coordinator:
             self.log.append(reason)
         rank = self._failure.rank if self._failure is not None else -1
         finish = Finish(code=code, rank=rank, reason=reason)
-        self._out += [(name, finish) for name in self.nodes]
+        self._outgoing += [(name, finish) for name in self.nodes]
         self._enter(Phase.FINISHED, now)
 
     # --- the nodes of an attempt ---
@@ -961,14 +961,14 @@ class Coordinator:
             node = self.nodes[name]
             if name in whole or len(connected) <= DEPUTIES:
                 node.part = None
-                self._out.append((name, self.layout))
+                self._outgoing.append((name, self.layout))
                 continue
             # A launcher of an earlier release reports these spares as those of the job.
             reports_spares = node.running and not node.join.takes_parts
             own = replace(part, spares=self.layout.spares) if reports_spares else part
             if own != node.part:
                 node.part = own
-                self._out.append((name, own))
+                self._outgoing.append((name, own))
 
     def _enter(self, phase: Phase, now: float) -> None:
         self.phase = phase

@@ -70,7 +70,7 @@ class _Source(NamedTuple):
         return pieces(self.descriptor, self.start, self.label.length)
 
     def read_into(self, target: memoryview, digest: Digest) -> None:
-        """Let the kernel copy: an assignment would keep the lock that other ranks' threads need.
+        """Read the copy with system calls, which release the GIL for other ranks' threads.
 
         Raises:
             OSError: the file is shorter.
@@ -88,7 +88,7 @@ class _Source(NamedTuple):
 
 
 class _Route(NamedTuple):
-    """The way of a rank's copies to one partner, which is `address:port#node`."""
+    """A rank and one partner that receives its copies, as `address:port#node`."""
 
     rank: ConnectedRank
     partner: str
@@ -168,7 +168,7 @@ class CopySender:
             self.hold_new()
 
     def hold_new(self) -> list[threading.Thread]:
-        """Begin to hold the copies that are due, side by side; return their threads."""
+        """Start a thread for each copy that is due to be held for sending; return them."""
         ranks = self._ranks()
         self._holding = {
             rank: thread for rank, thread in self._holding.items() if thread.is_alive()
@@ -391,12 +391,15 @@ def _opened(path: Path) -> Iterator[int]:
 
 
 def _is_to_send(label: area.Label, rank: ConnectedRank) -> bool:
-    """Check a label, into which the rank's user can write anything."""
+    """Return whether a label is of a per-step copy of valid size. Labels are untrusted."""
     return label.cause == area.EACH_STEP and 0 < label.length <= rank.copy_bytes
 
 
 def _first_of_interval(descriptor: int, rank: ConnectedRank) -> area.Label | None:
-    """Return a copy to hold. All nodes choose the same: the first at or after a multiple."""
+    """Return the first copy at or after a multiple of the send interval, if there is one.
+
+    With this rule all nodes hold the same step.
+    """
     every = area.read_send_every(descriptor)
     if not every:
         return None

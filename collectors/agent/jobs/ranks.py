@@ -75,7 +75,7 @@ _COMMANDS: dict[str, Command] = {
 
 
 class RankNames(TypedDict):
-    """What signals about a rank name."""
+    """The subject keys of a signal about a rank."""
 
     node: str
     job: str
@@ -420,7 +420,7 @@ class RankManager:
             self.copies.free_unneeded()
 
     def forget_quarantine(self) -> None:
-        """Let ranks start here again, whatever their fence is: the node was released."""
+        """Drop the stop orders for the whole node, which was released, so ranks may start."""
         self._stops = [order for order in self._stops if order.job is not None]
 
     def end_snapshot(self, job: str | None) -> None:
@@ -529,13 +529,13 @@ class RankManager:
         return min((rank.slot for rank in ranks), default=None)
 
     def claim_job(self, job: str, uid: int, pid: int, *, is_rank: bool = False) -> bool:
-        """Do what `may_use_job` does, and keep the job for that user while the process lives."""
+        """Check `may_use_job`, and reserve the job for that user while the process lives."""
         if is_allowed := self.may_use_job(job, uid, pid):
             self._owners.add(job, uid, pid, is_rank=is_rank)
         return is_allowed
 
     def on_collector_signal(self, signal: Signal) -> bool:
-        """Return whether to send a signal: not one about a process with another user's job."""
+        """Return whether to send a signal; not if its process claims another user's job."""
         user = signal.data.get("user")
         if signal.job is None or not isinstance(user, int):
             return True
@@ -558,7 +558,7 @@ class RankManager:
         self._assign(rank, connection, self._loop.clock.monotonic() + EVICTION_SECONDS)
 
     def _assign(self, rank: ConnectedRank, connection: Connection, deadline: float) -> None:
-        """Answer a rank, after the copies of jobs that have left have made room for it."""
+        """Answer a rank. If memory is short, first evict copies of jobs that left the node."""
         may_wait = self._loop.clock.monotonic() < deadline
         if may_wait and self.table.lacks_room(rank) and self.copies.make_room(rank):
             self._loop.call_later(

@@ -96,7 +96,7 @@ class Gpu:
         return Subject(node=self.node, gpu=self.index, pci=self.pci, uuid=self.uuid)
 
     def key(self) -> Subject:
-        """Return the name under which votes meet: the address, else the index, else the UUID."""
+        """Return the subject of votes on this GPU: its address, else its index, else its UUID."""
         if self.pci is not None:
             return Subject(node=self.node, pci=self.pci)
         if self.index is not None:
@@ -120,7 +120,7 @@ class GpuIndex:
         self.set_fleet(fleet)
 
     def set_fleet(self, fleet: Fleet) -> None:
-        """Take the nodes of a fleet. What is known of the GPUs of unchanged ones is kept."""
+        """Replace the nodes with those of a fleet. Unchanged nodes keep their GPUs' records."""
         before, self._nodes = self._nodes, {node.node: node for node in fleet.nodes}
         for name in before.keys() - self._nodes.keys():
             self._forget(name)
@@ -201,7 +201,7 @@ class GpuIndex:
         return known[-1]
 
     def join_by_code(self, gpu: Gpu, code: int, now: float) -> Gpu:
-        """Return the GPU that a code is about, after joining two that are one.
+        """Return the GPU that an error code is about, after merging duplicate records of it.
 
         A collector that reports only the address and one that reports only the UUID report one GPU:
         their names do not contradict each other, and the same code twice within seconds on two GPUs
@@ -227,7 +227,7 @@ class GpuIndex:
         return gpu
 
     def join(self, gpu: Gpu, other: Gpu) -> Gpu:
-        """Give a GPU the names of another that is the same one; return it."""
+        """Merge the names of a duplicate record into a GPU's record, and return that."""
         if other is gpu:
             return gpu
         if not other.is_unnamed():  # one without names is used for the next such report, too
@@ -362,7 +362,11 @@ class JobState:
         self.behind: dict[int, int] = {}
 
     def start_over(self, rank: int, now: float) -> None:
-        """Count steps again within the attempt, as `rank` (-1: the job) does: after `attach`."""
+        """Reset the step count within the attempt, as after another `attach`.
+
+        Args:
+            rank: the first that has reported the new count; -1: the job as a whole.
+        """
         follows_a_run = "end" in (self.phase, self.rank_phase.get(rank))
         behind = dict(enumerate(self.rank_step)) if rank >= 0 else {}
         behind.pop(rank, None)
@@ -374,7 +378,10 @@ class JobState:
             self.steps.clear()  # the next run may have another step time
 
     def has_reached(self, steps: NodeSteps) -> bool:
-        """Return whether steps are of this attempt's ranks, not its newest, and none goes back."""
+        """Return whether ranks report a step that the job has reached already in this attempt.
+
+        This is False if one of them has exited, or has reported a later step before.
+        """
         shared, ranks = steps.shared, steps.ranks
         return (
             shared.attempt in (None, self.attempt)
@@ -398,7 +405,7 @@ class JobState:
         self.newest = False
 
     def is_behind(self, rank: int | None, now: float) -> bool:
-        """Return whether a rank may still report of the time before the job started over."""
+        """Return whether a rank's reports may still predate the last `start_over`."""
         return rank in self.behind and now - self.began_t < STARTING_OVER_SECONDS
 
     @property
@@ -450,7 +457,7 @@ class JobState:
         return float(self.limits.get(f"{phase}_s", default))
 
     def phase_limit(self, phase: str, policy: Policy, *, in_first_steps: bool = False) -> float:
-        """Return the same with the site's settings: after this time the job is restarted.
+        """Return the seconds without progress in a phase after which the site restarts the job.
 
         Args:
             in_first_steps: the attempt has not finished its `FIRST_STEPS`. They may compile, and so
@@ -527,7 +534,7 @@ class ClusterState:
         self._topology = None
 
     def set_fleet(self, fleet: Fleet) -> list[int | None]:
-        """Take other nodes; the jobs stay. Return each node's row before, None for a new one."""
+        """Replace the nodes and keep the jobs. Return each node's old row; None if it is new."""
         before = self.row
         self._index_nodes(fleet)
         self.gpus.set_fleet(fleet)
@@ -702,7 +709,7 @@ class ClusterState:
     def _described_first(
         self, name: str, attempt: int, signal: Signal, payload: JobPayload, now: float
     ) -> JobState:
-        """Add a job, in place of those of its name that have no id or whose GPUs it has got."""
+        """Add a job. It replaces those of its name that have no id, or whose GPUs it now uses."""
         unidentified = self.jobs.get(job_key(name))
         base = unidentified.job if unidentified else self._configured.get(name, Job(job=name))
         base = msgspec.structs.replace(base, launch=payload.launch or "")
@@ -866,9 +873,11 @@ class ClusterState:
     def _withdraw_exits(
         self, state: JobState, signal: Signal, payload: StepPayload, step: int, now: float
     ) -> None:
-        """Take ranks for alive that have begun a step after their exit was reported.
+        """Discard the reported exit of each rank that has started a step since then.
 
-        Another process was taken for the rank, or it was started again without a new attempt.
+        Either the exit of another process was attributed to the rank, or the rank was restarted
+        without a new attempt number. If the job had ended or its step is lower than before, the
+        attempt's state is reset instead.
         """
         began = observed_t(signal, payload, now) - (payload.age_s or 0.0) - (payload.step_s or 0.0)
         own = state.node_ranks.get(signal.node or "", ()) if signal.rank is None else (signal.rank,)

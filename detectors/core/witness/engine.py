@@ -109,7 +109,7 @@ class Engine:
         return (payload.epoch or 0) if state is None else state.epoch_of(report.value, payload)
 
     def unusual_heartbeats(self, beats: Iterable[Heartbeat], now: float) -> Iterator[Heartbeat]:
-        """Take the heartbeats that decide nothing; yield the others, to be observed at once."""
+        """Record routine heartbeats, and yield those that the caller must `observe` at once."""
         return self._heartbeats.unusual(beats, now)
 
     def observe_ranks(self, ranks: NodeRanks, now: float) -> list[Decision]:
@@ -132,7 +132,7 @@ class Engine:
         return decisions
 
     def record_steps_fast_path(self, steps: NodeSteps, now: float) -> bool:
-        """Take a node's steps at once if they decide nothing.
+        """Record a node's steps in bulk, if they cannot lead to a decision.
 
         Returns:
             False if nothing was done: the signal of each rank must be observed.
@@ -162,7 +162,7 @@ class Engine:
                 handler(signal, payload, now)
             self.suspicions.reporter = None
         if self.suspicions.dirty or self._requests:
-            decisions = self._out(now)
+            decisions = self._collect_decisions(now)
             decisions += self._views.along_with(decisions, now)
             self._set_deadline()
             return decisions
@@ -182,7 +182,7 @@ class Engine:
         if now >= self.suspicions.due:
             decisions += self.suspicions.votes(now)
         if self.suspicions.dirty or self._requests:
-            decisions += self._out(now)
+            decisions += self._collect_decisions(now)
         decisions += self._views.on_time(decisions, now)
         self._set_deadline()
         return decisions
@@ -222,7 +222,7 @@ class Engine:
         rows_before = self.cluster.set_fleet(fleet)
         for rule in self.rules:
             rule.fleet_changed(rows_before, now)
-        decisions = self._out(now)
+        decisions = self._collect_decisions(now)
         self._set_deadline()
         return decisions
 
@@ -233,7 +233,7 @@ class Engine:
             due = min(due, self._abstain_until)
         self._deadline.t = due if due > 0.0 else 0.0
 
-    def _out(self, now: float) -> list[Decision]:
+    def _collect_decisions(self, now: float) -> list[Decision]:
         decisions: list[Decision] = [*self.suspicions.changed(now), *self._requests]
         self._requests.clear()
         return decisions

@@ -224,7 +224,7 @@ def _suspects(
             return ranks, how
     if head is not None and not head.missing and _are_few(list(head.ranks), log, context):
         return list(head.ranks), "it enqueued less than the others, which wait for it"
-    if (behind := _behind(waits)) and _are_few(behind, log, context):
+    if (behind := _lagging_ranks(waits)) and _are_few(behind, log, context):
         return behind, _COMPLETED_LESS
     own = sorted({event.record.rank for event in stuck if event.record.rank is not None})
     if own and _are_few(own, log, context):
@@ -244,7 +244,7 @@ def _suspects(
     return [], ""
 
 
-def _behind(waits: list[LogRecord]) -> list[int]:
+def _lagging_ranks(waits: list[LogRecord]) -> list[int]:
     """Return the ranks that timed out in an earlier collective than most of their one group."""
     timed_out = [event for event in waits if event.kind in ("watchdog_timeout", "watchdog_status")]
     if len({event.details.group for event in timed_out} - {None}) > 1 or any(

@@ -138,7 +138,7 @@ def _age(made: float, now: float, sent: float | None, is_same_boot: bool) -> flo
 def _ranks_on_our_clock(
     summary: Signal, now: float, sent: float | None, is_same_boot: bool
 ) -> list[Signal]:
-    """Convert a summary. It stays whole, unless its signals bring times of their own to convert."""
+    """Convert a summary's times to our clock. Expand it if its signals have `observed_s`."""
     table = summary.data
     if "observed_s" in table["same"] or "observed_s" in table["each"]:
         singles = restart_summaries.expand(summary)
@@ -238,7 +238,7 @@ class _Request(msgspec.Struct):
 
 
 class AgentRoutes:
-    """What is done for the requests of agents, however they were read. See `add_routes`."""
+    """Handles the requests of agents, whichever server parsed them. See `add_routes`."""
 
     def __init__(
         self,
@@ -263,7 +263,10 @@ class AgentRoutes:
         self._scheduler = BatchScheduler(self._process_requests)
 
     def submit(self, batch: SignalBatch, reply: Reply) -> None:
-        """Pass on a batch of signals, and reply. A task would cost as much as judging steps."""
+        """Pass on a batch of signals, and call `reply`.
+
+        This uses a callback, because an asyncio task would cost as much as processing the batch.
+        """
         request = _Request(batch, self._clock.monotonic(), reply)
         if has_fault(batch.body):
             self._process_requests([request])

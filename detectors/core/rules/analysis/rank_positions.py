@@ -67,7 +67,7 @@ class RankPositions:
     def __init__(self) -> None:
         self._records: dict[int, _Record] = {}
         self._stacks: dict[int, tuple[float, StackLocation]] = {}
-        self._behind: dict[object, LaggingRanks] = {}
+        self._lagging: dict[object, LaggingRanks] = {}
         self.devices = DevicePositions()
         self._since_t = -inf
         self._arrived_t = -inf
@@ -80,7 +80,7 @@ class RankPositions:
             self._since_t = progress_t
             self._records = {k: v for k, v in self._records.items() if v.observed_t >= progress_t}
             self._stacks = {k: v for k, v in self._stacks.items() if v[0] >= progress_t}
-            self._behind = {k: v for k, v in self._behind.items() if v.observed_t >= progress_t}
+            self._lagging = {k: v for k, v in self._lagging.items() if v.observed_t >= progress_t}
             self.devices.forget_before(progress_t)
             self._head.clear()
 
@@ -206,15 +206,15 @@ class RankPositions:
 
     def add_behind(self, process: object, behind: LaggingRanks) -> None:
         """Add a process that has launched less than its peers, or that RAS cannot reach."""
-        if process in self._behind or len(self._behind) < BEHIND_MAX:
-            self._behind[process] = behind
+        if process in self._lagging or len(self._lagging) < BEHIND_MAX:
+            self._lagging[process] = behind
 
     def last_process(self) -> LaggingRanks | None:
         """Return the only process that RAS names and that waits for no other.
 
         RAS counts no sends and receives, so in a pipeline it names one for each stage.
         """
-        last = [entry for entry in self._behind.values() if not entry.waits]
+        last = [entry for entry in self._lagging.values() if not entry.waits]
         return last[0] if len(last) == 1 and not self.is_moving() else None
 
 

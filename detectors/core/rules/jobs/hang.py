@@ -165,7 +165,10 @@ class HangRule(Rule):
                 state.moved_t = max(state.moved_t, now)
 
     def witness_stalled(self, seconds: float, now: float) -> None:
-        """Do not count a stall against jobs: under `--watch` both are suspended together."""
+        """Extend the jobs' time-outs by the time for which this witness was stalled.
+
+        Under `--watch`, the job and its witness are suspended together.
+        """
         for state in self.cluster.jobs.values():
             if state.key not in self.suspected and state.moved_t < now:
                 state.moved_t = min(state.moved_t + seconds, now)
@@ -259,7 +262,7 @@ class HangRule(Rule):
         if state is None or self._is_outdated(state, observed):
             return
         if payload.by == "ras":
-            self._behind(state, signal, payload, bool(payload.waits), now)
+            self._record_lagging_rank(state, signal, payload, bool(payload.waits), now)
             return
         if signal.rank is not None:
             self._positions_of(state).add_timeout(
@@ -279,9 +282,9 @@ class HangRule(Rule):
         if state is None or payload.ranks_of != "job":
             return
         if not self._is_outdated(state, observed_t(signal, payload, now)):
-            self._behind(state, signal, payload, False, now)
+            self._record_lagging_rank(state, signal, payload, False, now)
 
-    def _behind(
+    def _record_lagging_rank(
         self,
         state: JobState,
         signal: Signal,
@@ -289,7 +292,10 @@ class HangRule(Rule):
         waits: bool,
         now: float,
     ) -> None:
-        """Handle a process that RAS names. The signal's own rank is never that of the job."""
+        """Record a process that NCCL's RAS reports as lagging or unresponsive.
+
+        The signal's `rank` is not a rank of the job, so the rank is looked up by node and GPU.
+        """
         rank = payload.peer_rank
         if rank is None and (node := self.cluster.names.node_at(payload.peer)) is not None:
             found = self.cluster.rank_on(node, payload.peer_gpu)
@@ -347,7 +353,7 @@ class HangRule(Rule):
             self._judge_soon(state, now)
 
     def _is_outdated(self, state: JobState, observed: float) -> bool:
-        """Return whether the job has made progress since something was observed; count that."""
+        """Return whether an observation predates the job's progress, and count it as unused."""
         if observed >= state.progress_t:
             return False
         self.cluster.count("older than the job's progress")
@@ -420,7 +426,7 @@ class HangRule(Rule):
         self._report_stalls(found, now)
 
     def _report_stalls(self, stalled: list[tuple[str, str]], now: float) -> None:
-        """Report stalled jobs (name, text) to the rules: they confirm suspicions of their parts."""
+        """Report stalled jobs (name, text) to the rules, which may confirm suspect hardware."""
         for job, text in stalled:
             self.rules.job_stalled(job, now, text)
             # Suspected parts first, so that the stall joins the incident of its cause.
@@ -451,7 +457,7 @@ class HangRule(Rule):
             )
         if now < soft_t:
             return None
-        if self._node_first(state, now):
+        if self._awaits_node_verdict(state, now):
             # Also past the limit: a restart now would start the job on the silent node again.
             self._judge_at(state, now + 1.0)
             return None
@@ -476,7 +482,7 @@ class HangRule(Rule):
             in_step = asked.in_step if asked is not None and asked.step == state.step else 0
             asked = self._requests[state.key] = _Requests(state.step, state.moved_t, in_step)
         if now >= asked.next_t:
-            if state.failed_t is not None or self._node_first(state, now):
+            if state.failed_t is not None or self._awaits_node_verdict(state, now):
                 return  # the cause is known
             name = short_hash("stalled", state.key, state.incarnation, state.step, asked.in_step)
             reason = f"no progress for {now - state.moved_t:.0f} s"
@@ -486,10 +492,10 @@ class HangRule(Rule):
             asked.in_stall += 1
         self._judge_at(state, asked.next_t)
 
-    def _node_first(self, state: JobState, now: float) -> bool:
-        """Return whether a silent node of the job is being judged.
+    def _awaits_node_verdict(self, state: JobState, now: float) -> bool:
+        """Return whether to delay the verdict on a hang because a node of the job is suspected.
 
-        For a while it may explain the hang.
+        A lost node would explain the hang. The delay ends shortly after its verdict is due.
         """
         ages = [
             age for node in state.node_ranks if (age := self._node_suspected(node, now)) is not None
