@@ -186,7 +186,10 @@ class _Finder:
     """Finds and loads an old name as the very module that has the new one."""
 
     def find_spec(self, name: str, *_: Any) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if _present_name(name) else None  # type: ignore[arg-type]
+        if not _present_name(name) or (present := _present_spec(name)) is None:
+            return None
+        # `python -m` takes `__file__` and `sys.argv[0]` from the origin.
+        return ModuleSpec(name, self, origin=present.origin)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Leave that to Python."""
@@ -200,9 +203,7 @@ class _Finder:
 
     def get_code(self, name: str) -> CodeType:
         """Return the code for `python -m`: a release's running services start their children so."""
-        from importlib.util import find_spec
-
-        spec: Any = find_spec(_present_name(name))
+        spec: Any = _present_spec(name)
         code: CodeType = spec.loader.get_code(spec.name)
         return code
 
@@ -211,6 +212,12 @@ def _present_name(name: str) -> str:
     """Return the present name of a moved module, or of one in a moved package; else ""."""
     package, _, last = name.rpartition(".")
     return MOVED.get(name) or (f"{MOVED[package]}.{last}" if package in MOVED else "")
+
+
+def _present_spec(name: str) -> ModuleSpec | None:
+    from importlib.util import find_spec
+
+    return find_spec(_present_name(name))
 
 
 def install() -> None:

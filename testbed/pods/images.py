@@ -16,12 +16,11 @@ from typing import Final
 
 import click
 
-import testbed
 from drills.harness.disk import mount_memory, unmount
 from drills.harness.processes import DrillError, end, start
 
-#: The clone that this package runs from. This module has no `__file__` under its old name.
-SOURCE: Final = Path(testbed.__file__).parents[1]
+#: The clone that this package runs from.
+SOURCE: Final = Path(__file__).parents[2]
 DOCKERFILE: Final = SOURCE / "deploy" / "images" / "Dockerfile"
 PARTS: Final = ("agent", "witness")
 _TOOLS: Final = ("/bin/sh", "/bin/sleep", "/bin/cat")
