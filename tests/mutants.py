@@ -24,6 +24,7 @@ KILLED = ("killed", "timeout")
 #: For the files of the tests: on a disk, most of their time goes to `fsync`.
 MEMORY = Path("/dev/shm")
 LEDGER_GUARDS = ("check_lease", "_raise_fence", "_swap_verdict", "_claim", "leader_state")
+RESHARDING = ("reshard", "_load", "_read", "_box")
 
 
 class Area(NamedTuple):
@@ -81,14 +82,34 @@ AREAS = {
         ("core/test_orders.py", "core/test_node_controller.py"),
     ),
     "budgets": Area(
-        ("outrider.launcher.restart_budget", "detectors.core.leader.crash_loops"),
-        ("launcher/test_restart_budget.py", "core/test_crash_loops.py"),
+        (
+            "outrider.launcher.restart_budget",
+            "detectors.core.leader.crash_loops",
+            "outrider.recovery.progress",
+            "outrider.snapshots.copy_intervals",
+            "outrider.token_bucket",
+        ),
+        (
+            "launcher/test_restart_budget.py",
+            "core/test_failure_count.py",
+            "sdk/test_copy_intervals.py",
+            "test_token_bucket.py",
+        ),
     ),
     "resharding": Area(
-        ("outrider.sdk.state.loader_positions", "outrider.sdk.restore.world_size_change:_position"),
-        ("sdk/test_loader_positions.py",),
+        (
+            "outrider.sdk.state.loader_positions",
+            "outrider.sdk.restore.world_size_change:_position",
+            *(f"outrider.sdk.restore.resharding:{name}" for name in RESHARDING),
+            "outrider.sdk.restore.old_shards:old_slots",
+            "outrider.sdk.restore.old_shards:overlapping_slots",
+        ),
+        ("sdk/test_loader_positions.py", "sdk/test_resharding.py", "sdk/test_fixed_size.py"),
     ),
-    "coverage": Area(("detectors.witness.status.fleet_coverage",), ("witness/test_coverage.py",)),
+    "coverage": Area(
+        ("outrider.coverage", "detectors.witness.status.fleet_coverage"),
+        ("witness/test_coverage.py",),
+    ),
     "plans": Area(("detectors.core.leader.jobs.restart_plans",), ("core/test_restart_plans.py",)),
     "controller": Area(
         ("detectors.core.leader.jobs.job_controller",), ("core/test_job_controller.py",)

@@ -17,6 +17,7 @@ def test_a_long_pause_gives_no_more_than_the_burst():
     assert not bucket.take(4, 1000.0)
     assert bucket.take(3, 1000.0)
     assert bucket.available(1000.5) == 1
+    assert bucket.seconds_until(3, 1000.5) == 1
 
 
 def test_a_request_on_credit_delays_the_next_until_it_is_paid_or_refunded():
@@ -26,3 +27,4 @@ def test_a_request_on_credit_delays_the_next_until_it_is_paid_or_refunded():
     assert bucket.take_on_credit(15, 2.5)
     bucket.refund(11)
     assert bucket.available(2.5) == 1
+    assert bucket.take_on_credit(5, 2.5)

@@ -19,11 +19,14 @@ from detectors.witness.status.recent_state import RecentState
 from outrider.coverage import (
     COLLECTOR_REPORT,
     GAPS_MAX,
+    NAMES_CHARS_MAX,
+    NAMES_MAX,
     CollectorCondition,
     CollectorStatus,
     Coverage,
     Gap,
     collector_gaps,
+    host_list,
     summarize,
 )
 from outrider.fleet import Fleet, Node
@@ -157,6 +160,114 @@ def test_only_a_source_that_should_be_there_is_a_blind_spot(
     assert [gap.is_blind for gap in collector_gaps(collectors, has_gpus=has_gpus)] == [is_blind]
 
 
+def test_collectors_that_are_not_listed_are_one_gap_and_hide_no_broken_one():
+    collectors = {"dcgm": CollectorStatus("stuck"), "disks": CollectorStatus("reads")}
+    assert collector_gaps(collectors, has_gpus=True) == (
+        Gap(kinds=("gpus",), reason="collector dcgm: stuck"),
+        Gap(
+            kinds=("kernel_log", "network", "jobs"),
+            reason="switched off in [agent]",
+            is_blind=False,
+        ),
+    )
+
+
+def test_a_blind_spot_is_dated_from_its_first_report_or_from_the_last_heartbeat():
+    site = Site()
+    site.states["n1"]["kmsg"].success = False
+    site.states["n1"]["disks"].supported = False
+    site.run("n1", "n2", seconds=10)
+    began = round(site.clock.wall())
+    gaps = site.run("n1", seconds=2 * REPEAT_SECONDS).gaps
+    assert [(gap.nodes, gap.is_blind, gap.since) for gap in gaps] == [
+        ("n1", True, began),
+        ("n2", True, began),
+        ("n1", False, None),
+    ]
+    assert gaps[1].reason == "its heartbeats stopped"
+
+
+@pytest.mark.parametrize(("gpus", "blind_nodes"), [(0, 0), (1, 1)])
+def test_a_missing_driver_is_blind_only_where_the_fleet_has_gpus(gpus, blind_nodes):
+    site = Site()
+    site.recent.fleet = Fleet(nodes=(Node(node="n1", gpus=gpus),))
+    site.coverage.follow_fleet()
+    site.states["n1"]["nvml"].supported = False
+    site.states["n1"]["dcgm"] = site.agents["n1"]._states["dcgm"] = CollectorState(
+        None, supported=False
+    )
+    coverage = site.run("n1", "n2")  # the report of a node outside the fleet is ignored
+    assert (coverage.nodes, coverage.blind_nodes) == (1, blind_nodes)
+
+
+def test_a_change_of_the_fleet_keeps_the_reports_of_the_nodes_that_stay():
+    site = Site()
+    site.states["n1"]["kmsg"].success = False
+    site.run("n1", "n2")
+    site.recent.fleet = Fleet(nodes=(Node(node="n1"),))
+    site.coverage.follow_fleet()
+    assert site.coverage.summary(CouncilView()).blind["kernel_log"] == 1
+
+
+def test_the_store_stands_in_for_a_missing_agent_and_sensors_count_on_nodes_in_service():
+    site = Site()
+    site.coverage.store_gaps = {"n2": (Gap(kinds=("disks",), reason="no series"),)}.__getitem__
+    site.coverage.sensor_gaps = {"n1": (Gap(kinds=("sensors",), reason="no answer"),), "n2": ()}.get
+    coverage = site.run("n1")
+    assert [line for _, line in coverage.gap_lines()] == [
+        "blind: sensors on 1 node (n1): no answer",
+        "blind: disks on 1 node (n2): no series",
+    ]
+    council = read_leader_state(b'{"recovery": {"quarantined": {"n1": "incident"}}}')
+    assert [gap.nodes for gap in site.coverage.summary(council).gaps] == ["n2"]
+
+
+def test_blind_gaps_come_first_and_then_those_of_more_nodes():
+    unwatched = Gap(kinds=("kernel_log", "gpus"), reason="off", is_blind=False)
+    rare, common = (Gap(kinds=("disks",), reason=reason) for reason in ("rare", "common"))
+    nodes = {
+        "n1": (unwatched, rare),
+        "n2": (unwatched, common),
+        "n3": (unwatched, common),
+        "n4": (),
+    }
+    coverage = summarize(nodes.items())
+    assert list(coverage.gap_lines()) == [
+        (True, "blind: disks on 2 nodes (n[2-3]): common"),
+        (True, "blind: disks on 1 node (n1): rare"),
+        (False, "not watched: kernel log, GPUs on 3 nodes (n[1-3]): off"),
+    ]
+    assert coverage.headline() == (
+        "4 of 4 nodes watched (heartbeats, kernel log on 1, GPUs on 1, network ports, disks on 1,"
+        " jobs), 3 with blind spots"
+    )
+
+
+@pytest.mark.parametrize(
+    ("until", "watched", "when"),
+    [
+        (240.0, 2, "from 1970-01-01 00:01:00 to 1970-01-01 00:04:00 UTC"),
+        (None, 1, "since 1970-01-01 00:01:00 UTC"),
+    ],
+)
+def test_a_shared_gap_lasts_from_its_earliest_start_until_it_has_ended_everywhere(
+    until, watched, when
+):
+    first = Gap(kinds=("gpus",), reason="no series", since=60.0, until=180.0)
+    second = Gap(kinds=("gpus",), reason="no series", since=120.0, until=until)
+    coverage = summarize([("n1", (first,)), ("n2", (second,))])
+    assert (coverage.watched["gpus"], coverage.blind["gpus"]) == (watched, 2)
+    assert coverage.gaps[0].text() == f"blind: GPUs {when}: no series"
+
+
+def test_a_host_list_shows_that_it_is_shortened():
+    names = [f"n{number}" for number in range(NAMES_MAX + 1)]
+    assert host_list(names[:-1]) == f"n[0-{NAMES_MAX - 1}]"
+    assert host_list(names) == f"n[0-{NAMES_MAX - 1}] .."
+    longest = "n" * NAMES_CHARS_MAX
+    assert (host_list([longest]), host_list([longest + "n"])) == (longest, f"{longest} ..")
+
+
 def test_the_summary_of_a_large_fleet_is_small() -> None:
     coverage = summarize(
         (f"node-{n}", (Gap(kinds=("gpus",), reason=f"reason {n % 50}", since=n),))
@@ -164,6 +275,7 @@ def test_the_summary_of_a_large_fleet_is_small() -> None:
     )
     assert (coverage.blind_nodes, coverage.more_gaps) == (12_500, 50 - GAPS_MAX)
     assert len(msgspec.json.encode(coverage)) < 10_000
+    assert list(coverage.gap_lines())[-1] == (True, f"{50 - GAPS_MAX} more gaps not listed")
 
 
 @pytest.mark.parametrize(
