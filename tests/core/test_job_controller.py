@@ -201,6 +201,24 @@ def test_a_restart_waits_for_storage_that_hangs(client_dies):
     assert moves(cluster) == {"n2": "n5"}
 
 
+@pytest.mark.parametrize("loses_rank", [True, False])
+def test_when_storage_returns_only_a_job_that_has_lost_a_rank_is_restarted(loses_rank):
+    cluster = running()
+    storage(cluster, ok=False)
+    cluster.stepping = False
+    if loses_rank:
+        cluster.kill(1)
+    for _ in range(15):
+        cluster.run(8)
+        storage(cluster, ok=False)
+    assert [found.response for found in cluster.council.open.values()] == ["restart"]
+    assert (condition(cluster).reason_code, restarts(cluster)) == ("storage", [])
+    cluster.stepping = not loses_rank
+    storage(cluster, ok=True)
+    cluster.run(5)
+    assert len(restarts(cluster)) == loses_rank
+
+
 @pytest.mark.parametrize("state", ["suspended", "pending", "cancelled"])
 def test_what_a_scheduler_does_to_a_job_is_shown_and_not_paged(state):
     cluster = running()

@@ -195,7 +195,6 @@ class TrainingModel:
 
     def _work(self, attempt: AttemptModel, now: float) -> None:
         ranks = attempt.ranks.values()
-        attempt.may_be_ended |= self.storage.hangs
         if attempt.step is None:
             if (
                 now >= max(rank.began_t for rank in ranks) + START_SECONDS

@@ -19,6 +19,7 @@ from outrider.catalogue import FAULTS, RESPONSES
 from outrider.config.policy import Policy
 from outrider.incidents import (
     OPEN,
+    STORAGE_HANGS,
     Decision,
     Incident,
     Progress,
@@ -26,6 +27,7 @@ from outrider.incidents import (
     Verdict,
     Vote,
     confirmation,
+    nodes_to_remove,
     open_incident,
     short_hash,
     vote_key,
@@ -156,6 +158,16 @@ class IncidentStore:
             if action_id in actions
         )
 
+    def _deferred_jobs(self, incident: Incident) -> list[str]:
+        """Return its jobs that have lost ranks, and whose restart waits for their storage."""
+        known = self.known
+        return [
+            job
+            for job in (incident.jobs if incident.response == "restart" else ())
+            if (condition := known.conditions.get(job)) and condition.reason_code == STORAGE_HANGS
+            if (outage := known.outages.get(job)) and outage.kind != "hang"
+        ]
+
     # --- opening and updating ---
 
     def add(self, incident: Incident, now: float) -> None:
@@ -178,6 +190,17 @@ class IncidentStore:
         """Note that an open incident concerns this attempt of a job."""
         incident.jobs[job] = attempt
         self._index.update(incident)
+
+    def keep_for_restarts(self, incident: Incident) -> bool:
+        """Return whether an incident outlasts its fault, because jobs need their restarts.
+
+        Unless they have to leave its nodes, its other jobs simply continue.
+        """
+        deferred = self._deferred_jobs(incident)
+        if deferred and not nodes_to_remove(incident):
+            needed = {*deferred, *incident.restarted}
+            incident.jobs = {job: at for job, at in incident.jobs.items() if job in needed}
+        return bool(deferred) or self.restart_ordered(incident)
 
     def refresh(self, incident: Incident, vote: Vote, tally: Tally) -> None:
         """Update an incident from the most complete vote."""

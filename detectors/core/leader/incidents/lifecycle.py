@@ -157,8 +157,7 @@ class IncidentLifecycle:
         """Resolve or update a confirmed incident."""
         vote = tally.newest
         if tally.outcome is VoteOutcome.REFUTED:
-            # Once its job is being restarted elsewhere there is no way back.
-            if self.store.restart_ordered(incident):
+            if self.store.keep_for_restarts(incident):
                 return []
             if vote is not None and self._host_outage(vote) is incident:
                 if incident.id not in self._retracted:
