@@ -110,7 +110,7 @@ class KubernetesScheduler(KubeNodes):
 
     async def restart(self, order: Data) -> Done:
         job = order_job(order)
-        labelled = await self._pods(job)
+        labelled = await self._pods(job, order.launch)
         pods = await self._choose_pods(labelled, order)
         seen = pods or [pod for found in labelled.values() for pod in found if is_live(pod)]
         submitted_again = Done(status="job_over", note=f"{job} was submitted again since")
@@ -219,8 +219,11 @@ class KubernetesScheduler(KubeNodes):
             detail=ResultDetail(kind=owner.kind, pods=len(pods), kueue=workload is not None),
         )
 
-    async def _pods(self, job: str) -> dict[str, list[JsonObject]]:
-        """Return the pods with a job's label, for each namespace in which some have not ended."""
+    async def _pods(self, job: str, launch: str | None) -> dict[str, list[JsonObject]]:
+        """Return the pods with a job's label, for each namespace in which some have not ended.
+
+        Pods of another uid say nothing about a job: any team may use its name.
+        """
         # In a label selector `j1,app` would select other jobs' pods.
         if not LABEL_VALUE.fullmatch(job):
             reason = f"{job!r} is not a valid label value, so no pod can have it"
@@ -228,7 +231,8 @@ class KubernetesScheduler(KubeNodes):
         pods: dict[str, list[JsonObject]] = {}
         for namespace in self._target.namespaces:
             found = await self._job_pods.list_all(namespace, job)
-            if any(map(is_live, found)):
+            is_foreign = is_uid(launch) and are_of_another_launch([*filter(is_live, found)], launch)
+            if any(map(is_live, found)) and not is_foreign:
                 pods[namespace] = found
         return pods
 
