@@ -4,6 +4,7 @@ import pytest
 
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
+from outrider.signals import Signal
 
 RANKS = range(4)
 
@@ -123,6 +124,24 @@ def test_a_repeated_description_does_not_hide_a_failure(fence: int) -> None:
     cluster.run(5.0)
     assert set(cluster.council.open) == open_before != set()
     assert cluster.engines["w1"].cluster.named("j1")[-1].outcome == "dead"
+
+
+@pytest.mark.parametrize(("age_seconds", "attempt"), [(60.0, 4), (0.0, 2)])
+def test_only_a_new_description_of_a_lower_attempt_is_a_new_start(age_seconds, attempt) -> None:
+    cluster = Cluster(policy=Policy(mode="observe"))
+    cluster.run(100.0)
+    describe(cluster, 4, fence=4)
+    for rank in RANKS:
+        cluster.kill(rank, 1)
+    cluster.run(5.0)
+    slots = [[f"n{rank + 1}", 0] for rank in RANKS]
+    data = {"launch": "uid", "attempt": 2, "slots": slots, "launcher": True, "fence": 2}
+    cluster.deliver(
+        Signal(
+            t=cluster.now - age_seconds, kind="job", job="j1", value=2, source="launcher", data=data
+        )
+    )
+    assert cluster.engines["w1"].cluster.named("j1")[-1].attempt == attempt
 
 
 def test_a_late_signal_of_the_start_before_does_not_replace_the_resumed_one() -> None:

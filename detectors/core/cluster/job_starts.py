@@ -12,10 +12,11 @@ from outrider.signals import JobPayload
 
 @dataclass(frozen=True, slots=True)
 class DescribedStart:
-    """The attempt that a launcher described last, and its fence; 0: it has none."""
+    """The attempt that a launcher described last, its fence (0: it has none), and when."""
 
     attempt: int = 0
     fence: int = 0
+    t: float = float("-inf")
 
 
 def has_later_fence(described: DescribedStart, attempt: int, payload: JobPayload) -> bool:
@@ -24,9 +25,15 @@ def has_later_fence(described: DescribedStart, attempt: int, payload: JobPayload
 
 
 def follows_an_end(
-    described: DescribedStart, outcome: StopKind | None, attempt: int, payload: JobPayload
+    described: DescribedStart, outcome: StopKind | None, attempt: int, payload: JobPayload, t: float
 ) -> bool:
-    """Return whether a report is of new ranks, after all known ones have ended with `outcome`."""
+    """Return whether a report is of new ranks, after all known ones have ended with `outcome`.
+
+    Args:
+        t: when the report was made.
+    """
+    if payload.fence < described.fence and t < described.t:
+        return False  # it has waited in its agent's spool
     if payload.fence and payload.fence == described.fence:
         return False  # a launcher repeats its description for an agent that was restarted
     if outcome == "dead":  # its launcher may be waiting for an order, or torchrun restarts it

@@ -423,15 +423,16 @@ class JobState:
         """What successive jobs of one training have in common: the name and the owner."""
         return f"{self.owner.namespace}/{self.user or 0}/{self.name}"
 
-    def epoch_of(self, attempt: int, payload: JobPayload) -> int:
-        """Return the epoch that a report of this job's ranks belongs to."""
+    def epoch_of(self, attempt: int, payload: JobPayload, t: float) -> int:
+        """Return the epoch that a report of this job's ranks, made at `t`, belongs to."""
         if payload.epoch is not None:
             return payload.epoch
         if attempt > self.attempt:
             return self.epoch
         outcome = self.outcome if self.has_no_ranks else None
         is_again = has_later_fence(self.described, attempt, payload)
-        return self.epoch + (is_again or follows_an_end(self.described, outcome, attempt, payload))
+        is_next = follows_an_end(self.described, outcome, attempt, payload, t)
+        return self.epoch + (is_again or is_next)
 
     def recall(self, known: KnownJob, now: float) -> None:
         """Continue with the progress that the engine before this one had recorded."""
@@ -688,8 +689,9 @@ class ClusterState:
             if state is not None and (attempt >= state.attempt or state.ended):
                 self._forget(state)
             return None
+        t = observed_t(signal, payload, now)
         if state is not None:
-            state = self._described_again(state, attempt, payload, now)
+            state = self._described_again(state, attempt, payload, t, now)
         elif attempt > self.replaced.get(key, -1):
             state = self._described_first(name, attempt, signal, payload, now)
         if state is None:
@@ -697,7 +699,8 @@ class ClusterState:
             return None
         state.is_adopted &= signal.source == "processes"
         if payload.launcher:
-            state.described = DescribedStart(attempt, payload.fence or state.described.fence)
+            fence = payload.fence or state.described.fence
+            state.described = DescribedStart(attempt, fence, t)
             state.batch_host = payload.batch_host
             state.nodes_min = payload.nodes_min
             state.requests_nodes = payload.requests_nodes
@@ -732,9 +735,9 @@ class ClusterState:
         return state
 
     def _described_again(
-        self, state: JobState, attempt: int, payload: JobPayload, now: float
+        self, state: JobState, attempt: int, payload: JobPayload, t: float, now: float
     ) -> JobState | None:
-        epoch = state.epoch_of(attempt, payload)
+        epoch = state.epoch_of(attempt, payload, t)
         # A job that is started again after its end may count its attempts from 1 again.
         counts_again = epoch > state.epoch or (state.ended and state.planned in ("", "end"))
         if (attempt < state.attempt or epoch < state.epoch) and not counts_again:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from detectors.core.cluster.engine_memory import EngineMemory
-from detectors.core.cluster.state import ClusterState
+from detectors.core.cluster.state import ClusterState, observed_t
 from detectors.core.cluster.thresholds import HINDSIGHT, LIVE, Thresholds
 from detectors.core.rules.base import Deadline, Handler, RuleContext
 from detectors.core.rules.hosts.heartbeats import HeartbeatRule
@@ -106,7 +106,9 @@ class Engine:
         state = self.cluster.jobs.get(self.key_of(report))
         if not isinstance(payload, JobPayload) or not isinstance(report.value, int):
             return 0
-        return (payload.epoch or 0) if state is None else state.epoch_of(report.value, payload)
+        if state is None:
+            return payload.epoch or 0
+        return state.epoch_of(report.value, payload, observed_t(report, payload, report.t))
 
     def unusual_heartbeats(self, beats: Iterable[Heartbeat], now: float) -> Iterator[Heartbeat]:
         """Record routine heartbeats, and yield those that the caller must `observe` at once."""
