@@ -415,7 +415,7 @@ class Agent:
             count = self.server.order_hold(order)
         elif order.order == "release":
             self.ranks.forget_quarantine()
-            count = self.server.notify_released()
+            count = self.server.notify_released(order.fence)
         elif order.order == "copy" and order.stalled:
             slots = self.ranks.table.matching(order.job, (), None, 0, order.launch)
             connections = self.server.stack_connections()

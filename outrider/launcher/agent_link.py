@@ -62,6 +62,7 @@ class AgentLink:
             began.
         is_quarantined: it had done so before this launcher connected.
         is_broken: the site has found this node broken, whether or not it acts.
+        released_fence: of the last order that has returned it to service; 0: there was none.
         former_rank: the first one that the job had here, if the agent still keeps its copies.
         timeouts: those of the site for this job; None: no agent has named them.
     """
@@ -86,6 +87,7 @@ class AgentLink:
         self.site_acts = False
         self.is_out_of_service = False
         self.is_quarantined = False
+        self.released_fence = 0
         self.former_rank: int | None = None
         self.timeouts: SiteTimeouts | None = None
         #: The attempt whose restart the site holds back, and until when.
@@ -222,6 +224,7 @@ class AgentLink:
             self.on_broken()
         elif notice.released:
             self.is_out_of_service = self.is_quarantined = self.is_broken = False
+            self.released_fence = notice.released_fence
             self._on_release()
 
 

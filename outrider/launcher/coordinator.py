@@ -142,6 +142,7 @@ class JoinedLauncher:
         leaving: it was asked to end.
         is_out_of_service: the site has taken its node out of service.
         cannot_start: ranks have failed to start on its node, which the site has found broken.
+        released_fence: an order with a lower fence no longer keeps the job off its node.
         may_live: it has not connected since a takeover that only silence led to.
         part: the part of the layout that it has; None: it has the whole one, or none.
     """
@@ -155,6 +156,7 @@ class JoinedLauncher:
     leaving: bool = False
     is_out_of_service: bool = False
     cannot_start: bool = False
+    released_fence: int = 0
     may_live: bool = False
     part: Layout | None = None
 
@@ -275,6 +277,7 @@ class Coordinator:
                 if message.held:
                     self._held_t = now
                 self._on_service(node, taken_out=message.taken_out)
+                self._on_released(node, message.released_fence)
                 if message.broken != (join := self.nodes[node].join).is_broken:
                     self.nodes[node].join = replace(join, is_broken=message.broken)
             case Claim() | Fetch():
@@ -500,10 +503,22 @@ class Coordinator:
                 self.log.append(f"the site has quarantined {name}: waiting for its replacement")
             self._drained.add(name)
 
+    def _on_released(self, name: str, fence: int) -> None:
+        """Note a node's release, which can overtake an order that has waited for its snapshot."""
+        self.nodes[name].released_fence = fence
+        if fence > self.layout.order_fence and name in self.layout.without:
+            without = tuple(other for other in self.layout.without if other != name)
+            self.layout = replace(self.layout, without=without)
+            self._members_changed = True
+
     def _on_order(self, order: RestartOrder, now: float) -> None:
         layout = self.layout
         if order.fence <= layout.order_fence or self.phase is Phase.FINISHED:
             return
+        released = {name for name, node in self.nodes.items() if node.released_fence > order.fence}
+        order = replace(
+            order, without=tuple(name for name in order.without if name not in released)
+        )
         # A second fault may be found while the job starts again: the order then names the attempt
         # before, but a node that the new one uses.
         placement = order.placement or Placement(failures=layout.restarts)
@@ -628,6 +643,8 @@ class Coordinator:
         restarts = 0 if has_progressed(failure, before) else self.layout.restarts
         if self._will_leave_suspect(failure, now):
             self._failure_before = None
+        elif not failure.trained and self._gives_up_broken_node(failure):
+            return ""
         elif why := why_restart_is_useless(failure, before):
             return "" if self._gives_up_broken_node(failure) else f", {why}"
         if restarts >= self.plan.max_restarts:

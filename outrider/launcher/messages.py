@@ -113,6 +113,7 @@ class Ping(_Message, tag="ping", frozen=True, kw_only=True):
         taken_out: the site has taken this node out of service.
         broken: it has found this node broken.
         held: the site waits with the restart of the job, and so must its launchers.
+        released_fence: of the site's last order that has returned this node to service.
     """
 
     writing: bool = False
@@ -120,6 +121,7 @@ class Ping(_Message, tag="ping", frozen=True, kw_only=True):
     taken_out: bool = False
     held: bool = False
     broken: bool = False
+    released_fence: int = 0
 
 
 class Leaving(_Message, tag="leaving", frozen=True, kw_only=True):

@@ -273,6 +273,7 @@ class Launcher:
             taken_out=self._agent is not None and self._agent.is_out_of_service,
             broken=self._agent is not None and self._agent.is_broken,
             held=self._agent is not None and self._agent.is_held(self._attempt),
+            released_fence=self._agent.released_fence if self._agent else 0,
         )
 
     def _checkpoints(self) -> Checkpoints | None:

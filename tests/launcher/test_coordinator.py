@@ -697,6 +697,24 @@ def test_ranks_leave_a_broken_node_without_an_order_and_not_for_a_broken_spare()
     assert job.running_on == ("n0", "n3")
 
 
+def test_after_one_failed_start_on_a_broken_node_the_job_waits_for_another():
+    job = SimulatedJob(nodes=2)
+    job.send("n1", Ping(broken=True))
+    job.exit("n1", 1, trained=False)
+    job.deliver(job.coordinator.advance(job.now + 1))
+    assert (job.coordinator.phase, job.coordinator.layout.attempt) == (Phase.WAITING, 1)
+
+
+@pytest.mark.parametrize("is_known_first", [True, False])
+def test_an_order_from_before_a_nodes_release_does_not_keep_the_job_off_it(is_known_first):
+    job = SimulatedJob(nodes=2)
+    messages = [Ping(released_fence=10), RestartOrder(attempt=1, fence=9, without=("n1",))]
+    for message in messages if is_known_first else reversed(messages):
+        job.send("n1", message)
+    job.wait(1)
+    assert (job.running_on, job.coordinator.layout.attempt) == (("n0", "n1"), 2)
+
+
 def test_an_order_to_shrink_does_not_wait_for_a_node():
     job = SimulatedJob(nodes=3, nodes_min=2, nodes_max=3, join_seconds=60.0)
     job.send(

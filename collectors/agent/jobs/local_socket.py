@@ -488,11 +488,11 @@ class LocalSocketServer:
             self.is_broken = bool(order.broken)
             self._notify_launchers(Notice(broken=self.is_broken))
 
-    def notify_released(self) -> int:
+    def notify_released(self, fence: int) -> int:
         """Notify all launchers that this node is in service again; return their number."""
         self.is_quarantined = self.is_broken = False
         self._broken_number = 0  # a new ledger counts from 1
-        return self._notify_launchers(Notice(released=True))
+        return self._notify_launchers(Notice(released=True, released_fence=fence))
 
     def notify_out_of_service(self) -> None:
         """Notify all launchers that the site drains this node."""

@@ -202,6 +202,7 @@ class LauncherModel(ProcessModel):
         self._hold = (0, 0.0)  # attempt, and until when
         self._is_new = True
         self._is_drained = False
+        self._released_fence = 0
         self._is_quarantined = machine.stop_order is not None
         self._is_stopping = False
         self._kill_t: float | None = None
@@ -263,6 +264,7 @@ class LauncherModel(ProcessModel):
                 checkpoints=_USES_SDK,
                 taken_out=self._is_drained,
                 broken=self.machine.is_reported_broken,
+                released_fence=self._released_fence,
                 held=rank is not None and self._hold[0] == rank.key.attempt and now < self._hold[1],
             )
         )
@@ -321,6 +323,7 @@ class LauncherModel(ProcessModel):
                 self._is_drained = True
             case "release":
                 self._is_drained = self._is_quarantined = False
+                self._released_fence = order.fence
                 if self.node in self.layout.without:
                     self._is_new = True
                     self.introduce()

@@ -156,12 +156,12 @@ class HoldNotice(msgspec.Struct, kw_only=True):
 
 
 class Notice(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """A line that the agent sends to a launcher after its answer, with one field set.
+    """A line that the agent sends to a launcher after its answer, about one subject.
 
     Attributes:
         taken_out: the site drains or quarantines this node.
         broken: whether the site has found this node broken.
-        released: this node is in service again.
+        released: this node is in service again, by the order with `released_fence`.
     """
 
     restart: RestartNotice | None = None
@@ -169,6 +169,7 @@ class Notice(msgspec.Struct, kw_only=True, omit_defaults=True):
     taken_out: bool = False
     broken: bool | None = None
     released: bool = False
+    released_fence: int = 0
 
 
 def encode(message: LauncherHello | LauncherAnswer | ClientLine | Notice) -> bytes:
