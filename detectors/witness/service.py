@@ -617,16 +617,17 @@ class Witness:
     async def _health_page(self, _request: web.Request) -> web.Response:
         return answer(await self._own_health())
 
-    async def _own_health(self, coverage: Coverage | None = None) -> SiteHealth:
+    async def _own_health(
+        self, coverage: Coverage | None = None, jobs: dict[str, JobStatus] | None = None
+    ) -> SiteHealth:
         """Return this witness's verdict. A follower's stands in while no leader answers."""
         await self._read_services()
         council, records = self.leader.known() or (
             read_leader_state((await self.ledger.leader_state()).council),
             read_records(await self.ledger.incidents()),
         )
-        return self._health(
-            coverage or self.coverage.summary(council), self._job_statuses(council), records
-        )
+        jobs = self._job_statuses(council) if jobs is None else jobs
+        return self._health(coverage or self.coverage.summary(council), jobs, records)
 
     def _health(
         self, coverage: Coverage, jobs: dict[str, JobStatus], records: Records
@@ -694,7 +695,7 @@ class Witness:
             lag_seconds=round(self.lag_seconds, 4),
             stalls=self.stalls,
             health=await self.routes.leader_history.leaders_health()
-            or await self._own_health(watched),
+            or await self._own_health(watched, jobs),
             planned_maintenance={
                 control.key: control.origin.wall or ""
                 for control in controls
