@@ -122,6 +122,10 @@ class ChaosCluster:
         """Return whether a job is cancelled or suspended."""
         return bool(self.lasting[Kind.SUSPEND, label] or self.lasting[Kind.CANCEL, label])
 
+    def has_started(self, label: str) -> bool:
+        """Return whether a job's submission has had a rank. Outrider knows of no other."""
+        return self.scheduler.launch_of(label) in self.trainings[label].launches
+
     def is_down(self, label: str) -> bool:
         """Return whether a job makes no steps, though nobody has stopped it."""
         is_training = self.trainings[label].trained_seconds(time.monotonic())

@@ -26,7 +26,7 @@ PROBE_SECONDS: Final = 10.0
 #: Until the site's own routine finds a flaw that no signal shows, seconds. A job that has enough
 #: healthy nodes must be back before.
 ROUTINE_SECONDS: Final = 900.0
-#: In mode `observe`, until its owner submits a job again that is down, seconds.
+#: Until its owner looks after a job for which Outrider does nothing, seconds.
 OWNER_SECONDS: Final = 200.0
 #: From a rank's end to the Xid that explains it, seconds.
 LATE_XID_SECONDS: Final = 2.0
@@ -119,6 +119,15 @@ class People:
             if down_seconds >= OWNER_SECONDS:
                 down_seconds = 0.0
                 self._resubmit(label)
+
+    async def watch_first_start(self, label: str) -> None:
+        """Release a submission that its scheduler holds before any of its ranks has run."""
+        cluster = self._cluster
+        while True:
+            await asyncio.sleep(OWNER_SECONDS)
+            if cluster.scheduler.is_held_by_itself(label) and not cluster.has_started(label):
+                cluster.note(f"owner: releases {label} in its scheduler")
+                cluster.scheduler.release_hold(label)
 
     def _resubmit(self, label: str) -> None:
         self._cluster.note(f"operator: submits {label} again")

@@ -146,8 +146,10 @@ class ChaosRun:
         story, events = self._story, self._events
         while not self._judge.is_well(WARM_UP_SECONDS):
             await asyncio.sleep(1.0)
-        for job in story.jobs if story.mode == "observe" else ():
-            self._tasks.create_task(events.people.watch_own_job(job.label))
+        for job in story.jobs:
+            self._tasks.create_task(events.people.watch_first_start(job.label))
+            if story.mode == "observe":
+                self._tasks.create_task(events.people.watch_own_job(job.label))
         if any(failure.kind is FailureKind.LEDGER_RESTORED for failure in story.failures):
             await self._site.back_up_ledger()
         await asyncio.gather(*map(events.play, story.events), *map(events.fail, story.failures))

@@ -62,6 +62,11 @@ FOUND_AMONG_OTHERS = {
     230: "a spare in another job's allocation counted as free",
     260: "a job that awaited an approval was given up when another got its GPUs",
     334: "a moved job waited for good beside the node that it had left",
+    30025: "a restart that had waited for storage was not ordered when that returned",
+    30032: "launchers started ranks a second time on a quarantined node",
+    30085: "an order that a release had overtaken kept the job off that node for good",
+    30100: "a description that had waited in a spool was taken for a new start",
+    30129: "another team's pods with the same label made a failed job count as replaced",
 }
 
 
@@ -134,7 +139,7 @@ PUT_BACK = [
     (give_up_on_a_pod_that_waits_for_a_node, "every page is true", 20134),
     (fail_the_job_with_a_deleted_pod, "every page is true", 189),
     (never_leave_a_node_without_an_xid, "trains again", 5),
-    (restart_while_storage_hangs, "no step lost", 56),
+    (restart_while_storage_hangs, "nothing healthy touched", 56),
     (requeue_a_suspended_job, "no decision of a person undone", 64),
     (count_evictions_as_failures, "every page is true", 124),
     (start_ranks_on_a_quarantined_node, "no start on a bad node", 86),
