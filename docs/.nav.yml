@@ -48,7 +48,23 @@ nav:
   - Contributors:
       - architecture.md
       - reference/contracts.md
-      - explanation/inspect-answers.md
+      - Internals:
+          - internals/sdk.md
+          - internals/snapshots.md
+          - internals/launcher.md
+          - internals/agent.md
+          - internals/site.md
+          - internals/threats.md
+          - internals/prometheus.md
+          - internals/check-nodes.md
+          - explanation/inspect-answers.md
+          - internals/inspect-inputs.md
+          - internals/traces.md
       - Extend: [how-to/add-a-collector.md, how-to/add-a-message.md, how-to/add-a-rule.md, how-to/add-a-target.md]
-      - Test: [testing.md, how-to/chaos.md, how-to/simulated-accelerator.md]
+      - Test:
+          - testing.md
+          - internals/campaign.md
+          - how-to/chaos.md
+          - how-to/simulated-accelerator.md
+          - internals/benchmarks.md
       - Decisions: decisions

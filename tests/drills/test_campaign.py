@@ -70,7 +70,7 @@ def test_kinds_expect_known_faults() -> None:
 
 
 def table_row(kind: FaultKind) -> str:
-    """Return a kind's row in the table of `docs/how-to/drill.md`."""
+    """Return a kind's row in the table of `docs/internals/campaign.md`."""
     notified = " or ".join(f"`{fault}`" for fault in kind.faults) or "no notification"
     fewest, most = kind.restarts
     number = str(most) if fewest == most else f"{fewest} to {most}"
@@ -79,7 +79,7 @@ def table_row(kind: FaultKind) -> str:
 
 
 def test_the_documentation_describes_every_kind() -> None:
-    page = (Path(__file__).parents[2] / "docs/how-to/drill.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/internals/campaign.md").read_text()
     section = page.partition("\n## The campaign\n")[2].partition("\n## ")[0]
     found = [line for line in section.splitlines() if line.startswith("| `")]
     assert found == [table_row(kind) for kind in KINDS.values()]
