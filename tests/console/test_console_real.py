@@ -302,21 +302,29 @@ def test_only_a_fault_that_stops_work_is_red(operator: User, stage: ConsoleSite)
 
 
 def test_a_click_on_an_outage_shows_its_cause_and_its_cost(chromium, stage):
+    began = time.time()
+
     def step(number, attempt, age):
-        data = {"attempt": attempt, "step_s": 10.0, "age_s": age}
+        data = {"attempt": attempt, "step_s": 10.0, "age_s": age + time.time() - began}
         stage.send_signal(Signal(t=1.0, kind="step", job="llama", value=number, data=data))
 
     for number in range(1, 11):
         step(number, 1, 400.0 - 10 * number)
     for number in range(9, 16):
         step(number, 2, 100.0 - 10 * (number - 9))
-    opened = datetime.fromtimestamp(time.time() - 290, UTC).isoformat()
+    opened = datetime.fromtimestamp(began - 295, UTC).isoformat()
     stage.put(make_incident(1, state="resolved", opened=opened, wall=opened, restarts={"llama": 1}))
     person = User(chromium, stage.urls[0]).log_in(VIEWER, at="#/job/llama")
     person.find(".lane a[href='#/node/n00001']")
     person.find("button.outage").click()
     person.sees("steps repeated\n20 s")
     assert "A GPU no longer answers" in person.find(".chosen").text
+    lines = person.find(".chosen").text.splitlines()
+    interrupted = float(lines[lines.index("interrupted step") + 1].removesuffix(" s"))
+    assert 0.0 < interrupted <= 10.0
+    fault, outage = (person.find(name).rect["x"] for name in (".part.thin", "button.outage"))
+    assert outage == pytest.approx(fault, abs=1)
+    assert person.find(".band .p-down").rect["x"] == pytest.approx(fault, abs=1)
     person.screenshot("job-outage")
     assert violations(chromium) == [] and person.console_errors() == []
 

@@ -84,7 +84,7 @@ function options(width, series, held, zero) {
   // The legend has the value under the pointer, else the newest.
   const shown = (plot, value, at, index) => (index === null ? plot.data[at]?.findLast((point) => point !== undefined) : value);
   return {
-    width, height: held.range ? LOW_HEIGHT : HEIGHT, padding: [8, RIGHT, null, null], cursor: { y: false, drag: { x: false } },
+    width, height: held.range ? LOW_HEIGHT : HEIGHT, padding: [8, held.range ? RIGHT : RIGHT + 10, null, null], cursor: { y: false, drag: { x: false } },
     scales: {
       // The range includes what happened after the last point.
       x: { time: false, range: ({ data: [times] }) => held.range || [times[0], Math.max(times.at(-1), times[0] + 10, ...held.marks.map((mark) => mark.wall + 1))] },

@@ -48,7 +48,7 @@ function JobTable({ jobs, limit = Infinity, isExplained = () => true }) {
     age(job), percent(job.goodput), job.step === null ? t("unknown") : text(job.step), figure(job.loss), stepTime(job), text(job.attempt), text(job.ranks), text(job.nodes),
   ]);
   return html`${shown.filter(isExplained).map((job) => html`<${Standing} key=${job.job} job=${job} />`)}
-    <${Table} caption=${t("Jobs")} heads=${[t("job"), t("state"), t("age"), t("goodput"), t("step"), t("loss"), t("step time"), t("attempt"), t("ranks"), t("nodes")]} rows=${rows} empty=${t("No job is seen. A job appears here when it starts on a node with an agent:")} command="outrider run --nproc-per-node 8 train.py" />
+    <${Table} caption=${t("Jobs")} heads=${[t("job"), t("state"), t("age"), t("goodput"), t("step"), t("loss"), t("step time"), t("attempt"), t("ranks"), t("nodes")]} isCompact rows=${rows} empty=${t("No job is seen. A job appears here when it starts on a node with an agent:")} command="outrider run --nproc-per-node 8 train.py" />
     ${jobs.length > limit ? html`<p><a href="#/jobs">${t("{n} more not shown", { n: jobs.length - limit })}</a></p>` : null}`;
 }
 

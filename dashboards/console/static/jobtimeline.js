@@ -26,7 +26,7 @@ function states({ begin, end, use }, marks, isDownNow) {
 }
 
 /** The times without steps, each with the incidents that began in it and the time of the steps that were repeated after it. */
-function outagesOf(intervals, incidents) {
+function outagesOf(intervals, incidents, stepSeconds) {
   const found = [];
   for (const { begin, end, use, gpus } of intervals) {
     const last = found.at(-1);
@@ -38,19 +38,35 @@ function outagesOf(intervals, incidents) {
     }
   }
   const hasBegunIn = (outage) => (incident) => seconds(incident.opened) > outage.begin - EARLY_SECONDS && seconds(incident.opened) <= outage.end;
-  return found.map((outage) => ({ ...outage, causes: incidents.filter(hasBegunIn(outage)).sort((a, b) => stopsWork(b) - stopsWork(a)) }));
+  return found.map((outage) => {
+    const causes = incidents.filter(hasBegunIn(outage)).sort((a, b) => stopsWork(b) - stopsWork(a));
+    // The history counts from the last finished step, but the job trained on until a fault in the next one.
+    const lead = causes.length && stopsWork(causes[0]) ? seconds(causes[0].opened) - outage.begin : 0;
+    const interrupted = lead > 0 && lead <= stepSeconds ? lead : 0;
+    return { ...outage, begin: outage.begin + interrupted, interrupted, causes };
+  });
+}
+
+/** The intervals, with each interrupted step as training. */
+function withInterruptedSteps(intervals, outages) {
+  return intervals.flatMap((interval) => {
+    const outage = outages.find(({ begin }) => begin > interval.begin && begin <= interval.end);
+    return outage?.interrupted ? [{ ...interval, end: outage.begin, use: "train" }, { ...interval, begin: outage.begin }] : [interval];
+  });
 }
 
 /** `range`: [from, to] in seconds since 1970, as the charts have it. */
 export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
   const [chosen, choose] = useState(null);
   const real = incidents.filter((incident) => incident.state !== "refuted" && (isOpen(incident) || seconds(incident.wall) > from));
-  const outages = outagesOf(intervals, real).filter((outage) => outage.end > from);
+  const outages = outagesOf(intervals, real, job.step_s ?? job.points.at(-1)?.[3] ?? 0).filter((outage) => outage.end > from);
   const share = (wall) => (100 * (Math.min(to, Math.max(from, wall)) - from)) / (to - from);
   const place = (begin, end) => ({ left: `${share(begin)}%`, width: `${share(end) - share(begin)}%` });
   /** A label that runs to the left in the right half, so that it stays inside. */
   const anchored = (wall) => (share(wall) < 60 ? { left: `${share(wall)}%` } : { right: `${100 - share(wall)}%` });
-  const parts = intervals.flatMap((interval, at) => states(interval, job.marks, Boolean(job.standing) && at === intervals.length - 1)).filter((part) => part.end > from);
+  /** A label that is shifted by the same share of its own width, so that it stays inside on a phone too. */
+  const inside = (wall) => ({ left: `${share(wall)}%`, transform: `translateX(-${share(wall)}%)` });
+  const parts = withInterruptedSteps(intervals, outages).flatMap((interval, at, all) => states(interval, job.marks, Boolean(job.standing) && at === all.length - 1)).filter((part) => part.end > from);
   const nodes = [...new Set(real.map((incident) => text(incident.subject?.node)))];
   const restarts = job.marks.filter((mark) => mark.wall > from && mark.kind === "attempt");
   const shown = outages.find((outage) => outage.begin === chosen);
@@ -69,7 +85,7 @@ export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
       ${real.filter((incident) => text(incident.subject?.node) === node).slice(0, 4).map((incident) => html`<div key=${incident.incident} class="track">
         <span class=${`part thin p-${incident.response === "watch" ? "unknown" : outages.some((outage) => outage.causes[0] === incident) ? "down" : "stalled"}`}
           style=${place(seconds(incident.opened), isOpen(incident) ? to : seconds(incident.wall))}></span>
-        <a class="label" style=${anchored(seconds(incident.opened))} href=${link("incident", incident.incident)} title=${faultText(incident.fault, state.faults)}>${text(incident.fault)}</a></div>`)}</div></div>`)}
+        <a class="label" style=${inside(seconds(incident.opened))} href=${link("incident", incident.incident)} title=${faultText(incident.fault, state.faults)}>${text(incident.fault)}</a></div>`)}</div></div>`)}
     ${nodes.length > ROWS_MAX ? html`<p class="soft">${t("{n} more not shown", { n: nodes.length - ROWS_MAX })}</p>` : null}
     <div class="lane" aria-hidden="true"><span class="soft">UTC</span><div class="track axis">${ticksOf(from, to).map(([wall, label]) =>
       html`<span key=${wall} style=${{ left: `${share(wall)}%` }}>${label}</span>`)}</div></div>
@@ -79,10 +95,11 @@ export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
       : t("No outage in this time.")}</p>`}</section>`;
 }
 
-function Outage({ outage: { begin, end, gpus, repeated, causes } }) {
+function Outage({ outage: { begin, end, gpus, interrupted, repeated, causes } }) {
   const name = causes[0]?.incident;
   const [incident] = useAnswer(() => (name ? ask(`/v1/incidents/${encodeURIComponent(name)}`) : Promise.resolve(null)), `${name} ${causes[0]?.wall}`);
-  const facts = [[t("without steps"), span(end - begin)], [t("steps repeated"), repeated ? span(repeated) : t("none")], [t("GPU-hours lost"), figure((gpus * (end - begin + repeated)) / 3600, 3)]];
+  const facts = [[t("without steps"), span(end - begin)], ...(interrupted ? [[t("interrupted step"), span(interrupted)]] : []),
+    [t("steps repeated"), repeated ? span(repeated) : t("none")], [t("GPU-hours lost"), figure((gpus * (end - begin + interrupted + repeated)) / 3600, 3)]];
   return html`<div class="chosen" role="status"><h3>${clock(begin)} – ${timeOfDay(end)}</h3>
     ${name ? html`<p><a href=${link("incident", name)}>${faultText(causes[0].fault, state.faults)}</a> ${text(causes[0].explanation)}</p>`
       : html`<p>${t("No incident explains this. It may be an evaluation, a checkpoint or a restart by the scheduler.")}</p>`}

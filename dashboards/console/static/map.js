@@ -168,7 +168,7 @@ function paint(canvas, mine) {
       pen.fillRect(plan.x[node] - grown, plan.y[node] - grown, side + 2 * grown, side + 2 * grown);
     }
     pen.globalAlpha = 1;
-    if (plan.size >= 12) signs(pen, letter, nodes, plan, side, colour("--c-sign"));
+    if (plan.size >= 12) signs(pen, letter, nodes, plan, side, colour(letter === "p" ? "--text" : "--c-sign"));
   }
   if (mine.at >= 0) {
     pen.strokeStyle = colour("--text");

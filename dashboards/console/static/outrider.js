@@ -47,7 +47,7 @@ export function OutriderPage() {
   const { status } = state;
   const rows = Object.entries(status.witnesses || {}).map(([name, seen]) => [text(name), seen.up === true ? t("up") : seen.up === false ? t("down") : t("unknown"), name === status.leader ? t("leader") : "", name === status.witness ? t("serves this page") : ""]);
   const facts = [[t("site"), status.site], [t("mode"), t(text(status.mode))], [t("version"), status.version], [t("nodes"), status.nodes], [t("free spares"), (status.spares || []).length],
-    [t("deliverer"), status.deliverer ? t("up") : t("down")], [t("number of the last action (fence)"), status.fence], [t("heartbeats received"), status.heartbeats], [t("lag"), span(status.lag_seconds)], [t("stalls"), status.stalls]];
+    [t("deliverer"), status.deliverer ? t("up") : t("down")], [t("fencing number"), status.fence], [t("heartbeats received"), status.heartbeats], [t("lag"), span(status.lag_seconds)], [t("stalls"), status.stalls]];
   return html`<h1>${t("Services")}</h1>
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value ?? t("unknown"))}</dd></div>`)}</dl>
     ${state.role === "operator" ? html`<div class="buttons">${status.paused
@@ -56,5 +56,5 @@ export function OutriderPage() {
       <${Decide} id="reset-brake" title=${t("Reset the brake")} path="/v1/reset_brake" body=${{}} what=${t("Allows actions again after a mass failure.")} /></div>` : null}
     <section aria-labelledby="witnesses"><h2 id="witnesses">${t("Witnesses")}</h2><${Table} caption=${t("Witnesses")} heads=${[t("witness"), t("state"), t("role"), t("web page")]} rows=${rows} /></section>
     <section aria-labelledby="warnings"><h2 id="warnings">${t("Warnings")}</h2>${(status.warnings || []).length ? html`<ul>${status.warnings.map((line, place) => html`<li key=${place}>${text(line)}</li>`)}</ul>` : html`<p class="good">${t("none")}</p>`}</section>
-    <section aria-labelledby="signals"><h2 id="signals">${t("Signals received")}</h2><${Table} caption=${t("Signals received")} heads=${[t("kind"), t("number")]} rows=${Object.entries(status.signals || {}).sort((a, b) => b[1] - a[1]).map(([kind, count]) => [kind, text(count)])} /></section>`;
+    <section aria-labelledby="signals"><h2 id="signals">${t("Signals received")}</h2><${Table} isCompact caption=${t("Signals received")} heads=${[t("kind"), t("number")]} rows=${Object.entries(status.signals || {}).sort((a, b) => b[1] - a[1]).map(([kind, count]) => [kind, text(count)])} /></section>`;
 }

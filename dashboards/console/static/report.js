@@ -11,7 +11,7 @@ const EVERY_MS = 60000;
 const hours = (count) => (count >= 100 ? Math.round(count).toLocaleString("en") : figure(count, 3));
 const times = (found) => (found ? t("median {median}, longest {longest}", { median: span(found.median_seconds), longest: span(found.longest_seconds) }) : t("no entries"));
 const mtbf = (share) => (share.mtbf_hours !== null ? span(share.mtbf_hours * 3600) : share.goodput === null ? t("unknown") : t("no failure"));
-const Part = ({ title, heads, rows }) => html`<section aria-label=${title}><h2>${title}</h2><${Table} caption=${title} heads=${heads} rows=${rows} /></section>`;
+const Part = ({ title, heads, rows, isCompact }) => html`<section aria-label=${title}><h2>${title}</h2><${Table} caption=${title} heads=${heads} rows=${rows} isCompact=${isCompact} /></section>`;
 
 export function ReportPage() {
   const [range, setRange] = useState(7 * 86400);
@@ -23,7 +23,7 @@ export function ReportPage() {
   const facts = [
     [t("goodput"), percent(total.goodput)], [t("GPU-hours lost"), known ? `${hours(total.lost_gpu_hours)} / ${hours(total.gpu_hours)}` : t("unknown")],
     [t("interruptions"), known ? total.interruptions : t("unknown")], ["MTBF", mtbf(total)], [t("time to detect"), times(report.detection)],
-    [t("time to recover"), times(report.recovery)], [t("Incidents"), report.incidents], [t("false alarms"), report.false_alarms.length],
+    [t("time to recover"), times(report.recovery)], [t("incidents"), report.incidents], [t("false alarms"), report.false_alarms.length],
   ];
   const figures = [t("goodput"), t("GPU-hours"), t("GPU-hours lost"), t("interruptions"), "MTBF"];
   const row = (totals) => (totals.goodput === null ? [t("unknown"), hours(totals.unknown_gpu_hours), "", "", ""]
@@ -32,16 +32,16 @@ export function ReportPage() {
   return html`${head}${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value)}</dd></div>`)}</dl>
     ${report.recorded_since > report.since ? html`<p class="soft">${t("Jobs are recorded from")} <${When} wall=${report.recorded_since} /></p>` : null}
-    ${report.notes.map((note) => html`<p key=${note} class="bad">${text(note)}</p>`)}
+    ${report.notes.map((note) => html`<p key=${note} class="warn">${text(note)}</p>`)}
     ${total.gpu_hours ? html`<${Plot} title=${t("GPU-hours over time")} zero=${true} marks=${[]} series=${[[t("trained"), "trained_gpu_hours"], [t("lost"), "lost_gpu_hours"]].map(([label, key]) =>
       ({ label, times: report.columns.map((column) => column.begin), values: report.columns.map((column) => column[key]) }))} />` : null}
     <${Part} title=${t("GPU-hours lost by cause")} heads=${[t("cause"), t("GPU-hours"), t("share"), t("number")]} rows=${report.causes.map((cause) =>
       [text(cause.cause), hours(cause.gpu_hours), html`<progress max=${total.lost_gpu_hours} value=${cause.gpu_hours} aria-label=${text(cause.cause)}></progress>`, cause.times])} />
-    ${report.teams.length ? html`<${Part} title=${t("Teams")} heads=${[t("team"), ...figures]} rows=${report.teams.map((team) => [text(team.name), ...row(team)])} />` : null}
-    <${Part} title=${t("Jobs")} heads=${[t("job"), ...figures]} rows=${report.jobs.map((job) => [text(job.name), ...row(job)])} />
+    ${report.teams.length ? html`<${Part} title=${t("Teams")} heads=${[t("team"), ...figures]} isCompact rows=${report.teams.map((team) => [text(team.name), ...row(team)])} />` : null}
+    <${Part} title=${t("Jobs")} heads=${[t("job"), ...figures]} isCompact rows=${report.jobs.map((job) => [text(job.name), ...row(job)])} />
     <${Part} title=${t("Waiting for repair")} heads=${[t("node"), t("since"), t("cause"), t("repair"), t("incident")]}
       rows=${report.waiting.map((entry) => [html`<${NodeLink} name=${entry.node} />`, html`<${When} wall=${entry.begin} />`, text(entry.fault), t(text(entry.repair)), incident(entry.incident)])} />
-    <${Part} title=${t("Repeat offenders")} heads=${[t("node"), t("Incidents"), t("when")]} rows=${report.offenders.map((offender) =>
+    <${Part} title=${t("Repeat offenders")} heads=${[t("node"), t("incidents"), t("when")]} rows=${report.offenders.map((offender) =>
       [html`<${NodeLink} name=${offender.node} />`, Object.entries(offender.faults).map(([fault, count]) => `${count} × ${fault}`).join(", "), html`<${When} wall=${offender.last} />`])} />
     ${report.false_alarms.length ? html`<${Part} title=${t("False alarms")} heads=${[t("incident"), t("when"), t("cause"), t("who")]}
       rows=${report.false_alarms.map((alarm) => [incident(alarm.incident), html`<${When} wall=${alarm.opened} />`, text(alarm.fault), text(alarm.false_alarm)])} />` : null}

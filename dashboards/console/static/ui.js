@@ -106,12 +106,12 @@ export function Subject({ subject }) {
 const PAGE_ROWS = 20;
 
 /** A table with a caption for screen readers, in pages. `rows`: arrays of cells; `heads`: titles. */
-export function Table({ caption, heads, rows, empty, command }) {
+export function Table({ caption, heads, rows, empty, command, isCompact }) {
   const [wanted, turn] = useState(0);
   if (!rows.length) return command ? html`<${Empty} why=${empty} command=${command} />` : html`<p class="soft">${empty || t("no entries")}</p>`;
   const pages = Math.ceil(rows.length / PAGE_ROWS);
   const page = Math.min(wanted, pages - 1);
-  return html`<div class="scroll" tabindex="0" role="region" aria-label=${caption}><table>
+  return html`<div class="scroll" tabindex="0" role="region" aria-label=${caption}><table class=${isCompact ? "compact" : ""}>
     <caption class="unseen">${caption}</caption>
     <thead><tr>${heads.map((head) => html`<th scope="col" key=${head}>${head}</th>`)}</tr></thead>
     <tbody>${rows.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS).map((row, place) => html`<tr key=${place}>${row.map((cell, at) => html`<td key=${at} data-head=${heads[at]}>${cell}</td>`)}</tr>`)}</tbody>
