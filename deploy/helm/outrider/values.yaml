@@ -9,8 +9,8 @@ site:
   notify: false
 
 images:
-  agent: outrider-agent:0.3.0
-  witness: outrider-witness:0.3.0
+  agent: outrider-agent:0.4.0
+  witness: outrider-witness:0.4.0
   pullPolicy: IfNotPresent
   pullSecrets: []
 
