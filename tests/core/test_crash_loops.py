@@ -47,6 +47,16 @@ def test_a_job_that_gets_nowhere_is_a_crash_loop(attempts) -> None:
     assert resume_rules(attempts) == LOOP
 
 
+def test_the_time_in_which_a_job_is_down_does_not_count_as_training() -> None:
+    cluster = Cluster(small_fleet(nodes=2), Policy(mode="observe"), step_s=5.0)
+    cluster.submit("17", 1)
+    cluster.run(60.0)
+    cluster.kill(0)
+    cluster.run(600.0)
+    (state,) = cluster.council.cluster.jobs.values()
+    assert 50.0 <= cluster.council.jobs.progress.steps(state, cluster.now).seconds <= 61.0
+
+
 @pytest.mark.parametrize(("limit", "rules"), [(20.0, ["newest"] * 6), (60.0, LOOP)])
 def test_a_job_that_reports_no_steps_is_judged_by_its_time(monkeypatch, limit, rules) -> None:
     monkeypatch.setattr("detectors.core.leader.crash_loops.RUNNING_SECONDS", limit)

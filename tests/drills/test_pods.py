@@ -10,14 +10,17 @@ from pathlib import Path
 import pytest
 
 from drills.drill.campaign.command import choose_kinds
+from drills.drill.campaign.in_pods import load_pods
 from drills.faults import KINDS
 from drills.harness.cgroups import NodeGroups, read_hierarchies
 from drills.harness.network import Loopback, Namespaces
 from drills.harness.processes import until
 from drills.job.options import JobOptions
 from outrider.errors import InputError
+from testbed.pods.cluster import PodCluster
+from testbed.pods.images import DOCKERFILE
 from testbed.pods.manifests import FAILURE_POLICY, chart_values, job_object
-from testbed.pods.needs import NOT_IN_PODS, check_images, check_machine
+from testbed.pods.needs import CHART, NOT_IN_PODS, check_images, check_machine
 from testbed.pods.node import PodNode
 from testbed.pods.node_files import write_node_files
 from testbed.pods.site import PodSite
@@ -46,6 +49,14 @@ def site(tmp_path: Path) -> Iterator[PodSite]:
     made.prepare()
     yield made
     shutil.rmtree(made.run_dir)
+
+
+def test_the_command_finds_the_pods_and_their_sources_in_a_clone(tmp_path: Path) -> None:
+    pods = load_pods()
+    site = pods.site(tmp_path / "campaign", Loopback(), 7.0, tmp_path / "built")
+    assert (site.images(), site.hung_after_seconds, site.slurm) == (tmp_path / "built", 7.0, False)
+    assert isinstance(pods.cluster(site, 1, JobOptions(), None), PodCluster)
+    assert DOCKERFILE.is_file() and CHART.is_dir()
 
 
 def test_one_line_names_all_that_is_missing(

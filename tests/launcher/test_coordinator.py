@@ -26,6 +26,7 @@ from outrider.launcher.messages import (
     ToLauncher,
 )
 from outrider.protocol.wire import Placement
+from outrider.recovery.progress import TRAINING_SECONDS
 from outrider.snapshots.fixed_size import FixedSize
 
 TICK = 0.1
@@ -223,6 +224,17 @@ def test_gives_up_after_the_allowed_restarts() -> None:
         job.wait(1)
     assert job.coordinator.exit_code == 1
     assert len(job.launchers["n0"].starts) == 3
+
+
+def test_an_attempt_that_made_progress_renews_the_allowed_restarts() -> None:
+    job = SimulatedJob(nodes=1, max_restarts=1)
+    codes = []
+    for seconds in (1, TRAINING_SECONDS + 1, 1):
+        job.wait(seconds)
+        job.exit("n0", 1)
+        job.wait(1)
+        codes.append(job.coordinator.exit_code)
+    assert codes == [None, None, 1]
 
 
 def test_script_that_fails_at_import_is_not_restarted_for_ever() -> None:

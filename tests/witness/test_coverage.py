@@ -260,6 +260,13 @@ def test_a_shared_gap_lasts_from_its_earliest_start_until_it_has_ended_everywher
     assert coverage.gaps[0].text() == f"blind: GPUs {when}: no series"
 
 
+def test_coverage_is_not_complete_if_nothing_is_watched():
+    site = Site()
+    council = read_leader_state(b'{"recovery": {"quarantined": {"n1": "a", "n2": "b"}}}')
+    coverage = site.coverage.summary(council)
+    assert (coverage.blind_nodes, coverage.is_complete) == (0, False)
+
+
 def test_a_host_list_shows_that_it_is_shortened():
     names = [f"n{number}" for number in range(NAMES_MAX + 1)]
     assert host_list(names[:-1]) == f"n[0-{NAMES_MAX - 1}]"
