@@ -51,10 +51,11 @@ def site(tmp_path: Path) -> Iterator[PodSite]:
     shutil.rmtree(made.run_dir)
 
 
-def test_the_command_finds_the_pods_and_their_sources_in_a_clone(tmp_path: Path) -> None:
+def test_the_command_finds_the_pods_and_their_sources_in_a_clone(site: PodSite) -> None:
     pods = load_pods()
-    site = pods.site(tmp_path / "campaign", Loopback(), 7.0, tmp_path / "built")
-    assert (site.images(), site.hung_after_seconds, site.slurm) == (tmp_path / "built", 7.0, False)
+    built = site.folder / "built"
+    made = pods.site(site.folder, Loopback(), 7.0, built)
+    assert (made.images(), made.hung_after_seconds, made.slurm) == (built, 7.0, False)
     assert isinstance(pods.cluster(site, 1, JobOptions(), None), PodCluster)
     assert DOCKERFILE.is_file() and CHART.is_dir()
 
