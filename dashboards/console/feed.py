@@ -85,6 +85,7 @@ class IncidentListItem(msgspec.Struct, frozen=True, kw_only=True):
     false_alarm: msgspec.Raw | UnsetType = UNSET
     restarts: msgspec.Raw | UnsetType = UNSET
     standstills: msgspec.Raw | UnsetType = UNSET
+    alerts: msgspec.Raw | UnsetType = UNSET
     extra: _Jobs | UnsetType | None = UNSET
 
 

@@ -261,6 +261,13 @@ def test_what_needs_an_operator_fits_a_phone_and_has_its_buttons(operator, stage
     operator.find("#do-needs-release-0")
 
 
+def test_a_critical_fault_of_a_job_that_trains_needs_an_operator(operator, stage):
+    operator.sees("Nothing waits for an operator.")
+    alert = {"incident": f"{9:012x}", "fault": "job.loss_nan", "severity": "critical"}
+    stage.put(make_incident(9, fault="job.loss_nan", explanation="its loss is NaN", alerts=[alert]))
+    assert "its loss is NaN" in operator.find("#needs-fault-0").text
+
+
 def test_a_new_tab_needs_no_login_until_one_tab_logs_out(operator, stage):
     browser = operator.browser
     operator.sees("Needs you")

@@ -55,6 +55,15 @@ function downJobs({ jobs = {} }) {
   }));
 }
 
+/** Critical alerts that are not about a job that is down, such as one that trains on after a NaN. */
+function criticalFaults() {
+  const isCritical = (alert) => alert.severity === "critical" && !alert.standing && !alert.is_over;
+  return [...state.incidents.values()].filter((incident) => isOpen(incident) && incident.alerts?.some(isCritical)).map((incident, at) => ({
+    id: `fault-${at}`, about: `fault ${incident.incident}`, kind: "bad", title: html`<${Cause} name=${incident.incident} />`,
+    detail: html`<${Prose} text=${incident.explanation} />`, action: html`<${Open} page="incident" name=${incident.incident} />`,
+  }));
+}
+
 function nodesToRepair({ node_states: nodes = {} }) {
   return Object.entries(nodes).filter(([, row]) => row.state === "broken").map(([node, cause], at) => ({
     id: `node-${at}`, about: `node ${node}`, kind: isOutOfService(node) ? "soft" : "warn",
@@ -82,7 +91,7 @@ function services({ health }) {
 export function NeedsYou() {
   useTopics("status", "incidents");
   const [shown, setShown] = useState(FIRST_ITEMS);
-  const items = [pause, approvals, downJobs, services, blindSpots, nodesToRepair].flatMap((find) => find(state.status));
+  const items = [pause, approvals, downJobs, criticalFaults, services, blindSpots, nodesToRepair].flatMap((find) => find(state.status));
   const open = [...state.incidents.values()].filter(isOpen).length;
   return html`<section class="needs" aria-labelledby="needs"><h2 id="needs">${t("Needs you")} ${items.length ? html`<span class="count">${items.length}</span>` : null}</h2>
     ${items.length ? html`<ul>${items.slice(0, shown).map((item) => html`<${Item} key=${item.about} ...${item} />`)}</ul>` : html`<p class="soft">${t("Nothing waits for an operator.")}</p>`}

@@ -28,13 +28,16 @@ export function ReportPage() {
   const figures = [t("goodput"), t("GPU-hours"), t("GPU-hours lost"), t("interruptions"), "MTBF"];
   const row = (totals) => (totals.goodput === null ? [t("unknown"), hours(totals.unknown_gpu_hours), "", "", ""]
     : [percent(totals.goodput), hours(totals.gpu_hours), hours(totals.lost_gpu_hours), totals.interruptions, mtbf(totals)]);
+  // A column that the period covers only in part would look like a drop.
+  const whole = report.columns.filter(({ begin }) => begin >= Math.max(report.since, report.recorded_since) && begin + report.column_seconds <= report.until);
+  const columns = whole.length > 1 ? whole : report.columns;
   const incident = (name) => html`<a href=${link("incident", name)}><code>${text(name).slice(0, 8)}</code></a>`;
   return html`${head}${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <dl class="facts">${facts.map(([title, value]) => html`<div key=${title}><dt>${title}</dt><dd>${text(value)}</dd></div>`)}</dl>
     ${report.recorded_since > report.since ? html`<p class="soft">${t("Jobs are recorded from")} <${When} wall=${report.recorded_since} /></p>` : null}
     ${report.notes.map((note) => html`<p key=${note} class="warn">${text(note)}</p>`)}
     ${total.gpu_hours ? html`<${Plot} title=${t("GPU-hours over time")} zero=${true} marks=${[]} series=${[[t("trained"), "trained_gpu_hours"], [t("lost"), "lost_gpu_hours"]].map(([label, key]) =>
-      ({ label, times: report.columns.map((column) => column.begin), values: report.columns.map((column) => column[key]) }))} />` : null}
+      ({ label, times: columns.map((column) => column.begin), values: columns.map((column) => column[key]) }))} />` : null}
     <${Part} title=${t("GPU-hours lost by cause")} heads=${[t("cause"), t("GPU-hours"), t("share"), t("number")]} rows=${report.causes.map((cause) =>
       [text(cause.cause), hours(cause.gpu_hours), html`<progress max=${total.lost_gpu_hours} value=${cause.gpu_hours} aria-label=${text(cause.cause)}></progress>`, cause.times])} />
     ${report.teams.length ? html`<${Part} title=${t("Teams")} heads=${[t("team"), ...figures]} isCompact rows=${report.teams.map((team) => [text(team.name), ...row(team)])} />` : null}
