@@ -36,7 +36,6 @@ from outrider.sdk.watch.anomalous_steps import AnomalousSteps
 from outrider.sdk.watch.failures import SigtermListener
 from outrider.sdk.watch.progress import RankProgress
 from outrider.snapshots.errors import SnapshotError
-from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts
 from outrider.snapshots.node_files import NodeFiles
@@ -226,10 +225,9 @@ class RankParts:
 
     def _publish_node(self, step: int) -> None:
         """Write the small states of this node's ranks, for an emergency snapshot near `step`."""
-        if self.states is not None and self.identity.root is not None:
+        if self.states is not None and (node := self._node_files()) is not None:
             with contextlib.suppress(OSError):
-                check_fence(self.identity.root, self.identity.job, self.identity.fence)
-                self.states.publish_node(range(step - 1, step + 2), self.progress.timeline)
+                self.states.publish_node(node, range(step - 1, step + 2), self.progress.timeline)
 
     def _notify_snapshot(
         self, state: str, step: int | None, text: str | None = None, **data: Any

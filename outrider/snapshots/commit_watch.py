@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from outrider.snapshots import work_lease
 from outrider.snapshots.errors import (
     DifferentStateError,
     LeftOutError,
@@ -29,7 +30,7 @@ from outrider.snapshots.publish import (
 )
 from outrider.snapshots.work_lease import WorkLease
 
-#: In a job of up to this many ranks each node looks for itself, and so none waits for another.
+#: In a job of up to this many ranks each node looks for itself, without a lease.
 FEW_RANKS: Final = 16
 #: Interval at which the shards that are being written are measured.
 GROWTH_SECONDS: Final = 1.0
@@ -56,15 +57,20 @@ class CommitState(NamedTuple):
 
 
 class CommitWatch:
-    """One rank's wait for a snapshot of which it has written `step`."""
+    """One rank's wait for a snapshot of which it has written `step`.
 
-    def __init__(self, spec: SnapshotSpec, step: int, cause: str) -> None:
+    Args:
+        defers: in a small job, another node completes the snapshot unless it has stopped.
+    """
+
+    def __init__(self, spec: SnapshotSpec, step: int, cause: str, *, defers: bool = False) -> None:
         self._spec = spec
         self._step = step
         self._cause = cause
-        self._commit = SnapshotCommit(spec)
         path = spec.step_folder(step) / lease_name(f"commit-{cause}", spec.fence)
         self._turn = WorkLease(path) if spec.world > FEW_RANKS else None
+        self.defers = defers and self._turn is None
+        self._commit = SnapshotCommit(spec, work_lease.STALE_SECONDS if self.defers else 0.0)
         self._state = CommitState()
         self._measure_at = 0.0
 
@@ -125,7 +131,7 @@ class NodeCommitWatch:
         self._watch = watch
         self._spec = spec
         awaited = replace(spec, expected=frozenset()), sorted(spec.expected), step, cause
-        self._poller = NodePoller(f"{folder_topic(spec.folder)} {awaited}")
+        self._poller = NodePoller(f"{folder_topic(spec.folder)} {awaited} {watch.defers}")
         self._state = CommitState()
         self._timed_out = False
 

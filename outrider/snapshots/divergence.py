@@ -1,16 +1,19 @@
 """Give a shard to a rank that has diverged from its replica since the ranks were compared.
 
-The last comparison selects the ranks that write a snapshot. Each of the others reads the record
-that its replica has made of the saved step, and writes too if that is not its own.
+The last comparison selects the ranks that write a snapshot. Each of the others compares its
+record of the saved step with its writer's, and writes too if they differ.
 """
 
+import contextlib
+import json
 import time
-from typing import Final
+from typing import Final, cast
 
 from outrider.snapshots import replicas
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import MANIFEST, lease_name
+from outrider.snapshots.node_poller import NodePoller, folder_topic
 from outrider.snapshots.publish import SnapshotSpec, has_written, try_complete
 from outrider.snapshots.restore import MANIFEST_ERRORS, read_set
 from outrider.snapshots.work_lease import WorkLease
@@ -40,16 +43,26 @@ def needs_shard(spec: SnapshotSpec, fingerprint: str, replica: int, seconds: flo
 
 
 def _wait_for_record(spec: SnapshotSpec, slot: int, seconds: float) -> str | None:
+    """Return a slot's fingerprint at `spec.step`, which one rank of this node reads for all."""
     assert spec.step is not None
     deadline = time.monotonic() + seconds
     pause = _FIRST_PAUSE_SECONDS
-    while True:
-        records = replicas.records(spec.folder, slot)
-        left = deadline - time.monotonic()
-        if max(records, default=-1) >= spec.step or left <= 0:
-            return records.get(spec.step)
-        time.sleep(min(pause, left))
-        pause *= 2
+    spec.folder.mkdir(parents=True, exist_ok=True)
+    topic = f"{folder_topic(spec.folder)} {spec.fence} record {slot} {spec.step}"
+    with contextlib.closing(NodePoller(topic)) as poller:
+        while True:
+            now = time.monotonic()
+            should_poll = poller.should_poll(now) or now >= deadline
+            if poller.note:
+                return cast(str | None, json.loads(poller.note))
+            if should_poll:
+                records = replicas.records(spec.folder, slot)
+                is_known = max(records, default=-1) >= spec.step
+                poller.share(json.dumps(records.get(spec.step)).encode() if is_known else b"")
+                if is_known or now >= deadline:
+                    return records.get(spec.step)
+            poller.wait(min(pause, deadline - now))
+            pause *= 2
 
 
 def add_late_shard(spec: SnapshotSpec, slot: int) -> None:

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from outrider.system.atomic_files import replace_file, sync_folder, temporary_beside
@@ -39,6 +39,35 @@ def link_new(path: Path, chunks: Iterable[Chunk]) -> None:
 def replace(path: Path, content: bytes) -> None:
     """Write `content` to `path` in one step, replacing an existing file."""
     replace_file(path, content, durable=True)
+
+
+def write_linked(
+    paths: Sequence[Path], chunks: Iterable[Chunk], link: Callable[[Path, Path], None]
+) -> None:
+    """Write one file with several names in one folder; it gets them when all of it is durable.
+
+    Args:
+        link: gives the file, whose temporary name comes first, one of these names.
+    """
+    with temporary_beside(paths[0]) as (file, source):
+        file.writelines(chunks)
+        file.flush()
+        os.fsync(file.fileno())
+        file.close()
+        for path in paths:
+            link(source, path)
+    sync_folder(paths[0].parent)
+
+
+def link_over(source: Path, path: Path) -> None:
+    """Make `path` a hard link to a temporary file in one step, replacing an existing file."""
+    link = source.with_suffix(".link.part")
+    os.link(source, link)
+    try:
+        link.replace(path)
+    except OSError:
+        link.unlink()
+        raise
 
 
 def _write_syncing(descriptor: int, chunks: Iterable[Chunk]) -> None:

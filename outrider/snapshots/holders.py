@@ -23,8 +23,9 @@ FOLDER: Final = "replicas"
 HOLDERS: Final = "holders"
 #: The same, but kept for the next attempt, which finds the copies in memory by it.
 LAST_HOLDERS: Final = "last-holders"
-#: Format 1 is one JSON object, in a file whose name ends with `.json`; 2 has no second partners.
-_FORMAT: Final = 3
+#: Format 1 is one JSON object, in a file whose name ends with `.json`; 2 has no second partners,
+#: and 3 lacks `reads_node_files`.
+_FORMAT: Final = 4
 
 _Key = TypeVar("_Key")
 
@@ -66,6 +67,7 @@ class Holders:
         copies_key: secret of this attempt, for which they do so. Those who can read it can read the
             job's snapshots too.
         schedule: of periodic snapshots whose interval is in seconds.
+        reads_node_files: the agents of all ranks do (`outrider.snapshots.node_files`).
         why_fixed_size: why the job cannot continue on another number of ranks. It is not in the
             file, because only the launchers need it (`outrider.snapshots.fixed_size`).
     """
@@ -83,6 +85,7 @@ class Holders:
     homes: Mapping[int, str] = field(default_factory=dict)
     copies_key: str = ""
     schedule: SnapshotSchedule = field(default_factory=SnapshotSchedule)
+    reads_node_files: bool = False
     why_fixed_size: str = ""
 
     @property
@@ -118,6 +121,7 @@ def write_holders(job_folder: Path, holders: Holders) -> None:
         "rows": len(holders.nodes),
         "copies_key": holders.copies_key,
         "schedule": holders.schedule,
+        "reads_node_files": holders.reads_node_files,
     }
     rows = (
         _Row(
@@ -130,10 +134,9 @@ def write_holders(job_folder: Path, holders: Holders) -> None:
         )
         for slot, node in sorted(holders.nodes.items())
     )
-    content = slot_table.dumps(head, rows)
-    if holders.copied:
-        files.replace(job_folder / FOLDER / LAST_HOLDERS, content)
-    files.replace(job_folder / FOLDER / HOLDERS, content)
+    names = (LAST_HOLDERS, HOLDERS) if holders.copied else (HOLDERS,)
+    paths = [job_folder / FOLDER / name for name in names]
+    files.write_linked(paths, [slot_table.dumps(head, rows)], files.link_over)
 
 
 def remove_holders(job_folder: Path, name: str = HOLDERS) -> None:
@@ -151,7 +154,7 @@ def read_holders(job_folder: Path, name: str = HOLDERS, *, slot: int | None = No
         with path.open("rb") as file:
             table = slot_table.SlotTable(file)
             head = table.head
-            if head["format"] not in (2, _FORMAT):
+            if head["format"] not in (2, 3, _FORMAT):
                 return Holders()
             slots = range(head["rows"])
             slots = slots if slot is None else slots[slot : slot + 1]
@@ -172,6 +175,7 @@ def read_holders(job_folder: Path, name: str = HOLDERS, *, slot: int | None = No
             homes=_without_none((at, row.home) for at, row in rows.items()),
             copies_key=head["copies_key"],
             schedule=SnapshotSchedule(*head["schedule"]),
+            reads_node_files=head.get("reads_node_files", False),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return Holders()

@@ -9,11 +9,11 @@ returns only when its own name is durable, and writes a plain file itself if tha
 A reader takes the slot from the file's name (`slot-00003.*`), so it need not know the node.
 """
 
+import collections
 import contextlib
 import errno
 import os
 import re
-import select
 import socket
 import struct
 import time
@@ -24,9 +24,10 @@ from typing import Final, NamedTuple
 
 from outrider.snapshots import files
 from outrider.snapshots.fence import check_fence
+from outrider.snapshots.layout import job_folder
 from outrider.snapshots.node_poller import folder_topic
 from outrider.system import node_peers
-from outrider.system.atomic_files import sync_folder, temporary_beside
+from outrider.system.atomic_files import sync_folder
 
 #: How long a rank waits for the files of ranks that train in step with it.
 GATHER_SECONDS = 1.0
@@ -43,7 +44,8 @@ _ROW: Final = struct.Struct("<II")
 _LENGTHS: Final = struct.Struct("<II")
 _CONFIRMED: Final = b"1"
 _FIRST_PAUSE_SECONDS: Final = 0.01
-_NAME: Final = re.compile(r"slot-(\d{5,})\.[\w.-]+")
+#: The name of a rank's file, alone or in the folder of a step.
+_NAME: Final = re.compile(r"(?:step-[\w.]+/)?slot-(\d{5,})\.[\w.-]+")
 
 
 def read(path: Path) -> bytes:
@@ -71,19 +73,21 @@ def read(path: Path) -> bytes:
 
 
 class Batch(NamedTuple):
-    """The files of one kind and step, as one of their ranks expects them.
+    """The files of one kind and snapshot, as one of their ranks expects them.
 
     Attributes:
         name: equal on these ranks, and different for any other files in the same folder.
         slots: the ranks of the job that have such a file; None: all.
         stops_waiting: given the slots that are missing, returns whether to write without them.
         seconds: how long to wait for them; None: `GATHER_SECONDS`.
+        spans_steps: the ranks may be at different steps, and each file is in its step's folder.
     """
 
     name: str
     slots: Collection[int] | None = None
     stops_waiting: Callable[[Collection[int]], bool] = lambda _: False
     seconds: float | None = None
+    spans_steps: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,32 +117,57 @@ class NodeFiles:
         """
         self._write(path, content, batch, _add_all)
 
+    def replace_missing(self, name: str, find: Callable[[], Mapping[Path, bytes]]) -> None:
+        """Write files that any rank of the node can supply, in one rank at a time.
+
+        Args:
+            name: of these files, as for a `Batch`.
+            find: returns the content of those that are missing or outdated.
+
+        Raises:
+            OSError, StaleFenceError: they were not written.
+        """
+        folder = job_folder(self.root, self.job)
+        folder.mkdir(parents=True, exist_ok=True)
+        with node_peers.turn(f"{folder_topic(folder)} {self.fence} {name}", GATHER_SECONDS):
+            found = find()
+            check_fence(self.root, self.job, self.fence)
+            for path in found:
+                path.parent.mkdir(parents=True, exist_ok=True)
+            if self.is_readable():
+                _replace_all(found)
+            else:
+                for path, content in found.items():
+                    files.replace(path, content)
+
     def _write(
         self,
         path: Path,
         content: bytes,
         batch: Batch,
-        store: Callable[[Path, Mapping[str, bytes]], None],
+        store: Callable[[Mapping[Path, bytes]], None],
     ) -> None:
-        found = {path.name: content}
+        folder = path.parents[1] if batch.spans_steps else path.parent
+        name = str(path.relative_to(folder))
+        found = {name: content}
         slots = {slot for slot in self.slots if batch.slots is None or slot in batch.slots}
         seconds = GATHER_SECONDS if batch.seconds is None else batch.seconds
         if len(slots) < 2 or not self.is_readable():
-            store(path.parent, found)
+            store({path: content})
             return
-        meeting = node_peers.meet(f"{folder_topic(path.parent)} {self.fence} {batch.name}")
+        meeting = node_peers.meet(f"{folder_topic(folder)} {self.fence} {batch.name}")
         guests: list[socket.socket] = []
         try:
             if meeting is not None:
                 try:
                     if meeting.is_host:
                         guests = _gather(meeting.socket, found, slots, batch, seconds)
-                    elif _hand_over(meeting.socket, path.name, content, seconds):
+                    elif _hand_over(meeting.socket, name, content, seconds):
                         return
                 finally:
                     node_peers.leave(meeting.socket)
             check_fence(self.root, self.job, self.fence)  # the caller's check is seconds old
-            store(path.parent, found)
+            store({folder / other: part for other, part in found.items()})
             for guest in guests:
                 with contextlib.suppress(OSError):
                     guest.send(_CONFIRMED, socket.MSG_NOSIGNAL)
@@ -164,10 +193,8 @@ def _gather(
     guests = []
     deadline = time.monotonic() + seconds
     pause = _FIRST_PAUSE_SECONDS
-    poller = select.poll()
-    poller.register(listener, select.POLLIN)
     while (missing := slots - set(map(_slot_of, found))) and time.monotonic() < deadline:
-        if not poller.poll(1000 * max(0.0, min(pause, deadline - time.monotonic()))):
+        if not node_peers.wait_readable(listener, min(pause, deadline - time.monotonic())):
             with contextlib.suppress(OSError):
                 if batch.stops_waiting(missing):
                     break
@@ -204,42 +231,38 @@ def _slot_of(name: str) -> int:
     return int(match[1])
 
 
-def _add_all(folder: Path, found: Mapping[str, bytes]) -> None:
+def _by_node_file(found: Mapping[Path, bytes]) -> list[dict[Path, bytes]]:
+    """Group files by folder. A node file has one part for each slot, so a second gets another."""
+    groups: dict[tuple[Path, int], dict[Path, bytes]] = {}
+    counts = collections.Counter[tuple[Path, int]]()
+    for path, content in found.items():
+        owner = path.parent, _slot_of(path.name)
+        groups.setdefault((path.parent, counts[owner]), {})[path] = content
+        counts[owner] += 1
+    return list(groups.values())
+
+
+def _add_all(found: Mapping[Path, bytes]) -> None:
     def add(source: Path, path: Path) -> None:
         with contextlib.suppress(FileExistsError):
             os.link(source, path)
 
-    sync_folder(folder)
-    _store(folder, found, add)
+    for group in _by_node_file(found):
+        sync_folder(next(iter(group)).parent)
+        files.write_linked(list(group), _chunks(group), add)
 
 
-def _replace_all(folder: Path, found: Mapping[str, bytes]) -> None:
-    def replace(source: Path, path: Path) -> None:
-        link = source.with_suffix(".link.part")
-        os.link(source, link)
-        try:
-            link.replace(path)
-        except OSError:
-            link.unlink()
-            raise
-
-    if len(found) == 1:
-        [(name, content)] = found.items()
-        files.replace(folder / name, content)
-    else:
-        _store(folder, found, replace)
+def _replace_all(found: Mapping[Path, bytes]) -> None:
+    for group in _by_node_file(found):
+        if len(group) == 1:
+            files.replace(*group.popitem())
+        else:
+            files.write_linked(list(group), _chunks(group), files.link_over)
 
 
-def _store(folder: Path, found: Mapping[str, bytes], link: Callable[[Path, Path], None]) -> None:
-    """Write the files as one, which gets their names only when all of it is durable."""
-    with temporary_beside(folder / next(iter(found))) as (file, source):
-        if len(found) > 1:
-            file.write(_HEAD.pack(_MAGIC, len(found)))
-            file.writelines(_ROW.pack(_slot_of(name), len(found[name])) for name in found)
-        file.writelines(found.values())
-        file.flush()
-        os.fsync(file.fileno())
-        file.close()
-        for name in found:
-            link(source, folder / name)
-    sync_folder(folder)
+def _chunks(group: Mapping[Path, bytes]) -> list[bytes]:
+    """Return the bytes of a node file; of a plain one if it has a single part."""
+    if len(group) == 1:
+        return list(group.values())
+    rows = (_ROW.pack(_slot_of(path.name), len(content)) for path, content in group.items())
+    return [_HEAD.pack(_MAGIC, len(group)), *rows, *group.values()]

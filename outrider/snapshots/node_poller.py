@@ -6,6 +6,7 @@ this saves work and guards nothing.
 """
 
 import socket
+import time
 from pathlib import Path
 from typing import Final
 
@@ -61,6 +62,13 @@ class NodePoller:
             except OSError:  # it has ended, or does not read
                 self._guests.remove(guest)
                 node_peers.leave(guest)
+
+    def wait(self, seconds: float) -> None:
+        """Pause between two polls; a note, or the end of the polling rank, cuts that short."""
+        if self._meeting is None or self._meeting.is_host:
+            time.sleep(seconds)
+        else:
+            node_peers.wait_readable(self._meeting.socket, seconds)
 
     def close(self) -> None:
         """Let another rank take over."""

@@ -12,6 +12,7 @@ import contextlib
 import json
 import os
 import tempfile
+import time
 from collections.abc import Callable, Collection, Generator
 from dataclasses import dataclass
 from pathlib import Path
@@ -104,7 +105,7 @@ def write_shard(
     """Write one shard and its entry, unless they exist; call `on_progress` after each piece.
 
     Args:
-        node: writes the entry with those of the node's other ranks, in a periodic snapshot.
+        node: writes the entry with those of the node's other ranks.
 
     Raises:
         StaleFenceError: a newer attempt has begun.
@@ -138,12 +139,24 @@ def write_entry(spec: SnapshotSpec, entry: ShardEntry, node: NodeFiles | None = 
         with contextlib.suppress(FileExistsError):
             files.write_new(path, [to_json(entry)])
         return
+    path.parent.mkdir(parents=True, exist_ok=True)
+    node.add(path, to_json(entry), _entries_of_node(spec, entry))
 
-    def will_not_come(slots: Collection[int]) -> bool:
-        are_written = all(has_written(spec, slot, entry["step"]) for slot in slots)
-        return are_written or bool(why_skipped(spec))
 
-    node.add(path, to_json(entry), Batch("entries", spec.expected, will_not_come, _ENTRIES_SECONDS))
+def _entries_of_node(spec: SnapshotSpec, entry: ShardEntry) -> Batch:
+    """Return which entries are written with this one: those that the snapshot waits for anyway."""
+    step = entry["step"]
+    if entry["cause"] == "periodic":
+
+        def will_not_come(slots: Collection[int]) -> bool:
+            return all(has_written(spec, slot, step) for slot in slots) or bool(why_skipped(spec))
+
+        return Batch("entries", spec.expected, will_not_come, _ENTRIES_SECONDS)
+
+    def have_come(slots: Collection[int]) -> bool:
+        return all(has_written(spec, slot, step - 1, or_entry_alone=True) for slot in slots)
+
+    return Batch("emergency entries", spec.expected, have_come, spans_steps=True)
 
 
 def write_skipped(spec: SnapshotSpec, why: str) -> None:
@@ -190,14 +203,19 @@ def try_complete(spec: SnapshotSpec, *, timed_out: bool) -> Path | None:
 class SnapshotCommit:
     """Tries to complete one snapshot, and reads each entry once however often it tries.
 
+    Args:
+        defer_seconds: how long another node is left to do it, once all entries are there.
+
     Attributes:
         begun: steps of which a rank had written its entry at the last try.
     """
 
-    def __init__(self, spec: SnapshotSpec) -> None:
+    def __init__(self, spec: SnapshotSpec, defer_seconds: float = 0.0) -> None:
         self.begun = frozenset[int]()
         self._spec = spec
         self._entries: dict[tuple[int, str], ShardEntry] = {}
+        self._defer_seconds = defer_seconds
+        self._ready_at: float | None = None
 
     def try_complete(self, *, timed_out: bool) -> Path | None:
         """Do as the function `try_complete`."""
@@ -220,6 +238,10 @@ class SnapshotCommit:
         present = {slot for slots in entries.values() for slot in _owners(slots)}
         if not present or not (spec.expected <= present or timed_out):
             return None
+        if self._ready_at is None:
+            self._ready_at = time.monotonic()
+        if time.monotonic() - self._ready_at < self._defer_seconds:
+            return None
         takes_older = spec.is_final and timed_out and spec.expected <= present
         return _complete_newest(spec, entries, None if takes_older else spec.recorded_at)
 
@@ -241,9 +263,11 @@ def unfinished_shards(spec: SnapshotSpec) -> dict[str, int]:
     return found
 
 
-def has_written(spec: SnapshotSpec, slot: int, first: int) -> bool:
+def has_written(spec: SnapshotSpec, slot: int, first: int, *, or_entry_alone: bool = False) -> bool:
     """Return whether this slot has a shard of this snapshot, of step `first` or a later one."""
-    names = entry_name(slot, spec.fence), delta_name(slot, spec.fence, "json")
+    names = [entry_name(slot, spec.fence), delta_name(slot, spec.fence, "json")]
+    if or_entry_alone:
+        names.append(entry_name(slot, spec.fence, has_shard=False))
     folders = (folder for step, folder in _folders(spec) if step >= first)
     return any((folder / name).exists() for folder in folders for name in names)
 

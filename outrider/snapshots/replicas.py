@@ -80,6 +80,7 @@ class RankInfo(NamedTuple):
         send_every: how often its node could send a copy to another.
         partners: to how many nodes its agent sends a copy.
         described: its state at the recorded steps (`outrider.snapshots.fixed_size`).
+        reads_node_files: its agent does, or it has none (`outrider.snapshots.node_files`).
     """
 
     node: str = ""
@@ -92,6 +93,7 @@ class RankInfo(NamedTuple):
     send_every: int = 1
     partners: int = 1
     described: Mapping[int, Description] = MappingProxyType({})
+    reads_node_files: bool = False
 
 
 NO_INFO: Final = RankInfo()
@@ -196,6 +198,7 @@ def _read(path: Path) -> RankRecords:
                 send_every=int(table.get("send_every", 1)),
                 partners=int(table.get("partners", 1)),
                 described={int(at): dict(own) for at, own in table.get("described", {}).items()},
+                reads_node_files=bool(table.get("reads_node_files")),
             ),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
@@ -267,6 +270,7 @@ def compare(job_folder: Path, world: int) -> Holders:
         partner_addresses=keepers(partners),
         second_partners=second,
         second_partner_addresses=keepers(second),
+        reads_node_files=all(member.info.reads_node_files for member in found),
         homes={slot: found[slot].info.copies_at for slot in copied if partners},
     )
 

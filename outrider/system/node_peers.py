@@ -9,9 +9,11 @@ import contextlib
 import errno
 import hashlib
 import os
+import select
 import socket
 import struct
 import time
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 #: Result of SO_PEERCRED: pid, uid, gid.
@@ -59,6 +61,30 @@ def _meet(name: str) -> Meeting:
             is_host = False
         on_error.pop_all()
     return Meeting(channel, is_host)
+
+
+@contextlib.contextmanager
+def turn(topic: str, seconds: float) -> Iterator[None]:
+    """Wait until no other process is in this context for the topic, but for `seconds` at most."""
+    deadline = time.monotonic() + seconds
+    while (meeting := meet(topic)) is not None and not meeting.is_host:
+        wait_readable(meeting.socket, deadline - time.monotonic())  # until the host leaves
+        if time.monotonic() >= deadline:
+            break
+        leave(meeting.socket)
+    try:
+        yield
+    finally:
+        if meeting is not None:
+            waiting = accept_guests(meeting.socket) if meeting.is_host else []
+            leave(meeting.socket, *waiting)
+
+
+def wait_readable(channel: socket.socket, seconds: float) -> bool:
+    """Return whether data, a guest or the end of a connection has come within `seconds`."""
+    poller = select.poll()
+    poller.register(channel, select.POLLIN)
+    return bool(poller.poll(1000 * max(0.0, seconds)))
 
 
 def accept_guests(listener: socket.socket) -> list[socket.socket]:

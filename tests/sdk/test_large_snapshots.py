@@ -18,7 +18,7 @@ from fsspec.spec import AbstractBufferedFile
 from outrider.protocol.area import CopyArea, Label
 from outrider.sdk.save import writer
 from outrider.sdk.state.rank_states import RankStates, proof_of
-from outrider.snapshots import holders, publish, replicas, work_lease
+from outrider.snapshots import holders, node_files, publish, replicas, work_lease
 from outrider.snapshots.archive import Archive
 from outrider.snapshots.commit_watch import CommitWatch
 from outrider.snapshots.errors import SnapshotError
@@ -194,7 +194,9 @@ def test_a_delta_is_of_no_use_until_its_rank_has_replaced_a_base_that_fails(tmp_
     with pytest.raises(SystemExit):
         save(spec, 0, is_replicated=True)
     monkeypatch.setattr(
-        writer, "CommitWatch", lambda _, *rest: CommitWatch(replace(spec, expected={1}), *rest)
+        writer,
+        "CommitWatch",
+        lambda _, *rest, **__: CommitWatch(replace(spec, expected={1}), *rest),
     )
     save(spec, 1, mean=1.0, is_replicated=True)
     (snapshot,) = usable_sets(tmp_path, "j").sets
@@ -218,6 +220,43 @@ def test_a_node_of_eight_ranks_writes_their_entries_as_one_file(tmp_path, patien
     (snapshot,) = usable_sets(tmp_path, "j").sets
     assert why_invalid(snapshot) is None
     assert [snapshot.owner(slot) for slot in range(16)] == list(range(16))
+
+
+def test_the_first_writers_node_alone_commits_a_periodic_snapshot(tmp_path, patient, monkeypatch):
+    committers = []
+    monkeypatch.setattr(publish, "write_index", lambda *_: committers.append(threading.get_ident()))
+    spec = spec_of(tmp_path, 2, step=STEP)
+
+    def rank(slot):
+        node = NodeFiles(root=tmp_path, job="j", fence=FENCE, slots=range(slot, slot + 1))
+        while slot and not publish.has_written(spec, 0, STEP):  # so it finds all entries first
+            time.sleep(0.001)
+        save(spec, slot, float(slot), cause="periodic", held=f"{slot}", node=node)
+        return threading.get_ident()
+
+    assert together(2, rank)[:1] == committers
+
+
+def test_another_node_commits_if_that_of_the_first_writer_has_stopped(tmp_path, monkeypatch):
+    monkeypatch.setattr(work_lease, "STALE_SECONDS", 0.01)
+    spec = spec_of(tmp_path, 2, step=STEP)
+    with pytest.raises(SnapshotError, match="rank 1 has not recorded"):
+        save(spec, 0, 0.0, cause="periodic", held="0", seconds=0)
+    node = NodeFiles(root=tmp_path, job="j", fence=FENCE, slots=range(1, 2))
+    assert save(spec, 1, cause="periodic", held="1", node=node).exists()
+
+
+@pytest.mark.parametrize("states", [1, 8], ids=["replicas", "shards"])
+def test_the_entries_of_a_node_are_one_file_in_an_emergency(tmp_path, patient, monkeypatch, states):
+    monkeypatch.setattr(node_files, "GATHER_SECONDS", 300.0)
+    spec = spec_of(tmp_path, 8)
+    node = NodeFiles(root=tmp_path, job="j", fence=FENCE, slots=range(8))
+    together(8, lambda slot: save(spec, slot, held=f"{slot % states}", node=node))
+    entries = [path for path in tmp_path.glob("j/step-*/slot-*") if path.suffix != ".safetensors"]
+    assert len(entries) == 8 and len({path.stat().st_ino for path in entries}) == 1
+    assert len(shard_files(tmp_path)) == states
+    (snapshot,) = usable_sets(tmp_path, "j").sets
+    assert why_invalid(snapshot) is None
 
 
 def test_a_skipped_periodic_snapshot_ends_the_wait_of_the_other_writers(tmp_path):

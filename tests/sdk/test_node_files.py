@@ -18,6 +18,7 @@ from outrider.snapshots.node_poller import folder_topic
 from outrider.system import node_peers
 
 BATCH = Batch("notes")
+HELD = {"3": "same"}
 
 
 @pytest.fixture(autouse=True)
@@ -55,6 +56,17 @@ def test_the_ranks_of_a_node_get_one_file_with_a_name_for_each(tmp_path):
         b"of %d" % slot for slot in range(4)
     ]
     assert len(inodes(tmp_path)) == 1 and len(list(tmp_path.iterdir())) == 4
+
+
+def test_ranks_at_different_steps_get_one_file_for_each_step(tmp_path):
+    folders = [tmp_path / f"step-0000000{step}" for step in (4, 5)]
+    for folder in folders:
+        folder.mkdir()
+    batch = Batch("notes", spans_steps=True)
+    paths = [note(folders[slot % 2], slot) for slot in range(4)]
+    together(range(4), lambda slot: node_of(tmp_path).add(paths[slot], b"of %d" % slot, batch))
+    assert list(map(node_files.read, paths)) == [b"of %d" % slot for slot in range(4)]
+    assert [len(inodes(folder)) for folder in folders] == [1, 1]
 
 
 def test_content_and_earlier_names_are_durable_before_a_name_appears(tmp_path, monkeypatch):
@@ -172,6 +184,63 @@ def test_records_and_states_are_read_from_node_files_and_from_plain_ones(tmp_pat
         assert replicas.read_last_attempt(folder, slot).held == {20: f"of {slot}"}
         assert RankStates(folder, slot).published(20, held) == {"end": b"of %d" % slot}
     assert len(inodes(folder / "replicas")) == len(inodes(folder / "ranks/step-00000020")) == 2
+
+
+@pytest.fixture
+def states(tmp_path, monkeypatch):
+    """Return the small states of four ranks, which have finished the steps 4 and 5."""
+    monkeypatch.setenv("OUTRIDER_LOCAL_DIR", str(tmp_path / "memory"))
+    ranks = [RankStates(tmp_path / "j", slot) for slot in range(4)]
+    for slot, own in enumerate(ranks):
+        for step in (4, 5):
+            own.write(step, proof_of(HELD), "end", b"%d of %d" % (step, slot))
+    yield ranks
+    for own in ranks:
+        own.close(remove=True)
+
+
+def test_one_survivor_writes_the_states_of_its_node_in_an_emergency(tmp_path, states, monkeypatch):
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda fd: os.path.isdir(fd) or synced.append(fd))
+    together(states[:3], lambda own: own.publish_node(node_of(tmp_path), range(4, 7)))
+    assert len(synced) == 2
+    for slot, own in enumerate(states):
+        for step in (4, 5):
+            assert own.published(step, HELD) == {"end": b"%d of %d" % (step, slot)}
+
+
+def test_a_survivor_adds_what_it_has_recorded_since_its_node_wrote(tmp_path, states):
+    states[0].publish_node(node_of(tmp_path), range(4, 7))
+    states[1].write(5, proof_of(HELD), "next", b"later")
+    states[1].publish_node(node_of(tmp_path), range(4, 7))
+    assert states[1].published(5, HELD) == {"end": b"5 of 1", "next": b"later"}
+
+
+def test_states_of_one_slot_and_step_from_two_attempts_stay_apart(tmp_path, states):
+    earlier = {"0": "another"}
+    states[1].write(5, proof_of(earlier), "next", b"earlier")
+    states[0].publish_node(node_of(tmp_path), range(4, 7))
+    assert states[1].published(5, HELD) == {"end": b"5 of 1"}
+    assert states[1].published(5, earlier) == {"next": b"earlier"}
+
+
+def test_a_survivor_writes_the_states_if_the_one_before_it_is_stopped(
+    tmp_path, states, monkeypatch
+):
+    monkeypatch.setattr(node_files, "GATHER_SECONDS", 0.01)
+    (tmp_path / "j").mkdir()
+    with node_peers.meet(f"{folder_topic(tmp_path / 'j')} 1 states").socket:
+        states[1].publish_node(node_of(tmp_path), range(4, 7))
+    assert states[3].published(5, HELD) == {"end": b"5 of 3"}
+
+
+@pytest.mark.parametrize("answers", [(True, True), (True, False)])
+def test_the_ranks_learn_whether_all_their_agents_read_node_files(tmp_path, answers):
+    for slot, answer in enumerate(answers):
+        info = replicas.RankInfo(node=f"n{slot}", reads_node_files=answer)
+        replicas.record(tmp_path, slot, replicas.StateRecord(0, "same"), info)
+    replicas.write_holders(tmp_path, replicas.compare(tmp_path, 2))
+    assert replicas.read_holders(tmp_path).reads_node_files == all(answers)
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,13 @@
 """One rank of a node polls the shared folder, and the others do if it ends or stops."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
-from outrider.snapshots import work_lease
+from outrider.snapshots import replicas, work_lease
 from outrider.snapshots.commit_watch import CommitWatch, NodeCommitWatch
+from outrider.snapshots.divergence import needs_shard
 from outrider.snapshots.errors import LeftOutError
 from outrider.snapshots.node_poller import NodePoller
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, write_skipped
@@ -70,6 +74,27 @@ def test_the_others_poll_while_that_rank_is_stopped(node):
     poll(ranks, 0)
     poll(ranks[1:], work_lease.STALE_SECONDS)
     assert [watch.polls for watch in own[1:]] == [1] * 7
+
+
+def test_one_replica_of_a_node_reads_the_record_of_their_writer(tmp_path, monkeypatch):
+    monkeypatch.setattr(work_lease, "STALE_SECONDS", 300.0)
+    spec = SnapshotSpec(root=tmp_path, job="j", fence=1, world=9, expected=frozenset(), step=STEP)
+    readers = set()
+    waiting = set()
+    records = replicas.records
+    wait = NodePoller.wait
+
+    def read(folder, slot):
+        readers.add(threading.get_ident())
+        return {STEP: "same"} if len(waiting) == 8 else records(folder, slot)
+
+    monkeypatch.setattr(replicas, "records", read)
+    monkeypatch.setattr(NodePoller, "wait", lambda own, _: waiting.add(own) or wait(own, 0.01))
+    with ThreadPoolExecutor(8) as pool:
+        fingerprints = ["same"] * 7 + ["diverged"]
+        needs = list(pool.map(lambda own: needs_shard(spec, own, 0, 300.0), fingerprints))
+    assert needs == [False] * 7 + [True]
+    assert len(readers) == 1
 
 
 def test_ranks_that_wait_for_different_things_each_poll(tmp_path):

@@ -7,7 +7,7 @@ of the result, also of that of a periodic snapshot.
 import contextlib
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, NotRequired, Protocol, TypedDict
 
 from outrider.protocol.area import Label
@@ -65,7 +65,7 @@ class RankContext:
     Attributes:
         holders: who holds the same state.
         notify: notifies the agent of a snapshot's state, if there is one.
-        node_files: writes the small files of periodic snapshots; None: there is no folder.
+        node_files: writes the small files of snapshots; None: there is no folder.
     """
 
     identity: RankIdentity
@@ -315,6 +315,7 @@ class Snapshotter:
                 number=number,
                 has_replicas=len(self._context.holders.writers()) < identity.world,
                 fetch=self._fetch_held,
+                node=self._node_files(fence),
             )
             if self._context.writer.start(request):
                 self._report_at = time.monotonic() + _REPORT_SECONDS
@@ -323,6 +324,16 @@ class Snapshotter:
         self._notify("failed", label.step, why, **details)
         warn_once("emergency", f"snapshot of step {label.step} failed: {why}")
         return False
+
+    def _node_files(self, fence: int) -> NodeFiles | None:
+        """Return what writes the node's entries as one file, if every agent can read that.
+
+        The agent of any node reads them when it writes the copy of a lost rank.
+        """
+        node = self._context.node_files
+        if node is None or not self._context.holders.found.reads_node_files:
+            return None
+        return replace(node, fence=fence)
 
     def _fetch_held(self, step: int) -> memoryview | None:
         """Return the copy of a step that this rank's node holds for its partner, if it does."""

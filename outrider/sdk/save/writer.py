@@ -61,7 +61,7 @@ class WriteRequest:
         number: of the agent's command; 0 or below: there was none.
         has_replicas: other ranks may be about to write the same bits.
         fetch: returns the copy of a step that the rank's node holds for sending, or None.
-        node: writes the entry, if the node's expected ranks all write this step now.
+        node: writes the entry of `label`, if the node's expected ranks all write one now.
     """
 
     label: Label
@@ -138,7 +138,7 @@ def write(
     deadline = written_at + request.deadline - began
     half_time = max(0.0, request.deadline - began) / 2
     wait_until = began + min(request.patience_seconds, half_time)
-    watch = CommitWatch(spec, request.label.step, request.cause)
+    watch = CommitWatch(spec, request.label.step, request.cause, defers=_defers(request))
     node_watch = NodeCommitWatch(watch, spec, request.label.step, request.cause)
     # Entries of a node appear together, so each of its ranks would complete the snapshot.
     has_written = request.node is None
@@ -170,6 +170,13 @@ def write(
     finally:
         node_watch.close()
         shards.close()
+
+
+def _defers(request: WriteRequest) -> bool:
+    """Return whether the commit is left to the first writer's node. No restart waits for it."""
+    if request.cause != "periodic" or request.node is None:
+        return False
+    return min(request.spec.expected) not in request.node.slots
 
 
 def write_copy(area: CopyArea, progress: WriteProgress) -> None:
@@ -204,6 +211,7 @@ class _Shards:
         self._request = progress.request
         self._steps: set[int] = set()
         self._asked: set[int] = set()
+        self._node = self._request.node
         #: Copies that are left to another rank for as long as it makes progress.
         self._left: dict[Label, tuple[ShardEntry, WorkLease]] = {}
         self._pollers: dict[Label, NodePoller] = {}
@@ -224,12 +232,13 @@ class _Shards:
             if request.has_replicas and entry["same_as"]:
                 lease = self._lease(label, entry["same_as"])
             if lease and not lease.take(time.monotonic()) and _is_published(entry, data, spec):
-                write_entry(spec, entry | {"file": ""})
+                write_entry(spec, entry | {"file": ""}, self._node)
                 self._left[label] = entry, lease
             elif "base_digest" in entry:
                 self._write_base_or_delta(label, entry, data, lease)
             else:
                 self._write_shard(entry, data, lease)
+        self._node = None  # the other ranks need not write a further entry when this one does
         self._progress.written()
 
     def _lease(self, label: Label, bits: str) -> WorkLease:
@@ -321,7 +330,7 @@ class _Shards:
 
         try:
             advanced()
-            write_shard(self._request.spec, entry, data, advanced, self._request.node)
+            write_shard(self._request.spec, entry, data, advanced, self._node)
         except OSError:
             for lease in held:
                 lease.give_up()

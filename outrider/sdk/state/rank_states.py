@@ -183,10 +183,21 @@ class RankStates:
         """Write this slot's parts of a step to the shared folder. Raises OSError."""
         now = time.time_ns()
         entries = [_Entry(step, proof, PARTS.index(part), now, parts[part]) for part in parts]
-        _write(self._published(self._slot, step, proof, timeline), entries, write)
+        path = self._published(self._slot, step, proof, timeline)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write(path, _pack_all(entries))
 
-    def publish_node(self, steps: range, timeline: int = 0) -> None:
-        """Write what the job's ranks on this node have of these steps. Raises OSError."""
+    def publish_node(self, node: node_files.NodeFiles, steps: range, timeline: int = 0) -> None:
+        """Write what the job's ranks on this node have of these steps, unless one of them has.
+
+        Raises:
+            OSError, StaleFenceError: it was not written.
+        """
+        node.replace_missing("states", lambda: self._unpublished(steps, timeline))
+
+    def _unpublished(self, steps: range, timeline: int) -> dict[Path, bytes]:
+        """Return the node's files that the shared folder lacks, and this slot's that have grown."""
+        found = {}
         for path in self._folder.glob(f"{self._job}.*"):
             slot = int(path.suffix[1:])
             by_file: dict[Path, list[_Entry]] = {}
@@ -195,8 +206,10 @@ class RankStates:
                     target = self._published(slot, entry.step, entry.proof, timeline)
                     by_file.setdefault(target, []).append(entry)
             for target, entries in by_file.items():
-                if slot == self._slot or not target.exists():
-                    _write(target, entries, files.replace)
+                content = _pack_all(entries)
+                if not (_has_content(target, content) if slot == self._slot else target.exists()):
+                    found[target] = content
+        return found
 
     def close(self, *, remove: bool) -> None:
         """Write no more; `remove`: nothing in the node's memory is needed again."""
@@ -264,6 +277,12 @@ def _unpack_all(raw: bytes) -> Iterator[_Entry]:
         raw = raw[start + length :]
 
 
-def _write(path: Path, entries: Iterable[_Entry], write: node_files.Replace) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    write(path, b"".join(entry.pack() for entry in entries))
+def _pack_all(entries: Iterable[_Entry]) -> bytes:
+    return b"".join(entry.pack() for entry in entries)
+
+
+def _has_content(path: Path, content: bytes) -> bool:
+    try:
+        return node_files.read(path) == content
+    except OSError:
+        return False
