@@ -39,12 +39,12 @@ class TensorGroup(NamedTuple):
     """Tensors with one role.
 
     Attributes:
-        tables: identity and length of the dicts that hold them, where those may be replaced.
+        tables: identity and length of each dict that holds them, where those may be replaced.
     """
 
     role: Role
     tensors: Sequence[Any]
-    tables: Sequence[tuple[int, int]] = ()
+    tables: Sequence[int] = ()
 
 
 class _Sample(NamedTuple):
@@ -169,6 +169,12 @@ def _plain(tensors: Sequence[Any]) -> Sequence[Any]:
 
 
 def _addresses(tensors: Sequence[Any]) -> list[int]:
+    if not tensors:  # a script need not use torch
+        return []
+    import torch
+
+    if set(map(type, tensors)) <= {torch.Tensor, torch.nn.Parameter}:
+        return list(map(torch.Tensor.data_ptr, tensors))  # looks the method up only once
     return [tensor.data_ptr() for tensor in _plain(tensors)]
 
 

@@ -4,7 +4,9 @@ The random generators belong to it too (`outrider.sdk.state.randomness`).
 """
 
 import math
+import operator
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any, Final
 
 from outrider.sdk.log import info, warn_once
@@ -192,8 +194,8 @@ class TrainingState:
         self._masters: dict[str, Mapping[str, Any]] = {}
         #: Modules whose tensors are listed and loaded without their `state_dict`.
         self._in_place: set[tuple[str, str]] = set()
-        #: The modules' dicts, a key in each, and its tensor or submodule when they were listed.
-        self._members: list[tuple[Any, str, Any]] = []
+        #: Columns: a module's dict, a key in it, and its tensor or submodule when it was listed.
+        self._members: list[tuple[Any, ...]] = []
         self._listed: list[TensorGroup] = []
         #: Large objects in `extra` other than modules: whether `state_dict` returns live tensors.
         self._shares_tensors: dict[str, bool] = {}
@@ -355,7 +357,7 @@ class TrainingState:
             TensorGroup("untrained" if trained else "trained", list(others["model"].values())),
             TensorGroup("extra", list(others["extra"].values())),
         ]
-        self._members = []
+        members = []
         for key, root in self._modules().items():
             for module in root.modules():
                 tables = [module._modules]
@@ -363,12 +365,14 @@ class TrainingState:
                     tables.append(module._parameters)
                 if key[0] != "model":  # `BufferCopies` reads a model's by their keys
                     tables.append(module._buffers)
-                self._members += [(table, *item) for table in tables for item in table.items()]
+                members += [(table, *item) for table in tables for item in table.items()]
+        self._members = list(zip(*members, strict=True))
 
     def _has_other_members(self) -> bool:
         """Return whether a module holds another tensor or submodule than was listed."""
+        tables, keys, members = self._members or ((), (), ())
         try:
-            return any(table[key] is not member for table, key, member in self._members)
+            return any(map(operator.is_not, map(operator.getitem, tables, keys), members))
         except KeyError:
             return True
 
@@ -378,9 +382,8 @@ class TrainingState:
         for optimizer in self.optimizers.values():
             states = list(getattr(optimizer.inner, "state", {}).values())
             # Reading `optimizer.state[parameter]` is enough to add an empty one.
-            tables = [
-                (id(state), len(state)) for state in states if isinstance(state, dict) and state
-            ]
+            filled = [state for state in states if isinstance(state, dict) and state]
+            tables = list(chain.from_iterable(zip(map(id, filled), map(len, filled), strict=True)))
             groups.append(TensorGroup("moments", tensors_in(states), tables))
         shared = [name for name, is_shared in list(self._shares_tensors.items()) if is_shared]
         states = [self.others["extra"][name].state_dict() for name in shared]
