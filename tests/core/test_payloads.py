@@ -7,6 +7,7 @@ import pytest
 
 from detectors.core.leader.council import Council
 from detectors.core.witness.engine import Engine
+from detectors.witness.leading.restart_reports import RestartReports
 from drills.harness.core_cluster import WITNESSES, small_fleet
 from outrider.config.policy import Policy
 from outrider.signals import KINDS, PAYLOADS, Signal, StepPayload, validate
@@ -34,9 +35,13 @@ def test_each_kind_has_a_payload() -> None:
     assert PAYLOADS.keys() == KINDS.keys()
 
 
+def test_each_kind_is_read_by_the_rules_or_by_the_leader() -> None:
+    engine = Engine(small_fleet(), Policy(), "w1", WITNESSES)
+    assert sorted([*engine.rules.handlers, *RestartReports.KINDS]) == sorted(KINDS)
+
+
 def test_rules_take_the_payload_of_their_kind() -> None:
     engine = Engine(small_fleet(), Policy(), "w1", WITNESSES)
-    assert engine.rules.handlers.keys() == KINDS.keys() - {"restart_phases"}  # only recorded
     for kind, handlers in engine.rules.handlers.items():
         for handler in handlers:
             wanted = get_annotations(handler, eval_str=True)["payload"]
@@ -54,6 +59,7 @@ def test_malformed_values_of_declared_keys_do_not_reach_the_rules(kind: str) -> 
                 now += 1.0
                 engine.observe(signal(kind, now, data), now)
                 council.observe(signal(kind, now, data), now)
+                assert RestartReports().add(signal(kind, now, data), {}) is None
                 engine.advance(now)
 
 

@@ -1,16 +1,17 @@
 """Match the launchers' reports of a restart's phases with the incidents that ordered it."""
 
 from collections.abc import Mapping
-
-import msgspec
+from typing import ClassVar
 
 from detectors.ledger.incident_record import IncidentRecord, attempts_since_restart
 from outrider.restart_phases import RestartPhases
-from outrider.signals import Signal
+from outrider.signals import RestartPhasesPayload, Signal, validate
 
 
 class RestartReports:
     """Collects the reports until the leader writes them. The incident may be resolved by then."""
+
+    KINDS: ClassVar = ("restart_phases",)
 
     def __init__(self) -> None:
         self._phases: dict[tuple[str, str], RestartPhases] = {}
@@ -21,11 +22,10 @@ class RestartReports:
 
     def add(self, signal: Signal, records: Mapping[str, IncidentRecord]) -> RestartPhases | None:
         """Keep a signal's phases for its incidents, and return them; None: it has none."""
-        if signal.kind != "restart_phases" or signal.job is None:
+        if signal.kind not in self.KINDS or signal.job is None:
             return None
-        try:
-            phases = msgspec.convert(signal.data.get("phases"), RestartPhases)
-        except msgspec.ValidationError:
+        _, payload, _ = validate(signal)
+        if not isinstance(payload, RestartPhasesPayload) or (phases := payload.phases) is None:
             return None
         for incident, record in records.items():
             is_reported = signal.job in record.restart_phases
