@@ -154,8 +154,8 @@ class Run:
             lr: learning rate; default: the optimizer's.
             tokens: processed by this rank.
             data_s: seconds this rank waited for data; default: the time in a `DataLoader`.
-            compute_s: this rank's compute time in seconds; default: the forward pass of DDP, FSDP2
-                or a stage of torch's pipelines.
+            compute_s: this rank's compute time in seconds; default: the forward pass of DDP, FSDP2,
+                Megatron or a stage of torch's pipelines.
             wait_s: seconds this rank waited for others.
             samples: numbers or names of this rank's samples, for the page about a bad batch.
         """

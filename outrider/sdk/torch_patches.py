@@ -41,6 +41,7 @@ _FSDP_STATE: Final = "torch.distributed.fsdp._fully_shard._fsdp_state"
 _STAGE: Final = "torch.distributed.pipelining.stage"
 _SCHEDULES: Final = "torch.distributed.pipelining.schedules"
 _PLACEMENTS: Final = "torch.distributed.tensor.placement_types"
+_C10D: Final = "torch.distributed"
 _CONNECTOR: Final = "trainer.connectors.logger_connector"
 
 _WORK: Final = "finding slow ranks and hung kernels"
@@ -103,8 +104,28 @@ class Patch(enum.Enum):
     DTENSOR_REDUCE_SCATTER = PatchTarget(_PLACEMENTS, "Shard._reduce_shard_tensor", _WORK)
     DTENSOR_GATHER = PatchTarget(_PLACEMENTS, "Shard._to_replicate_tensor", _WORK)
     DTENSOR_ALL_TO_ALL = PatchTarget(_PLACEMENTS, "Shard._to_new_shard_dim", _WORK)
-    ALL_TO_ALL = PatchTarget("torch.distributed", "all_to_all", _WORK)
-    ALL_TO_ALL_SINGLE = PatchTarget("torch.distributed", "all_to_all_single", _WORK)
+    ALL_TO_ALL = PatchTarget(_C10D, "all_to_all", _WORK)
+    ALL_TO_ALL_SINGLE = PatchTarget(_C10D, "all_to_all_single", _WORK)
+
+    # These are installed only in jobs of Megatron (`outrider.sdk.watch.megatron_waits`).
+    MEGATRON_FORWARD = PatchTarget(
+        "megatron.core.distributed.data_parallel_base", "_BaseDataParallel.forward", _WORK
+    )
+    MEGATRON_EXPERTS = PatchTarget(
+        "megatron.core.transformer.moe.moe_layer", "MoELayer.forward", _WORK
+    )
+    WORK_WAIT = PatchTarget(_C10D, "Work.wait", _WORK)
+    GROUP_BROADCAST = PatchTarget(_C10D, "ProcessGroup.broadcast", _WORK)
+    GROUP_REDUCE = PatchTarget(_C10D, "ProcessGroup.allreduce", _WORK)
+    GROUP_GATHER = PatchTarget(_C10D, "ProcessGroup.allgather", _WORK)
+    GROUP_GATHER_BASE = PatchTarget(_C10D, "ProcessGroup._allgather_base", _WORK)
+    GROUP_GATHER_SINGLE = PatchTarget(_C10D, "ProcessGroup.all_gather_single", _WORK)
+    GROUP_SCATTER = PatchTarget(_C10D, "ProcessGroup.reduce_scatter", _WORK)
+    GROUP_SCATTER_BASE = PatchTarget(_C10D, "ProcessGroup._reduce_scatter_base", _WORK)
+    GROUP_SCATTER_SINGLE = PatchTarget(_C10D, "ProcessGroup.reduce_scatter_single", _WORK)
+    GROUP_GATHER_MANY = PatchTarget(_C10D, "ProcessGroup.allgather_into_tensor_coalesced", _WORK)
+    GROUP_GATHER_SINGLE_MANY = PatchTarget(_C10D, "ProcessGroup.all_gather_single_coalesced", _WORK)
+    GROUP_BATCH_END = PatchTarget(_C10D, "ProcessGroup._end_coalescing", _WORK)
 
     TRANSFORMERS_LOG = PatchTarget("transformers.trainer", "Trainer.log", _LOSS)
     LIGHTNING_LOG = PatchTarget(

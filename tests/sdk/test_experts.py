@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 
 import outrider
 from outrider.protocol import progress_page
-from outrider.sdk.watch import compute_timer
+from outrider.sdk.watch import compute_timer, megatron_waits
 
 pytestmark = pytest.mark.real
 
@@ -174,3 +174,24 @@ def test_compute_time_leaves_out_the_all_to_all_and_the_experts(tmp_path, kind):
     ]
     found = [wait() for wait in waits]
     assert [results for _, results, _ in found] == [[[3, True, True]], [[15, True, True]]], found
+
+
+class MegatronModule:
+    """Has the name by which a model of Megatron is recognized."""
+
+    def __init__(self, **settings):
+        self.config = SimpleNamespace(**settings)
+
+
+@pytest.mark.parametrize(
+    ("model", "is_timed"),
+    [
+        (MegatronModule(context_parallel_size=1, cuda_graph_impl="none"), True),
+        (MegatronModule(context_parallel_size=2), False),
+        (MegatronModule(tp_comm_overlap=True), False),
+        (MegatronModule(cuda_graph_impl="local"), False),
+        (SimpleNamespace(config=SimpleNamespace()), False),
+    ],
+)
+def test_megatron_is_timed_only_where_its_waits_can_be_seen(model, is_timed):
+    assert megatron_waits.can_be_timed([model]) == is_timed

@@ -1,12 +1,13 @@
 """Measure a rank's compute time and identify its pipeline stage, without changes to the script.
 
 Compute time is the part of the forward pass in which a rank waits for no other: that of a
-DistributedDataParallel model, of a stage of `torch.distributed.pipelining`, and of FSDP2 between
-its gathers of parameters. Their methods are replaced in their classes, once. With expert
-parallelism it leaves out the waits for an all-to-all, and the experts, whose load the router
-decides. On a device the times are those between events in its stream, and are read when it has
-passed them. `work_marks` needs more events, which are not timed: in the backward pass, before a
-DTensor's collectives, and around a pipeline's waits and its optimizer.
+DistributedDataParallel model, of a stage of `torch.distributed.pipelining`, of FSDP2 between its
+gathers of parameters, and of Megatron between its collectives (`megatron_waits`). Their methods are
+replaced in their classes, once. With expert parallelism it leaves out the waits for an all-to-all,
+and the experts, whose load the router decides. On a device the times are those between events in
+its stream, and are read when it has passed them. `compute_events` needs more events, which are not
+timed: in the backward pass, before a DTensor's collectives, and around a pipeline's waits and its
+optimizer.
 """
 
 import contextlib
@@ -14,6 +15,7 @@ import functools
 import math
 import re
 import sys
+import threading
 import time
 import zlib
 from collections import deque
@@ -27,7 +29,7 @@ from outrider.sdk.devices.device import CopyDevice, StreamEvents
 from outrider.sdk.log import warn_once
 from outrider.sdk.state import sharding
 from outrider.sdk.torch_patches import Function, Patch
-from outrider.sdk.watch import all_to_all
+from outrider.sdk.watch import all_to_all, megatron_waits
 from outrider.sdk.watch.compute_events import ComputeEvents
 
 #: Parts of a step that are timed; each costs two events on a device.
@@ -74,6 +76,7 @@ class ComputeTimer:
         #: The object whose forward pass contains the others.
         self._outer: object = None
         self._began: _Time | None = None
+        self._thread = threading.get_ident()
         #: In a part of a forward pass, which may be beyond those that are timed.
         self._is_computing = False
         #: While the rank has the tokens that were routed to its experts: how many it has sent.
@@ -93,6 +96,8 @@ class ComputeTimer:
         try:
             self.stage = _number(_structure(models, trained()))
             _install(self._kind, on_device=self._device.first is not None)
+            if megatron_waits.can_be_timed(models):
+                _install_megatron()
             _active = self
         except Exception as error:  # a script may attach anything
             warn_once("own work", f"the compute time of this rank is not measured: {error!r}")
@@ -138,6 +143,12 @@ class ComputeTimer:
             self.stage = stage.stage_index + 1
         self.begin(stage)
 
+    def chunk_begins(self, chunk: Any) -> None:
+        """Note that a model chunk of Megatron has its input."""
+        if megatron_waits.has_plain_replicas(chunk):
+            self._thread = threading.get_ident()
+            self.begin(chunk, self._kind)
+
     def root_begins(self, state: Any) -> None:
         """Note the outermost module of FSDP2, which may have no parameters of its own."""
         if state._state_ctx.iter_forward_root is state:
@@ -156,6 +167,10 @@ class ComputeTimer:
     def is_computing(self) -> bool:
         """Whether the rank is in a forward pass, and not known to wait."""
         return self._is_computing
+
+    def computes_in_this_thread(self) -> bool:
+        """Return `is_computing`, but False to a thread that has collectives beside the training."""
+        return self._is_computing and threading.get_ident() == self._thread
 
     def resume(self, _: object = None) -> None:
         """Note that a wait within a forward pass is over."""
@@ -348,6 +363,28 @@ def _install(device_kind: str, *, on_device: bool) -> None:
             _wrap(patch, before=ComputeTimer.before_collective)
         if Patch.STAGE_WAIT.value.module in sys.modules:
             _hook_optimizers()
+
+
+def _install_megatron() -> None:
+    _wrap(Patch.MEGATRON_FORWARD, before=ComputeTimer.chunk_begins, after=ComputeTimer.end)
+    for patch in megatron_waits.untimed_calls():
+        torch_patches.install(patch, _untimed)
+
+
+def _untimed(plain: Function) -> Function:
+    """Return a function whose time is left out of the forward pass that calls it."""
+    call = _outside_compilation()
+    is_compiling = sys.modules["torch"].compiler.is_compiling
+
+    def untimed(*arguments: Any, **named: Any) -> Any:
+        if is_compiling() or (timer := _active) is None or not timer.computes_in_this_thread():
+            return plain(*arguments, **named)
+        call(ComputeTimer.pause, None)
+        returned = plain(*arguments, **named)
+        call(ComputeTimer.resume, None)
+        return returned
+
+    return untimed
 
 
 @functools.cache

@@ -2,6 +2,8 @@
 
 A rank waits at a moment such as `step-7` while the file `wait-step-7` exists. WITHOUT_SDK: Outrider
 is not attached. REJECTED: the iteration whose loss the rerun state machine rejects.
+SLOW_RANK: the rank whose attention takes four seconds, not one, by a clock that only layers and
+waits advance.
 """
 
 import hashlib
@@ -10,15 +12,19 @@ import runpy
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import megatron.training
 import torch
 from megatron.core import dist_checkpointing
 from megatron.core.num_microbatches_calculator import get_num_microbatches
 from megatron.core.rerun_state_machine import get_rerun_state_machine
+from megatron.core.transformer.dot_product_attention import DotProductAttention
+from megatron.core.transformer.moe.moe_layer import MoELayer
 from megatron.training.callbacks import Callback
 
 from outrider.integrations import megatron as integration
+from outrider.sdk.watch import compute_timer
 
 state = megatron.training.get_train_state
 
@@ -79,6 +85,29 @@ def pretrain(config, datasets, kind, forward_step, plain=megatron.training.pretr
     plain(config, datasets, kind, forward, callbacks=[Recorder()])
 
 
+def use_test_clock(is_slow):
+    """Let time pass in the attention, and much more of it in the experts and in every wait."""
+    clock = [0.0]
+    compute_timer.time = SimpleNamespace(monotonic=lambda: clock[0])
+
+    def takes(owner, name, seconds):
+        plain = getattr(owner, name)
+
+        def method(*args, **kwargs):
+            clock[0] += seconds
+            return plain(*args, **kwargs)
+
+        setattr(owner, name, method)
+
+    takes(DotProductAttention, "forward", 4 if is_slow else 1)
+    takes(MoELayer, "routed_experts_compute", 100)
+    takes(torch.distributed.Work, "wait", 1000)
+    for name in ("allreduce", "all_gather_single", "reduce_scatter_single", "all_to_all_single"):
+        takes(torch.distributed.ProcessGroup, name, 1000)  # NCCL queues the wait in these
+
+
+if "SLOW_RANK" in os.environ:
+    use_test_clock(os.environ["SLOW_RANK"] == os.environ["RANK"])
 dist_checkpointing.save = save_and_wait
 megatron.training.pretrain = pretrain
 if "WITHOUT_SDK" in os.environ:
