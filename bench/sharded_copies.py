@@ -53,7 +53,7 @@ def main() -> int:
             place=RankIdentity(root=folder / "snapshots"),
             plan=RunOptions(),
         )
-        copier = StepCopier(run.copier, run._parts.budget)
+        copier = StepCopier(run.copier, run._parts.training.budget)
         copier.start()
         run._parts.redundancy.step_copier = copier
         held, step_time = train(run, model, optimizer, steps)
@@ -101,14 +101,14 @@ def train(run, model, optimizer, steps):
     """Return the milliseconds that the SDK held the training thread in each step, and a step's."""
     inputs = torch.randn(64, WIDTH)
     held, times = [], []
-    moving = run._steps._moving
+    moving = run._steps._begin_update
 
     def timed_moving():
         began = time.perf_counter()
         moving()
         waits.append(time.perf_counter() - began)
 
-    run._steps._moving = timed_moving
+    run._steps._begin_update = timed_moving
     for _ in range(steps):
         waits: list[float] = []
         start = time.perf_counter()

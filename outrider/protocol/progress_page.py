@@ -107,6 +107,15 @@ def private_progress_page() -> mmap.mmap:
     return memory
 
 
+def is_updating(motion: int) -> bool:
+    """Return whether the state may be changing at this value of the `motion` counter.
+
+    The counter grows when an optimizer begins and when its step ends. A reader of the state that
+    finds the same even value before and after has therefore read one step's state.
+    """
+    return motion % 2 == 1
+
+
 class ProgressWriter:
     """Writer of the trainer cell, for the training thread.
 
@@ -127,6 +136,11 @@ class ProgressWriter:
         self.nans = 0
         self._observed: tuple[int, int, float] = _NOT_OBSERVED
 
+    @property
+    def is_updating(self) -> bool:
+        """Whether the optimizer has begun, and its step has not ended."""
+        return is_updating(self.motion)
+
     def observe(self, unchanged: int | None, stage: int, reference_loss: float) -> None:
         """Set what the next write shows beside the metrics; see `cells.TrainerCell`."""
         self._observed = (0 if unchanged is None else unchanged + 1, stage, reference_loss)
@@ -146,7 +160,7 @@ class ProgressWriter:
 
     def begin_update(self) -> None:
         """Mark that the optimizer begins to change the state. Idempotent."""
-        if not self.motion & 1:
+        if not self.is_updating:
             self.motion += 1
             _SEQ.pack_into(self._memory, _MOTION_AT, self.motion)
 
@@ -159,7 +173,7 @@ class ProgressWriter:
             step: number of the step.
             begin_ns: when it began.
             now_ns: when it ended.
-            figures: in the order of `FIGURES`; NaN where none was reported.
+            metrics: in the order of `cells.METRICS`; NaN where none was reported.
             nans: bits of the metrics that were reported as NaN.
         """
         self.step = step
@@ -168,7 +182,7 @@ class ProgressWriter:
         self.metrics = metrics
         self.nans = nans
         self.progress += 1
-        if self.motion & 1:
+        if self.is_updating:
             self.motion += 1
         self._write(-1, 0)
 

@@ -5,7 +5,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from outrider.sdk.devices.device import CopyDevice, CpuDevice, device_of
@@ -41,18 +41,152 @@ from outrider.snapshots.manifest import RankFacts
 from outrider.snapshots.node_files import NodeFiles
 from outrider.snapshots.writer_claim import WriterClaim
 
+#: `address:port` -> (rank, address of its node).
+Peers = Mapping[str, tuple[int, str | None]]
+
+
+class TrainingParts:
+    """The script's objects, and what the training thread records of them in each step.
+
+    Args:
+        states: where the RNG and loader state is kept; None: there is no folder for snapshots.
+        not_saved: why the state is not saved; empty: it is.
+
+    Attributes:
+        runs_behind: the device may still be at an earlier step than the host.
+        run_facts: what identifies the run in its shards (`outrider.sdk.state.run_identity`).
+    """
+
+    def __init__(
+        self,
+        state: TrainingState,
+        identity: RankIdentity,
+        options: RunOptions,
+        *,
+        device: CopyDevice,
+        states: RankStates | None,
+        not_saved: str,
+    ) -> None:
+        self.state = state
+        self.device = device
+        self.runs_behind = device.first is not None
+        source = "saved" if not_saved else _seed_source(state, options, identity.world)
+        self.random = RandomGenerators(
+            options.seed or 0, identity.slot, source, None if not_saved else device.first
+        )
+        self.run_facts = run_identity.describe(identity.run, list(sys.argv), state.optimizers)
+        self.budget = OverheadBudget()
+        kept = None if not_saved else states
+        self.loop = LoopState(
+            state, self.random, kept, speaks=identity.slot == 0, count=self.budget.count
+        )
+        self.unsaved = UnsavedState(state, self.random, self.loop.first_values)
+        self.losses = LossCheck()
+        self.device_steps = DeviceSteps(device, state)
+        self.progress = RankProgress()
+        if self.runs_behind:
+            self.progress.follow_device(states.note_device_step if states else lambda _: None)
+        loader_time.install()
+
+
+class SavingParts:
+    """What copies the state, and makes snapshots of the copies.
+
+    Attributes:
+        archiver: None without an archive.
+    """
+
+    def __init__(self, context: RankContext) -> None:
+        self.copier = context.copier
+        self.writer = context.writer
+        self.holders = context.holders
+        self.periodic = PeriodicSnapshots(context)
+        self.early_copies = EarlyCopies(context)
+        identity = context.identity
+        self.archiver = None
+        if identity.archive and identity.root is not None:
+            self.archiver = Archiver(context, identity.root)
+        self.snapshotter = Snapshotter(context, self.archiver.add if self.archiver else None)
+
+
+class WatchingParts:
+    """What reports to the agent, and acts while the training thread is blocked."""
+
+    def __init__(
+        self, context: RankContext, training: TrainingParts, saving: SavingParts, peers: Peers
+    ) -> None:
+        self.sigterm = SigtermListener()
+        self.side = SideThread(
+            context,
+            saving.snapshotter,
+            self.sigterm,
+            peers,
+            gpu_uuid=training.device.uuid(),
+            is_uploading=saving.archiver.is_busy if saving.archiver else bool,
+        )
+        self.anomalous_steps = AnomalousSteps(
+            self.side.notify_metrics, has_scaler=training.state.has_scaler
+        )
+
+
+class FolderParts:
+    """What restores from the job's folder and keeps its records. Only a job with one has them."""
+
+    def __init__(
+        self,
+        context: RankContext,
+        training: TrainingParts,
+        states: RankStates,
+        side: SideThread,
+        report_mismatch: Callable[[str], None],
+    ) -> None:
+        identity = self._identity = context.identity
+        assert identity.root is not None
+        self._path = job_folder(identity.root, identity.job)
+        self._copier = context.copier
+        self._claim: WriterClaim | None = None
+        self.states = states
+        self.recorder = Recorder(context, identity.root)
+        self.resumer = Resumer(
+            context,
+            training.state,
+            training.random,
+            training.loop,
+            states,
+            self.recorder,
+            training.losses,
+            report_mismatch,
+            list(sys.argv),
+            side.agent_status,
+        )
+
+    def claim(self) -> bool:
+        """Claim the folder for writing; return False, and stop saving, if another job has it."""
+        if self._copier.not_saved or not (job_id := _writer_id(self._identity)):
+            return True
+        self._claim = WriterClaim(
+            self._path, job_id, lambda text: warn_once(text, text), renews=self._identity.slot == 0
+        )
+        if conflict := self._claim.take():
+            self._copier.stop(conflict)
+            self.recorder.may_write = False
+        return not conflict
+
+    def release(self) -> None:
+        """Let another job write to the folder."""
+        if self._claim is not None:
+            self._claim.release()
+
 
 class RankParts:
-    """The objects that `Run`, `StepLoop` and `RunStart` share. Nothing runs before `start_threads`.
+    """The parts that `Run`, `StepLoop` and `RunStart` share. Nothing runs before `start_threads`.
 
     Args:
         not_saved: why the state is not saved, if that is known already.
-        peers: `address:port` -> (rank, address of its node).
         trained: tensors that show the device of a job without attached models.
 
     Attributes:
-        states, recorder, resumer: None without a folder for snapshots.
-        archiver: None without an archive.
+        folder: None without a folder for snapshots.
     """
 
     def __init__(
@@ -62,143 +196,81 @@ class RankParts:
         options: RunOptions,
         *,
         not_saved: str,
-        peers: Mapping[str, tuple[int, str | None]],
+        peers: Peers,
         trained: Iterable[Any],
     ) -> None:
         self.identity = identity
         self.options = options
-        self.state = state
-        self.device, not_saved = _find_device(state, trained, not_saved)
-        self.runs_behind = self.device.first is not None
-        source = "saved" if not_saved else _seed_source(state, options, identity.world)
-        self.random = RandomGenerators(
-            options.seed or 0, identity.slot, source, None if not_saved else self.device.first
-        )
-        arguments = list(sys.argv)
-        self.run_facts = run_identity.describe(identity.run, arguments, state.optimizers)
+        device, not_saved = _find_device(state, trained, not_saved)
         if identity.root_refused:
             warn_for_job("root", f"nothing is saved: {identity.root_refused}")
-        self.states: RankStates | None = None
+        states = None
         if identity.root is not None:
-            folder = job_folder(identity.root, identity.job)
-            self.states = RankStates(folder, identity.slot, runs_ahead=self.runs_behind)
-        kept = None if not_saved else self.states
-        self.budget = OverheadBudget()
-        self.loop = LoopState(
-            state, self.random, kept, speaks=identity.slot == 0, count=self.budget.count
+            path = job_folder(identity.root, identity.job)
+            states = RankStates(path, identity.slot, runs_ahead=device.first is not None)
+        training = self.training = TrainingParts(
+            state, identity, options, device=device, states=states, not_saved=not_saved
         )
-        self.unsaved = UnsavedState(state, self.random, self.loop.first_values)
-        self.losses = LossCheck()
+        context = self._context = self._make_context()
+        self.saving = SavingParts(context)
+        self.watching = WatchingParts(context, training, self.saving, peers)
+        side = self.watching.side
+        self.redundancy = Redundancy(context, state, training.random, side, self.saving.periodic)
+        self.folder: FolderParts | None = None
+        if states is not None:
+            self.folder = FolderParts(context, training, states, side, self.report_mismatch)
+        if not_saved:
+            self.saving.copier.stop(not_saved)
 
-        self.device_steps = DeviceSteps(self.device, state)
-        self.progress = RankProgress()
-        if self.runs_behind:
-            self.progress.follow_device(self._note_device_step)
-        loader_time.install()
-
-        self.copier = Copier(
-            state=state,
-            progress=self.progress,
-            device=self.device,
-            steps=self.device_steps,
+    def _make_context(self) -> RankContext:
+        identity = self.identity
+        training = self.training
+        copier = Copier(
+            state=training.state,
+            progress=training.progress,
+            device=training.device,
+            steps=training.device_steps,
             facts=self.facts,
             identity=identity,
         )
-        self.writer = SnapshotWriter(self.copier, self._publish_node)
-        differ = ranks_differ(state, options, self.random)
-        self.holders = StateHolders(identity.slot, identity.world, differ=differ)
-        context = RankContext(
+        differ = ranks_differ(training.state, self.options, training.random)
+        return RankContext(
             identity=identity,
-            options=options,
-            holders=self.holders,
-            progress=self.progress,
-            copier=self.copier,
-            writer=self.writer,
+            options=self.options,
+            holders=StateHolders(identity.slot, identity.world, differ=differ),
+            progress=training.progress,
+            copier=copier,
+            writer=SnapshotWriter(copier, self._publish_node),
             notify=self._notify_snapshot,
-            budget=self.budget,
+            budget=training.budget,
             node_files=self._node_files(),
         )
-        self.periodic = PeriodicSnapshots(context)
-        self.early_copies = EarlyCopies(context)
-        self.archiver = None
-        if identity.archive and identity.root is not None:
-            self.archiver = Archiver(context, identity.root)
-        self.snapshotter = Snapshotter(context, self.archiver.add if self.archiver else None)
-
-        self.sigterm = SigtermListener()
-        self.side = SideThread(
-            context,
-            self.snapshotter,
-            self.sigterm,
-            peers,
-            gpu_uuid=self.device.uuid(),
-            is_uploading=self.archiver.is_busy if self.archiver else bool,
-        )
-        self.odd_steps = AnomalousSteps(self.side.notify_metrics, has_scaler=state.has_scaler)
-        self.redundancy = Redundancy(context, state, self.random, self.side, self.periodic)
-
-        self.claim: WriterClaim | None = None
-        self.recorder: Recorder | None = None
-        self.resumer: Resumer | None = None
-        if identity.root is not None and self.states is not None:
-            self.recorder = Recorder(context, identity.root)
-            self.resumer = Resumer(
-                context,
-                state,
-                self.random,
-                self.loop,
-                self.states,
-                self.recorder,
-                self.losses,
-                self.report_mismatch,
-                arguments,
-                self.side.agent_status,
-            )
-        if not_saved:
-            self.copier.stop(not_saved)
 
     def start_threads(self) -> bool:
-        """Start the side thread and its companions; return whether they run.
+        """Start the background threads; return whether they run.
 
         Call it last: an error before it must not leave a thread behind, nor a handler of SIGTERM
         without a thread that reacts to it.
         """
-        self.progress.set_phase("init", time.monotonic_ns())
-        if self.random.reseeds:
-            self.random.seed_all(0)
+        self.training.progress.set_phase("init", time.monotonic_ns())
+        if self.training.random.reseeds:
+            self.training.random.seed_all(0)
         if self.identity.run > 1:
             self._notify_snapshot("new_run", None)
-        self.sigterm.install()
+        self.watching.sigterm.install()
         try:
             self.redundancy.start()
-            if self.archiver is not None:
-                self.archiver.start()
-            if self.recorder is not None:
-                self.recorder.start()
+            if self.saving.archiver is not None:
+                self.saving.archiver.start()
+            if self.folder is not None:
+                self.folder.recorder.start()
                 self.redundancy.copy_until_compared(differ=False)
-            self.side.start()
+            self.watching.side.start()
         except RuntimeError as error:  # the process may not start more threads
-            self.sigterm.uninstall()
+            self.watching.sigterm.uninstall()
             warn_once("side", f"this rank is neither watched nor saved: {error}")
             return False
         return True
-
-    def claim_folder(self) -> bool:
-        """Return False, and stop saving, if another job writes the folder. Any may read it."""
-        identity = self.identity
-        if identity.root is None or self.copier.not_saved or not (job_id := _writer_id(identity)):
-            return True
-        self.claim = WriterClaim(
-            job_folder(identity.root, identity.job),
-            job_id,
-            lambda text: warn_once(text, text),
-            renews=identity.slot == 0,
-        )
-        if conflict := self.claim.take():
-            self.copier.stop(conflict)
-            if self.recorder is not None:
-                self.recorder.may_write = False
-        return not conflict
 
     def _node_files(self) -> NodeFiles | None:
         identity = self.identity
@@ -210,36 +282,34 @@ class RankParts:
             fence=identity.fence,
             slots=identity.node_slots,
             # An agent completes snapshots when it writes the copy of a lost rank.
-            is_readable=lambda: identity.agent is None or self.side.agent_reads_node_files,
+            is_readable=lambda: identity.agent is None or self.watching.side.agent_reads_node_files,
         )
-
-    def _note_device_step(self, step: int) -> None:
-        if self.states is not None:
-            self.states.note_device_step(step)
 
     def report_mismatch(self, why: str) -> None:
         """Log and report why a resumed job differs from the saved one; empty: it does not."""
         if why:
             warn_once(why, f"the job does not continue as it was saved: {why}")
-            self._notify_snapshot("mismatch", self.progress.finished, why)
+            self._notify_snapshot("mismatch", self.training.progress.finished, why)
 
     def _publish_node(self, step: int) -> None:
-        """Write the small states of this node's ranks, for an emergency snapshot near `step`."""
-        if self.states is not None and (node := self._node_files()) is not None:
+        """Write the RNG and loader states of this node's ranks for an emergency snapshot."""
+        if self.folder is not None and (node := self._context.node_files) is not None:
+            steps = range(step - 1, step + 2)  # the other ranks may be a step apart
             with contextlib.suppress(OSError):
-                self.states.publish_node(node, range(step - 1, step + 2), self.progress.timeline)
+                self.folder.states.publish_node(node, steps, self.training.progress.timeline)
 
     def _notify_snapshot(
         self, state: str, step: int | None, text: str | None = None, **data: Any
     ) -> None:
-        self.side.notify_snapshot(state, step, text, **data)
+        self.watching.side.notify_snapshot(state, step, text, **data)
 
     def facts(self) -> RankFacts:
         """Return the facts about this rank that its shards contain."""
         import torch
 
-        run = self.run_facts
-        if self.copier.changes_between_steps:
+        training = self.training
+        run = training.run_facts
+        if self.saving.copier.changes_between_steps:
             run = {**run, "changes_between_steps": True}
         return {
             "job": self.identity.job,
@@ -249,13 +319,13 @@ class RankParts:
             "rank": self.identity.rank,
             "threads": torch.get_num_threads(),
             "layout": {"shards": self.options.shards},
-            "rng": self.random.mode,
-            "rng_kinds": self.random.kinds(),
+            "rng": training.random.mode,
+            "rng_kinds": training.random.kinds(),
             "held": self.redundancy.held,
-            "seeds": self.random.seeds,
-            "series": self.holders.found.series,
+            "seeds": training.random.seeds,
+            "series": self.saving.holders.found.series,
             "run": run,
-            "timeline": self.progress.timeline,
+            "timeline": training.progress.timeline,
             "takes_any_rng": self.options.leaves_random_open,
         }
 

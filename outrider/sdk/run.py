@@ -43,7 +43,7 @@ class Run:
         copier, writer: copies of the state in memory, and on disk.
         loop: the RNG and loader state around each step; for the integrations of frameworks.
         unsaved: finds the script's objects that change and are not attached.
-        changes: whether the trained parameters change.
+        changes: counts the updates that leave the trained parameters unchanged.
     """
 
     def __init__(
@@ -63,15 +63,17 @@ class Run:
         self._steps = StepLoop(parts)
         self.place = identity
         self.plan = options
-        self.copier = parts.copier
-        self.writer = parts.writer
-        self.loop = parts.loop
-        self.unsaved = parts.unsaved
+        self.copier = parts.saving.copier
+        self.writer = parts.saving.writer
+        self.loop = parts.training.loop
+        self.unsaved = parts.training.unsaved
         self.changes = self._steps.changes
         self._state = state
-        self._progress = parts.progress
-        self._side = parts.side
-        self._device = parts.device
+        self._progress = parts.training.progress
+        self._saving = parts.saving
+        self._folder = parts.folder
+        self._side = parts.watching.side
+        self._device = parts.training.device
         self._step = Step(self)
         self._exception: BaseException | None = None
         self._closed = False
@@ -81,7 +83,7 @@ class Run:
         self._step_to_write: int | None = None
         self._ran_to_end = False
         self._interrupt = DeferredInterrupt(
-            lambda: self._steps.in_step and bool(self._progress.progress_page.motion & 1)
+            lambda: self._steps.in_step and self._progress.progress_page.is_updating
         )
         if parts.start_threads() and identity.root is not None and not self.not_saved:
             self._interrupt.install()
@@ -89,7 +91,7 @@ class Run:
     @property
     def reseeds(self) -> bool:
         """Whether the random generators are seeded for each step."""
-        return self._parts.random.reseeds
+        return self._parts.training.random.reseeds
 
     @property
     def finished(self) -> int:
@@ -228,7 +230,7 @@ class Run:
         After a restore the first is the saved one. If that had no batch left, the loop over the
         loader is empty, and the code after it (validation, scheduler) runs again.
         """
-        was_finished = self._parts.resumer is not None and self._parts.resumer.was_finished
+        was_finished = self._folder is not None and self._folder.resumer.was_finished
         was_finished &= not run_identity.continues_any()
         yield from self.loop.epochs(count, was_finished=was_finished)
         self._ran_to_end = True
@@ -254,7 +256,7 @@ class Run:
             self.continue_from(steps_done)
 
     def continue_from(self, step: int) -> None:
-        """Count on from a checkpoint of the script's own, before the first step.
+        """Continue from the script's own checkpoint. Call it before the first step.
 
         Args:
             step: number of the next step; the checkpoint has all before it.
@@ -269,7 +271,7 @@ class Run:
         self.end(finished=sys.exception() is None)  # it may be called in `finally`
 
     def end(self, *, finished: bool = False) -> None:
-        """End the run as `close` does, where the script may not have come to its end."""
+        """End the run as `close` does; `finished`: the script has completed its training."""
         if self._closed or os.getpid() != self._pid:
             return
         self._interrupt.uninstall()
@@ -283,50 +285,45 @@ class Run:
         self._steps.close()
         self._parts.redundancy.close()
         finished = (finished or self._ran_to_end) and not failed
-        if self._parts.recorder is not None:
-            self._parts.recorder.end(finished=finished)
-            self.writer.join(self._parts.recorder, limits.publish_seconds)
+        if self._folder is not None:
+            self._folder.recorder.end(finished=finished)
+            self.writer.join(self._folder.recorder, limits.publish_seconds)
         self._parts.redundancy.wait_for_records()
         self._side.stop("exception" if failed else "end", limits.publish_seconds)
         self.writer.wait_for_torch()
         self._device.close(limits.patience_seconds if failed else limits.publish_seconds)
-        if self._parts.archiver is not None:
-            self._parts.archiver.close(0 if failed else limits.archive_seconds)
-        if self._parts.states is not None:
-            # They show the next start how many steps are lost, also if the storage is full.
+        if self._saving.archiver is not None:
+            self._saving.archiver.close(0 if failed else limits.archive_seconds)
+        if self._folder is not None:
+            # The states show the next start how many steps are lost, also if the storage is full.
             is_saved = self._step_to_write is None or self.writer.has_committed(self._step_to_write)
-            self._parts.states.close(remove=finished and is_saved)
-        if self._parts.claim is not None:
-            self._parts.claim.release()
-        self._parts.sigterm.uninstall(still_read=self._side.is_alive())
+            self._folder.states.close(remove=finished and is_saved)
+            self._folder.release()
+        self._parts.watching.sigterm.uninstall(still_read=self._side.is_alive())
 
     def save_last_step(self) -> None:
         """Have the last step written, once, as the run ends. For the training thread."""
         progress = self._progress
         step = progress.boundary.step
-        if (
-            self._parts.recorder is None
-            or self.not_saved
-            or progress.failure
-            or self._last_saved >= step
-        ):
+        if self._folder is None or self.not_saved or progress.failure or self._last_saved >= step:
             return
         self._last_saved = step
         self._step_to_write = None
         self._steps.publish_state()
-        is_saved = step <= max(self._parts.snapshotter.written, progress.restored_on_disk)
+        is_saved = step <= max(self._saving.snapshotter.written, progress.restored_on_disk)
         if not self.plan.saves_at_end:
             return
         if is_saved:
-            if self._parts.archiver is not None and step == progress.restored_on_disk >= 0:
-                self._parts.archiver.add(step)  # the attempt that saved it may not have uploaded it
+            if self._saving.archiver is not None and step == progress.restored_on_disk >= 0:
+                # The attempt that saved it may not have uploaded it.
+                self._saving.archiver.add(step)
             return
         self._parts.redundancy.wait_for_comparison()
         self.writer.join_all(self.plan.limits.patience_seconds)
         if self.writer.has_committed(step):
             return
         # Before the record, whose comparison would reach some ranks in time and others not.
-        holders = self._parts.holders
+        holders = self._saving.holders
         replica = holders.replica() if holders.found.step < step else None
         writers = holders.writers()
         if self.place.slot in writers:
@@ -336,16 +333,16 @@ class Run:
         ):
             self._parts.redundancy.record_last_step(step)
         own = self._steps.own_record(step)
-        if request := self._parts.periodic.final_request(writers, replica, own):
-            self._parts.recorder.add(lambda: self._write_last_step(request))
+        if request := self._saving.periodic.final_request(writers, replica, own):
+            self._folder.recorder.add(lambda: self._write_last_step(request))
 
     def _write_last_step(self, request: WriteRequest) -> None:
         """Write this rank's shard, and offer it to the archive: another rank may commit it."""
         self.writer.write_here(request)
         add_late_shard(request.spec, request.slot)
         step = request.label.step
-        if self._parts.archiver is not None and has_written(request.spec, request.slot, step):
-            self._parts.archiver.add(step)
+        if self._saving.archiver is not None and has_written(request.spec, request.slot, step):
+            self._saving.archiver.add(step)
 
     @property
     def is_open(self) -> bool:
@@ -354,9 +351,9 @@ class Run:
 
     @property
     def is_over(self) -> bool:
-        """Whether it has trained in this process, or had finished before: no step need follow."""
-        resumer = self._parts.resumer
-        return self._steps.has_trained or (resumer is not None and resumer.was_finished)
+        """Whether the run may end now: it has trained here, or was restored as finished."""
+        was_finished = self._folder is not None and self._folder.resumer.was_finished
+        return self._steps.has_trained or was_finished
 
     @property
     def has_failed(self) -> bool:

@@ -25,20 +25,20 @@ class RunStart:
         self._parts = parts
         self._identity = parts.identity
         self._options = parts.options
-        self._state = parts.state
-        self._device = parts.device
-        self._runs_behind = parts.runs_behind
-        self._random = parts.random
-        self._progress = parts.progress
-        self._loop = parts.loop
-        self._copier = parts.copier
+        self._state = parts.training.state
+        self._device = parts.training.device
+        self._runs_behind = parts.training.runs_behind
+        self._random = parts.training.random
+        self._progress = parts.training.progress
+        self._loop = parts.training.loop
+        self._copier = parts.saving.copier
         self._redundancy = parts.redundancy
-        self._resumer = parts.resumer
+        self._resumer = parts.folder.resumer if parts.folder else None
         self.restored_from = ""
 
     def open_previous_copies(self) -> io.FileIO | None:
         """Open the agent's copy area of this slot's last attempt; None: there is none."""
-        files = self._parts.side.agent_files()
+        files = self._parts.watching.side.agent_files()
         if files is None or not (previous := files.previous):
             return None
         with contextlib.suppress(OSError, ValueError):
@@ -65,22 +65,24 @@ class RunStart:
         if facts is not None:
             launcher_notes.note_resumes()
             if steps.start > 0:  # the script's checkpoint has changed the parameter groups
-                self._parts.run_facts["groups"] = {}
+                self._parts.training.run_facts["groups"] = {}
             # Before the first copy, too: it shall go to the agent's memory.
             if (self._identity.attempt > 1 or self._redundancy.step_copier) and (
-                files := self._parts.side.agent_files()
+                files := self._parts.watching.side.agent_files()
             ):
                 order = files.rerun if self._identity.run == 1 else None
         with self._device.as_current():  # the ranks compare their findings on it
             saved = self._resumer.restore(facts, previous, steps, order, rolls_back=rolls_back)
-            self._parts.odd_steps.rerun_steps = self._resumer.rerun_steps
+            self._parts.watching.anomalous_steps.rerun_steps = self._resumer.rerun_steps
             if saved is None:
                 return None
             boundary = self._progress.boundary
             stamp = self._state.stamp(self._state.small.capture())
             self._progress.boundary = boundary._replace(stamp=stamp)
             if self._runs_behind:
-                self._parts.device_steps.step_ended(saved.step, self._device.record_events())
+                self._parts.training.device_steps.step_ended(
+                    saved.step, self._device.record_events()
+                )
             held = int.from_bytes(self._resumer.proof[:7])  # it fits a signed 64-bit number
             own = [
                 self._progress.restored_on_disk != saved.step,
@@ -90,29 +92,29 @@ class RunStart:
                 [*own, held, -held], self._identity.world
             )
         # The first snapshot comes before the ranks are compared, and each state needs a writer.
-        self._parts.holders.expect(
+        self._parts.saving.holders.expect(
             differ=ranks_differ(self._state, self._options, self._random) or most != -negated
         )
         self._redundancy.copy_until_compared(differ=bool(may_differ))
-        self._parts.periodic.schedule_next(
+        self._parts.saving.periodic.schedule_next(
             at_once=bool(not_on_disk) or self._resumer.needs_snapshot
         )
         self.restored_from = saved.source
         return saved.step
 
     def continue_from(self, step: int) -> None:
-        """Count on from a checkpoint of the script's own, with `step` as the next one."""
+        """Continue from the script's own checkpoint, with `step` as the next one."""
         if self._resumer is not None:
             self._resumer.continue_from(step)
         launcher_notes.note_resumes()
         if step:  # the script's checkpoint has changed the parameter groups
-            self._parts.run_facts["groups"] = {}
+            self._parts.training.run_facts["groups"] = {}
             self._report_foreign_checkpoint(step)
         if self._resumer is not None:
             why = LossReason("no later step is restored than the script's own checkpoint")
             self._resumer.report(step, why)
         self._progress.finished = self._progress.own_checkpoint = step - 1
-        self._parts.periodic.schedule_next()
+        self._parts.saving.periodic.schedule_next()
         if self._random.reseeds:
             self._random.seed_all(step)
 

@@ -36,10 +36,10 @@ _NORM: Final = cells.METRICS.index("grad_norm")
 
 
 class StepLoop:
-    """Follows the begin of each step, its optimizer and its end.
+    """Records when each step begins, when its optimizer runs, and when it ends.
 
     Attributes:
-        changes: whether the trained parameters change.
+        changes: counts the updates that leave the trained parameters unchanged.
         in_step: the script is inside `run.step()`.
         has_trained: a step has ended in this process, in a job with a folder for snapshots.
         samples: as reported for the step in flight.
@@ -49,16 +49,19 @@ class StepLoop:
         self._parts = parts
         self._identity = parts.identity
         self._options = parts.options
-        self._state = parts.state
-        self._device = parts.device
-        self._runs_behind = parts.runs_behind
-        self._random = parts.random
-        self._progress = parts.progress
-        self._loop = parts.loop
-        self._copier = parts.copier
+        self._state = parts.training.state
+        self._device = parts.training.device
+        self._runs_behind = parts.training.runs_behind
+        self._random = parts.training.random
+        self._progress = parts.training.progress
+        self._loop = parts.training.loop
+        self._copier = parts.saving.copier
         self._redundancy = parts.redundancy
-        self._resumer = parts.resumer
-        self._budget = parts.budget
+        self._folder = parts.folder
+        self._saving = parts.saving
+        self._watching = parts.watching
+        self._device_steps = parts.training.device_steps
+        self._budget = parts.training.budget
         self._pid = os.getpid()
         self.steps_begun = 0
         self.in_step = False
@@ -66,8 +69,7 @@ class StepLoop:
         self.samples: object = None
         #: The optimizer was captured in a graph, whose launches call no hook.
         self._is_graph_captured = False
-        #: A snapshot is made of the last step, so its RNG and loader state goes to the shared
-        #: folder.
+        #: The last step is in a snapshot, which still needs its RNG and loader state.
         self._publishes = False
         self._has_stepped = False
         self._optimizer_ran = False
@@ -83,9 +85,9 @@ class StepLoop:
         optimizers = self._hook_optimizers()
         self.changes = ParameterChanges(
             lambda: (tensor for optimizer in optimizers for tensor in optimizer.trained()),
-            parts.device,
+            parts.training.device,
         )
-        self._compute_timer = ComputeTimer(parts.device)
+        self._compute_timer = ComputeTimer(parts.training.device)
         # One of the two has the loss, also in a pipeline.
         is_outer = parts.identity.slot in (0, parts.identity.world - 1)
         self._reference = ReferenceRun(parts.identity.reference if is_outer else "")
@@ -122,8 +124,8 @@ class StepLoop:
 
     def _begin(self) -> None:
         try:
-            if not self.steps_begun and self._resumer is not None and self._parts.claim_folder():
-                self._resumer.begin_training()
+            if not self.steps_begun and self._folder is not None and self._folder.claim():
+                self._folder.resumer.begin_training()
             if self.steps_begun.bit_count() == 1:  # after 1, 2, 4, 8, .. steps
                 self._check_for_changes()
             if self.steps_begun.bit_count() <= 1:
@@ -132,7 +134,9 @@ class StepLoop:
             if self._publishes:
                 self.publish_state(with_node=True)
             if self._progress.ending:  # another step would only be lost
-                self._parts.writer.join(self._parts.side, 2 * self._options.limits.publish_seconds)
+                self._saving.writer.join(
+                    self._watching.side, 2 * self._options.limits.publish_seconds
+                )
             now = time.monotonic_ns()
             if not self._progress.training:
                 self._enter_train(now)
@@ -153,7 +157,7 @@ class StepLoop:
         progress = self._progress
         step = progress.finished + 1
         try:
-            if not progress.progress_page.motion & 1:  # no optimizer ran
+            if not progress.progress_page.is_updating:  # no optimizer ran
                 if self._redundancy.step_copier is not None:
                     self._redundancy.step_copier.before_optimizer()
                 self._mark_state_changing()
@@ -165,7 +169,7 @@ class StepLoop:
             if not self._copier.not_saved:
                 loss = _reported(metrics, nans, _LOSS)
                 ended = self._record_boundary(step, loss)
-                if self._parts.side.wants_metrics and self._resumer is not None:
+                if self._watching.side.wants_metrics and self._folder is not None:
                     self._record_metrics(step, loss, _reported(metrics, nans, _NORM))
             if self._runs_behind:
                 progress.end_step(metrics, nans, ended or self._device.record_events())
@@ -177,13 +181,13 @@ class StepLoop:
             if not self._copier.not_saved and progress.boundary.step == step:
                 self._save_if_due(step)
                 if self._runs_behind:
-                    self._parts.device_steps.catch_up(self._progress.durations)
-            elif self._parts.states is not None:
-                self._parts.states.note_step(step)
-            if self._parts.recorder is not None and not self.has_trained:
+                    self._device_steps.catch_up(self._progress.durations)
+            elif self._folder is not None:
+                self._folder.states.note_step(step)
+            if self._folder is not None and not self.has_trained:
                 self.has_trained = True
                 progress.update()  # the rank's file in memory has only now been made
-                self._parts.recorder.record_now()
+                self._folder.recorder.record_now()
         except Exception as error:  # monitoring must not stop the training
             progress.finished = step
             warn_once("end", f"error in monitoring of steps, training continues: {error!r}")
@@ -202,22 +206,22 @@ class StepLoop:
 
     def _copy_early(self) -> None:
         if (
-            self._parts.recorder is None
+            self._folder is None
             or self._copier.not_saved
             or self._redundancy.is_closed
             or os.getpid() != self._pid
         ):
             return
         try:
-            self._parts.early_copies.copy(self._redundancy.step_copier)
+            self._saving.early_copies.copy(self._redundancy.step_copier)
         except Exception as error:  # monitoring must not stop the training
             warn_once("early copy", f"error in copying, training continues: {error!r}")
 
     def is_skipped(self) -> bool:
         """Return whether a rerun has shown the batch of the step in flight to be bad."""
-        self._parts.odd_steps.can_skip = True
+        self._watching.anomalous_steps.can_skip = True
         step = self._progress.finished + 1
-        skipped = self._resumer.skipped if self._resumer is not None else ()
+        skipped = self._folder.resumer.skipped if self._folder is not None else ()
         if not any(first <= step <= last for first, last in skipped):
             return False
         info(f"step {step} is skipped: it has a bad batch", always=self._identity.slot == 0)
@@ -230,19 +234,19 @@ class StepLoop:
             with_node: the node's other ranks do the same now.
         """
         self._publishes = False
-        states = self._parts.states
         boundary = self._progress.boundary
-        if self._parts.recorder is not None and states is not None and self.has_trained:
+        if self._folder is not None and self.has_trained:
+            states = self._folder.states
             arguments = (boundary.step, self._redundancy.proof, dict(boundary.parts))
-            recorder = self._parts.recorder
+            recorder = self._folder.recorder
             write = recorder.with_node("states") if with_node else files.replace
             recorder.add(lambda: states.publish(*arguments, self._progress.timeline, write))
 
     def own_record(self, step: int) -> OwnRecord | None:
-        """Return what this rank has recorded of a step; None: nothing."""
+        """Return this rank's fingerprint at a step; None: it has not recorded one."""
         fingerprint = self._redundancy.held.get(str(step))
-        recorder = self._parts.recorder
-        return OwnRecord(fingerprint, recorder.add) if fingerprint and recorder else None
+        folder = self._folder
+        return OwnRecord(fingerprint, folder.recorder.add) if fingerprint and folder else None
 
     def _check_for_changes(self) -> None:
         """Find out whether the script has changed the state since the last step's end."""
@@ -256,9 +260,9 @@ class StepLoop:
             self._copier.changes_between_steps = True
 
     def _check_for_unsaved_state(self) -> None:
-        is_saved = self._resumer is not None and not self._copier.not_saved
+        is_saved = self._folder is not None and not self._copier.not_saved
         if is_saved and self._identity.slot == 0 and not self._device.is_capturing():
-            self._parts.unsaved.check(self.steps_begun)
+            self._parts.training.unsaved.check(self.steps_begun)
 
     def _check_for_new_state(self) -> None:
         """Stop saving if the first step has given a module state that no copy would have."""
@@ -274,7 +278,7 @@ class StepLoop:
         boundary = self._progress.boundary
         try:
             position = boundary.data if boundary.step == step else None
-            self._parts.odd_steps.add(step, loss, norm, samples, position)
+            self._watching.anomalous_steps.add(step, loss, norm, samples, position)
         except Exception as error:  # the script may report anything as its samples
             warn_once("figures", f"the figures of step {step} were not reported: {error!r}")
 
@@ -296,8 +300,8 @@ class StepLoop:
         progress.observe(self.changes.unchanged, work.stage, self._reference.loss_at(step))
 
     def _save_if_due(self, step: int) -> None:
-        due = self._parts.periodic.may_be_due(step)
-        common = due and self._parts.periodic.is_common(step)
+        due = self._saving.periodic.may_be_due(step)
+        common = due and self._saving.periodic.is_common(step)
         self._redundancy.step_ended(step, is_saved_by_all=common)
         self._loop.keep(self._redundancy.proof)
         if self._probe_every and (step + 1) % self._probe_every == 0:
@@ -316,7 +320,7 @@ class StepLoop:
             self._copier.make_requested()
 
     def _save(self, step: int, *, common: bool) -> None:
-        self._publishes = self._parts.periodic.save(step, common=common, own=self.own_record(step))
+        self._publishes = self._saving.periodic.save(step, common=common, own=self.own_record(step))
 
     def _probe(self) -> list[float]:
         assert self._options.probe is not None
@@ -331,8 +335,8 @@ class StepLoop:
         Returns:
             The end of a step that can be saved, on a device.
         """
-        self._parts.periodic.step_ended(loss)
-        if loss is not None and (why := self._parts.losses.add(step, loss)):
+        self._saving.periodic.step_ended(loss)
+        if loss is not None and (why := self._parts.training.losses.add(step, loss)):
             self._parts.report_mismatch(why)
         before = self._scaler_updates
         self._scaler_updates = self._state.scaler_updates()
@@ -341,11 +345,11 @@ class StepLoop:
         )
         self._optimizer_ran = False
         if (end := self._loop.step_ended(step, can_be_saved=changed)) is not None:
-            losses = tuple(self._parts.losses.recent)
+            losses = tuple(self._parts.training.losses.recent)
             stamp = self._state.stamp(end.small, samples=not self._device.is_capturing())
             ended = self._device.record_events() if self._runs_behind else None
             if ended is not None:
-                self._parts.device_steps.step_ended(step, ended)
+                self._device_steps.step_ended(step, ended)
             self._progress.boundary = Boundary(step, *end, loss, losses, stamp)
             return ended
         if step - self._progress.boundary.step >= self._idle_steps_checked:
@@ -373,7 +377,7 @@ class StepLoop:
             )
 
     def _enter_train(self, now_ns: int) -> None:
-        """Begin the phase `train`, unaffected by random numbers drawn in the phase before."""
+        """Begin the phase `train`; reseed, so that draws in an evaluation do not affect it."""
         self._progress.enter_train(now_ns)
         if self._random.reseeds:
             self._random.seed_all(self._progress.finished + 1)
@@ -384,23 +388,22 @@ class StepLoop:
             return
         self._optimizer_ran = True
         self._note_update()
-        self._moving()
+        self._begin_update()
 
     def _note_update(self) -> None:
         may_skip = any(optimizer.may_skip() for optimizer in self._state.optimizers.values())
         self.changes.optimizer_runs(may_skip=may_skip)
 
-    def _moving(self) -> None:
+    def _begin_update(self) -> None:
         """Mark that the state changes from now on, after the copy of the last step is made."""
-        progress_page = self._progress.progress_page
-        if progress_page.motion & 1:
+        if self._progress.progress_page.is_updating:
             return
         if self._redundancy.step_copier is not None:
             self._redundancy.step_copier.before_optimizer()
         if not self._diverged and self._progress.has_diverged():
             self._save_before_nan()
         try:
-            self._parts.device_steps.state_changes(self._progress.boundary)
+            self._device_steps.state_changes(self._progress.boundary)
         except Exception as error:  # monitoring must not stop the training
             warn_once("device", f"error in monitoring of the device, training continues: {error!r}")
         self._mark_state_changing()
@@ -437,8 +440,8 @@ class StepLoop:
             now = time.monotonic()
             deadline = now + self._options.limits.publish_seconds
             if all(map(_is_finite, parameters)):
-                if self._parts.snapshotter.write_unordered(now):
-                    self._parts.writer.wait(deadline)
+                if self._saving.snapshotter.write_unordered(now):
+                    self._saving.writer.wait(deadline)
             elif self._identity.world > 1 and step >= 0:  # a replica may still be healthy
                 while newest_step(root, self._identity.job) != step and time.monotonic() < deadline:
                     time.sleep(self._options.limits.poll_seconds)

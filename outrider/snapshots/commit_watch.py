@@ -109,7 +109,7 @@ class CommitWatch:
         return self._state
 
     def leave(self) -> None:
-        """End the wait without a result that the other ranks could take over."""
+        """Give up the lease, so that another rank tries to complete the snapshot."""
         if self._turn is not None:
             self._turn.give_up()
 

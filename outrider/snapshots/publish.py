@@ -254,7 +254,7 @@ class SnapshotCommit:
 
 
 def unfinished_shards(spec: SnapshotSpec) -> dict[str, int]:
-    """Return name -> size of the few first files in which shards of this snapshot are written."""
+    """Return name -> size of some of the temporary files of shards that are being written."""
     found: dict[str, int] = {}
     for _, folder in _folders(spec):
         for path in sorted(folder.glob(f".*.f{spec.fence}.{EXTENSION}.*"))[:_FOLDERS_MAX]:
@@ -273,7 +273,7 @@ def has_written(spec: SnapshotSpec, slot: int, first: int, *, or_entry_alone: bo
 
 
 def _owners(entries: dict[int, ShardEntry]) -> dict[int, int]:
-    """Return slot -> slot whose shard has its bits, of those for which one is written."""
+    """Return slot -> slot whose written shard has its state; slots without one are missing."""
     bases = find_bases(entries)
     written = {
         slot: slot

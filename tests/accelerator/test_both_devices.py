@@ -142,7 +142,7 @@ def test_a_rank_that_outlives_an_abort_after_three_seconds_saves_the_step_before
     dist.group.WORLD.abort()
     assert job.model.weight.cpu().unique().item() == last + 1, "the queued optimizer has run"
     eventually(lambda: job.run._progress.completed == last + 1)
-    assert job.run._parts.snapshotter.write_unordered(time.monotonic())
+    assert job.run._parts.saving.snapshotter.write_unordered(time.monotonic())
     job.run.close()
     (shard,) = tmp_path.glob("j/step-*/*.safetensors")
     assert newest_step(tmp_path, "j") == last

@@ -47,7 +47,7 @@ def test_the_python_time_of_copies_is_paid_from_the_budget(tmp_path: Path) -> No
     for _ in range(3):
         job.step()
     job.run.close()
-    assert job.run._parts.budget.credit_seconds < -3000
+    assert job.run._parts.training.budget.credit_seconds < -3000
     assert copier.wanted_interval() > 1
 
 
@@ -77,7 +77,7 @@ def test_the_side_thread_is_charged_and_puts_off_routine_checks_only(tmp_path: P
     job = CountingJob(tmp_path)
     side = job.run._side
     job.step()
-    eventually(lambda: job.run._parts.budget.side_thread_seconds > 0)
+    eventually(lambda: job.run._parts.training.budget.side_thread_seconds > 0)
     job.run.close()
     side._stop_at = math.inf
     side._check_interval.pause_seconds = lambda _: 0.1

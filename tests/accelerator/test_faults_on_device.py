@@ -81,7 +81,7 @@ def test_sigterm_in_a_hang_saves_the_last_step_of_the_device(tmp_path: Path, rea
         progress = job.run._progress
         has_stopped = {
             "before": lambda: progress.in_flight == 5,
-            "after": lambda: progress.progress_page.motion & 1,
+            "after": lambda: progress.progress_page.is_updating,
             "never": lambda: progress.finished == 6,
         }[read]
         in_thread(lambda: (eventually(has_stopped), os.kill(os.getpid(), signal.SIGTERM)))
@@ -149,7 +149,7 @@ def test_ranks_restore_in_a_group_that_was_made_without_a_backend(tmp_path: Path
         if expected is None:
             job.steps(2)
             job.run.copier.copy("test", seconds=0)
-            eventually(lambda: job.run._parts.holders.found.step >= 1)
+            eventually(lambda: job.run._parts.saving.holders.found.step >= 1)
         job.run.close()
         dist.barrier(device_ids=[dist.get_rank()])
 

@@ -200,7 +200,7 @@ def test_the_optimizer_follows_a_copy_that_the_host_has_not_waited_for(tmp_path:
     with control.Hold(stream._stream):
         job.step()
         checked.wait()
-        job.run._parts.budget.credit_seconds = 0.0
+        job.run._parts.training.budget.credit_seconds = 0.0
         job.run._step_copier._copy_seconds = 10**6  # so the next step is not copied
         job.step()
         moved.set()
@@ -265,7 +265,9 @@ def test_a_step_that_an_abort_has_let_end_is_not_copied(tmp_path: Path, ahead: i
     dist.group.WORLD.communicator.is_cut = True
     for _ in range(ahead):
         job.step()
-    eventually(lambda: job.run.copier.newest(5) and not job.run._parts.device_steps.trusts(6))
+    eventually(
+        lambda: job.run.copier.newest(5) and not job.run._parts.training.device_steps.trusts(6)
+    )
     dist.group.WORLD.abort()
     torch.accelerator.synchronize()
     with pytest.raises(SnapshotError, match="ended after a stall"):
@@ -365,7 +367,7 @@ def test_a_slow_step_is_no_failed_snapshot(tmp_path: Path) -> None:
         job.run.copier.note_stall()
     torch.accelerator.synchronize()
     job.step()
-    assert job.run._parts.snapshotter.copy("stall") is None
+    assert job.run._parts.saving.snapshotter.copy("stall") is None
     assert states == []
     (line,) = lines
     assert "snapshot of step 4 is left out: the last step ended after a stall" in line

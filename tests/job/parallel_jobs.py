@@ -170,7 +170,9 @@ def train(kind, rank, port, folder, agent, attempt):
 def until_ready_to_save(run):
     """Wait until the ranks are compared and no snapshot is being written: steps take 10 ms."""
     deadline = time.monotonic() + 30
-    while time.monotonic() < deadline and (run.writer.busy() or run._parts.holders.found.step < 3):
+    while time.monotonic() < deadline and (
+        run.writer.busy() or run._parts.saving.holders.found.step < 3
+    ):
         time.sleep(0.01)
 
 

@@ -38,7 +38,7 @@ SCRIPT = """
             model.weight.data.fill_(10.0 * rank + number)
         while is_copied and not run.copier.newest(number):
             time.sleep(0.01)
-    while run._parts.holders.found.step < 3:
+    while run._parts.saving.holders.found.step < 3:
         time.sleep(0.01)
     if rank:
         dist.send(torch.tensor([os.getpid()]), 0)

@@ -111,7 +111,7 @@ def diverge_after_last_comparison(folder, **options):
     run, step, table = attach(folder, 1, **options)
     for _ in range(5):
         step()
-    until(lambda: run._parts.holders.found.step == 3)
+    until(lambda: run._parts.saving.holders.found.step == 3)
     step(lambda: table[7].fill_(dist.get_rank() > 0))
     dist.barrier()
     return run

@@ -40,7 +40,7 @@ def training(layout, rank, store, fails):
                 model(torch.randn(3, 4)).square().mean().backward()
                 optimizer.step()
         if fails:  # as after a fault whose snapshot could not be written
-            while run._parts.holders.found.step < FAULT_STEP - 1:
+            while run._parts.saving.holders.found.step < FAULT_STEP - 1:
                 time.sleep(0.01)
             run.copier.copy("alone", seconds=60, queue_seconds=60)
             dist.barrier()

@@ -112,7 +112,7 @@ def job(folder, number, kind, world, steps, *, without=None, **variables):
                 given["optimizer"].zero_grad()
                 model(torch.randn(2, WIDTH) + batch[:, None]).sin().mean().backward()
                 given["optimizer"].step()
-        while world > 1 and run._parts.holders.found.step < 0:
+        while world > 1 and run._parts.saving.holders.found.step < 0:
             time.sleep(0.01)
         run.close()
         values = (getattr(x, "to_local", x.detach)() for x in model.state_dict().values())

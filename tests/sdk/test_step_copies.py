@@ -110,7 +110,7 @@ def test_a_periodic_snapshot_that_another_rank_leaves_out_is_no_failure(tmp_path
     with job.run:
         job.train(19)
         with mock.patch.object(job.run.copier, "copy", side_effect=UnverifiedStepError):
-            job.run._parts.periodic._begin(19, frozenset({0, 1}), common=True)
+            job.run._parts.saving.periodic._begin(19, frozenset({0, 1}), common=True)
         job.train(1)
         job.run.writer.wait()
     assert states == ["begin"]
@@ -171,7 +171,7 @@ def test_the_record_of_each_step_is_reported_as_overhead(tmp_path, monkeypatch):
         for _ in range(3):
             with run.step():
                 optimizer.step()
-        budget = run._parts.budget
+        budget = run._parts.training.budget
         assert budget.share > 1 and budget.required_share == 0
 
 
@@ -198,7 +198,7 @@ def test_a_step_carries_the_overhead_and_what_a_fault_would_cost(tmp_path, monke
                 optimizer.step()
             until(lambda number=number: run.copier.newest(number))
             side_thread_seconds += 1e6
-            until(lambda: run._parts.budget.side_thread_seconds == side_thread_seconds)  # noqa: B023
+            until(lambda: run._parts.training.budget.side_thread_seconds == side_thread_seconds)  # noqa: B023
         until(
             lambda: (
                 reported().get("rank_risk_steps") == 0 and reported().get("node_risk_steps") == 3

@@ -455,8 +455,8 @@ def test_every_rank_writes_periodic_snapshots_if_all_hold_different_states(
         lambda: (held := replicas.newest_record(tmp_path / "j", 0)) and held.step == 1 and held
     )
     replicas.record(tmp_path / "j", 1, held._replace(fingerprint="another"))
-    until(lambda: run._parts.holders.found.copied)
-    assert run._parts.holders.writers() == {0, 1}
+    until(lambda: run._parts.saving.holders.found.copied)
+    assert run._parts.saving.holders.writers() == {0, 1}
     train(run, model, optimizer, steps=2)
     until(lambda: list(tmp_path.glob("j/step-00000003/slot-00000.*.json")))
     assert newest_step(tmp_path, "j") is None, "slot 1 has not written its state"

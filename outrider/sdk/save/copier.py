@@ -21,6 +21,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from outrider.protocol.area import EACH_STEP, CopyArea, Label
+from outrider.protocol.progress_page import is_updating
 from outrider.sdk.devices.device import CopyDevice
 from outrider.sdk.log import warn_once
 from outrider.sdk.save import launcher_area
@@ -259,7 +260,7 @@ class Copier:
                 if (label := self.newest(self._progress.boundary.step)) is not None:
                     return label
                 motion = self._progress.progress_page.motion
-                if not motion & 1 and self.steps.settled():
+                if not is_updating(motion) and self.steps.settled():
                     label = self._copy_once(cause, motion, ignored=_AVERAGES if is_last else ())
                 elif seconds and (left := self.steps.left_behind()) is not None:
                     label = self._copy_left_behind(cause, left)
@@ -296,7 +297,11 @@ class Copier:
             for _ in range(_ATTEMPTS):
                 motion = self._progress.progress_page.motion
                 label = self.newest(step)
-                if label is None and not motion & 1 and self._progress.boundary.step == step:
+                if (
+                    label is None
+                    and not is_updating(motion)
+                    and self._progress.boundary.step == step
+                ):
                     label = self._copy_once(cause, motion, on_launched)
                 elif label is None and (left := self.steps.left_behind()) is not None:
                     if left.boundary.step != step:

@@ -189,7 +189,7 @@ class PeriodicSnapshots:
     def _save_if_diverged(
         self, step: int, own: OwnRecord, replica: int, writers: frozenset[int]
     ) -> None:
-        """Copy and write a step beside the training, unless the replica still has the same."""
+        """Copy and write a step in the background, if its state differs from the replica's."""
         context = self._context
         spec = self._request(Label(half=0, step=step), writers, step).spec
         if not needs_shard(spec, own.fingerprint, replica, context.options.limits.patience_seconds):
@@ -333,7 +333,7 @@ class PeriodicSnapshots:
         return statistics.median_low(self._context.progress.durations() or [0]) / 1e9
 
     def _leave_out(self, step: int, why: str) -> None:
-        """Go without a snapshot for a reason that is no failure."""
+        """Omit a snapshot without reporting a failure."""
         info(f"the periodic snapshot of step {step} is left out: {why}", always=True)
         self._notify_writers(step, f"{LEFT_OUT}rank {self._context.identity.rank}: {why}")
 

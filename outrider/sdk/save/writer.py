@@ -80,7 +80,11 @@ class WriteRequest:
 
 
 class WriteProgress:
-    """Until when a write counts as making progress, its own or that of the ranks it waits for."""
+    """The progress of a write, or of the ranks that it waits for.
+
+    Attributes:
+        until: monotonic seconds at which the write counts as stuck, unless it advances before.
+    """
 
     def __init__(self, request: WriteRequest) -> None:
         self.request = request
@@ -197,7 +201,7 @@ def _may_be_transient(state: CommitState, progress: WriteProgress, waited_second
 
 
 class _Shards:
-    """Writes the copies of one rank, but for those whose bits another rank writes."""
+    """Writes the copies of one rank, except those of which a replica writes the same bytes."""
 
     def __init__(
         self,

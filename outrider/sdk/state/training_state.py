@@ -125,8 +125,8 @@ _POSITION_LOST: Final = (
 class TrainingState:
     """The job's objects. Each argument may be one object, a list or a dict of them, or None.
 
-    Parameters, moments and scaler should change only while the `motion` counter is odd, so they are
-    read when a copy is made; `stamp` shows whether they did. What changes at other times is
+    Parameters, moments and scaler should change only from the optimizer to the step's end, so they
+    are read when a copy is made; `stamp` shows any other change. What changes at other times is
     recorded on the training thread: data position, sampler's epoch and buffers (batch statistics)
     by `record_step_end`, the rest through `small`.
 
