@@ -4,11 +4,13 @@ import builtins
 import io
 import json
 import os
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -257,6 +259,23 @@ def test_the_entries_of_a_node_are_one_file_in_an_emergency(tmp_path, patient, m
     assert len(shard_files(tmp_path)) == states
     (snapshot,) = usable_sets(tmp_path, "j").sets
     assert why_invalid(snapshot) is None
+
+
+def test_the_wait_for_a_dead_ranks_entry_counts_towards_the_deadline(tmp_path, monkeypatch):
+    clock = [time.monotonic()]
+
+    def sleep(seconds):
+        clock[0] += seconds
+
+    fake = SimpleNamespace(monotonic=lambda: clock[0], sleep=sleep, time=time.time)
+    for module in (writer, node_files, sys.modules[__name__]):
+        monkeypatch.setattr(module, "time", fake)
+    monkeypatch.setattr(node_files.node_peers, "wait_readable", lambda _, seconds: sleep(seconds))
+    began = clock[0]
+    node = NodeFiles(root=tmp_path, job="j", fence=FENCE, slots=range(2))
+    with pytest.raises(SnapshotError):
+        save(spec_of(tmp_path, 2), 0, seconds=10, node=node)
+    assert clock[0] - began == pytest.approx(10, abs=0.3)
 
 
 def test_a_skipped_periodic_snapshot_ends_the_wait_of_the_other_writers(tmp_path):

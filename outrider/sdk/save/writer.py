@@ -10,6 +10,7 @@ from typing import Final, cast
 from outrider.protocol.area import CopyArea, Label
 from outrider.sdk.settings import Limits
 from outrider.sdk.state.rank_states import RankStates
+from outrider.snapshots import node_files
 from outrider.snapshots.commit_watch import (
     GROWTH_SECONDS,
     CommitState,
@@ -84,17 +85,20 @@ class WriteProgress:
 
     Attributes:
         until: monotonic seconds at which the write counts as stuck, unless it advances before.
+        advanced_at: when this rank's own shard made progress last.
     """
 
     def __init__(self, request: WriteRequest) -> None:
         self.request = request
-        self.until = time.monotonic() + request.stuck_seconds
+        self.advanced_at = time.monotonic()
+        self.until = self.advanced_at + request.stuck_seconds
         self._others: Collection[tuple[str, int]] = ()
         self._others_until = 0.0
 
     def advanced(self) -> None:
         """Note progress of this rank's own shard."""
-        self.until = time.monotonic() + self.request.stuck_seconds
+        self.advanced_at = time.monotonic()
+        self.until = self.advanced_at + self.request.stuck_seconds
 
     def written(self) -> None:
         """Note that this rank has nothing more to write."""
@@ -140,6 +144,8 @@ def write(
     # The other ranks may need as long for their shards.
     written_at = time.monotonic()
     deadline = written_at + request.deadline - began
+    if request.node is not None:  # the entry has waited for the node's ranks, perhaps a dead one
+        deadline -= min(written_at - progress.advanced_at, node_files.GATHER_SECONDS)
     half_time = max(0.0, request.deadline - began) / 2
     wait_until = began + min(request.patience_seconds, half_time)
     watch = CommitWatch(spec, request.label.step, request.cause, defers=_defers(request))
