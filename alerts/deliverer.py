@@ -471,15 +471,15 @@ class Deliverer:
 
     async def _send(self, route: Route, row: OutboxRow) -> Attempt:
         try:
-            if isinstance(route.sender, SchedulerSender) and (
-                dropped := await self._late_orders.drop_if_outdated(row, time.monotonic())
-            ):
+            if dropped := await self._drop_if_outdated(route, row):
                 return dropped
             if row.type != RESTART:
                 return await route.sender.send(row, time.time())
             done = await self.launchers.restart(row)
             if isinstance(done, Attempt):
                 return done
+            if dropped := await self._drop_if_outdated(route, row):  # its launchers were awaited
+                return dropped
             if isinstance(route.sender, SchedulerSender):
                 await self.launchers.wait_for_nodes(row)
             return await route.sender.send(done, time.time())
@@ -489,6 +489,11 @@ class Deliverer:
             log.exception("sender_bug", target=row.target, row=row.id)
             reason = f"internal error: {error!r}"
             return Attempt(outcome="retry", reason=reason, reason_code="internal")
+
+    async def _drop_if_outdated(self, route: Route, row: OutboxRow) -> Attempt | None:
+        if not isinstance(route.sender, SchedulerSender):
+            return None
+        return await self._late_orders.drop_if_outdated(row, time.monotonic())
 
     def _targets(self, row: OutboxRow) -> list[str]:
         if row.target:

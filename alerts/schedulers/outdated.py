@@ -48,12 +48,13 @@ def outcome_if_outdated(row: OutboxRow, council: CouncilView) -> Attempt | None:
         order = read_message(row.body).data
     except UNREADABLE:
         return None  # the sender reports it
-    if (
-        row.action == "restart"
-        and order.job is not None
-        and council.is_training(job_key(order.job, order.launch))
-    ):
-        return _dropped("old_attempt", f"{order.job} trains again")
+    if row.action == "restart" and order.job is not None:
+        job = job_key(order.job, order.launch)
+        if council.is_training(job):
+            return _dropped("old_attempt", f"{order.job} trains again")
+        newest = council.ordered_restart(job)
+        if newest is not None and newest.decision_id not in ("", row.decision_id):
+            return _dropped("old_fence", f"another restart of {order.job} was ordered")
     is_out = council.nodes.get(order.node or "", IN_SERVICE).is_removed
     if row.action in ("quarantine", "drain") and not is_out:
         return _dropped("old_fence", f"{order.node} was released")

@@ -35,6 +35,13 @@ def test_an_order_is_dropped_once_its_job_trains_or_its_node_was_released(order,
     assert (outcome_if_outdated(order, council(**state)) is not None) is is_dropped
 
 
+@pytest.mark.parametrize(("newest", "is_dropped"), [(RESTART.decision_id, False), ("later", True)])
+def test_a_restart_is_dropped_once_another_has_replaced_it(newest, is_dropped):
+    restart = {"attempt": 1, "incident": "i1", "decided_t": 0.0, "decision_id": newest}
+    state = council(version=5, conditions=job_in("waiting"), jobs={"llm": {"restart": restart}})
+    assert (outcome_if_outdated(RESTART, state) is not None) is is_dropped
+
+
 @pytest.mark.parametrize("order", [RESTART, DRAIN])
 def test_nothing_is_dropped_under_a_leader_of_an_earlier_release(order):
     assert outcome_if_outdated(order, council(version=3)) is None

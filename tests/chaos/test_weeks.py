@@ -67,6 +67,7 @@ FOUND_AMONG_OTHERS = {
     30085: "an order that a release had overtaken kept the job off that node for good",
     30100: "a description that had waited in a spool was taken for a new start",
     30129: "another team's pods with the same label made a failed job count as replaced",
+    40023: "an order that a later one had replaced gave the job's nodes back",
 }
 
 
