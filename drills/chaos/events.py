@@ -18,7 +18,7 @@ from drills.chaos.models.machines import Flaw, Machine
 from drills.chaos.models.on_call import DownJob
 from drills.chaos.site import ChaosSite
 from drills.chaos.story import SERVICES, Event, FailureKind, JobSpec, Kind, PlannedFailure
-from outrider.job_keys import job_key
+from outrider.job_keys import job_key, name_of
 from outrider.signals import Signal
 
 #: Interval of the agents' probes of a file system that hangs, seconds.
@@ -98,6 +98,8 @@ class People:
                 if kind == "approve":  # pages shorten the id
                     names = (found.incident for found in await ledger.incidents(ROWS_MAX))
                     target = next(name for name in names if name.startswith(target))
+                if job is not None and kind == "restart":  # the command lists a shared name's ids
+                    target = job_key(name_of(target), job.launch)
                 origin = msgspec.structs.replace(OPERATOR, nodes=tuple(nodes))
                 await put_command(ledger, kind, target, origin)
 
