@@ -170,16 +170,20 @@ def test_a_discarded_step_is_not_saved_and_megatrons_checkpoint_wins(cluster):
 
 @pytest.mark.parametrize(("kind", "layers"), [("pipeline", 2), ("replicas", 4)])
 def test_only_the_slow_rank_reports_a_longer_compute_time(cluster, kind, layers):
-    """`layers`: that a rank computes in the last step, with all its microbatches."""
+    """`layers`: that a rank computes in a late step, with all its microbatches."""
 
     def last_steps():
         signals = (x for x in list(cluster.witness.signals) if x.kind == "step")
-        return {x.rank: x.data for x in signals if (x.job, x.value) == (job.name, ITERATIONS - 1)}
+        return {x.rank: x.data for x in signals if (x.job, x.value) == (job.name, ITERATIONS - 2)}
 
     with new_job(cluster, kind, SLOW_RANK=1) as job:
+        # Agents leave out steps that follow each other quickly, but not one after which ranks wait.
+        wait = job.folder / f"wait-step-{ITERATIONS}"
+        wait.touch()
         job.start(0)
+        job.until(lambda: len(last_steps()) == WORLD, "the reports of the step")
+        wait.unlink()
         job.finish()
-        assert until(lambda: len(last_steps()) == WORLD)
     steps = [last_steps()[rank] for rank in range(WORLD)]
     assert [step.get("compute_s") for step in steps] == [layers, 4 * layers, layers, layers]
     assert steps[0]["stage"] == steps[1]["stage"]
