@@ -58,6 +58,12 @@ def test_a_job_that_reports_no_phases_may_compile_too(steps):
     assert_restarted_after(started(2, steps=steps), 120)
 
 
+def test_a_job_with_the_sdk_that_hangs_before_it_attaches_has_the_limit_of_its_set_up():
+    cluster = started(2)
+    cluster.signal("snapshot", job="j1", value=5, data={"attempt": 1, "state": "committed"})
+    assert_restarted_after(cluster, 60)
+
+
 def test_a_reported_set_up_keeps_its_own_limit():
     assert_restarted_after(started(2, "init"), 60)
 

@@ -284,7 +284,7 @@ class JobState:
         self.batch_host = ""
         self.nodes_min = 0
         self.requests_nodes = False
-        #: In the council: the step of its newest snapshot; -1: none is known.
+        #: The step of its newest snapshot; -1: none is known.
         self.committed_step = -1
         self.set_members(job)
         self.begin(job.attempt, now)
@@ -464,7 +464,9 @@ class JobState:
             in_first_steps: the attempt has not finished its `FIRST_STEPS`. They may compile, and so
                 may the start of a job that reports no phases, unless a rank has ended.
         """
-        if in_first_steps and (phase == "train" or self.phase is None) and not self.exits:
+        # Only the SDK writes snapshots, and it reports a phase before the first step.
+        is_unannounced = self.phase is None and self.committed_step < 0
+        if in_first_steps and (phase == "train" or is_unannounced) and not self.exits:
             return max(self.phase_limit(phase, policy), self.phase_limit("compile", policy))
         own = policy.jobs.get(self.name)
         if own is not None and own.hang_seconds is not None and phase in ("train", "data"):
