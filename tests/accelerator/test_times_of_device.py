@@ -238,9 +238,9 @@ def test_no_thread_spoils_the_capture_of_a_graph(tmp_path: Path) -> None:
 
 def test_the_agent_learns_the_uuid_of_the_models_device_only(tmp_path: Path) -> None:
     run = Script(f"{DEVICE}:3").attach(tmp_path)
-    assert run._side._hello()["gpu_uuid"] == "GPU-00000000-0000-0000-0000-000000000004"
+    assert run._side._hello().gpu_uuid == "GPU-00000000-0000-0000-0000-000000000004"
     assert control.contexts() == {3}
-    assert Script("cpu").attach(tmp_path)._side._hello()["gpu_uuid"] is None
+    assert Script("cpu").attach(tmp_path)._side._hello().gpu_uuid == ""
 
 
 def test_pinned_memory_is_released_when_the_run_ends(tmp_path: Path) -> None:
