@@ -295,7 +295,8 @@ class Judge:
     def _is_left_to_owner(self, training: TrainingModel) -> bool:
         """Return whether nothing but its own bug has kept a job from running."""
         is_free = self._cluster.story.mode == "act" and self._hindered_t == _NEVER
-        return is_free and not (training.has_met_flaw or training.spec.has_sdk)
+        has_other_cause = training.has_met_flaw or training.has_met_hung_storage
+        return is_free and not (has_other_cause or training.spec.has_sdk)
 
     def _check_outage(self, job: str, down: DownJob, decided_t: float) -> None:
         training = self._cluster.trainings[job]

@@ -74,7 +74,8 @@ class TrainingModel:
         saved: the newest step on storage.
         step_t: when it last finished a step; `steady_t`: since when its present attempt steps.
         discarded: the newest step that a healthy rank held when it was killed without a copy.
-        has_met_flaw: a rank of it has run on a node that has had one, or while storage hung.
+        has_met_flaw: a rank of it has run on a node that has had one.
+        has_met_hung_storage: one has run while storage hung, which may explain its exit.
         allowed_ends: of attempts to come: a person has asked for a restart, or a scheduler will
             notice a lost node.
         launches: the ids of its submissions that have started.
@@ -100,6 +101,7 @@ class TrainingModel:
         self.saved = 0
         self.discarded = 0
         self.has_met_flaw = False
+        self.has_met_hung_storage = False
         self.step_t = self.steady_t = float("-inf")
         self.attempts: dict[AttemptKey, AttemptModel] = {}
         self.attempt_count = 0
@@ -177,9 +179,9 @@ class TrainingModel:
         for key, attempt in list(self.attempts.items()):
             ranks = list(attempt.ranks.values())
             for rank in ranks:
-                is_blocked = rank.is_alive and self.storage.hangs
+                self.has_met_hung_storage |= rank.is_alive and self.storage.hangs
                 rank.advance(now)
-                self.has_met_flaw |= rank.machine.was_flawed or is_blocked
+                self.has_met_flaw |= rank.machine.was_flawed
             running = [rank for rank in ranks if rank.is_working]
             if len(running) == self.spec.nodes:
                 self._work(attempt, now)
