@@ -201,6 +201,20 @@ def test_a_restart_waits_for_storage_that_hangs(client_dies):
     assert moves(cluster) == {"n2": "n5"}
 
 
+@pytest.mark.parametrize("is_alone", [True, False])
+def test_the_first_client_of_a_server_that_hangs_is_not_taken_for_the_only_one(is_alone):
+    cluster = running()
+    storage(cluster, ok=True)
+    cluster.stepping = False
+    cluster.run(35)
+    cluster.signal("storage", node="n2", mount="/shared", data={"ok": False, "seconds": 5.0})
+    cluster.run(10)
+    if not is_alone:
+        storage(cluster, ok=False)
+    cluster.run(30)
+    assert list(cluster.council.state.recovery.quarantined) == ["n2"] * is_alone
+
+
 @pytest.mark.parametrize("loses_rank", [True, False])
 def test_when_storage_returns_only_a_job_that_has_lost_a_rank_is_restarted(loses_rank):
     cluster = running()

@@ -26,6 +26,9 @@ MOUNTS_MAX: Final = 10_000
 #: Each report is judged with all others. Once more clients hang, they gather for so many seconds.
 FEW_CLIENTS: Final = 16
 GATHER_SECONDS: Final = 0.5
+#: Clients probe at different moments, by default every 15 s. So the first one to report a server
+#: that hangs looks like the only one, for up to so many seconds.
+ALONE_SECONDS: Final = 20.0
 #: Suspicions end after this unless they are renewed.
 LASTS_SECONDS: Final = 600.0
 #: Late answers of a disk within a day from which an operator is paged; the driver repeats the
@@ -71,6 +74,8 @@ class StorageRule(Rule):
         self._begun: dict[str, float] = {}
         #: Server or mount -> the newest of the reports that gather.
         self._unjudged: dict[str, tuple[Signal, StoragePayload]] = {}
+        #: Stalled job -> when to judge it again, its last progress, and the text of its stall.
+        self._deferred: dict[str, tuple[float, float, str]] = {}
         self._disks: dict[tuple[str, str], _Disk] = {}
         self._disk_reserve = TableReserve(MOUNTS_MAX)
         self._mount_reserve = TableReserve(MOUNTS_MAX)
@@ -128,6 +133,13 @@ class StorageRule(Rule):
         for where, (signal, payload) in unjudged.items():
             if self._hanging[where]:
                 self._hangs(where, signal, payload, now)
+        due = {job: stall for job, stall in self._deferred.items() if now >= stall[0]}
+        self._deferred = {job: stall for job, stall in self._deferred.items() if job not in due}
+        for job, (_, moved_t, text) in due.items():
+            if (state := self.cluster.jobs.get(job)) is not None and state.moved_t == moved_t:
+                self.job_stalled(job, now, text)
+        if self._deferred:
+            self.wake_at(min(self._deferred.values())[0])
 
     def _wrong_path(self, signal: Signal, what: str, now: float) -> None:
         """Show one incident for a path, on however many nodes; it is not a fault of theirs."""
@@ -261,6 +273,14 @@ class StorageRule(Rule):
     def _is_silent(self, node: str) -> bool:
         return any(FAULTS[known.fault].loses_host for known in self.suspicions.of_node(node))
 
+    def _may_be_first(self, where: str, subject: Subject, now: float) -> bool:
+        """Return whether only older answers show that a lone client's server serves the others."""
+        served = self._served.get(where)
+        begun = self._begun.get(where)
+        if subject.node is None or not served or begun is None or not self.thresholds.is_ongoing:
+            return False
+        return now < begun + ALONE_SECONDS and max(served.values()) < begun
+
     def job_stalled(self, job: str, now: float, text: str) -> None:
         """Handle a job that makes no progress: storage that hangs under it is the reason."""
         self.advance(now)
@@ -270,7 +290,11 @@ class StorageRule(Rule):
             if state is not None and any(node in state.node_ranks for node in clients):
                 piece = confirmation(now, "step", Subject(job=job), text)
                 known = self.suspicions.find("storage.hang", subject)
-                if known is not None:
+                if known is not None and self._may_be_first(where, subject, now):
+                    due = self._begun[where] + ALONE_SECONDS
+                    self._deferred[job] = (due, state.moved_t, text)
+                    self.wake_at(due)
+                elif known is not None:
                     self._suspect(
                         "storage.hang",
                         subject,
