@@ -724,7 +724,8 @@ class Coordinator:
         """End the running attempt on all nodes."""
         attempt = self.layout.attempt
         self.layout = replace(self.layout, running=False)
-        stop = Stop(attempt=attempt, grace_seconds=grace_seconds, reason=reason)
+        rank = self._failed_rank
+        stop = Stop(attempt=attempt, grace_seconds=grace_seconds, reason=reason, rank=rank)
         for name, node in self.nodes.items():
             if node.running and node.lost_t is None:
                 self._outgoing.append((name, stop))
@@ -733,6 +734,11 @@ class Coordinator:
         self._stop_cause = self._failure
         self._downtime.on_stop(self._fault_t(now), now)
         self._enter(Phase.STOPPING, now)
+
+    @property
+    def _failed_rank(self) -> int:
+        """The rank whose exit was the attempt's first failure; -1: there is none."""
+        return self._failure.rank if self._failure is not None else -1
 
     def _fault_t(self, now: float) -> float | None:
         """Return when a rank of the attempt failed or a node fell silent; None: neither has."""
@@ -767,8 +773,7 @@ class Coordinator:
         self.exit_code = code
         if reason:
             self.log.append(reason)
-        rank = self._failure.rank if self._failure is not None else -1
-        finish = Finish(code=code, rank=rank, reason=reason)
+        finish = Finish(code=code, rank=self._failed_rank, reason=reason)
         self._outgoing += [(name, finish) for name in self.nodes]
         self._enter(Phase.FINISHED, now)
 

@@ -489,6 +489,7 @@ class Launcher:
             return
         self._stopping = True
         if stop.grace_seconds > 0:
+            self._memory.announce_failure(stop.rank)
             self._end_ranks(signal.SIGTERM, stop.grace_seconds)
         elif self._ending is None or not self._is_writing():
             self._signal_ranks(signal.SIGKILL)
@@ -549,6 +550,7 @@ class Launcher:
         """End the ranks that still run, and this launcher."""
         self._link.over = True
         self._stopping = True
+        self._memory.announce_failure(finish.rank)
         await self._end_ranks(signal.SIGTERM, self._options.plan.grace_seconds)
         if self._leave_task is not None:
             await self._leave_task

@@ -13,7 +13,13 @@ from outrider.launcher.checkpoint_use import CheckpointEvidence, read_evidence
 from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.messages import Checkpoints, Start
 from outrider.protocol.area import EACH_STEP, read_labels
-from outrider.protocol.launcher_notes import COPIES_VARIABLE, NOTES_VARIABLE, Notes, read_notes
+from outrider.protocol.launcher_notes import (
+    COPIES_VARIABLE,
+    NOTES_VARIABLE,
+    Notes,
+    note_failed_rank,
+    read_notes,
+)
 from outrider.protocol.start_times import Mark, Moment, clear_marks, read_marks
 from outrider.system.linux import memory_file
 
@@ -58,6 +64,7 @@ class RankMemory:
             os.ftruncate(files.copies, 0)
         os.ftruncate(files.report, 0)
         clear_marks(files.notes)
+        note_failed_rank(files.notes, -1)
         files.slot = slot
         files.attempt = start.attempt
         files.began_ns = time.monotonic_ns()
@@ -66,6 +73,11 @@ class RankMemory:
             COPIES_VARIABLE: f"{folder}/{files.copies}",
             NOTES_VARIABLE: f"{folder}/{files.notes}",
         }
+
+    def announce_failure(self, rank: int) -> None:
+        """Notify the local ranks that this rank of their attempt has exited; -1: none has."""
+        for files in self._files.values():
+            note_failed_rank(files.notes, rank)
 
     def discard_copies(self) -> None:
         """Free all copies: the job continues without this node."""

@@ -2,10 +2,11 @@
 
 The launcher creates both, empty, keeps them across attempts, and names them in the rank's
 environment. One is the copy area of a rank that has none from an agent; only the SDK reads and
-writes it. The other has the notes below, which the rank writes and the launcher reads:
+writes it. The other has the notes below, which the rank writes unless they say otherwise:
 
     0   1 if the script resumes from Outrider's snapshots
     8   when a snapshot that the rank writes last made progress, CLOCK_MONOTONIC in nanoseconds
+    16  from the launcher: 1 + the rank whose exit has ended the attempt; 0: none is known
     256 the times of its start (`start_times`)
 
 Standard library only.
@@ -25,6 +26,7 @@ WRITING_SECONDS: Final = 1.0
 
 _NUMBER: Final = struct.Struct("<q")
 _NOTES: Final = struct.Struct("<qq")
+_FAILED_RANK_OFFSET: Final = 16
 
 
 class Notes(NamedTuple):
@@ -40,6 +42,23 @@ def read_notes(descriptor: int) -> Notes:
         os.pread(descriptor, _NOTES.size, 0).ljust(_NOTES.size, b"\0")
     )
     return Notes(bool(resumes), writing_ns)
+
+
+def note_failed_rank(descriptor: int, rank: int) -> None:
+    """Notify a rank that another has exited, and so saves nothing. For the launcher; -1: none."""
+    os.pwrite(descriptor, _NUMBER.pack(rank + 1), _FAILED_RANK_OFFSET)
+
+
+def failed_rank() -> int | None:
+    """Return the rank whose exit has ended this attempt; None: no launcher has named one."""
+    with (
+        contextlib.suppress(KeyError, OSError, struct.error),
+        open(os.environ[NOTES_VARIABLE], "rb", buffering=0) as file,
+    ):
+        (number,) = _NUMBER.unpack(os.pread(file.fileno(), _NUMBER.size, _FAILED_RANK_OFFSET))
+        if number > 0:
+            return int(number) - 1
+    return None
 
 
 def note_resumes() -> None:

@@ -97,6 +97,8 @@ class NodeFiles:
     Attributes:
         slots: of the job's ranks on this node.
         is_readable: returns whether everything that reads the job's folder knows node files.
+        has_lost_state: returns whether a rank's state is lost. The others then give up their
+            snapshots, so none of them is waited for.
     """
 
     root: Path
@@ -104,6 +106,7 @@ class NodeFiles:
     fence: int
     slots: range
     is_readable: Callable[[], bool] = lambda: True
+    has_lost_state: Callable[[], bool] = lambda: False
 
     def replacer(self, batch: Batch) -> Replace:
         """Return what replaces this rank's file of a batch. That also raises StaleFenceError."""
@@ -155,13 +158,17 @@ class NodeFiles:
         if len(slots) < 2 or not self.is_readable():
             store({path: content})
             return
+
+        def stops_waiting(missing: Collection[int]) -> bool:
+            return self.has_lost_state() or batch.stops_waiting(missing)
+
         meeting = node_peers.meet(f"{folder_topic(folder)} {self.fence} {batch.name}")
         guests: list[socket.socket] = []
         try:
             if meeting is not None:
                 try:
                     if meeting.is_host:
-                        guests = _gather(meeting.socket, found, slots, batch, seconds)
+                        guests = _gather(meeting.socket, found, slots, stops_waiting, seconds)
                     elif _hand_over(meeting.socket, name, content, seconds):
                         return
                 finally:
@@ -187,7 +194,11 @@ def _hand_over(host: socket.socket, name: str, content: bytes, seconds: float) -
 
 
 def _gather(
-    listener: socket.socket, found: dict[str, bytes], slots: set[int], batch: Batch, seconds: float
+    listener: socket.socket,
+    found: dict[str, bytes],
+    slots: set[int],
+    stops_waiting: Callable[[Collection[int]], bool],
+    seconds: float,
 ) -> list[socket.socket]:
     """Add the other ranks' files to `found`; return the connections of those ranks."""
     guests = []
@@ -196,7 +207,7 @@ def _gather(
     while (missing := slots - set(map(_slot_of, found))) and time.monotonic() < deadline:
         if not node_peers.wait_readable(listener, min(pause, deadline - time.monotonic())):
             with contextlib.suppress(OSError):
-                if batch.stops_waiting(missing):
+                if stops_waiting(missing):
                     break
             pause *= 2
         for guest in node_peers.accept_guests(listener):

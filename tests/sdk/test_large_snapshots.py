@@ -23,7 +23,7 @@ from outrider.sdk.state.rank_states import RankStates, proof_of
 from outrider.snapshots import holders, node_files, publish, replicas, work_lease
 from outrider.snapshots.archive import Archive
 from outrider.snapshots.commit_watch import CommitWatch
-from outrider.snapshots.errors import SnapshotError
+from outrider.snapshots.errors import DifferentStateError, LeftOutError, SnapshotError
 from outrider.snapshots.manifest_index import write_index
 from outrider.snapshots.node_files import NodeFiles
 from outrider.snapshots.publish import SnapshotSpec, write_skipped
@@ -77,7 +77,16 @@ def spec_of(root, world, **changes):
 
 
 def save(
-    spec, slot, weight=1.0, *, published=True, cause="emergency", seconds=120, node=None, **state
+    spec,
+    slot,
+    weight=1.0,
+    *,
+    published=True,
+    cause="emergency",
+    seconds=120,
+    node=None,
+    lost_slot=None,
+    **state,
 ):
     """Do what a rank does for a snapshot; return the MANIFEST."""
     area, label = copy_of(slot, spec.world, weight, **state)
@@ -95,6 +104,7 @@ def save(
         keep=3,
         has_replicas=True,
         node=node,
+        lost_slot=lost_slot,
     )
     return writer.write(area, request, now)
 
@@ -276,6 +286,33 @@ def test_the_wait_for_a_dead_ranks_entry_counts_towards_the_deadline(tmp_path, m
     with pytest.raises(SnapshotError):
         save(spec_of(tmp_path, 2), 0, seconds=10, node=node)
     assert clock[0] - began == pytest.approx(10, abs=0.3)
+
+
+@pytest.mark.parametrize(
+    ("cause", "error"), [("emergency", DifferentStateError), ("periodic", LeftOutError)]
+)
+@pytest.mark.parametrize(
+    ("seen", "shards"), [("j", 0), ("j/step-*/.*.safetensors.*", 0), ("j/step-*/slot-*.json", 1)]
+)
+def test_a_snapshot_is_given_up_when_a_state_is_lost(
+    tmp_path, monkeypatch, cause, error, seen, shards
+):
+    """The loss becomes known before the rank writes, while it does, or while it waits."""
+    monkeypatch.setattr(writer, "_NOTE_SECONDS", 0.0)
+
+    def lost_slot():
+        return 1 if any(tmp_path.glob(seen)) else None
+
+    with pytest.raises(error, match="rank 1 has exited"):
+        save(spec_of(tmp_path, 2, step=STEP), 0, cause=cause, lost_slot=lost_slot)
+    assert len(list(tmp_path.glob("j/step-*/*safetensors*"))) == shards
+
+
+def test_a_rank_that_has_exited_after_its_shard_costs_no_snapshot(tmp_path):
+    spec = spec_of(tmp_path, 2, step=STEP)
+    with pytest.raises(SnapshotError):
+        save(spec, 1, 2.0, held="1", seconds=0)
+    assert save(spec, 0, held="0", lost_slot=lambda: 1).exists()
 
 
 def test_a_skipped_periodic_snapshot_ends_the_wait_of_the_other_writers(tmp_path):

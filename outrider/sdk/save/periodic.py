@@ -272,6 +272,7 @@ class PeriodicSnapshots:
             patience_seconds=_DEADLINE_SECONDS,
             stuck_seconds=self._context.options.limits.stuck_seconds,
             keep=self._context.options.keep,
+            lost_slot=self._context.lost_slot,
         )
 
     def _begin(self, step: int, writers: frozenset[int], *, common: bool) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NotRequired, Protocol, TypedDict
 
+from outrider.protocol import launcher_notes
 from outrider.protocol.area import Label
 from outrider.protocol.cells import NO_SNAPSHOTS, CommandCell
 from outrider.protocol.copy_wire import fetch_copy
@@ -77,6 +78,11 @@ class RankContext:
     notify: NotifySnapshot
     budget: OverheadBudget = field(default_factory=OverheadBudget)
     node_files: NodeFiles | None = None
+
+    def lost_slot(self) -> int | None:
+        """Return a slot that has exited with a state that no other rank holds. For any thread."""
+        slot = launcher_notes.failed_rank()
+        return slot if slot is not None and self.holders.has_no_replica(slot) else None
 
 
 class Snapshotter:
@@ -316,6 +322,8 @@ class Snapshotter:
                 has_replicas=len(self._context.holders.writers()) < identity.world,
                 fetch=self._fetch_held,
                 node=self._node_files(fence),
+                # On a command, the agent of a lost rank writes its copy.
+                lost_slot=self._context.lost_slot if number == _NO_COMMAND else None,
             )
             if self._context.writer.start(request):
                 self._report_at = time.monotonic() + _REPORT_SECONDS

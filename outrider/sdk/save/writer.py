@@ -21,6 +21,7 @@ from outrider.snapshots.delta_shards import base_digest, delta_of
 from outrider.snapshots.digest import digest
 from outrider.snapshots.errors import (
     DifferentStateError,
+    LeftOutError,
     NotFiniteError,
     SnapshotError,
     UnknownReplicaError,
@@ -30,7 +31,7 @@ from outrider.snapshots.layout import FORMAT_WITHOUT_DELTAS, delta_name, lease_n
 from outrider.snapshots.manifest import FOR_EXPORT, ShardEntry, to_json
 from outrider.snapshots.node_files import NodeFiles
 from outrider.snapshots.node_poller import NodePoller, folder_topic
-from outrider.snapshots.publish import SnapshotSpec, write_entry, write_shard
+from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, has_written, write_entry, write_shard
 from outrider.snapshots.retention import prune
 from outrider.snapshots.shard import checksums, read_facts, read_header, readable_digest
 from outrider.snapshots.shard_digests import shard_digests
@@ -63,6 +64,7 @@ class WriteRequest:
         has_replicas: other ranks may be about to write the same bits.
         fetch: returns the copy of a step that the rank's node holds for sending, or None.
         node: writes the entry of `label`, if the node's expected ranks all write one now.
+        lost_slot: returns a slot whose state nobody will write any more, or None.
     """
 
     label: Label
@@ -78,6 +80,7 @@ class WriteRequest:
     has_replicas: bool = False
     fetch: Callable[[int], memoryview | None] | None = None
     node: NodeFiles | None = None
+    lost_slot: Callable[[], int | None] | None = None
 
 
 class WriteProgress:
@@ -134,7 +137,8 @@ def write(
         progress: for other threads to read.
 
     Raises:
-        SnapshotError: a shard could not be written, or some were missing at the deadline.
+        SnapshotError: a shard could not be written, was lost with its rank, or was missing at the
+            deadline.
         OSError: the storage is full, read-only or unreachable.
     """
     progress = progress or WriteProgress(request)
@@ -151,12 +155,12 @@ def write(
     watch = CommitWatch(spec, request.label.step, request.cause, defers=_defers(request))
     node_watch = NodeCommitWatch(watch, spec, request.label.step, request.cause)
     # Entries of a node appear together, so each of its ranks would complete the snapshot.
-    has_written = request.node is None
+    wrote = request.node is None
     try:
         while True:
             now = time.monotonic()
             state = node_watch.poll(
-                now, timed_out=now >= wait_until, at_once=has_written or now >= deadline
+                now, timed_out=now >= wait_until, at_once=wrote or now >= deadline
             )
             if state.manifest is not None:
                 node_watch.close()
@@ -164,13 +168,14 @@ def write(
                 return state.manifest
             if state.error is not None and not _may_be_transient(state, progress, now - written_at):
                 raise state.error
+            shards.check_none_lost()
             if request.cause == "emergency" and progress.others_write(now, state.unfinished):
                 deadline = max(deadline, now + 2 * GROWTH_SECONDS)
             if now >= deadline:
                 watch.leave()
                 late = f"step {request.label.step}: not complete before the deadline"
                 raise state.error or SnapshotError(late)
-            if not (has_written := shards.write_more(state.begun, now)):
+            if not (wrote := shards.write_more(state.begun, now)):
                 share = _POLL_SECONDS_A_RANK * spec.world / (10 if watch.reads_entries else 1)
                 pause = _REPLICA_POLL_SECONDS if state.error else _POLL_SECONDS
                 time.sleep(max(pause, min(_POLL_SECONDS_MAX, share)))
@@ -225,14 +230,33 @@ class _Shards:
         #: Copies that are left to another rank for as long as it makes progress.
         self._left: dict[Label, tuple[ShardEntry, WorkLease]] = {}
         self._pollers: dict[Label, NodePoller] = {}
+        self._lost_slot = self._request.lost_slot
 
     def close(self) -> None:
         """Stop watching the ranks that copies were left to."""
         for poller in self._pollers.values():
             poller.close()
 
+    def check_none_lost(self) -> None:
+        """Raise SnapshotError if the snapshot needs a shard that will never be written.
+
+        A restart from memory waits for this rank, so it must neither write nor wait in vain.
+        """
+        if self._lost_slot is None or (slot := self._lost_slot()) is None:
+            return
+        request = self._request
+        step = request.label.step
+        if has_written(request.spec, slot, step):
+            self._lost_slot = None
+            return
+        why = f"rank {slot} has exited, and no other rank holds its state"
+        if request.cause == "periodic":  # the emergency snapshot reports it
+            raise LeftOutError(f"step {step}: {LEFT_OUT}{why}")
+        raise DifferentStateError(why)
+
     def write(self, label: Label) -> None:
         """Write a copy, or its entry alone."""
+        self.check_none_lost()
         request = self._request
         spec = request.spec
         self._steps.add(label.step)
@@ -334,6 +358,7 @@ class _Shards:
             nonlocal note_at
             self._progress.advanced()
             if time.monotonic() >= note_at:
+                self.check_none_lost()
                 for lease in held:
                     lease.advance()
                 note_at = time.monotonic() + _NOTE_SECONDS

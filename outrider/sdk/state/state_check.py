@@ -138,6 +138,11 @@ class StateHolders:
         """Return the slot that writes this rank's state; it may be its own."""
         return self._first[self._slot]
 
+    def has_no_replica(self, slot: int) -> bool:
+        """Return whether a comparison has shown that no other rank holds this slot's state."""
+        first = self.found.first
+        return slot < len(first) and first.count(first[slot]) == 1
+
     def own_and_others(self) -> frozenset[int]:
         """Return this rank's slot, and one for each state that it does not hold."""
         return frozenset({self._slot} | (self.writers() - {self.replica()}))
