@@ -10,7 +10,7 @@ from tests.support.launchers import Start
 pytestmark = pytest.mark.real
 
 SCRIPT = """
-    import os, signal, sys, time
+    import os, pathlib, signal, sys, time
     import torch
     import torch.distributed as dist
     import outrider
@@ -45,6 +45,9 @@ SCRIPT = """
     else:
         dist.recv(peer := torch.tensor([0]), 1)
         os.kill(peer.item(), signal.SIGSTOP)
+        threads = pathlib.Path(f"/proc/{peer.item()}/task")
+        while any(") T " not in path.read_text() for path in threads.glob("*/stat")):
+            time.sleep(0.01)
         print("frozen", flush=True)
     time.sleep(3600)
 """

@@ -14,7 +14,13 @@ SCRIPT = """
     import torch
     import torch.distributed as dist
     import outrider
+    from outrider.sdk import overhead
+    from outrider.sdk.save.snapshotter import Snapshotter
+    from outrider.sdk.save.step_copier import StepCopier
 
+    overhead.FIRST_SECONDS = 600.0
+    StepCopier.wanted_interval = lambda self: 1
+    Snapshotter.write_unordered = lambda self, now: False  # one rank may outlive the other
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     torch.set_num_threads(1)
@@ -30,12 +36,15 @@ SCRIPT = """
         with run.step():
             optimizer.zero_grad()
             model(torch.ones(4)).square().mean().backward()
-            time.sleep(0.1)
             if number == 6 and os.environ["OUTRIDER_ATTEMPT"] == "1":
+                while run._parts.saving.holders.found.step < 3 or not run.copier.newest(5):
+                    time.sleep(0.01)
                 dist.barrier()
                 os.kill(os.getpid(), signal.SIGKILL)
             dist.barrier()
             optimizer.step()
+        if restored is not None and number == restored + 1:
+            run.writer.wait()
     run.close()
 """
 
