@@ -35,10 +35,11 @@ from outrider.sdk.watch import loader_time
 from outrider.sdk.watch.anomalous_steps import AnomalousSteps
 from outrider.sdk.watch.failures import SigtermListener
 from outrider.sdk.watch.progress import RankProgress
+from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.layout import job_folder
 from outrider.snapshots.manifest import RankFacts
-from outrider.snapshots.node_files import NodeFiles
+from outrider.snapshots.node_files import Batch, CommonSnapshot, NodeFiles, Replace, final_batch
 from outrider.snapshots.writer_claim import WriterClaim
 
 #: `address:port` -> (rank, address of its node).
@@ -144,6 +145,8 @@ class FolderParts:
         assert identity.root is not None
         self._path = job_folder(identity.root, identity.job)
         self._copier = context.copier
+        self._progress = context.progress
+        self._node_files = context.node_files
         self._claim: WriterClaim | None = None
         self.states = states
         self.recorder = Recorder(context, identity.root)
@@ -171,6 +174,19 @@ class FolderParts:
             self._copier.stop(conflict)
             self.recorder.may_write = False
         return not conflict
+
+    def state_writer(self, step: int, snapshot: CommonSnapshot | None) -> Replace:
+        """Return what writes this rank's RNG and loader state of a step, for the recorder."""
+        if snapshot is None or self._node_files is None:
+            return files.replace
+        if snapshot == "periodic":
+            batch = Batch("states", None, lambda _: self.recorder.has_tasks())
+        else:
+            timeline = self._progress.timeline
+            batch = final_batch(
+                "states", lambda slot: self.states.is_published(slot, step, timeline)
+            )
+        return self._node_files.replacer(batch)
 
     def release(self) -> None:
         """Let another job write to the folder."""

@@ -19,6 +19,7 @@ from outrider.sdk.state.state_check import ReplicaCheck, next_record_step
 from outrider.sdk.state.training_state import TrainingState
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fixed_size import Description
+from outrider.snapshots.node_files import CommonSnapshot
 from outrider.snapshots.replicas import RECORDS_KEPT, Holders, RankInfo, StateRecord
 
 
@@ -88,13 +89,13 @@ class Redundancy:
     def step_ended(self, step: int, *, is_saved_by_all: bool) -> None:
         """Record what this rank holds, if all ranks do so at this step."""
         if step >= self._check_step or (is_saved_by_all and self._replica_check is not None):
-            self._check_state(step, with_node=is_saved_by_all)
+            self._check_state(step, "periodic" if is_saved_by_all else None)
 
     def record_last_step(self, step: int) -> None:
         """Record what this rank holds as the run ends: it may have diverged only now."""
         if self._replica_check is not None and str(step) not in self.held:
             with contextlib.suppress(SnapshotError, RuntimeError):  # a copy reports it
-                self._add_record(step, self._fingerprint(step))
+                self._add_record(step, self._fingerprint(step), "final")
 
     def wait_for_comparison(self) -> None:
         """Wait briefly until the ranks' newest records have been compared.
@@ -119,8 +120,9 @@ class Redundancy:
 
     def wait_for_records(self) -> None:
         """Wait after `close` until this rank's last record is written: a snapshot needs it."""
-        if self._replica_check is not None:
-            self._writer.join(self._replica_check, self._options.limits.patience_seconds)
+        if (check := self._replica_check) is not None:
+            gathering_seconds = max(0.0, check.gathers_until - time.monotonic())
+            self._writer.join(check, gathering_seconds + self._options.limits.patience_seconds)
 
     def _info(self) -> RankInfo:
         copier = self.step_copier
@@ -217,7 +219,7 @@ class Redundancy:
         )
         return large
 
-    def _check_state(self, step: int, *, with_node: bool) -> None:
+    def _check_state(self, step: int, snapshot: CommonSnapshot | None) -> None:
         """Check after the first optimizer step whether the state can be saved.
 
         Then and at later steps, record what this rank holds.
@@ -239,7 +241,7 @@ class Redundancy:
         except SnapshotError as error:
             self._copier.stop(str(error))
             return
-        self._add_record(step, fingerprint, with_node=with_node)
+        self._add_record(step, fingerprint, snapshot)
 
     def _fingerprint(self, step: int) -> str:
         large = self._describe(step) if self._replica_check is not None else {}
@@ -248,9 +250,9 @@ class Redundancy:
             fingerprint += f".{self._identity.slot}"
         return fingerprint
 
-    def _add_record(self, step: int, fingerprint: str, *, with_node: bool = False) -> None:
+    def _add_record(self, step: int, fingerprint: str, snapshot: CommonSnapshot | None) -> None:
         kept = list(self.held.items())[1 - RECORDS_KEPT :]
         self.held = dict([*kept, (str(step), fingerprint)])
         self.proof = proof_of(self.held)
         if self._replica_check is not None:
-            self._replica_check.add(StateRecord(step, fingerprint), with_node=with_node)
+            self._replica_check.add(StateRecord(step, fingerprint), snapshot)

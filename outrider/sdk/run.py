@@ -309,7 +309,7 @@ class Run:
             return
         self._last_saved = step
         self._step_to_write = None
-        self._steps.publish_state()
+        self._steps.publish_state("final")
         is_saved = step <= max(self._saving.snapshotter.written, progress.restored_on_disk)
         if not self.plan.saves_at_end:
             return

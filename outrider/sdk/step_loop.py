@@ -24,7 +24,7 @@ from outrider.sdk.watch.compute_timer import ComputeTimer
 from outrider.sdk.watch.parameter_changes import ParameterChanges
 from outrider.sdk.watch.progress import Boundary
 from outrider.sdk.watch.reference_run import ReferenceRun
-from outrider.snapshots import files
+from outrider.snapshots.node_files import CommonSnapshot
 from outrider.snapshots.restore import newest_step
 
 #: More steps than gradients are accumulated over.
@@ -132,7 +132,7 @@ class StepLoop:
                 self._check_for_unsaved_state()
             self._loop.step_begins()
             if self._publishes:
-                self.publish_state(with_node=True)
+                self.publish_state("periodic")
             if self._progress.ending:  # another step would only be lost
                 self._saving.writer.join(
                     self._watching.side, 2 * self._options.limits.publish_seconds
@@ -227,19 +227,19 @@ class StepLoop:
         info(f"step {step} is skipped: it has a bad batch", always=self._identity.slot == 0)
         return True
 
-    def publish_state(self, *, with_node: bool = False) -> None:
+    def publish_state(self, snapshot: CommonSnapshot | None = None) -> None:
         """Have the RNG and loader state of the last savable step written beside its snapshot.
 
         Args:
-            with_node: the node's other ranks do the same now.
+            snapshot: for which the node's other ranks do the same; None: they do not.
         """
         self._publishes = False
         boundary = self._progress.boundary
         if self._folder is not None and self.has_trained:
             states = self._folder.states
             arguments = (boundary.step, self._redundancy.proof, dict(boundary.parts))
+            write = self._folder.state_writer(boundary.step, snapshot)
             recorder = self._folder.recorder
-            write = recorder.with_node("states") if with_node else files.replace
             recorder.add(lambda: states.publish(*arguments, self._progress.timeline, write))
 
     def own_record(self, step: int) -> OwnRecord | None:

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from outrider.snapshots import files
 from outrider.snapshots.fence import check_fence
@@ -33,7 +33,12 @@ from outrider.system.atomic_files import sync_folder
 GATHER_SECONDS = 1.0
 #: How much longer the others wait for it to write them.
 CONFIRM_SECONDS = 10.0
+#: The same two as a run ends. Its ranks need not end together, and their exits wait for the files.
+END_GATHER_SECONDS = 0.5
+END_CONFIRM_SECONDS = 2.0
 
+#: A snapshot whose small files all ranks write at about the same time.
+CommonSnapshot = Literal["periodic", "final"]
 #: Does as `files.replace`.
 Replace = Callable[[Path, bytes], None]
 
@@ -81,6 +86,7 @@ class Batch(NamedTuple):
         stops_waiting: given the slots that are missing, returns whether to write without them.
         seconds: how long to wait for them; None: `GATHER_SECONDS`.
         spans_steps: the ranks may be at different steps, and each file is in its step's folder.
+        confirm_seconds: how much longer a rank waits for their writing; None: `CONFIRM_SECONDS`.
     """
 
     name: str
@@ -88,6 +94,37 @@ class Batch(NamedTuple):
     stops_waiting: Callable[[Collection[int]], bool] = lambda _: False
     seconds: float | None = None
     spans_steps: bool = False
+    confirm_seconds: float | None = None
+
+    @property
+    def gather_seconds(self) -> float:
+        """How long the collecting rank waits at most."""
+        return GATHER_SECONDS if self.seconds is None else self.seconds
+
+    @property
+    def longest_wait_seconds(self) -> float:
+        """After how long any other rank writes its own file."""
+        confirm = CONFIRM_SECONDS if self.confirm_seconds is None else self.confirm_seconds
+        return self.gather_seconds + confirm
+
+
+def final_batch(
+    name: str, has_written: Callable[[int], bool], slots: Collection[int] | None = None
+) -> Batch:
+    """Return a batch of a run's last snapshot.
+
+    Early ranks wait a moment for the others. A late one, whose exit ends the job, waits for none.
+
+    Args:
+        has_written: returns whether a slot's file is in the shared folder.
+    """
+    return Batch(
+        f"final {name}",
+        slots,
+        lambda missing: all(map(has_written, missing)),
+        END_GATHER_SECONDS,
+        confirm_seconds=END_CONFIRM_SECONDS,
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,7 +191,6 @@ class NodeFiles:
         name = str(path.relative_to(folder))
         found = {name: content}
         slots = {slot for slot in self.slots if batch.slots is None or slot in batch.slots}
-        seconds = GATHER_SECONDS if batch.seconds is None else batch.seconds
         if len(slots) < 2 or not self.is_readable():
             store({path: content})
             return
@@ -168,8 +204,10 @@ class NodeFiles:
             if meeting is not None:
                 try:
                     if meeting.is_host:
-                        guests = _gather(meeting.socket, found, slots, stops_waiting, seconds)
-                    elif _hand_over(meeting.socket, name, content, seconds):
+                        guests = _gather(
+                            meeting.socket, found, slots, stops_waiting, batch.gather_seconds
+                        )
+                    elif _hand_over(meeting.socket, name, content, batch.longest_wait_seconds):
                         return
                 finally:
                     node_peers.leave(meeting.socket)
@@ -184,7 +222,7 @@ class NodeFiles:
 
 def _hand_over(host: socket.socket, name: str, content: bytes, seconds: float) -> bool:
     """Send a file to the rank that collects them; return whether that has written it."""
-    host.settimeout(seconds + CONFIRM_SECONDS)
+    host.settimeout(seconds)
     message = _LENGTHS.pack(len(name), len(content)) + name.encode() + content
     try:
         host.sendall(message, socket.MSG_NOSIGNAL)

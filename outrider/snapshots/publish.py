@@ -43,7 +43,7 @@ from outrider.snapshots.manifest import (
     to_json,
 )
 from outrider.snapshots.manifest_index import write_index
-from outrider.snapshots.node_files import Batch, NodeFiles
+from outrider.snapshots.node_files import Batch, NodeFiles, final_batch
 
 #: Step folders in which the entries of one snapshot are searched. Survivors differ by one step, and
 #: two is refused; the rest is margin.
@@ -146,6 +146,8 @@ def write_entry(spec: SnapshotSpec, entry: ShardEntry, node: NodeFiles | None = 
 def _entries_of_node(spec: SnapshotSpec, entry: ShardEntry) -> Batch:
     """Return which entries are written with this one: those that the snapshot waits for anyway."""
     step = entry["step"]
+    if spec.is_final:
+        return final_batch("entries", lambda slot: has_written(spec, slot, step), spec.expected)
     if entry["cause"] == "periodic":
 
         def will_not_come(slots: Collection[int]) -> bool:

@@ -31,6 +31,7 @@ from outrider.snapshots.restore import usable_sets
 from outrider.snapshots.shard import copy_pairs, lay_out, read_shard
 from outrider.snapshots.shard_digests import shard_digests, shard_matches
 from outrider.snapshots.validation import why_invalid
+from outrider.system import node_peers
 
 STEP = 20
 FENCE = 7
@@ -122,6 +123,8 @@ def shard_files(root):
 def patient(monkeypatch):
     """No rank is taken for stopped, however busy the machine is."""
     monkeypatch.setattr(work_lease, "STALE_SECONDS", 600.0)
+    monkeypatch.setattr(node_files, "GATHER_SECONDS", 300.0)
+    monkeypatch.setattr(node_peers, "_PAUSES_SECONDS", (0.01,) * 10_000)
 
 
 @pytest.mark.parametrize("world", [4, 24])
@@ -259,8 +262,7 @@ def test_another_node_commits_if_that_of_the_first_writer_has_stopped(tmp_path, 
 
 
 @pytest.mark.parametrize("states", [1, 8], ids=["replicas", "shards"])
-def test_the_entries_of_a_node_are_one_file_in_an_emergency(tmp_path, patient, monkeypatch, states):
-    monkeypatch.setattr(node_files, "GATHER_SECONDS", 300.0)
+def test_the_entries_of_a_node_are_one_file_in_an_emergency(tmp_path, patient, states):
     spec = spec_of(tmp_path, 8)
     node = NodeFiles(root=tmp_path, job="j", fence=FENCE, slots=range(8))
     together(8, lambda slot: save(spec, slot, held=f"{slot % states}", node=node))
@@ -280,7 +282,7 @@ def test_the_wait_for_a_dead_ranks_entry_counts_towards_the_deadline(tmp_path, m
     fake = SimpleNamespace(monotonic=lambda: clock[0], sleep=sleep, time=time.time)
     for module in (writer, node_files, sys.modules[__name__]):
         monkeypatch.setattr(module, "time", fake)
-    monkeypatch.setattr(node_files.node_peers, "wait_readable", lambda _, seconds: sleep(seconds))
+    monkeypatch.setattr(node_peers, "wait_readable", lambda _, seconds: sleep(seconds))
     began = clock[0]
     node = NodeFiles(root=tmp_path, job="j", fence=FENCE, slots=range(2))
     with pytest.raises(SnapshotError):

@@ -13,7 +13,7 @@ from sdk_fakes import until
 from outrider.sdk.settings import RankIdentity
 from outrider.sdk.state.rank_states import RankStates, proof_of
 from outrider.snapshots import StaleFenceError, node_files, raise_fence, replicas
-from outrider.snapshots.node_files import Batch, NodeFiles
+from outrider.snapshots.node_files import Batch, NodeFiles, final_batch
 from outrider.snapshots.node_poller import folder_topic
 from outrider.system import node_peers
 
@@ -26,6 +26,7 @@ def patient(monkeypatch):
     """No rank is taken for missing, however busy the machine is."""
     monkeypatch.setattr(node_files, "GATHER_SECONDS", 300.0)
     monkeypatch.setattr(node_files, "CONFIRM_SECONDS", 300.0)
+    monkeypatch.setattr(node_peers, "_PAUSES_SECONDS", (0.01,) * 10_000)
 
 
 def node_of(root, ranks=4, **changes):
@@ -101,6 +102,15 @@ def test_a_missing_rank_costs_the_others_no_file(tmp_path, batch):
     assert [node_files.read(note(tmp_path, slot)) for slot in (0, 2)] == [b"of 0", b"of 2"]
 
 
+def test_no_rank_is_waited_for_once_a_state_is_lost(tmp_path):
+    def is_asked(_):
+        raise AssertionError("the wait continues")
+
+    node = node_of(tmp_path, has_lost_state=lambda: True)
+    write_notes(node, [0], Batch("notes", None, is_asked))
+    assert node_files.read(note(tmp_path, 0)) == b"of 0"
+
+
 @pytest.mark.parametrize("fate", ["killed", "stopped"])
 def test_a_rank_writes_its_own_file_if_the_collecting_one_fails(tmp_path, monkeypatch, fate):
     monkeypatch.setattr(node_files, "CONFIRM_SECONDS", 0.01 if fate == "stopped" else 300.0)
@@ -112,6 +122,15 @@ def test_a_rank_writes_its_own_file_if_the_collecting_one_fails(tmp_path, monkey
             if fate == "killed":
                 node_peers.leave(guest)
             writing.result()
+    assert note(tmp_path, 1).read_bytes() == b"of 1"
+
+
+def test_a_stopped_rank_keeps_no_other_from_ending(tmp_path, monkeypatch):
+    monkeypatch.setattr(node_files, "END_CONFIRM_SECONDS", 0.01)
+    batch = final_batch("notes", lambda _: False)
+    assert batch.longest_wait_seconds < 1
+    with node_peers.meet(f"{folder_topic(tmp_path)} 1 {batch.name}").socket:
+        write_notes(node_of(tmp_path), [1], batch)
     assert note(tmp_path, 1).read_bytes() == b"of 1"
 
 

@@ -244,7 +244,7 @@ class PeriodicSnapshots:
         except (SnapshotError, RuntimeError) as error:  # RuntimeError: of an attached object
             info(f"the last step is not saved: {error}", always=True)
             return None
-        request = replace(self._request(label, writers, None), spec=spec)
+        request = replace(self._request(label, writers, None), spec=spec, node=context.node_files)
         seconds = context.options.limits.patience_seconds
         return replace(request, cause=FINAL, deadline=time.monotonic() + seconds)
 

@@ -12,7 +12,6 @@ from outrider.sdk.save.snapshotter import RankContext
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import job_folder
-from outrider.snapshots.node_files import Batch, Replace
 from outrider.snapshots.run_record import RunRecord, write_record
 
 #: Interval at which slot 0 records the last finished step.
@@ -30,7 +29,6 @@ class Recorder(threading.Thread):
         self._root = root
         self._progress = context.progress
         self._copier = context.copier
-        self._node_files = context.node_files
         self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._recorded: RunRecord | None = None
         self._finished = False
@@ -42,10 +40,9 @@ class Recorder(threading.Thread):
         if self.may_write and self._tasks.qsize() < _TASKS_MAX:
             self._tasks.put(task)
 
-    def with_node(self, name: str) -> Replace:
-        """Return what writes a task's file with those of the node's ranks, unless tasks wait."""
-        assert self._node_files is not None
-        return self._node_files.replacer(Batch(name, None, lambda _: not self._tasks.empty()))
+    def has_tasks(self) -> bool:
+        """Return whether tasks wait for the one that is being done."""
+        return not self._tasks.empty()
 
     def record_now(self) -> None:
         """Record the last finished step without waiting for the interval."""

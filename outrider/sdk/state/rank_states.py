@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from outrider.sdk.log import warn_once
-from outrider.snapshots import files, node_files
+from outrider.snapshots import files, node_files, replicas
 from outrider.snapshots.layout import rank_states_folder
 
 #: The parts of a step's state, in the order of their cells. `finished` is empty.
@@ -186,6 +186,12 @@ class RankStates:
         path = self._published(self._slot, step, proof, timeline)
         path.parent.mkdir(parents=True, exist_ok=True)
         write(path, _pack_all(entries))
+
+    def is_published(self, slot: int, step: int, timeline: int = 0) -> bool:
+        """Return whether the shared folder has another slot's state of a step."""
+        held = replicas.records(self._job_folder, slot)  # a listing would grow with the job
+        proofs = (proof_of({str(at): fingerprint}) for at, fingerprint in held.items())
+        return any(self._published(slot, step, proof, timeline).exists() for proof in proofs)
 
     def publish_node(self, node: node_files.NodeFiles, steps: range, timeline: int = 0) -> None:
         """Write what the job's ranks on this node have of these steps, unless one of them has.

@@ -28,7 +28,7 @@ from outrider.snapshots.errors import SnapshotError, UnknownReplicaError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.fixed_size import FixedSize, write_fixed_size
 from outrider.snapshots.layout import first_run_of, job_folder
-from outrider.snapshots.node_files import Batch, NodeFiles, Replace
+from outrider.snapshots.node_files import Batch, CommonSnapshot, NodeFiles, Replace, final_batch
 from outrider.snapshots.replicas import shared_position
 from outrider.snapshots.shard import ShardLayout, lay_out
 
@@ -160,7 +160,10 @@ class ReplicaCheck(threading.Thread):
         info: describes this rank.
         on_compared: called with each new result.
         plan: see `PeriodicSnapshots.plan`.
-        node_files: writes the records of periodic snapshots.
+        node_files: writes the records that all ranks make for a snapshot.
+
+    Attributes:
+        gathers_until: until when the last step's record may wait for others, monotonic seconds.
     """
 
     def __init__(
@@ -188,13 +191,22 @@ class ReplicaCheck(threading.Thread):
         self._plan = plan
         self._copies_key = secrets.token_hex(16)
         self._holders = replicas.Holders()
+        self.gathers_until = 0.0
 
-    def add(self, record: replicas.StateRecord, *, with_node: bool = False) -> None:
-        """Queue a record of this rank's state; `with_node`: the node's other ranks do so too."""
-        batch = Batch(f"records {record.step}", None, lambda _: not self._records.empty())
-        self._records.put(
-            (record, self._node_files.replacer(batch) if with_node else files.replace)
-        )
+    def add(self, record: replicas.StateRecord, snapshot: CommonSnapshot | None = None) -> None:
+        """Queue a record of this rank's state.
+
+        Args:
+            snapshot: for which the node's other ranks do so too; None: they do not.
+        """
+        name = f"records {record.step}"
+        batch = Batch(name, None, lambda _: not self._records.empty())
+        if snapshot == "final":
+            batch = final_batch(
+                name, lambda slot: record.step in replicas.records(self._folder, slot)
+            )
+            self.gathers_until = time.monotonic() + batch.longest_wait_seconds
+        self._records.put((record, self._node_files.replacer(batch) if snapshot else files.replace))
 
     def end(self) -> None:
         """End the thread when its queue is empty."""
