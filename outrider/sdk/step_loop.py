@@ -24,7 +24,9 @@ from outrider.sdk.watch.compute_timer import ComputeTimer
 from outrider.sdk.watch.parameter_changes import ParameterChanges
 from outrider.sdk.watch.progress import Boundary
 from outrider.sdk.watch.reference_run import ReferenceRun
+from outrider.snapshots.layout import job_folder
 from outrider.snapshots.node_files import CommonSnapshot
+from outrider.snapshots.node_poller import folder_topic, wait_until
 from outrider.snapshots.restore import newest_step
 
 #: More steps than gradients are accumulated over.
@@ -443,8 +445,13 @@ class StepLoop:
                 if self._saving.snapshotter.write_unordered(now):
                     self._saving.writer.wait(deadline)
             elif self._identity.world > 1 and step >= 0:  # a replica may still be healthy
-                while newest_step(root, self._identity.job) != step and time.monotonic() < deadline:
-                    time.sleep(self._options.limits.poll_seconds)
+                job = self._identity.job
+                wait_until(
+                    f"{folder_topic(job_folder(root, job))} snapshot of step {step}",
+                    lambda: newest_step(root, job) == step,
+                    deadline - time.monotonic(),
+                    self._options.limits.poll_seconds,
+                )
         except Exception as error:  # monitoring must not stop the training
             warn_once("before nan", f"the step before NaN was not saved: {error!r}")
 

@@ -5,8 +5,10 @@ once. While it is silent, as when it is stopped, each of them polls for itself. 
 this saves work and guards nothing.
 """
 
+import contextlib
 import socket
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +26,21 @@ def folder_topic(folder: Path) -> str:
     """
     found = folder.stat()
     return f"{found.st_dev}:{found.st_ino}:{folder.name}"  # the inode of a removed one is reused
+
+
+def wait_until(
+    topic: str, is_done: Callable[[], bool], seconds: float, pause_seconds: float
+) -> None:
+    """Wait at most `seconds` for a condition, which one rank of the node checks for all."""
+    deadline = time.monotonic() + seconds
+    with contextlib.closing(NodePoller(topic)) as poller:
+        while (now := time.monotonic()) < deadline:
+            should_poll = poller.should_poll(now)
+            is_over = bool(poller.note) or (should_poll and is_done())
+            poller.share(b"done" if is_over else b"")
+            if is_over:
+                return
+            poller.wait(min(pause_seconds, deadline - now))
 
 
 class NodePoller:

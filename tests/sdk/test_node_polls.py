@@ -2,17 +2,31 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
+import torch
+from sdk_fakes import until
 
+import outrider
+from outrider.sdk import step_loop
+from outrider.sdk.save import archiver
+from outrider.sdk.settings import Limits, RankIdentity, RunOptions
 from outrider.snapshots import replicas, work_lease
 from outrider.snapshots.commit_watch import CommitWatch, NodeCommitWatch
 from outrider.snapshots.divergence import needs_shard
 from outrider.snapshots.errors import LeftOutError
-from outrider.snapshots.node_poller import NodePoller
+from outrider.snapshots.node_poller import NodePoller, wait_until
 from outrider.snapshots.publish import LEFT_OUT, SnapshotSpec, write_skipped
+from outrider.system import node_peers
 
 STEP = 20
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """Let the ranks find each other, however busy the machine is."""
+    monkeypatch.setattr(node_peers, "_PAUSES_SECONDS", (0.01,) * 10_000)
 
 
 class CountedWatch(CommitWatch):
@@ -95,6 +109,84 @@ def test_one_replica_of_a_node_reads_the_record_of_their_writer(tmp_path, monkey
         needs = list(pool.map(lambda own: needs_shard(spec, own, 0, 300.0), fingerprints))
     assert needs == [False] * 7 + [True]
     assert len(readers) == 1
+
+
+@pytest.fixture
+def pauses(monkeypatch):
+    """Return how often each poller has paused. None is taken for stopped."""
+    monkeypatch.setattr(work_lease, "STALE_SECONDS", 300.0)
+    counts = {}
+    wait = NodePoller.wait
+
+    def counted(poller, _):
+        counts[poller] = counts.get(poller, 0) + 1
+        wait(poller, 0.01)
+
+    monkeypatch.setattr(NodePoller, "wait", counted)
+    return counts
+
+
+def test_one_rank_of_a_node_checks_a_condition_for_all(tmp_path, pauses):
+    checkers = set()
+
+    def is_done():
+        checkers.add(threading.get_ident())
+        return len(pauses) == 8
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda _: wait_until(str(tmp_path), is_done, 300.0, 0.01), range(8)))
+    assert len(pauses) == 8 and len(checkers) == 1
+
+
+def test_a_rank_with_nan_waits_with_its_node_for_a_replicas_snapshot(tmp_path, monkeypatch, pauses):
+    (tmp_path / "j").mkdir()
+    answers = [None, None, 0]
+    monkeypatch.setattr(step_loop, "newest_step", lambda *_: answers.pop(0))
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    identity = RankIdentity(job="j", root=tmp_path, rank=1, slot=1, world=2)
+    plan = RunOptions(limits=Limits(publish_seconds=300.0, patience_seconds=0.01))
+    with outrider.attach(model=model, optimizer=optimizer, place=identity, plan=plan) as run:
+        for weight in (1.0, torch.nan):
+            with run.step():
+                model.weight.data.fill_(weight)
+                loss = model(torch.ones(2)).square().sum()
+                loss.backward()
+                run.report(loss=loss.item())
+                optimizer.step()
+        assert (answers, list(pauses.values())) == ([], [2])
+
+
+def test_one_rank_of_a_node_polls_for_the_snapshot_to_archive(tmp_path, monkeypatch, pauses):
+    folder = tmp_path / "j" / f"step-{STEP:08d}"
+    folder.mkdir(parents=True)
+    slots = range(1, 5)
+    looks = []
+    # It opens only when all ranks upload at the same time.
+    uploads = threading.Barrier(len(slots) + 1, timeout=120)
+
+    def read_set(*_, slot):
+        looks.append(slot)
+        return SimpleNamespace(folder=folder, owner=int, shard=lambda _: {"file": "shard"})
+
+    monkeypatch.setattr(archiver, "read_set", read_set)
+    monkeypatch.setattr(archiver.Archive, "upload", lambda *_: uploads.wait())
+    progress = SimpleNamespace(timeline=0, restored_on_disk=-1)
+    ranks = []
+    for slot in slots:
+        identity = RankIdentity(job="j", slot=slot, world=5, archive=f"{tmp_path}/archive")
+        context = SimpleNamespace(identity=identity, progress=progress)
+        ranks.append(archiver.Archiver(context, tmp_path))
+        ranks[-1].add(STEP)
+        ranks[-1].start()
+    until(lambda: len(pauses) == len(slots) and min(pauses.copy().values()) > 5)
+    before_mark = looks.copy()
+    (folder / archiver.ARCHIVING).touch()
+    uploads.wait()
+    for rank in ranks:
+        rank.close(120)
+        rank.join()
+    assert sorted(map(before_mark.count, slots))[:-1] == [1] * (len(slots) - 1)
 
 
 def test_ranks_that_wait_for_different_things_each_poll(tmp_path):

@@ -2,6 +2,7 @@
 
 Each rank uploads its own shard. Uploads may be slower than snapshots, and all ranks must leave out
 the same ones: slot 0 marks the newest in the shared folder whenever the last upload is complete.
+On each node one rank polls for that mark, and the others look when it has stopped waiting.
 """
 
 import collections
@@ -17,6 +18,7 @@ from outrider.snapshots.archive import Archive, ArchiveError
 from outrider.snapshots.errors import SnapshotError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import ARCHIVING, job_folder, step_name, timeline_of
+from outrider.snapshots.node_poller import NodePoller, folder_topic
 from outrider.snapshots.restore import read_set
 from outrider.snapshots.rollback import read_rollbacks
 
@@ -41,6 +43,9 @@ class Archiver(threading.Thread):
         self._folder = job_folder(root, self._identity.job)
         #: The timeline whose rollbacks the archive has.
         self._timeline = 0
+        #: The steps that this rank has looked at in vain, and its part in the polls for them.
+        self._awaited: list[int] = []
+        self._poller: NodePoller | None = None
 
     def add(self, step: int) -> None:
         """Offer a snapshot that may have a shard of this rank; it need not be complete yet."""
@@ -65,17 +70,43 @@ class Archiver(threading.Thread):
             if tried != (tried := self._context.progress.timeline):
                 with contextlib.suppress(SnapshotError):  # the next snapshot tries again, and warns
                     self._upload_rollbacks()
-            for step in self._waiting():
+            waiting = self._waiting()
+            for step in waiting if self._should_look(waiting) else ():
                 try:
                     if not self._upload(step):
                         continue
                 except Exception as error:  # monitoring must not stop the training
                     warn_once("archive", f"step {step} is not archived: {error}")
                     self._context.notify("failed", step, f"not archived: {error}", cause="archive")
+                self._leave_polls()
                 self._done = step
                 break
             else:
-                time.sleep(_POLL_SECONDS)
+                self._pause()
+
+    def _should_look(self, waiting: list[int]) -> bool:
+        """Return whether these steps are new to this rank, or it polls for them on its node."""
+        if waiting == self._awaited:
+            return self._poller is None or self._poller.should_poll(time.monotonic())
+        self._leave_polls()
+        self._awaited = waiting
+        if waiting and self._identity.slot:
+            with contextlib.suppress(OSError):
+                topic = f"{folder_topic(self._folder)} {self._identity.fence} archive {waiting}"
+                self._poller = NodePoller(topic)
+        return True
+
+    def _pause(self) -> None:
+        if self._poller is None:
+            time.sleep(_POLL_SECONDS)
+        else:
+            self._poller.share(b"")
+            self._poller.wait(_POLL_SECONDS)
+
+    def _leave_polls(self) -> None:
+        if self._poller is not None:
+            self._poller.close()
+            self._poller = None
 
     def _waiting(self) -> list[int]:
         return [step for step in sorted(self._steps.copy(), reverse=True) if step > self._done]
@@ -113,6 +144,7 @@ class Archiver(threading.Thread):
             (folder / ARCHIVING).touch()
         elif not (folder / ARCHIVING).exists():
             return False
+        self._leave_polls()
         began = time.monotonic()
         if has_shard:
             self._archive.upload(folder / snapshot.shard(identity.slot)["file"])
