@@ -58,6 +58,7 @@ def test_a_node_sends_each_stack_once(make_site: Callable[..., Site], tmp_path) 
     try:
         assert [rank.stdout.readline() for rank in ranks] == [b"\n"] * 4
         os.kill(ranks[3].pid, signal.SIGSTOP)
+        os.waitpid(ranks[3].pid, os.WUNTRACED)  # until then its other threads still answer
         site.witnesses[0].order(number=1, id="a", order="copy", job="j1", stalled=True)
         data = site.witnesses[0].first("stacks").data
     finally:

@@ -169,9 +169,14 @@ def test_a_killed_rank_opens_an_incident_under_every_launcher(
     cluster: Cluster, launcher: str, job: dict[str, str], agent: bool
 ) -> None:
     # Without the socket in their environment, ranks of two nodes on one machine look like one node.
-    cluster.start_agents(*(("n1", "n2") if agent else ("n1",)))
+    nodes = ("n1", "n2") if agent else ("n1",)
+    # One Slurm task describes its whole job, which so does not show that the agent has found all
+    # tasks. It finds them at once if they run before it does.
+    ranks_go_first = launcher == "slurm" and not agent
+    cluster.start_agents(*(() if ranks_go_first else nodes))
     name, others = begin(cluster, launcher, job, agent)
     cluster.until(lambda: len(list(cluster.out.glob("*.*.*"))) == WORLD)
+    cluster.start_agents(*(nodes if ranks_go_first else ()))
     cluster.until(lambda: name in cluster.jobs(), pause_seconds=0.2)
     known = cluster.jobs()
     assert known[name]["ranks"] == WORLD and not others & known.keys()
@@ -180,12 +185,8 @@ def test_a_killed_rank_opens_an_incident_under_every_launcher(
         lambda: [
             incident
             for incident in cluster.ask("/v1/incidents") or ()
-            if incident.get("subject", {}).get("job") == name
+            if incident.get("subject", {}).get("job") == name and incident["state"] != "suspected"
         ],
         pause_seconds=0.5,
     )
-    assert (incident["fault"], incident["subject"]["rank"], incident["state"] == "suspected") == (
-        "job.rank_exit",
-        1,
-        False,
-    )
+    assert (incident["fault"], incident["subject"]["rank"]) == ("job.rank_exit", 1)
