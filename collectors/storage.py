@@ -181,6 +181,7 @@ class Storage(Collector):
         rounded = round(seconds, 4)
         data = mount_outcome(operation, error) | {"seconds": rounded}
         if error:
+            data["interval_s"] = self.interval_seconds
             self._changes.is_due(mount.path, error, now)  # so that the recovery counts as a change
         server = mount.server or None
         return self.signal(now, "storage", rounded, mount=mount.path, server=server, data=data)

@@ -615,6 +615,7 @@ class StoragePayload(Payload):
 
     Attributes:
         seconds: duration so far.
+        interval_s: between the probes of this client; None: it does not probe.
         disk: name of a local disk; None for a remote file system.
         gone: whether the disk is lost or read-only.
     """
@@ -622,6 +623,7 @@ class StoragePayload(Payload):
     ok: Flag = None
     operation: str = "an operation"
     seconds: Number | None = None
+    interval_s: Number | None = None
     error: str | None = None
     server: str | None = None
     disk: str | None = None

@@ -201,14 +201,16 @@ def test_a_restart_waits_for_storage_that_hangs(client_dies):
     assert moves(cluster) == {"n2": "n5"}
 
 
+@pytest.mark.parametrize("interval", [None, 60.0])
 @pytest.mark.parametrize("is_alone", [True, False])
-def test_the_first_client_of_a_server_that_hangs_is_not_taken_for_the_only_one(is_alone):
+def test_the_first_client_of_a_server_that_hangs_is_not_taken_for_the_only_one(is_alone, interval):
     cluster = running()
     storage(cluster, ok=True)
     cluster.stepping = False
     cluster.run(35)
-    cluster.signal("storage", node="n2", mount="/shared", data={"ok": False, "seconds": 5.0})
-    cluster.run(10)
+    report = {"ok": False, "seconds": 5.0, "interval_s": interval}
+    cluster.signal("storage", node="n2", mount="/shared", data=report)
+    cluster.run(interval or 10)
     if not is_alone:
         storage(cluster, ok=False)
     cluster.run(30)

@@ -7,13 +7,14 @@ that rack or switch, and a hang on all nodes to the server.
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from detectors.core.cluster.table_quotas import TableReserve
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from detectors.core.rules.network.shared_ports import Locate
 from detectors.core.rules.suspicions import Suspicion
 from outrider.catalogue import FAULTS
+from outrider.config.collectors import CollectorsSection
 from outrider.hardware_states import WRONG_PATH, MountState, mount_state
 from outrider.incidents import Evidence, VoteDetails, confirmation, vote_key
 from outrider.signals import Signal, StoragePayload, Subject
@@ -26,9 +27,11 @@ MOUNTS_MAX: Final = 10_000
 #: Each report is judged with all others. Once more clients hang, they gather for so many seconds.
 FEW_CLIENTS: Final = 16
 GATHER_SECONDS: Final = 0.5
-#: Clients probe at different moments, by default every 15 s. So the first one to report a server
-#: that hangs looks like the only one, for up to so many seconds.
-ALONE_SECONDS: Final = 20.0
+#: Clients probe at different moments. So the first one to report a server that hangs looks like the
+#: only one, for an interval of the probes and this time, in which the others' reports arrive.
+REPORT_SECONDS: Final = 5.0
+#: The interval if a report names none, as those of the kernel do.
+PROBE_SECONDS: Final = CollectorsSection().storage_interval_seconds
 #: Suspicions end after this unless they are renewed.
 LASTS_SECONDS: Final = 600.0
 #: Late answers of a disk within a day from which an operator is paged; the driver repeats the
@@ -53,6 +56,13 @@ class _Disk:
     lost: bool = False
 
 
+class _Hang(NamedTuple):
+    """When a server or mount began to hang, and by when all its clients have probed it since."""
+
+    began: float
+    all_probed: float
+
+
 class StorageRule(Rule):
     """Detects storage that hangs, is full or fails, for one witness.
 
@@ -70,8 +80,7 @@ class StorageRule(Rule):
         self._hanging: dict[str, dict[str, float]] = {}
         self._served: dict[str, dict[str, float]] = {}
         self._suspects: dict[str, Subject] = {}
-        #: Server or mount -> when it began to hang.
-        self._begun: dict[str, float] = {}
+        self._begun: dict[str, _Hang] = {}
         #: Server or mount -> the newest of the reports that gather.
         self._unjudged: dict[str, tuple[Signal, StoragePayload]] = {}
         #: Stalled job -> when to judge it again, its last progress, and the text of its stall.
@@ -107,7 +116,8 @@ class StorageRule(Rule):
             return
         slow = payload.seconds is not None and payload.seconds >= STORAGE_SECONDS
         if payload.ok is False or slow:
-            self._begun.setdefault(where, now)
+            probed = now + (payload.interval_s or PROBE_SECONDS) + REPORT_SECONDS
+            self._begun.setdefault(where, _Hang(now, probed))
             self._hanging.setdefault(where, {})[str(node)] = now
             self._served.setdefault(where, {}).pop(str(node), None)
             if len(self._hanging[where]) <= FEW_CLIENTS:
@@ -244,7 +254,7 @@ class StorageRule(Rule):
 
         That is a subject key and a name.
         """
-        begun = self._begun.get(where, now)
+        begun = self._begun[where].began if where in self._begun else now
         served = self._served.get(where, {})
         working: set[tuple[str, ...]] = {
             ("client", node, where) for node, when in served.items() if when > begun
@@ -276,10 +286,10 @@ class StorageRule(Rule):
     def _may_be_first(self, where: str, subject: Subject, now: float) -> bool:
         """Return whether only older answers show that a lone client's server serves the others."""
         served = self._served.get(where)
-        begun = self._begun.get(where)
-        if subject.node is None or not served or begun is None or not self.thresholds.is_ongoing:
+        hang = self._begun.get(where)
+        if subject.node is None or not served or hang is None or not self.thresholds.is_ongoing:
             return False
-        return now < begun + ALONE_SECONDS and max(served.values()) < begun
+        return now < hang.all_probed and max(served.values()) < hang.began
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
         """Handle a job that makes no progress: storage that hangs under it is the reason."""
@@ -291,7 +301,7 @@ class StorageRule(Rule):
                 piece = confirmation(now, "step", Subject(job=job), text)
                 known = self.suspicions.find("storage.hang", subject)
                 if known is not None and self._may_be_first(where, subject, now):
-                    due = self._begun[where] + ALONE_SECONDS
+                    due = self._begun[where].all_probed
                     self._deferred[job] = (due, state.moved_t, text)
                     self.wake_at(due)
                 elif known is not None:
