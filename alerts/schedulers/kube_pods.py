@@ -46,8 +46,8 @@ class JobPods:
         self._api = api
         self._owners = owners
         self._label = label
-        #: A submission's uid -> its topmost owner; None: there is none.
-        self._known: dict[str, Owner | None] = {}
+        #: Job and launch -> the topmost owner that was last found; None: there never was one.
+        self._known: dict[tuple[str, str], Owner | None] = {}
 
     async def list_all(self, namespace: str, job: str) -> list[JsonObject]:
         """Return the pods of a job, also those that have ended."""
@@ -63,20 +63,25 @@ class JobPods:
             if is_uid(launch):
                 pods = [pod for pod in pods if has_launch(pod, launch)]
             if pods and (chain := await self._owners.chain(pods[0])):
-                self._remember(launch, chain[-1])
+                self.remember(job, launch, chain[-1])
                 return chain[-1], pods
-        if launch in self._known:
-            owner = await self._read_again(self._known[launch])
+        known = self._known.get((job, launch))
+        if is_uid(launch) and (job, launch) in self._known:  # a name can pass to a new owner
+            owner = await self._read_again(known)
         else:
             owner = await self._search(namespaces, job, launch)
-        self._remember(launch, owner)
+        self.remember(job, launch, owner or known)
         return None if owner is None else (owner, [])
 
-    def _remember(self, launch: str, owner: Owner | None) -> None:
-        if is_uid(launch):  # any other name can pass to a new owner
-            self._known[launch] = owner and replace(owner, body={"metadata": {"uid": owner.uid}})
-            if len(self._known) > KNOWN_MAX:
-                del self._known[next(iter(self._known))]
+    def remember(self, job: str, launch: str, owner: Owner | None) -> None:
+        """Note the topmost owner of a submission."""
+        self._known[job, launch] = owner and replace(owner, body={"metadata": {"uid": owner.uid}})
+        if len(self._known) > KNOWN_MAX:
+            del self._known[next(iter(self._known))]
+
+    def has_existed(self, job: str, launch: str) -> bool:
+        """Return whether a submission was found before: if it is not now, it has been deleted."""
+        return self._known.get((job, launch)) is not None
 
     async def _read_again(self, owner: Owner | None) -> Owner | None:
         with contextlib.suppress(Missing):

@@ -59,8 +59,6 @@ REPLACED_FENCE: Final = "outrider.dev/replaced-fence"
 REPLACED_UP_TO: Final = "outrider.dev/replaced-up-to"
 #: Value of a label. Source: Kubernetes, "Labels and Selectors", syntax and character set.
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")
-#: Submissions that are remembered as found.
-SEEN_MAX: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,8 +80,6 @@ class KubernetesScheduler(KubeNodes):
         self._owners = Owners(self._api)
         self._kueue = Kueue(self._api, self._owners, target.job_label)
         self._job_pods = JobPods(self._api, self._owners, target.job_label)
-        #: Submissions that were found here. One of these that is not found has been deleted.
-        self._seen: dict[tuple[str, str], None] = {}
 
     async def open(self) -> None:
         await self._api.open()
@@ -95,18 +91,12 @@ class KubernetesScheduler(KubeNodes):
         if not LABEL_VALUE.fullmatch(name):
             return None
         found = await self._job_pods.find(self._target.namespaces, name, launch)
-        if found is None and (name, launch) in self._seen:
+        if found is None and self._job_pods.has_existed(name, launch):
             return ScheduledJob(state="cancelled")
         if found is None:  # whether it was deleted depends on its namespace
             searched = self._target.namespaces
             return ScheduledJob(state="unknown", absent_from=searched) if is_uid(launch) else None
-        self._note_seen(name, launch)
         return scheduled_job(found[0].body, found[1])
-
-    def _note_seen(self, job: str, launch: str) -> None:
-        self._seen[job, launch] = None
-        if len(self._seen) > SEEN_MAX:
-            del self._seen[next(iter(self._seen))]
 
     async def restart(self, order: Data) -> Done:
         job = order_job(order)
@@ -121,10 +111,10 @@ class KubernetesScheduler(KubeNodes):
         if isinstance(found, Done):
             return found
         chain, workload = found
-        self._note_seen(job, order.launch or "")
         if is_later_job(chain, order, has_pods=bool(pods)):
             return submitted_again
         owner = chain[-1]
+        self._job_pods.remember(job, order.launch or "", owner)
         if (ended := why_ended(owner.body)) is not None:
             return _ended(owner, *ended)
         if read_number(owner.annotations, REPLACED_FENCE, -1) > order.fence:
