@@ -40,6 +40,7 @@ from outrider.signals import (
     Payload,
     PhasePayload,
     Signal,
+    SnapshotPayload,
     StepPayload,
     Subject,
 )
@@ -838,6 +839,16 @@ class ClusterState:
                 return None
             state.begin(attempt, now)
             self._attempt_began(state.key, False)
+        return state
+
+    def note_snapshot(self, signal: Signal, payload: SnapshotPayload) -> JobState | None:
+        """Apply a snapshot's report; return its job if it was committed."""
+        state = self.jobs.get(signal.job or "")
+        if state is None or payload.state != "committed":
+            return None
+        if not isinstance(signal.value, int | float):
+            return None
+        state.committed_step = int(signal.value)
         return state
 
     def step(self, signal: Signal, payload: StepPayload, now: float) -> JobState | None:

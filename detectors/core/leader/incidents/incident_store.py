@@ -158,7 +158,7 @@ class IncidentStore:
             if action_id in actions
         )
 
-    def _deferred_jobs(self, incident: Incident) -> list[str]:
+    def deferred_jobs(self, incident: Incident) -> list[str]:
         """Return its jobs that have lost ranks, and whose restart waits for their storage."""
         known = self.known
         return [
@@ -191,16 +191,15 @@ class IncidentStore:
         incident.jobs[job] = attempt
         self._index.update(incident)
 
-    def keep_for_restarts(self, incident: Incident) -> bool:
-        """Return whether an incident outlasts its fault, because jobs need their restarts.
+    def release_unharmed_jobs(self, incident: Incident) -> None:
+        """Let the jobs of a retracted fault continue, but for those that still need a restart.
 
-        Unless they have to leave its nodes, its other jobs simply continue.
+        Jobs that have to leave its nodes all do.
         """
-        deferred = self._deferred_jobs(incident)
+        deferred = self.deferred_jobs(incident)
         if deferred and not nodes_to_remove(incident):
             needed = {*deferred, *incident.restarted}
             incident.jobs = {job: at for job, at in incident.jobs.items() if job in needed}
-        return bool(deferred) or self.restart_ordered(incident)
 
     def refresh(self, incident: Incident, vote: Vote, tally: Tally) -> None:
         """Update an incident from the most complete vote."""

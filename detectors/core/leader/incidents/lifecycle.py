@@ -157,7 +157,8 @@ class IncidentLifecycle:
         """Resolve or update a confirmed incident."""
         vote = tally.newest
         if tally.outcome is VoteOutcome.REFUTED:
-            if self.store.keep_for_restarts(incident):
+            if self.store.deferred_jobs(incident) or self.store.restart_ordered(incident):
+                self.store.release_unharmed_jobs(incident)
                 return []
             if vote is not None and self._host_outage(vote) is incident:
                 if incident.id not in self._retracted:

@@ -87,9 +87,7 @@ class JobArrivals:
 
     def note_snapshot(self, signal: Signal, payload: SnapshotPayload) -> None:
         """Note a committed snapshot: a job that makes progress is in no crash loop."""
-        state = self._cluster.jobs.get(signal.job or "")
-        if state and payload.state == "committed" and isinstance(signal.value, int | float):
-            state.committed_step = int(signal.value)
+        if (state := self._cluster.note_snapshot(signal, payload)) is not None:
             self._known.job(state.key).failures.note_snapshot(state.committed_step)
 
     def forget_unknown(self, now: float) -> list[Decision]:

@@ -71,9 +71,7 @@ class StepRules(Rule):
         if payload.state == "new_run":  # its steps from 0 are not a rollback
             self.resume.finished(signal.job or "")
             return
-        state = self.cluster.jobs.get(signal.job or "")
-        if state and payload.state == "committed" and isinstance(signal.value, int | float):
-            state.committed_step = int(signal.value)
+        self.cluster.note_snapshot(signal, payload)
         rule = self.lost_work if payload.state in LostWorkRule.STATES else self.resume
         rule.snapshot(signal, payload, now)
 
