@@ -13,13 +13,14 @@ otherwise the controller could place its replacement there again.
 """
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from alerts.schedulers.base import (
     Done,
     SchedulerError,
     order_job,
+    order_node,
     still_needed,
 )
 from alerts.schedulers.drain_reason import reason_text
@@ -44,6 +45,7 @@ from alerts.schedulers.kueue import Kueue, workload_state
 from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import ScheduledJob
+from outrider.catalogue import FAULTS
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import JsonObject
@@ -97,6 +99,15 @@ class KubernetesScheduler(KubeNodes):
             searched = self._target.namespaces
             return ScheduledJob(state="unknown", absent_from=searched) if is_uid(launch) else None
         return scheduled_job(found[0].body, found[1])
+
+    async def quarantine(self, order: Data) -> Done:
+        done = await super().quarantine(order)
+        fault = FAULTS.get(order.fault or "")
+        if done.status == "old_fence" or fault is None or not fault.loses_host:
+            return done
+        count = await self._job_pods.replace_unstarted(self._target.namespaces, order_node(order))
+        note = f"{done.note}; pods that had not started there: {count} replaced"
+        return replace(done, note=note) if count else done
 
     async def restart(self, order: Data) -> Done:
         job = order_job(order)

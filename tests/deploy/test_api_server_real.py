@@ -401,6 +401,29 @@ DEADLINE = {"backoffLimit": 0, "activeDeadlineSeconds": 3600}
 FAIL = {"action": "FailJob", "onExitCodes": {"operator": "NotIn", "values": [0]}}
 
 
+async def test_a_quarantine_replaces_the_pod_that_a_lost_node_has_not_started(job: RunningJob):
+    await job.submit(3, 2, backoffLimit=0)
+    running = {pod["metadata"]["uid"] for pod in await job.pods()}
+    (lost,) = {f"{job.name}-{number}" for number in range(3)}.difference(await job.nodes())
+    job.lost.add(lost)
+    path = f"/apis/batch/v1/namespaces/default/jobs/{job.name}"
+    await job.api.patch(path, {"spec": {"completions": 3, "parallelism": 3}})
+    while lost not in [pod["spec"].get("nodeName") for pod in await job.pods()]:
+        await asyncio.sleep(0.1)
+    scheduler = KubernetesScheduler(job.cluster.target)
+    await scheduler.open()
+    try:
+        done = await scheduler.quarantine(Data(fence=5, incident="i", fault="node.lost", node=lost))
+    finally:
+        await scheduler.close()
+    assert done.note.endswith("pods that had not started there: 1 replaced")
+    while len(pods := await job.pods()) < 3:
+        await asyncio.sleep(0.1)
+    assert lost not in [pod["spec"].get("nodeName") for pod in pods]
+    assert running < {pod["metadata"]["uid"] for pod in pods}
+    assert not (await job.status()).get("failed")
+
+
 @pytest.mark.parametrize(
     ("pods", "spec"),
     [

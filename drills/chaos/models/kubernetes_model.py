@@ -174,8 +174,10 @@ class KubernetesModel:
         if process is None and not is_deleted:
             if "nodeName" not in pod["spec"]:
                 self._schedule(pod, now)
-            if now >= self._start_t.get(name, now + 1):
+            if now >= self._start_t.get(name, now + 1) and self._has_kubelet(pod):
                 self._start(pod)
+            return
+        if process is None and not self._has_kubelet(pod):
             return
         is_rebooted = process is not None and process.is_lost and process.machine.has_power
         if process is not None and process.code is None and not is_rebooted:
@@ -193,6 +195,10 @@ class KubernetesModel:
                 self._note(f"kubernetes: {job} has failed")
                 failed = {"type": "Failed", "status": "True", "reason": "PodFailurePolicy"}
                 _change(self.objects[JOBS][job], {"status": {"conditions": [failed]}})
+
+    def _has_kubelet(self, pod: JsonObject) -> bool:
+        node = pod["spec"].get("nodeName")
+        return node is None or self._machines[node].has_power
 
     def _schedule(self, pod: JsonObject, now: float) -> None:
         if not (idle := self._idle()):
@@ -418,7 +424,8 @@ def _matches(item: JsonObject, query: dict[str, str]) -> bool:
         if (item.get(part, {}).get(name) == wanted) == field.endswith("!"):
             return False
     key, _, value = query.get("labelSelector", "").partition("=")
-    return not key or item["metadata"].get("labels", {}).get(key) == value
+    labels = item["metadata"].get("labels", {})
+    return not key or (key in labels and value in ("", labels[key]))
 
 
 def _change(body: JsonObject, patch: JsonObject) -> None:
