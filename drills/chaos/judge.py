@@ -96,9 +96,9 @@ class Judge:
         #: Node -> when it was last not drained; when it was last healthy or out of service.
         self._undrained_t = dict.fromkeys(cluster.machines, now)
         self._harmless_t = dict.fromkeys(cluster.machines, now)
-        #: Node -> when it last had its GPU, and the times at which the site knew that it had not.
+        #: Node -> when it last had its GPU, and the periods in which the site knew that it had not.
         self._whole_t = dict.fromkeys(cluster.machines, now)
-        self._known_broken: dict[str, set[int]] = {name: set() for name in cluster.machines}
+        self._known_broken: dict[str, dict[float, float]] = {name: {} for name in cluster.machines}
         for label in self._jobs:
             cluster.trainings[label].on_start = partial(self._check_start, label)
 
@@ -206,8 +206,8 @@ class Judge:
             is_broken = machine.flaw is Flaw.GPU_LOST and not machine.is_vouched_for
             if not is_broken:
                 self._whole_t[name] = now
-            elif now > max(self._whole_t[name], self._blind_t) + LAG_SECONDS:
-                self._known_broken[name].add(int(now))
+            elif now > (known_t := max(self._whole_t[name], self._blind_t) + LAG_SECONDS):
+                self._known_broken[name][known_t] = now
             if not (is_broken and cluster.scheduler.is_in_service(name)) or mode == "observe":
                 self._harmless_t[name] = now
             elif now > max(self._harmless_t[name], since) + limit:
@@ -326,9 +326,11 @@ class Judge:
     def check_orders(self, rows: Iterable[OutboxRow]) -> None:
         """Check that no restart has named a spare that was known to be broken."""
         for message in (read_message(row.body) for row in rows if row.type == RESTART):
-            second = int(_monotonic(message.timestamp))
+            decided_t = _monotonic(message.timestamp)
             for spare in filter(None, (move.to for move in message.data.replace)):
-                if second in self._known_broken[spare]:
+                if any(
+                    began < decided_t <= end for began, end in self._known_broken[spare].items()
+                ):
                     self._add(NEVER_OFFERED, f"{message.data.job} is ordered to {spare}")
 
     def _add(self, invariant: str, text: str) -> None:

@@ -86,13 +86,14 @@ def _fault_stops_the_job(cause: Incident, effect: Incident) -> bool | None:
 
     A job that continued for long after a fault stopped for another reason. And a cause that only
     pages does not bring the job back, so an exit that needs a restart is an incident by itself,
-    except below a failed switch, where the job would only end again.
+    except below a failed switch, where the job would only end again. Nor does it turn an exit
+    that was left to the job's owner into an outage.
     """
     if effect.fault not in JOB_EFFECTS or not _share_an_attempt(cause, effect):
         return None
     suffices = affects_many_nodes(cause) or _severity(cause) >= _severity(effect)
     can_stop = _entry(cause).depth >= STOPS_JOB_DEPTH and _are_close(cause, effect) and suffices
-    if cause.response != "restart" and not can_stop:
+    if cause.response != "restart" and (not can_stop or effect.details.left_to_owner):
         return None
     is_level = _entry(cause).depth == _entry(effect).depth
     return _is_deeper(cause, effect) or (is_level and _is_earlier(cause, effect))

@@ -355,7 +355,8 @@ def _cannot_be_started(facts: JobFacts) -> JobAssessment | None:
 
 
 def _storage_hangs(facts: JobFacts) -> JobAssessment | None:
-    if not facts.storage or not (facts.is_down or facts.wanted):
+    has_ended = facts.scheduler_state in ("failed", "completed", "gone")
+    if not facts.storage or not (facts.wanted or (facts.is_down and not has_ended)):
         return None
     why = f"It keeps its nodes and waits for storage that hangs ({facts.storage})"
     advice = "repair the storage, and the job continues by itself"
@@ -388,7 +389,9 @@ def is_repeat_due(facts: JobFacts) -> bool:
         or 0 < facts.policy.job_restarts_max <= order.repeats + 1
     ):
         return False
-    return facts.now >= facts.effect_due_t + REPEAT_SECONDS * 2.0**order.repeats
+    # One that has timed out has reached nobody whose work could still have an effect.
+    since = order.outcome_t if order.outcome == "timed_out" else facts.effect_due_t
+    return facts.now >= since + REPEAT_SECONDS * 2.0**order.repeats
 
 
 def _restart_refused(facts: JobFacts) -> JobAssessment | None:
