@@ -71,6 +71,7 @@ FOUND_AMONG_OTHERS = {
     41142: "a restart that had expired in a pause was repeated only after minutes",
     41152: "a pod that was placed on a node before it lost power was never replaced",
     41173: "storage that hung later made outages of programs that had failed",
+    41224: "a node whose job had died of its lost GPU counted as working, and was not drained",
 }
 
 

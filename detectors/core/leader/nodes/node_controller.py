@@ -103,7 +103,8 @@ class NodeController:
         ):
             return None
         is_new = incident.id not in (ordered.quarantined.get(node), ordered.drained.get(node))
-        needs_spare = action == "drain" and bool(jobs) and is_new
+        still_works = any(job.key not in self._known.outages for job in jobs)
+        needs_spare = action == "drain" and still_works and is_new
         request = OrderRequest(
             action=action,
             incident=incident.id,
