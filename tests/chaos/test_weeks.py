@@ -7,11 +7,14 @@ from functools import partial
 
 import pytest
 
-from alerts.schedulers import kube_nodes, kubernetes, slurm
+from alerts.schedulers import kube_nodes, kubernetes, slurm, slurm_states
 from alerts.schedulers.base import SchedulerError
 from alerts.webhook_schema import Data
+from detectors.core.cluster.state import ClusterState
 from detectors.core.leader.jobs import restart_plans
+from detectors.core.leader.jobs.job_orders import JobOrders
 from detectors.core.leader.jobs.restart_needs import RestartNeeds
+from detectors.core.leader.nodes.node_states import NodeStateKeeper
 from detectors.core.leader.operator_commands import OperatorCommands
 from detectors.witness import webhook_bodies
 from drills.chaos import weeks
@@ -21,6 +24,7 @@ from drills.chaos.run import play_virtual
 from drills.chaos.story import shrink
 from drills.chaos.weeks import make_own_week, make_week
 from outrider.launcher.coordinator import Coordinator, JobPlan
+from outrider.node_conditions import NodeCondition, Removal, ServiceState
 from outrider.recovery.failure_record import FailureRecord
 
 #: Seed -> the bug that it has found.
@@ -72,6 +76,7 @@ FOUND_AMONG_OTHERS = {
     41152: "a pod that was placed on a node before it lost power was never replaced",
     41173: "storage that hung later made outages of programs that had failed",
     41224: "a node whose job had died of its lost GPU counted as working, and was not drained",
+    41305: "the release of a lost node sent a job that awaited a requested one to the queue",
 }
 
 
@@ -223,6 +228,53 @@ def take_a_prologs_hold_for_a_persons(patch):
     patch.setattr(slurm, "_may_be_released", lambda _: False)
 
 
+def take_a_drained_node_for_broken(patch):
+    broken = NodeCondition(ServiceState.BROKEN, removal=Removal.DONE)
+    takes_no_jobs = NodeStateKeeper._takes_no_jobs
+    patch.setattr(NodeStateKeeper, "_takes_no_jobs", lambda *args: takes_no_jobs(*args) and broken)
+
+
+def know_one_job_of_each_name(patch):
+    patch.setattr(ClusterState, "_has_gpus_of", lambda *_: True)
+
+
+def ignore_a_lower_job_id(patch):
+    update = ClusterState.update_job
+    highest = {}
+
+    def update_unless_lower(self, signal, payload, now):
+        name = signal.job.partition("@")[0]
+        number = int(payload.launch or 0)
+        highest[name] = max(number, highest.get(name, 0))
+        return None if 0 < number < highest[name] else update(self, signal, payload, now)
+
+    patch.setattr(ClusterState, "update_job", update_unless_lower)
+
+
+def count_every_restart_as_a_removal(patch):
+    note = JobOrders._note_restart
+
+    def note_and_count(self, state, action, target):
+        note(self, state, action, target)
+        self._gate.limiter.count_removal(state.node_ranks, action.t)
+
+    patch.setattr(JobOrders, "_note_restart", note_and_count)
+
+
+def count_reserved_nodes_as_taken(patch):
+    async def check(self, job, order):
+        for node in await self._read_nodes({move.from_ for move in order.replace}):
+            if "RESERVED" in node.states:
+                raise SchedulerError("no free node", "no_spare", again=False)
+
+    patch.setattr(slurm.SlurmScheduler, "_check_nodes", check)
+
+
+def take_a_preempted_job_for_running(patch):
+    patch.setitem(slurm_states.JOB_STATES, "PREEMPTED", "running")
+    patch.setattr(slurm, "ENDED", slurm.ENDED - {"PREEMPTED"})
+
+
 PUT_BACK_AMONG_OTHERS = [
     (ignore_an_approval_once_the_job_trains, "a broken node is never offered", 3521),
     (requeue_a_job_whose_batch_host_lost_a_gpu, "a job keeps what it holds", 112),
@@ -233,6 +285,12 @@ PUT_BACK_AMONG_OTHERS = [
     (keep_a_list_of_free_nodes, "every page is true", 970),
     (list_all_jobs_before_a_drain, "a broken node is never offered", 1349),
     (take_a_prologs_hold_for_a_persons, "trains again", 5155),
+    (take_a_drained_node_for_broken, "every page is true", 15477),
+    (know_one_job_of_each_name, "a job that is down is paged", 21),
+    (ignore_a_lower_job_id, "a job that is down is paged", 2734),
+    (count_every_restart_as_a_removal, "a broken node is never offered", 12339),
+    (count_reserved_nodes_as_taken, "trains again", 902),
+    (take_a_preempted_job_for_running, "no decision of a person undone", 1708),
 ]
 
 
