@@ -335,7 +335,8 @@ class PeriodicSnapshots:
 
     def _leave_out(self, step: int, why: str) -> None:
         """Omit a snapshot without reporting a failure."""
-        info(f"the periodic snapshot of step {step} is left out: {why}", always=True)
+        is_first = self._context.is_first_writer()
+        info(f"the periodic snapshot of step {step} is left out: {why}", always=is_first)
         self._notify_writers(step, f"{LEFT_OUT}rank {self._context.identity.rank}: {why}")
 
     def _skip(self, step: int, why: str) -> None:

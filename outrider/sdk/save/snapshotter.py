@@ -79,6 +79,10 @@ class RankContext:
     budget: OverheadBudget = field(default_factory=OverheadBudget)
     node_files: NodeFiles | None = None
 
+    def is_first_writer(self) -> bool:
+        """Return whether this rank warns of what all writers of a periodic snapshot find."""
+        return self.identity.slot == min(self.holders.writers())
+
     def lost_slot(self) -> int | None:
         """Return a slot that has exited with a state that no other rank holds. For any thread."""
         slot = launcher_notes.failed_rank()
@@ -368,7 +372,7 @@ class Snapshotter:
                 self._notify("staged", request.label.step, cause=FINAL)
             return
         if result.reason == "left_out":
-            info(f"periodic snapshot of {result.error}")
+            info(f"periodic snapshot of {result.error}", always=self._context.is_first_writer())
             return
         ordered = request.number > 0
         details: _Details = {
