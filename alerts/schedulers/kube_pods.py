@@ -134,22 +134,21 @@ class JobPods:
                     f"pod {meta['name']} has changed", "busy", again=True
                 ) from None
 
-    async def replace_unstarted(self, namespaces: Iterable[str], node: str) -> int:
-        """Replace the jobs' pods that a lost node has not started; return their number.
-
-        No rank shows that a job waits for them, and they would never end without their kubelet.
-        """
-        count = 0
+    async def list_unstarted(self, namespaces: Iterable[str], node: str) -> list[JsonObject]:
+        """Return the Jobs' pods that wait to start on a node: no rank shows that they are there."""
+        pods: list[JsonObject] = []
         for namespace in namespaces:
-            pods, _ = await self._api.list(
+            found, _ = await self._api.list(
                 f"/api/v1/namespaces/{namespace}/pods",
                 labelSelector=self._label,
                 fieldSelector=f"spec.nodeName={node},status.phase=Pending",
             )
-            owned = [pod for pod in pods if pod["metadata"].get("ownerReferences")]
-            await self.replace(owned, {node})
-            count += len(owned)
-        return count
+            pods += (
+                pod
+                for pod in found
+                if any(ref["kind"] == "Job" for ref in pod["metadata"].get("ownerReferences") or ())
+            )
+        return pods
 
     async def end_lost(self, pods: list[JsonObject], lost: set[str], job: str) -> None:
         """Wait until the job's controller has deleted its pods; finish that on lost nodes.

@@ -101,13 +101,21 @@ class KubernetesScheduler(KubeNodes):
         return scheduled_job(found[0].body, found[1])
 
     async def quarantine(self, order: Data) -> Done:
-        done = await super().quarantine(order)
+        return await self._replace_unstarted(order, await super().quarantine(order))
+
+    async def drain(self, order: Data) -> Done:
+        return await self._replace_unstarted(order, await super().drain(order))
+
+    async def _replace_unstarted(self, order: Data, removal: Done) -> Done:
+        """Replace the pods that wait to start on a node that has left service."""
+        if removal.status == "old_fence":
+            return removal
+        node = order_node(order)
+        pods = await self._job_pods.list_unstarted(self._target.namespaces, node)
         fault = FAULTS.get(order.fault or "")
-        if done.status == "old_fence" or fault is None or not fault.loses_host:
-            return done
-        count = await self._job_pods.replace_unstarted(self._target.namespaces, order_node(order))
-        note = f"{done.note}; pods that had not started there: {count} replaced"
-        return replace(done, note=note) if count else done
+        await self._job_pods.replace(pods, {node} if fault and fault.loses_host else set())
+        note = f"{removal.note}; pods that had not started there: {len(pods)} replaced"
+        return replace(removal, note=note) if pods else removal
 
     async def restart(self, order: Data) -> Done:
         job = order_job(order)
