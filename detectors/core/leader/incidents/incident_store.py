@@ -9,6 +9,7 @@ from detectors.core.cluster.thresholds import LIVE, Thresholds
 from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.incidents.causality import (
     JOB_EFFECTS,
+    REPORT_DELAY_SECONDS,
     explains,
     explains_in_record,
     is_about_job,
@@ -228,7 +229,8 @@ class IncidentStore:
         # A fault of one job on a machine does not touch another job's ranks there.
         if not is_about_job(vote):
             for name in incident.nodes:
-                names |= {state.key for state in self.cluster.jobs_on(name)}
+                on_node = self.cluster.jobs_on(name)
+                names |= {job.key for job in on_node if not self._was_over_before(job, incident)}
                 names |= {state.key for state in self.moving_to(name)}
         attempt = vote.details.attempt
         for job in sorted(name for name in names if name in self.cluster.jobs):
@@ -245,6 +247,12 @@ class IncidentStore:
             incident.response = rule.response
         if incident.id in self.open:
             self._index.update(incident)
+
+    def _was_over_before(self, job: JobState, incident: Incident) -> bool:
+        """Return whether a job had ended for good too long ago for a fault to be the reason."""
+        outage = self.known.outages.get(job.key)
+        ended_t = outage.since if outage is not None and job.is_inactive else incident.opened_t
+        return ended_t < incident.opened_t - REPORT_DELAY_SECONDS
 
     # --- one incident for each cause ---
 
