@@ -30,6 +30,9 @@ START_SECONDS: Final = 15.0
 #: How much longer if the ranks still train, and first save their last step: the launchers' default
 #: for `--shutdown-timeout`, seconds.
 SAVE_SECONDS: Final = 30.0
+#: How much longer if they request nodes themselves, seconds. One of theirs may have just fallen
+#: silent, and the order for that keeps the allocation.
+LOST_NODE_SECONDS: Final = 30.0
 #: Nodes that get the order: any launcher passes it to the one that coordinates.
 NODES_MAX: Final = 8
 
@@ -72,6 +75,8 @@ class LauncherRestarts:
             await self._ledger.put_orders(_orders(row, order, known))
             is_graceful = order.placement is not None and order.placement.graceful
             deadline = time.monotonic() + self._start_seconds + (SAVE_SECONDS if is_graceful else 0)
+            if known.requests_nodes and _waits_for_request(order) is None:
+                deadline += LOST_NODE_SECONDS
             while not known.is_after(order):
                 left = deadline - time.monotonic()
                 if left <= 0:
@@ -119,6 +124,7 @@ class LauncherRestarts:
                     spares=payload.spares,
                     launcher=payload.launcher,
                     fence=payload.fence,
+                    requests_nodes=payload.requests_nodes,
                 )
         return None
 
@@ -133,6 +139,7 @@ class LedgerJob:
     spares: tuple[str, ...]
     launcher: bool
     fence: int = 0
+    requests_nodes: bool = False
 
     def is_addressed(self, order: Data) -> bool:
         """Return whether an order is for the launchers. That of a leader up to 0.3 does not say."""

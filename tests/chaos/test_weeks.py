@@ -77,6 +77,8 @@ FOUND_AMONG_OTHERS = {
     41173: "storage that hung later made outages of programs that had failed",
     41224: "a node whose job had died of its lost GPU counted as working, and was not drained",
     41305: "the release of a lost node sent a job that awaited a requested one to the queue",
+    41393: "a pod that was placed on a node before it lost a GPU waited there for good",
+    41404: "a rank's restart gave the allocation back while the loss of a node was unconfirmed",
 }
 
 
