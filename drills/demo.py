@@ -34,7 +34,7 @@ from drills.demo_metrics import (
     node_address,
     serving,
 )
-from drills.demo_past import TEAMS, write_past
+from drills.demo_past import TEAMS, PastJob, write_past
 from drills.harness.ports import free_port
 from drills.harness.processes import DrillError
 from drills.harness.settings import free_members, node_settings, watch_settings, webhook_settings
@@ -115,7 +115,8 @@ def prepare(folder: Path) -> Path:
     )
     config = read_config(path)
     jobs = DemoFleet(config, random.Random()).jobs  # noqa: S311 - only their nodes are used
-    asyncio.run(write_past(config, {name: job.nodes for name, job in jobs.items()}, GPUS))
+    past = {name: PastJob(job.nodes, job.step_seconds) for name, job in jobs.items()}
+    asyncio.run(write_past(config, past, GPUS))
     return path
 
 
@@ -157,7 +158,8 @@ class DemoFleet:
         for number, node in enumerate(names):
             self.agents[node] = EmulatedAgent(node, number, partial(self._is_busy, node))
         for job, (count, seconds) in JOBS.items():
-            self.jobs[job] = DemoJob(job, names[:count], seconds, step=self.chance.randrange(9000))
+            step = self.chance.randrange(1000, 9000)
+            self.jobs[job] = DemoJob(job, names[:count], seconds, step=step)
             names = names[count:]
 
     def _is_busy(self, node: str) -> bool:

@@ -6,10 +6,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import msgspec
+
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Commit, LeaderState
+from detectors.witness.history.coverage_log import CoverageSpan
 from detectors.witness.history.files import HistoryFiles
-from detectors.witness.history.job_time import UsageInterval, Use
+from detectors.witness.history.job_time import INTERVALS_MAX, Account, UsageInterval, Use
 from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.leading.ledger_writes import LedgerWrites
 from outrider.catalogue import FAULTS
@@ -70,18 +73,29 @@ KINDS: Final = (
 )
 
 
+class PastJob(NamedTuple):
+    """A job of the demo, as far as its past depends on it."""
+
+    nodes: list[str]
+    step_seconds: float
+
+
 class Past:
-    """The intervals, entries and ledger writes of a past that ends now."""
+    """The history and the ledger writes of a past that ends now."""
 
     def __init__(self, chance: random.Random, gpus: int) -> None:
         self.intervals: list[UsageInterval] = []
+        self.accounts: list[Account] = []
         self.entries: list[NodeLogEntry] = []
         self.writes: list[LedgerWrites] = []
         self._chance = chance
         self._gpus = gpus
         self._now = time.time()
+        self.coverage = CoverageSpan(
+            begin=self._now - DAYS * 86_400, end=self._now, is_complete=True
+        )
 
-    def add_job(self, job: str, nodes: list[str]) -> None:
+    def add_job(self, job: str, nodes: list[str], step_seconds: float) -> None:
         """Let a job train and fail. Its second node fails more often than the others."""
         chance = self._chance
         wall = self._now - DAYS * 86_400
@@ -97,6 +111,7 @@ class Past:
             seconds = chance.expovariate(FAILURES_PER_NODE_DAY * len(nodes) / 86_400)
             if wall + seconds > self._now - 3600:
                 spend("train", self._now - wall)
+                self._add_account(job, step_seconds)
                 return
             wall = spend("train", seconds)
             kind = chance.choice(KINDS)
@@ -106,6 +121,30 @@ class Past:
             wall = spend("restart", kind.detect_seconds + restart_seconds)
             if kind.redo_seconds:
                 wall = spend("redo", kind.redo_seconds)
+
+    def _add_account(self, job: str, step_seconds: float) -> None:
+        """Leave the job's account open, as a witness does that is restarted.
+
+        The witnesses then book the time of their own start as training, because the job's step
+        has advanced meanwhile.
+        """
+        own = [interval for interval in self.intervals if interval.job == job]
+        gpus = own[0].gpus
+        account = Account(
+            job=job,
+            began=own[0].begin,
+            until=self._now,
+            seen=self._now,
+            gpus=gpus,
+            launch="",
+            attempt=1,
+            step=0,
+            best=0,
+            intervals=[step_seconds] * INTERVALS_MAX,
+            trained=gpus * sum(part.end - part.begin for part in own if part.use == "train"),
+            counted=gpus * (self._now - own[0].begin),
+        )
+        self.accounts.append(account)
 
     def _add_incident(
         self, job: str, node: str, kind: PastFault, began: float, restart_seconds: float
@@ -134,7 +173,7 @@ class Past:
                 layers=("hardware",),
                 votes={},
                 evidence=(evidence,),
-                explanation=f"{entry.summary} {text}",
+                explanation=text,
                 details=ChangeDetails(
                     incarnation="past", state=state, since=confirmed, decisive=True, jobs=[job]
                 ),
@@ -175,15 +214,17 @@ class Past:
         return self.writes[-1]
 
 
-async def write_past(config: Config, jobs: Mapping[str, list[str]], gpus: int) -> None:
-    """Write a past into a new site's ledger and histories. `jobs`: name -> nodes."""
+async def write_past(config: Config, jobs: Mapping[str, PastJob], gpus: int) -> None:
+    """Write a past into a new site's ledger and histories."""
     past = Past(random.Random(1), gpus)  # noqa: S311 - faults, not secrets
-    for job, nodes in jobs.items():
-        past.add_job(job, nodes)
+    for name, job in jobs.items():
+        past.add_job(name, job.nodes, job.step_seconds)
     section = config.get(WitnessSection)
     for member in section.members:
         files = HistoryFiles(Path(section.state_dir) / member.name / "history")
-        files.write(past.intervals, past.entries, b"[]")
+        files.write(
+            past.intervals, past.entries, msgspec.json.encode(past.accounts), [past.coverage]
+        )
     turns = sorted(past.writes, key=lambda writes: writes.now)
     ledger = make_ledger(config.get(LedgerSection))
     await ledger.open()

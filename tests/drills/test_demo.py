@@ -15,6 +15,7 @@ from detectors.core.witness.engine import Engine
 from detectors.ledger import make_ledger
 from detectors.ledger.incident_record import read_records
 from detectors.witness.history.files import HistoryFiles
+from detectors.witness.history.job_time import JobNow, JobTime
 from detectors.witness.history.node_log import NodeLog
 from detectors.witness.history.report import Period, site_report
 from detectors.witness.status.chart_data import ErrorSeries
@@ -68,11 +69,30 @@ async def test_the_past_gives_the_report_something_to_show(fleet: DemoFleet) -> 
         await ledger.close()
     folder = Path(fleet.config.get(WitnessSection).state_dir) / "w1" / "history"
     spells = sorted(HistoryFiles(folder).intervals(0), key=lambda interval: interval.begin)
+    end = max(interval.end for interval in spells)
     period = Period(site="demo", nodes=NODES, since=0, until=time.time(), records=records)
     report = site_report(period, spells, lambda job: None)
     assert {job.name for job in report.jobs} == set(JOBS) and report.offenders
     assert {record.state for record in records} == {"resolved"}
     assert report.total.interruptions == report.incidents > 20
+    (span,) = HistoryFiles(folder).coverage_spans(0)
+    assert span.is_complete and (span.begin, span.end) == (spells[0].begin, end)
+
+
+def test_the_first_live_steps_continue_the_past_without_a_gap(fleet: DemoFleet) -> None:
+    files = HistoryFiles(Path(fleet.config.get(WitnessSection).state_dir) / "w1" / "history")
+    end = max(interval.end for interval in files.intervals(0))
+    job_time = JobTime()
+    job_time.accounts = {account.job: account for account in files.read_accounts()}
+    for job in fleet.jobs.values():
+        now = JobNow(launch="", attempt=job.attempt, gpus=len(job.nodes) * demo.GPUS)
+        for steps in (1, 2, 3):
+            wall = end + 30 + steps * job.step_seconds
+            job_time.add_step(job.name, now, wall, job.step + steps, job.step_seconds)
+    live = [*job_time.closed, *job_time.open_intervals()]
+    assert [(part.job, part.begin, part.use) for part in live] == [
+        (job, end, "train") for job in JOBS
+    ]
 
 
 @pytest.mark.parametrize("fault", EXPECTED)
