@@ -383,12 +383,29 @@ def test_pages_fit_phone_width(operator: User) -> None:
             operator.screenshot(f"{name}-phone")
             wide = operator.browser.execute_script("return document.documentElement.scrollWidth")
             assert wide <= 390, (name, wide)
+        tabs = operator.browser.execute_script(
+            "return [...document.querySelectorAll('nav a')].map((tab) => tab.offsetTop)"
+        )
+        assert len(tabs) == 7 and len(set(tabs)) == 1
         assert violations(operator.browser) == []
         operator.find("header button:last-of-type").click()
         operator.find("#token")
         operator.screenshot("log-in-phone")
     finally:
         operator.size(1280, 900)
+
+
+def test_each_event_of_a_drill_takes_one_line(operator: User) -> None:
+    operator.go("#/drill/kill").find("summary").click()
+    operator.sees("the first step of attempt 2")
+    short = operator.find(".timeline li:first-child").rect
+    long = operator.find(".timeline li:last-child").rect
+    assert long["height"] == pytest.approx(short["height"], abs=1)
+
+
+def test_a_runbook_shows_commands_as_code(operator: User) -> None:
+    operator.go(f"#/incident/{ONE}").sees("Undo")
+    assert operator.find("#runbook ~ p code").text == "outrider release NODE"
 
 
 def test_operator_can_approve_acknowledge_dismiss_and_pause(

@@ -76,11 +76,11 @@ const Language = () => html`<select aria-label=${t("Language")} value=${current(
   Object.entries(languages).map(([key, name]) => html`<option key=${key} value=${key}>${name}</option>`)}</select>`;
 
 function Theme() {
-  const [theme, setTheme] = useState(localStorage.getItem("outrider-theme") || "");
+  useTopics("theme");
+  const theme = localStorage.getItem("outrider-theme") || "";
   const set = (name) => {
     if (name) localStorage.setItem("outrider-theme", name);
     else localStorage.removeItem("outrider-theme");
-    setTheme(name);
     applyTheme(name);
     notify("theme");
   };

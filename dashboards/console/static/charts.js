@@ -90,9 +90,9 @@ function options(width, series, held, zero) {
       x: { time: false, range: ({ data: [times] }) => held.range || [times[0], Math.max(times.at(-1), times[0] + 10, ...held.marks.map((mark) => mark.wall + 1))] },
       y: { range: (_, low, high) => (zero || high === null ? [0, high * 1.15 || 1] : uPlot.rangeNum(low, high, 0.1, true)) },
     },
-    axes: [{ ...axis, space: 80, size: 32, incrs: TICKS, values: ticks, ...splits }, { ...axis, size: LEFT }],
+    axes: [{ ...axis, space: (_, __, from, to) => (to - from > 86400 ? 110 : 80), size: 32, incrs: TICKS, values: ticks, ...splits }, { ...axis, size: LEFT }],
     series: [
-      { label: t("when"), value: (...point) => `${timeOfDay(shown(...point))} UTC` },
+      { label: t("when"), value: (plot, ...point) => `${tickLabel(shown(plot, ...point), plot.scales.x.max - plot.scales.x.min)} UTC` },
       ...series.map(({ label }, at) => ({
         label, stroke: PALETTE[at % PALETTE.length], width: 1.6, ...(held.counts ? { paths: uPlot.paths.stepped({ align: 1 }) } : {}), points: { show: (plot) => plot.data[0].length < 4 },
         value: (...point) => figure(shown(...point), Number.isInteger(shown(...point)) ? 15 : 4),

@@ -28,10 +28,11 @@ export function DrillPage({ name }) {
   if (!report) return html`${crumb}<${Wait} error=${error} />`;
   const faults = report.faults.filter((fault) => fault && typeof fault === "object");
   return html`${crumb}<p>${t("Times are in seconds after the fault.")}</p>
-    <${Table} caption=${t("Drill")} heads=${[t("fault"), t("result"), ...FIGURES.map(([, title]) => t(title))]}
+    <${Table} caption=${t("Drill")} isCompact heads=${[t("fault"), t("result"), ...FIGURES.map(([, title]) => t(title))]}
       rows=${faults.map((fault) => [text(fault.fault), html`<span class=${fault.ok ? "good" : "bad"}>${fault.ok ? t("passed") : t("failed")}</span>`, ...FIGURES.map(([key]) => cell(key, fault[key]))])} />
     ${faults.map((fault, place) => html`<section key=${place} aria-labelledby=${`d-${place}`}><h2 id=${`d-${place}`}>${text(fault.fault)}</h2>
       ${(fault.failures || []).length ? html`<ul class="bad">${fault.failures.map((line, at) => html`<li key=${at}>${text(line)}</li>`)}</ul>` : null}
-      <ol class="timeline">${[...(fault.timeline || [])].sort((a, b) => a[0] - b[0]).map(([at, line], number) => html`<li key=${number}><span class="when">${at >= 0 ? "+" : ""}${Number(at).toFixed(3)} s</span> ${text(line)}</li>`)}</ol></section>`)}
+      <details open=${!fault.ok}><summary>${t("Timeline")}</summary><ol class="timeline">${[...(fault.timeline || [])].sort((a, b) => a[0] - b[0]).map(([at, line], number) => html`<li key=${number}>
+        <span class="when">${at >= 0 ? "+" : ""}${Number(at).toFixed(3)} s</span><span class="dot d-silent"></span><div>${text(line)}</div></li>`)}</ol></details></section>`)}
     <section aria-labelledby="d-about"><h2 id="d-about">${t("Settings")}</h2><ul>${Object.entries(report.about || {}).map(([key, value]) => html`<li key=${key}><b>${key}</b>: ${text(value)}</li>`)}</ul></section>`;
 }

@@ -6,7 +6,7 @@ import { faultText, t } from "./i18n.js";
 import { ask, isOpen, keep, OPEN, state, notify, useTopics, who } from "./store.js";
 import { counterEvidence, isOutOfService, nextSteps, votesOf, waitsForApproval } from "./explanations.js";
 import { Timeline } from "./timeline.js";
-import { IncidentChip, link, Range, since, Subject, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
+import { IncidentChip, link, Prose, Range, since, Subject, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
 
 const PAGE = 100;
 const RANK = { confirmed: 0, acting: 0, recovering: 1, suspected: 2, resolved: 3, refuted: 4 };
@@ -102,7 +102,7 @@ function Evidence({ incident }) {
 function CounterEvidence({ incident, history, fault }) {
   const lines = counterEvidence(incident, history);
   return html`${lines.length ? html`<ul>${lines.map((line, place) => html`<li key=${place}>${line}</li>`)}</ul>` : html`<p class="soft">${t("No evidence against it.")}</p>`}
-    ${fault.false_alarms && fault.false_alarms.length ? html`<h3>${t("Common false alarms")}</h3><ul>${fault.false_alarms.map((line, place) => html`<li key=${place}>${text(line)}</li>`)}</ul>` : null}`;
+    ${fault.false_alarms && fault.false_alarms.length ? html`<h3>${t("Common false alarms")}</h3><ul>${fault.false_alarms.map((line, place) => html`<li key=${place}><${Prose} text=${line} /></li>`)}</ul>` : null}`;
 }
 
 function Votes({ incident }) {
@@ -121,13 +121,13 @@ function destination({ type, target, state }) {
 const Deliveries = ({ rows }) => html`<${Table} caption=${t("Deliveries")} heads=${[t("message"), t("to"), t("state"), t("attempts"), t("error")]}
   rows=${rows.map((row) => [text(row.type), ...destination(row), text(row.attempts), text(row.error)])} />`;
 
-/** Replace NODE, MOUNT, .. in a command by the incident's own names, also in `NODE-bmc`. */
+/** The runbook of a fault. Its first commands have the incident's own names in place of NODE, MOUNT, .. */
 function Runbook({ fault, subject }) {
   if (!fault.meaning) return null;
-  const list = (lines) => html`<ul>${(lines || []).map((line, place) => html`<li key=${place}>${text(line)}</li>`)}</ul>`;
-  return html`<section aria-labelledby="runbook"><h2 id="runbook">${t("Runbook")}</h2><p>${text(fault.meaning)}</p>
+  const list = (lines) => html`<ul>${(lines || []).map((line, place) => html`<li key=${place}><${Prose} text=${line} /></li>`)}</ul>`;
+  return html`<section aria-labelledby="runbook"><h2 id="runbook">${t("Runbook")}</h2><p><${Prose} text=${fault.meaning} /></p>
     ${list(fault.advice)}<h3>${t("First commands")}</h3><pre tabindex="0">${(fault.first_commands || []).map((command) => fillIn(text(command), subject)).join("\n")}</pre>
-    ${fault.undo ? html`<p><b>${t("Undo")}</b> ${text(fault.undo)}</p>` : null}</section>`;
+    ${fault.undo ? html`<p><b>${t("Undo")}</b> <${Prose} text=${fault.undo} /></p>` : null}</section>`;
 }
 
 /** The operators' actions on an incident. Viewers see a note instead. */

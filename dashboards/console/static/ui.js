@@ -85,7 +85,7 @@ export const since = (range) => (range ? Math.floor(Date.now() / 1000 - range) :
 export const Range = ({ value, set, usual }) => html`<label>${t("Time range")} <select id="range" value=${value} onChange=${(event) => set(Number(event.target.value))}>
   ${usual ? html`<option value="-1">${usual}</option>` : null}${RANGES.map((range) => html`<option key=${range} value=${range}>${t("last {time}", { time: span(range) })}</option>`)}<option value="0">${t("all")}</option></select></label>`;
 
-export const NodeLink = ({ name }) => html`<a href=${link("node", name)}>${text(name)}</a>`;
+export const NodeLink = ({ name }) => html`<a class="name" href=${link("node", name)}>${text(name)}</a>`;
 
 /** A node as a link with the colour of its state. A `note` takes the place of "healthy". */
 export function Tile({ name, letter, note }) {
