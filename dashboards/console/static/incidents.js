@@ -8,7 +8,7 @@ import { counterEvidence, isOutOfService, nextSteps, votesOf, waitsForApproval }
 import { Timeline } from "./timeline.js";
 import { IncidentChip, link, Prose, Range, since, Subject, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
 
-const PAGE = 100;
+const PAGE = 20;
 const RANK = { confirmed: 0, acting: 0, recovering: 1, suspected: 2, resolved: 3, refuted: 4 };
 const HARM = { restart: 0, drain: 1, page: 2, watch: 3, ignore: 4 };
 

@@ -1,5 +1,5 @@
 // A job's time line: a band of its states, a row for each node with a fault, and the details of an outage.
-import { html, useState } from "./vendor/preact-htm.js";
+import { html, useEffect, useState } from "./vendor/preact-htm.js";
 import { faultText, t } from "./i18n.js";
 import { ask, isOpen, state } from "./store.js";
 import { Durations } from "./timeline.js";
@@ -58,6 +58,12 @@ function withInterruptedSteps(intervals, outages) {
 /** `range`: [from, to] in seconds since 1970, as the charts have it. */
 export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
   const [chosen, choose] = useState(null);
+  const [, setWidth] = useState(innerWidth); // the number of ticks depends on it
+  useEffect(() => {
+    const resized = () => setWidth(innerWidth);
+    addEventListener("resize", resized);
+    return () => removeEventListener("resize", resized);
+  }, []);
   const real = incidents.filter((incident) => incident.state !== "refuted" && (isOpen(incident) || seconds(incident.wall) > from));
   const outages = outagesOf(intervals, real, job.step_s ?? job.points.at(-1)?.[3] ?? 0).filter((outage) => outage.end > from);
   const share = (wall) => (100 * (Math.min(to, Math.max(from, wall)) - from)) / (to - from);
