@@ -15,7 +15,7 @@ import pytest
 
 from outrider.fleet import Fleet
 from outrider.signals import Signal
-from outrider.site_health import SiteHealth
+from outrider.site_health import HealthCheck, HealthProblem, SiteHealth
 from testbed.console_site import (
     AGENT,
     OPERATOR,
@@ -224,8 +224,10 @@ def test_pages_load_without_errors_and_are_accessible(operator: User, theme: str
 def test_first_page_says_whether_training_runs(operator: User, stage: ConsoleSite) -> None:
     operator.sees("GPUs that train\n128\nidle GPUs of jobs\n0\nrunning jobs\n1")
     operator.find(".mapbox .legend a[href='#/job/llama']")
-    stage.health = SiteHealth("failing")
+    problem = HealthProblem(HealthCheck.JOBS, "failing", "1 job needs a person", "")
+    stage.health = SiteHealth("failing", (problem,))
     stage.set_job_down("llama", attempt=2)
+    operator.sees("failing\n1 job needs a person")
     operator.sees("idle GPUs of jobs\n128\nrunning jobs\n0\njobs that are down\n1")
     assert operator.find("#health.bad").text == "failing"
     operator.find(".t-bad .s-failed")
@@ -311,8 +313,8 @@ def test_only_a_fault_that_stops_work_is_red(operator: User, stage: ConsoleSite)
 def test_a_click_on_an_outage_shows_its_cause_and_its_cost(chromium, stage):
     began = time.time()
 
-    def step(number, attempt, age):
-        data = {"attempt": attempt, "step_s": 10.0, "age_s": age + time.time() - began}
+    def step(number, attempt, age, seconds=10.0):
+        data = {"attempt": attempt, "step_s": seconds, "age_s": age + time.time() - began}
         stage.send_signal(Signal(t=1.0, kind="step", job="llama", value=number, data=data))
 
     for number in range(1, 11):
@@ -333,6 +335,9 @@ def test_a_click_on_an_outage_shows_its_cause_and_its_cost(chromium, stage):
     assert outage == pytest.approx(fault, abs=1)
     assert person.find(".band .p-down").rect["x"] == pytest.approx(fault, abs=1)
     person.screenshot("job-outage")
+    step(16, 2, 30.0, seconds=0.001)  # the fault no longer lies within the length of a step
+    person.find(".chosen .facts > div:nth-child(3):last-child")
+    assert "interrupted step" not in person.find(".chosen").text
     assert violations(chromium) == [] and person.console_errors() == []
 
 

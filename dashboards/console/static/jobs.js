@@ -64,6 +64,7 @@ export function Training() {
   const mood = MOODS[health] || "soft";
   const alarm = health === "failing" ? "bad" : "warn";
   const verdict = { healthy: t("healthy"), degraded: t("degraded"), failing: t("failing") }[health];
+  const reason = state.status.health?.problems?.[0]?.text;
   // The first four are always shown: [id, title, number, its colour unless it is 0].
   const tiles = [
     ["health", t("site"), verdict || t("unknown"), mood], ["gpus-running", t("GPUs that train"), now.gpus_running], ["gpus-idle", t("idle GPUs of jobs"), now.gpus_idle, alarm],
@@ -71,7 +72,8 @@ export function Training() {
     ["jobs-faulty", t("jobs with a fault"), faulty, "warn"], ["jobs-unheard", t("jobs not heard"), now.jobs_unknown, "warn"],
   ].filter(([, , count], at) => at < 4 || count);
   return html`<section class=${`training t-${mood}`} aria-label=${t("Training")}><dl class="numbers">${tiles.map(([id, title, count, colour]) =>
-    html`<div key=${id}><dt>${title}</dt><dd id=${id} class=${(count && colour) || ""}>${count.toLocaleString("en")}</dd></div>`)}</dl>
+    html`<div key=${id}><dt>${title}</dt><dd id=${id} class=${(count && colour) || ""}>${count.toLocaleString("en")}</dd>${
+      id === "health" && reason ? html`<dd class="reason">${text(reason)}</dd>` : null}</div>`)}</dl>
     ${jobs?.length ? html`<${JobTable} jobs=${jobs} limit=${FIRST_JOBS} isExplained=${(job) => job.state === "restarting" || !job.standing} />` : null}</section>`;
 }
 

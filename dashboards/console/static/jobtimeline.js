@@ -43,7 +43,7 @@ function outagesOf(intervals, incidents, stepSeconds) {
     // The history counts from the last finished step, but the job trained on until a fault in the next one.
     const lead = causes.length && stopsWork(causes[0]) ? seconds(causes[0].opened) - outage.begin : 0;
     const interrupted = lead > 0 && lead <= stepSeconds ? lead : 0;
-    return { ...outage, begin: outage.begin + interrupted, interrupted, causes };
+    return { ...outage, id: outage.begin, begin: outage.begin + interrupted, interrupted, causes };
   });
 }
 
@@ -75,13 +75,13 @@ export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
   const parts = withInterruptedSteps(intervals, outages).flatMap((interval, at, all) => states(interval, job.marks, Boolean(job.standing) && at === all.length - 1)).filter((part) => part.end > from);
   const nodes = [...new Set(real.map((incident) => text(incident.subject?.node)))];
   const restarts = job.marks.filter((mark) => mark.wall > from && mark.kind === "attempt");
-  const shown = outages.find((outage) => outage.begin === chosen);
+  const shown = outages.find((outage) => outage.id === chosen);
   const about = (outage) => `${clock(outage.begin)}, ${span(outage.end - outage.begin)}${outage.causes.length ? `: ${faultText(outage.causes[0].fault, state.faults)}` : ""}`;
   return html`<section class="lanes" aria-labelledby="lanes"><h2 id="lanes">${t("Time line")}</h2>
     <div class="lane"><b>${t("state")}</b><div class="track band">
       ${parts.map((part) => html`<span key=${`${part.begin} ${part.state}`} class=${`part p-${part.state}`} style=${place(part.begin, part.end)}></span>`)}
-      ${outages.map((outage) => html`<button key=${outage.begin} class="outage" style=${place(outage.begin, outage.end)} title=${about(outage)} aria-label=${about(outage)}
-        aria-pressed=${outage === shown} onClick=${() => choose(outage === shown ? null : outage.begin)}></button>`)}</div></div>
+      ${outages.map((outage) => html`<button key=${outage.id} class="outage" style=${place(outage.begin, outage.end)} title=${about(outage)} aria-label=${about(outage)}
+        aria-pressed=${outage === shown} onClick=${() => choose(outage === shown ? null : outage.id)}></button>`)}</div></div>
     ${restarts.length ? html`<div class="lane"><b>${t("actions")}</b><div class="track">${restarts.map((mark, at) => {
       const isCrowded = share(mark.wall) - share(restarts[at - 1]?.wall ?? -Infinity) < 12 && at > 0;
       const name = t("start {n}", { n: text(mark.text) });
