@@ -407,8 +407,10 @@ class DemoFleet:
             job.is_stalled = True
             job.attempt += 1
             self._notify_agents(job, "phase", "init")
-            await asyncio.sleep(START_SECONDS)
+            await asyncio.sleep(START_SECONDS / 2)
             self.describe(job)
+            await asyncio.sleep(START_SECONDS / 2)
+            job.next_step_t = time.monotonic() + job.step_seconds
             job.is_stalled = job.loss_is_nan = False
 
     def _free_node(self) -> str | None:
