@@ -9,7 +9,7 @@ Faults: `job.rank_exit`, `job.oom`, `node.hung`. Cost: the environment of each n
 line of /proc per rank every 2 s. Privileges: root, for other users' ranks.
 Source: proc(5); pidfd_open(2); torchrun's manual; srun's manual (SLURM_JOB_NODELIST,
 SLURM_TASKS_PER_NODE; block distribution, which is the default); the kubelet's names of cgroups
-(pod<uid>, with dashes or, under systemd, underscores).
+(pod<uid>, with dashes or, under systemd, underscores) and its folders (pods/<uid>/etc-hosts).
 """
 
 import os
@@ -109,6 +109,7 @@ TASKS_MAX = 256
 LISTING_NODES = 16
 _TASKS = re.compile(r"(\d{1,4})(?:\(x(\d{1,5})\))?")
 _POD = re.compile(r"pod([0-9a-f]{8}[-_][0-9a-f]{4}[-_][0-9a-f]{4}[-_][0-9a-f]{4}[-_][0-9a-f]{12})")
+_HOSTS_FILE = re.compile(r"/pods/([0-9a-f-]{36})/etc-hosts /etc/hosts ")
 #: Time between reads of the known ranks' state, and between searches for new ranks.
 STATE_SECONDS = 2.0
 DISCOVERY_SECONDS = 10.0
@@ -555,9 +556,20 @@ class Processes(Collector):
         )
         if "KUBERNETES_SERVICE_HOST" not in environment or names_itself:
             return ""
-        pod = pod_uid(read_text(f"{self._proc}/{pid}/cgroup") or "")
-        is_own = pod == pod_uid(read_text(f"{self._proc}/self/cgroup") or "")
+        pod = self._pod_of(pid)
+        is_own = pod == self._pod_of("self")
         return "" if is_own or os.path.exists(f"{self._proc}/{pid}/root{RUN_DIR}") else pod
+
+    def _pod_of(self, pid: int | str) -> str:
+        """Return the uid of a process's pod. Without `cgroupsPerQOS`, only its mounts show it."""
+        if pod := pod_uid(read_text(f"{self._proc}/{pid}/cgroup") or ""):
+            return pod
+        try:  # one read would give only the first 4 KiB
+            mounts = (self._proc / str(pid) / "mountinfo").read_text(errors="replace")
+        except OSError:
+            return ""
+        found = _HOSTS_FILE.search(mounts)
+        return found[1] if found else ""
 
     def _user_of(self, pid: int) -> int:
         """Return the real user, who has started the process: a setuid program is not root's."""

@@ -228,6 +228,16 @@ def test_reads_environment_again_after_exec(
     assert isinstance(outcome, Readings) and [signal.job for signal in outcome.signals] == ["run7"]
 
 
+def test_finds_the_pod_of_a_rank_without_a_cgroup_of_its_own(tmp_path, monkeypatch) -> None:
+    uid = "2aa8c2d8-1e8f-4572-b5ed-f1055e6b069e"
+    FakeProc(tmp_path).add(10, **ELASTIC, KUBERNETES_SERVICE_HOST="api", HOSTNAME="llm-a-0")
+    (tmp_path / "10/cgroup").write_text("0::/54fc92bb\n")
+    hosts = f"741 707 8:1 /var/lib/kubelet/pods/{uid}/etc-hosts /etc/hosts rw - ext4 /dev/sda1 rw\n"
+    (tmp_path / "10/mountinfo").write_text("1 0 0:1 / /proc rw - proc proc rw\n" * 200 + hosts)
+    collector, jobs = read_jobs(tmp_path, monkeypatch)
+    assert (jobs, collector.read(110.0).pods) == ([], [uid])
+
+
 def test_reads_pod_uid_from_cgroup() -> None:
     assert pod_uid(CGROUP) == "1b4e28ba-2fa1-11d2-883f-0016d3cca427"
     assert pod_uid("0::/user.slice\n") == pod_uid("") == ""
