@@ -282,12 +282,17 @@ def status(config: Path | None, as_json: bool, wait: float) -> int:
 def _wait_for_services(config: Path | None, seconds: float) -> Any:
     """Return the first status in which all services are up; None: there was none in that time."""
     from detectors.ledger.views import StatusView, read_view
+    from outrider.site_health import HealthCheck
 
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         with contextlib.suppress(OutriderError):
             found = _present_status(config)
-            if not _missing_services(read_view(StatusView, found)):
+            shown = read_view(StatusView, found)
+            # The verdict is the leader's, who may learn of a service later than this witness.
+            checks = {problem.check for problem in shown.health.problems} if shown.health else set()
+            is_known = checks.isdisjoint({HealthCheck.QUORUM, HealthCheck.DELIVERER})
+            if is_known and not _missing_services(shown):
                 return found
         time.sleep(0.5)
     return None

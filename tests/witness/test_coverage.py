@@ -31,6 +31,7 @@ from outrider.coverage import (
 )
 from outrider.fleet import Fleet, Node
 from outrider.signals import Signal
+from outrider.site_health import HealthCheck, HealthProblem, SiteHealth
 from outrider.system.clock import ManualClock
 
 NAMES = ("kmsg", "nvml", "ports", "disks", "processes")
@@ -337,6 +338,22 @@ def test_status_fails_when_its_wait_runs_out(monkeypatch, lacking, text, options
     assert (done.return_value, done.stderr) == (1, f"outrider: not ready after 5 s: {text}\n")
     done = CliRunner().invoke(commands.status, arguments, standalone_mode=False)
     assert (done.return_value, done.stderr, sum(slept)) == (0, "", 8)
+
+
+def test_status_waits_until_the_leaders_verdict_has_all_services(monkeypatch):
+    ready = {"leader": "w1", "deliverer": True, "witnesses": {"w1": {"up": True}}}
+    verdict = SiteHealth(
+        "failing", (HealthProblem(HealthCheck.QUORUM, "failing", "down", "start"),)
+    )
+    lagging = ready | {"health": msgspec.to_builtins(verdict)}
+    slept = []
+    client = SimpleNamespace(get=lambda _path: ready if sum(slept) >= 2 else lagging)
+    client.silent_witnesses = list
+    clock = SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append)
+    monkeypatch.setattr(commands, "time", clock)
+    monkeypatch.setattr(commands, "_client", lambda _config: client)
+    done = CliRunner().invoke(commands.status, ["--wait", "5"], standalone_mode=False)
+    assert (done.return_value, sum(slept), "failing" in done.output) == (0, 2, False)
 
 
 def test_status_waits_for_a_witness_that_its_peers_still_take_for_up(monkeypatch, tmp_path):
