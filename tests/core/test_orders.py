@@ -814,6 +814,15 @@ def test_a_released_node_becomes_a_spare_if_the_policy_refills_them(refills, fre
     assert site.nodes.free_spares(set()) == free
 
 
+def test_the_pool_is_whole_again_when_a_node_of_its_own_is_released():
+    site = Site(spares=("s1", "s2", "n2"))
+    site.act(lost("n2"))
+    assert list(site.recovery.claimed) == ["s1"]
+    site.job.begin(3, NOW)
+    site.release("n2")
+    assert site.nodes.free_spares(set()) == ["s1", "s2"]  # the job is still described on n2
+
+
 def test_a_released_spare_stays_claimed_while_a_job_moves_to_it():
     site = Site()
     site.act(lost("n2"))
