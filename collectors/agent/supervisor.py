@@ -260,6 +260,7 @@ class Supervisor:
         #: Called with each rank that a collector has found, before the signals of that reading.
         self.on_rank: Callable[[FoundRank], object] = lambda rank: None
         self.on_pods: Callable[[list[str]], object] = lambda pods: None
+        self._pods: list[str] = []
         self.on_read: Callable[[ReadResult], None] = lambda result: None
 
     def start(self) -> None:
@@ -380,7 +381,8 @@ class Supervisor:
             for rank in result.outcome.ranks:
                 self.on_rank(rank)
             if result.outcome.pods is not None:
-                self.on_pods(result.outcome.pods)
+                self._pods = result.outcome.pods
+        self.on_pods(self._pods)  # also if they are the same: their jobs may be known by now
         for signal in state.update(result):
             self._emit(signal)
         self.on_read(result)

@@ -31,6 +31,15 @@ class Steady(Collector):
         )
 
 
+class InPod(Steady):
+    """Always finds the same pod."""
+
+    name = "in_pod"
+
+    def read(self, now: float) -> Outcome:
+        return Readings(pods=["uid"])
+
+
 class Moody(Collector):
     """Behaves as the file `mood` says: stuck, error, bug, crash, none, absent or strange."""
 

@@ -92,6 +92,13 @@ def make_bench(tmp_path: Path) -> Iterator[Callable[..., Bench]]:
         bench.close()
 
 
+def test_pods_that_stay_the_same_are_passed_on_again_for_their_answers(make_bench) -> None:
+    bench = make_bench(runtime_samples.InPod)
+    found = []
+    bench.supervisor.on_pods = found.append
+    bench.wait(lambda: found.count(["uid"]) >= 2, seconds=120.0)
+
+
 def test_readings_become_signals_and_metrics(make_bench: Callable[..., Bench]) -> None:
     bench = make_bench(runtime_samples.Steady)
     bench.wait(lambda: len(bench.signals) >= 3)
