@@ -5,10 +5,12 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 from agent_site import Site
 
+from drills.harness.processes import wait_until
 from outrider.sdk.watch.stack_reporter import format_stack
 from testbed.fake_witness import AgentClient
 
@@ -42,6 +44,11 @@ def waits():
 """
 
 
+def reads_its_input(rank: subprocess.Popen) -> bool:
+    """Return whether its first thread is blocked in a system call on descriptor 0."""
+    return Path(f"/proc/{rank.pid}/syscall").read_text().split()[1:2] == ["0x0"]
+
+
 @pytest.mark.real
 def test_a_node_sends_each_stack_once(make_site: Callable[..., Site], tmp_path) -> None:
     site = make_site()
@@ -57,6 +64,7 @@ def test_a_node_sends_each_stack_once(make_site: Callable[..., Site], tmp_path) 
     ]
     try:
         assert [rank.stdout.readline() for rank in ranks] == [b"\n"] * 4
+        wait_until(lambda: all(map(reads_its_input, ranks)), "not all ranks are blocked")
         os.kill(ranks[3].pid, signal.SIGSTOP)
         os.waitpid(ranks[3].pid, os.WUNTRACED)  # until then its other threads still answer
         site.witnesses[0].order(number=1, id="a", order="copy", job="j1", stalled=True)
