@@ -129,11 +129,7 @@ class JobController:
         outage = self.outages.of(state)
         if outage is None or outage.given_up:
             return False
-        has_ended = outage.kind == "dead" or facts.scheduler_state in (
-            "failed",
-            "completed",
-            "gone",
-        )
+        has_ended = outage.kind == "dead" or facts.has_ended_in_scheduler
         if condition.reason_code != PROGRAM_FAILED or not has_ended:
             outage.left_to_owner_t = None
         elif outage.left_to_owner_t is None:

@@ -150,6 +150,11 @@ class JobFacts:
         return job.state if job is not None and job.state != "unknown" else ""
 
     @property
+    def has_ended_in_scheduler(self) -> bool:
+        """Whether its scheduler reports an end that no person has asked for."""
+        return self.scheduler_state in ("failed", "completed", "gone")
+
+    @property
     def scheduler_failure(self) -> str:
         """Why its scheduler has ended it for good; empty: it has not, or does not list the job."""
         job = self.scheduled
@@ -300,9 +305,7 @@ def _program_has_failed(facts: JobFacts) -> JobAssessment | None:
     # An attempt that its scheduler has started can fail before any agent sees it.
     was_started = facts.order and facts.order.outcome == "done" and not facts.has_launchers
     may_restart = facts.wanted is not None and not (is_final or was_started)
-    has_ended = facts.scheduler_state in (
-        ("gone",) if may_restart else ("gone", "failed", "completed")
-    )
+    has_ended = facts.scheduler_state == "gone" if may_restart else facts.has_ended_in_scheduler
     return _PROGRAM_FAILED if has_ended or facts.is_left_to_owner else None
 
 
@@ -355,8 +358,8 @@ def _cannot_be_started(facts: JobFacts) -> JobAssessment | None:
 
 
 def _storage_hangs(facts: JobFacts) -> JobAssessment | None:
-    has_ended = facts.scheduler_state in ("failed", "completed", "gone")
-    if not facts.storage or not (facts.wanted or (facts.is_down and not has_ended)):
+    keeps_nodes = facts.is_down and not facts.has_ended_in_scheduler
+    if not facts.storage or not (facts.wanted or keeps_nodes):
         return None
     why = f"It keeps its nodes and waits for storage that hangs ({facts.storage})"
     advice = "repair the storage, and the job continues by itself"
