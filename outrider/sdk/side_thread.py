@@ -123,7 +123,7 @@ class SideThread(threading.Thread):
         self._script_handled = False
         self._last_snapshot = LastSnapshot(context, snapshotter)
         #: The step at which a stall was copied.
-        self._stall_copied_step = -1
+        self._stall_copied_step: int | None = None
         self._check_area_at = 0.0
         self._ask_again_at = 0.0
         self._ask_again_seconds = _ASK_AGAIN_SECONDS
@@ -456,7 +456,10 @@ class SideThread(threading.Thread):
         communication = progress.failure is not None and progress.failure.communication
         ordered = self._snapshotter.ordered_step >= self._copier.last_step >= 0
         is_late = now >= hold_until
-        if ordered or not communication or (is_late and self._last_snapshot.advance(now)):
+        # A rank that was stalled may have lost its peers unnoticed, and so hold the only copy.
+        was_stalled = self._stall_copied_step == progress.completed
+        must_save = communication or (was_stalled and not self._context.holders.found.copied)
+        if ordered or not must_save or (is_late and self._last_snapshot.advance(now)):
             progress.released.set()
 
     def _follow_sigterm(self, sigterm_t: float, now: float) -> None:

@@ -23,7 +23,7 @@ from outrider.protocol.area import CopyArea
 from outrider.sdk.save import missing_copies
 from outrider.sdk.save.copier import StateChangingError
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
-from outrider.snapshots import RestoreError, StaleFenceError, raise_fence
+from outrider.snapshots import RestoreError, StaleFenceError, raise_fence, replicas
 from outrider.snapshots.restore import newest_step
 from outrider.snapshots.shard import read_shard
 
@@ -456,6 +456,16 @@ def test_a_program_error_is_not_delayed_and_not_saved(job, agent, tmp_path):
     assert newest_step(tmp_path / "snapshots", "j") is None
     assert until(lambda: agent.events_of("rank_error"))[0]["text"] == "ValueError: loss is NaN"
     assert not agent.events_of("collective_error")
+
+
+def test_a_replica_that_fails_in_a_stall_saves_what_may_be_the_only_copy(job, agent, tmp_path):
+    script = job(rank(tmp_path, agent, world=2))
+    script.train(3)
+    other_ranks_hold_the_same(tmp_path / "snapshots/j", 1)
+    until(lambda: replicas.read_holders(tmp_path / "snapshots/j").step >= 0)
+    until(lambda: agent.hellos and agent.page(0).side().situation == "stalled")
+    _break(script, RuntimeError("CUDA error: unspecified launch failure"))
+    assert newest_step(tmp_path / "snapshots", "j") == 2
 
 
 @pytest.mark.parametrize("buffers", [False, True], ids=["plain", "batch-norm"])

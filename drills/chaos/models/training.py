@@ -16,6 +16,7 @@ HEALTHY_UNTOUCHED: Final = "nothing healthy touched"
 START_SECONDS: Final = 3.0
 STEP_SECONDS: Final = 3.0
 WRITE_SECONDS: Final = 1.0
+STALL_SECONDS: Final = 3 * STEP_SECONDS
 #: How long ranks wait for each other at the start, and how long one lives on a crashing node.
 RENDEZVOUS_SECONDS: Final = 60.0
 CRASH_SECONDS: Final = 15.0
@@ -298,13 +299,23 @@ class RankModel(ProcessModel):
         elif flaw is Flaw.FAILS_STARTS and now >= self.began_t + 1:
             self.exit(1, "ImportError: libcudnn.so.9: cannot open shared object file")
         elif flaw is Flaw.GPU_LOST and now >= self.began_t + 1:
-            self.exit(1, "RuntimeError: CUDA error: unspecified launch failure")
+            self._raise("RuntimeError: CUDA error: unspecified launch failure")
         elif self._training.spec.has_bug and now >= self.began_t + 2:
             self.exit(1, "KeyError: 'input_ids'")
         elif flaw is Flaw.CRASHES_RANKS and now >= self.began_t + CRASH_SECONDS:
             self.exit(-11)
         elif self._training.spec.has_sdk and not self._is_announced and now >= self.began_t + 1:
             self._announce()
+
+    def _raise(self, error: str) -> None:
+        """End by an exception of its own. After a stall, it first saves the copy that it made."""
+        if self._attempt.step is None or time.monotonic() < self._attempt.step_t + STALL_SECONDS:
+            self.exit(1, error)
+            return
+        self.error = error
+        self.machine.rank_failures += 1
+        self._attempt.has_lost_rank = True
+        self._save_and_exit(1)
 
     def _announce(self) -> None:
         """Attach to the agent."""
