@@ -13,11 +13,12 @@ otherwise the controller could place its replacement there again.
 """
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 from alerts.schedulers.base import (
     Done,
+    JobTest,
     SchedulerError,
     order_job,
     order_node,
@@ -49,6 +50,7 @@ from outrider.catalogue import FAULTS
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import JsonObject
+from outrider.signals import JobOwner
 
 #: Creation time of the newest pod of the attempt that is being ended.
 UP_TO: Final = "outrider.dev/ended-up-to"
@@ -100,22 +102,20 @@ class KubernetesScheduler(KubeNodes):
             return ScheduledJob(state="unknown", absent_from=searched) if is_uid(launch) else None
         return scheduled_job(found[0].body, found[1])
 
-    async def quarantine(self, order: Data) -> Done:
-        return await self._replace_unstarted(order, await super().quarantine(order))
-
-    async def drain(self, order: Data) -> Done:
-        return await self._replace_unstarted(order, await super().drain(order))
-
-    async def _replace_unstarted(self, order: Data, removal: Done) -> Done:
-        """Replace the pods that wait to start on a node that has left service."""
-        if removal.status == "old_fence":
-            return removal
+    async def replace_unstarted(self, order: Data, is_covered: JobTest) -> int:
+        """See `alerts.schedulers.base.UnstartedWork`."""
         node = order_node(order)
-        pods = await self._job_pods.list_unstarted(self._target.namespaces, node)
+        pods = [
+            pod
+            for pod in await self._job_pods.list_unstarted(self._target.namespaces, node)
+            if is_covered(
+                pod["metadata"]["labels"][self._target.job_label],
+                JobOwner(namespace=pod["metadata"]["namespace"]),
+            )
+        ]
         fault = FAULTS.get(order.fault or "")
         await self._job_pods.replace(pods, {node} if fault and fault.loses_host else set())
-        note = f"{removal.note}; pods that had not started there: {len(pods)} replaced"
-        return replace(removal, note=note) if pods else removal
+        return len(pods)
 
     async def restart(self, order: Data) -> Done:
         job = order_job(order)

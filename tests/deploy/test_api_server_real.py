@@ -44,6 +44,7 @@ from outrider.errors import InputError, OutriderError
 from outrider.incidents import Replace
 from outrider.protocol.pod_jobs import PodJob
 from outrider.protocol.wire import Placement
+from outrider.signals import JobOwner
 from outrider.system import pod_api
 from outrider.topology.in_cluster import enroll
 
@@ -413,10 +414,13 @@ async def test_a_quarantine_replaces_the_pod_that_a_lost_node_has_not_started(jo
     scheduler = KubernetesScheduler(job.cluster.target)
     await scheduler.open()
     try:
-        done = await scheduler.quarantine(Data(fence=5, incident="i", fault="node.lost", node=lost))
+        order = Data(fence=5, incident="i", fault="node.lost", node=lost)
+        await scheduler.quarantine(order)
+        assert await scheduler.replace_unstarted(order, lambda *_: False) == 0
+        own = (job.name, JobOwner(namespace="default"))
+        assert await scheduler.replace_unstarted(order, lambda *found: found == own) == 1
     finally:
         await scheduler.close()
-    assert done.note.endswith("pods that had not started there: 1 replaced")
     while len(pods := await job.pods()) < 3:
         await asyncio.sleep(0.1)
     assert lost not in [pod["spec"].get("nodeName") for pod in pods]

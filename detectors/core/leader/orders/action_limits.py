@@ -2,7 +2,7 @@
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.leader.council_state import CouncilState
@@ -75,6 +75,25 @@ def mode_of(
         if any(matches_node(pattern, node) for node in nodes for pattern in group.nodes)
     ]
     return min([*modes, *(scope.mode for scope in scopes if scope.mode)], key=MODES.index)
+
+
+class _UnstartedJob(NamedTuple):
+    name: str
+    owner: JobOwner
+    user: int | None = None
+
+
+def removal_covers(policy: Policy, fault: str, node: str, name: str, owner: JobOwner) -> bool:
+    """Return whether the order that takes a node out may move a job that waits to start there.
+
+    In mode `advise` it may if the order must have been approved, because no job needs less.
+    """
+    selectors = policy.selected_jobs
+    if any(rule.users and rule.mode != "act" for rule in selectors):
+        return False  # a job's user is known only once it runs
+    mode = mode_of(policy, fault, [_UnstartedJob(name, owner)], [node])
+    others = (mode_of(policy, fault, (), [node]), *(rule.mode for rule in selectors))
+    return mode == "act" or (mode == "advise" and "act" not in others)
 
 
 class ActionLimiter:
