@@ -12,7 +12,7 @@ import outrider
 from outrider.sdk import step_loop
 from outrider.sdk.save import archiver
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
-from outrider.snapshots import replicas, work_lease
+from outrider.snapshots import holders_watch, replicas, work_lease
 from outrider.snapshots.commit_watch import CommitWatch, NodeCommitWatch
 from outrider.snapshots.divergence import needs_shard
 from outrider.snapshots.errors import LeftOutError
@@ -194,3 +194,29 @@ def test_ranks_that_wait_for_different_things_each_poll(tmp_path):
     assert [poller.should_poll(0) for poller in pollers] == [True, True, False]
     for poller in pollers:
         poller.close()
+
+
+def test_one_rank_of_a_node_polls_for_a_comparison_and_each_reads_its_row_once(
+    tmp_path, monkeypatch
+):
+    reads = []
+
+    def read(folder, *, slot):
+        reads.append(slot)
+        return replicas.read_holders(folder, slot=slot)
+
+    monkeypatch.setattr(holders_watch, "read_holders", read)
+    (tmp_path / "replicas").mkdir()
+    watches = [holders_watch.HoldersWatch(tmp_path, slot, 1) for slot in range(8, 16)]
+    found = [replicas.Holders()] * 8
+    for second in range(30):
+        if second == 20:
+            replicas.write_holders(tmp_path, replicas.Holders(step=STEP, first=(0,) * 16))
+        found = [
+            watch.look(second, known, is_due=True)
+            for watch, known in zip(watches, found, strict=True)
+        ]
+    for watch in watches:
+        watch.close()
+    assert {known.step for known in found} == {STEP}
+    assert [reads.count(slot) for slot in range(8, 16)] == [30] + [1] * 7

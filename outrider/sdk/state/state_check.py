@@ -7,6 +7,7 @@ is watched but not saved. All functions run on the training thread; `ReplicaChec
 because shared storage may hang.
 """
 
+import contextlib
 import ctypes
 import hashlib
 import queue
@@ -27,6 +28,7 @@ from outrider.snapshots import files, replicas
 from outrider.snapshots.errors import SnapshotError, UnknownReplicaError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.fixed_size import FixedSize, write_fixed_size
+from outrider.snapshots.holders_watch import HoldersWatch
 from outrider.snapshots.layout import first_run_of, job_folder
 from outrider.snapshots.node_files import Batch, CommonSnapshot, NodeFiles, Replace, final_batch
 from outrider.snapshots.replicas import shared_position
@@ -39,6 +41,8 @@ _SHARDING_MODULES: Final = {
 #: Pauses between two comparisons while ranks have not recorded their state yet. Seconds.
 _FIRST_PAUSE: Final = 0.1
 _LONGEST_PAUSE: Final = 60.0
+#: Longest pause between two notes among the ranks of a node that wait for a comparison.
+_NODE_SECONDS: Final = 0.25
 #: Least time in which all ranks are expected to read the result of a comparison.
 _NOTICE_SECONDS: Final = 2.0
 
@@ -191,6 +195,9 @@ class ReplicaCheck(threading.Thread):
         self._plan = plan
         self._copies_key = secrets.token_hex(16)
         self._holders = replicas.Holders()
+        self._watch = HoldersWatch(self._folder, identity.slot, identity.fence)
+        self._poll_at = 0.0
+        self._poll_seconds = _FIRST_PAUSE
         self.gathers_until = 0.0
 
     def add(self, record: replicas.StateRecord, snapshot: CommonSnapshot | None = None) -> None:
@@ -215,19 +222,24 @@ class ReplicaCheck(threading.Thread):
     def run(self) -> None:
         """Write queued records; look after each for the result of the comparison."""
         self._write(None)
-        pause: float | None = None
-        while True:
-            try:
-                queued = self._records.get(timeout=pause)
-            except queue.Empty:
-                done = self._update()
-                pause = None if done else min(2 * (pause or _FIRST_PAUSE), _LONGEST_PAUSE)
-                continue
-            if queued is None:
-                return
-            self._write(*queued)
-            self._update()  # with short steps the next record may come before the first pause ends
-            pause = _FIRST_PAUSE
+        is_waiting = False
+        with contextlib.closing(self._watch):
+            while True:
+                try:
+                    queued = self._records.get(timeout=self._pause() if is_waiting else None)
+                except queue.Empty:
+                    pass
+                else:
+                    if queued is None:
+                        return
+                    self._write(*queued)
+                    self._poll_seconds = _FIRST_PAUSE
+                    self._poll_at = 0.0  # with short steps the next record comes within a pause
+                is_waiting = not self._update()
+
+    def _pause(self) -> float:
+        """Return the time until the next poll, or until this rank looks for its node's result."""
+        return min(max(0.0, self._poll_at - time.monotonic()), _NODE_SECONDS)
 
     def _write(self, record: replicas.StateRecord | None, write: Replace = files.replace) -> None:
         """Write a record; None: remove those of the attempt before, which may differ."""
@@ -260,17 +272,28 @@ class ReplicaCheck(threading.Thread):
 
     def _update(self) -> bool:
         """Return whether the newest recorded step has been compared on all ranks."""
-        if self._identity.slot == 0:
-            try:
-                found = self._compare()
-                if found != self._holders:
-                    self._record_size(found.why_fixed_size)
-                    replicas.write_holders(self._folder, found)
-            except (UnknownReplicaError, OSError):
-                return False
+        now = time.monotonic()
+        if is_due := now >= self._poll_at:
+            self._poll_at = now + self._poll_seconds
+            self._poll_seconds = min(2 * self._poll_seconds, _LONGEST_PAUSE)
+        if self._identity.slot:
+            found = self._watch.look(now, self._holders, is_due=is_due)
         else:
-            found = replicas.read_holders(self._folder, slot=self._identity.slot)
+            found = self._publish() if is_due else self._holders
         if found.step >= 0 and found != self._holders:
             self._holders = found
             self._on_compared(found)
-        return found.step >= self._recorded
+        if is_compared := self._holders.step >= self._recorded:
+            self._watch.close()
+        return is_compared
+
+    def _publish(self) -> replicas.Holders:
+        """Compare the records, and write the result if it is new."""
+        try:
+            found = self._compare()
+            if found != self._holders:
+                self._record_size(found.why_fixed_size)
+                replicas.write_holders(self._folder, found)
+        except (UnknownReplicaError, OSError):
+            return self._holders
+        return found
