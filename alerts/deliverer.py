@@ -171,9 +171,9 @@ class DelivererMetrics:
         """Return the metrics as text, without `outbox_rows` while the ledger is unreachable."""
         try:
             for state in STATES:
-                self._rows.labels(state).set(
-                    len(await ledger.list_rows(state=state, limit=COUNT_MAX))
-                )
+                rows = await ledger.list_rows(state=state, limit=COUNT_MAX)
+                count = sum(row.is_dead_letter for row in rows) if state == "dead" else len(rows)
+                self._rows.labels(state).set(count)
         except LedgerError:
             self._rows.clear()
         return generate_latest(self.registry)

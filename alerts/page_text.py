@@ -16,6 +16,7 @@ from detectors.ledger.views import DeliveryView, HistoryLine, IncidentView
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig
 from outrider.incident_alerts import IncidentAlert
+from outrider.incidents import FOLLOWED_UP
 from outrider.outage_text import full_text, headline, idle_gpus, restart_advice
 from outrider.parsers.text.hostlist import compress
 from outrider.refusals import RefusalKind
@@ -46,20 +47,14 @@ _STEPS_BY_FAULT: Final = {
 }
 
 #: Failures of an order that sending it again does not change.
-_NO_RETRY: Final = frozenset(
-    {
-        "no_target",
-        "no_spare",
-        "pending",
-        "suspended",
-        "spare_unfit",
-        "job_failed",
-        "job_over",
-        "foreign_job",
-        "no_such_node",
-        "not_supported",
-    }
-)
+_NO_RETRY: Final = FOLLOWED_UP | {
+    "no_target",
+    "job_failed",
+    "job_over",
+    "foreign_job",
+    "no_such_node",
+    "not_supported",
+}
 
 #: An action that was requested, in words.
 _ACTIONS: Final = {

@@ -15,6 +15,7 @@ from detectors.witness.api import server
 from drills.harness.ports import free_port
 from outrider.config.alerts import AlertsConfig
 from outrider.errors import InputError
+from outrider.incidents import ResultDetail
 from outrider.metrics import METRICS
 from testbed.deliveries import Leader, row
 
@@ -24,8 +25,9 @@ async def test_exposes_attempts_breakers_and_rows(leader: Leader) -> None:
     metrics = DelivererMetrics()
     metrics.attempt("t1", "accepted", 0.02)
     metrics.breaker("t1", True)
-    await leader.put(row("a"), row("b"))
+    await leader.put(row("a"), row("b"), row("c"))
     await leader.ledger.mark_dead("a", "no")
+    await leader.ledger.mark_dead("c", "its job waits", ResultDetail(reason_code="no_spare"))
     page = metrics.serve(AlertsConfig(metrics_port=port), leader.ledger)
     async with (
         page,
