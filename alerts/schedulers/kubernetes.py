@@ -478,11 +478,8 @@ def _keeps_other_pods(order: Data, chain: list[Owner], pods: list[JsonObject]) -
     placement = order.placement
     top = chain[-1]
     is_ending = top.annotations.get(STAGE) == "ending" or is_suspended(top.body)
-    if placement is None or not (placement.has_launchers and pods) or is_ending:
-        return False
-    # Launchers that had the order and all their pods have failed to carry it out.
-    have_failed = placement.in_allocation and scheduled_job(top.body, pods).state == "running"
-    return not have_failed and can_replace_pods(chain, pods)
+    has_launchers = placement is not None and placement.has_launchers and bool(pods)
+    return has_launchers and not is_ending and can_replace_pods(chain, pods)
 
 
 def _has_later_order(owner: JsonObject, order: Data) -> bool:

@@ -1,9 +1,9 @@
 """Restart a job inside its allocation, through the launchers of `outrider run`.
 
 This is faster than any scheduler: the allocation stays, and ranks start from warm processes. So it
-comes first wherever the job's controller has planned it. The schedulers get all other orders, and
-those for which the launchers start no attempt in time. Launchers that need a new node end the
-attempt and wait for it; some request it themselves.
+comes first wherever the job's controller has planned it. The schedulers get all other orders. If
+the launchers start no attempt in time, the controller is told, and decides what follows. Launchers
+that need a new node end the attempt and wait for it; some request it themselves.
 """
 
 import time
@@ -17,7 +17,7 @@ from alerts.sender import Attempt
 from alerts.webhook_schema import Data, read_message
 from detectors.ledger.protocol import Ledger, OrderTo, OutboxRow
 from outrider.config.alerts import SpareCheck
-from outrider.incidents import ResultDetail
+from outrider.incidents import NO_START, ResultDetail
 from outrider.job_keys import job_key
 from outrider.protocol.wire import UNREADABLE, Order, Placement
 from outrider.rank_environment import start_of_attempt
@@ -30,9 +30,6 @@ START_SECONDS: Final = 15.0
 #: How much longer if the ranks still train, and first save their last step: the launchers' default
 #: for `--shutdown-timeout`, seconds.
 SAVE_SECONDS: Final = 30.0
-#: How much longer if they request nodes themselves, seconds. One of theirs may have just fallen
-#: silent, and the order for that keeps the allocation.
-LOST_NODE_SECONDS: Final = 30.0
 #: Nodes that get the order: any launcher passes it to the one that coordinates.
 NODES_MAX: Final = 8
 
@@ -73,14 +70,14 @@ class LauncherRestarts:
             if refusal := await refuse_unfit_spares(self._check, order):
                 return refusal
             await self._ledger.put_orders(_orders(row, order, known))
-            is_graceful = order.placement is not None and order.placement.graceful
-            deadline = time.monotonic() + self._start_seconds + (SAVE_SECONDS if is_graceful else 0)
-            if known.requests_nodes and _waits_for_request(order) is None:
-                deadline += LOST_NODE_SECONDS
+            placement = order.placement or Placement()
+            seconds = self._start_seconds + (SAVE_SECONDS if placement.graceful else 0)
+            deadline = time.monotonic() + seconds
             while not known.is_after(order):
                 left = deadline - time.monotonic()
                 if left <= 0:
-                    return _waits_for_request(order) or for_scheduler
+                    # A leader up to 0.3 would give no further order.
+                    return _no_start(seconds) if placement.in_allocation else for_scheduler
                 await self._ledger.changed(min(left, 1.0))
                 known = await self._next_attempt(order, known) or known
         return Attempt(
@@ -124,7 +121,6 @@ class LauncherRestarts:
                     spares=payload.spares,
                     launcher=payload.launcher,
                     fence=payload.fence,
-                    requests_nodes=payload.requests_nodes,
                 )
         return None
 
@@ -139,7 +135,6 @@ class LedgerJob:
     spares: tuple[str, ...]
     launcher: bool
     fence: int = 0
-    requests_nodes: bool = False
 
     def is_addressed(self, order: Data) -> bool:
         """Return whether an order is for the launchers. That of a leader up to 0.3 does not say."""
@@ -157,16 +152,12 @@ class LedgerJob:
         return is_later and not set(_left_nodes(order)) & set(self.nodes)
 
 
-def _waits_for_request(order: Data) -> Attempt | None:
-    """Return the outcome of an order whose launchers wait for a node that they have requested."""
-    placement = order.placement or Placement()
-    if not placement.in_allocation or placement.shrinks or all(move.to for move in order.replace):
-        return None
+def _no_start(seconds: float) -> Attempt:
     return Attempt(
         outcome="refused",
-        reason="its launchers have requested one from the scheduler",
-        reason_code="no_spare",
-        detail=ResultDetail(reason_code="no_spare", result="failed"),
+        reason=f"its launchers have started no attempt within {seconds:g} s",
+        reason_code=NO_START,
+        detail=ResultDetail(reason_code=NO_START, result="failed"),
     )
 
 

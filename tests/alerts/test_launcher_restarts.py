@@ -95,22 +95,12 @@ async def test_a_spare_in_the_allocation_is_checked_before_the_launchers_get_the
     assert await restart_ordered(leader, "n1") is None
 
 
-@pytest.mark.parametrize(
-    ("spare", "shrinks", "waits"), [(None, False, True), ("n3", False, False), (None, True, False)]
-)
-async def test_a_job_that_waits_for_its_requested_node_is_not_given_to_the_scheduler(
-    leader: Leader, spare: str | None, shrinks: bool, waits: bool
-) -> None:
-    await report_job(leader, 1, "n1 n2", spare or "")
-    placement = {"in_allocation": True, "shrinks": shrinks}
-    moves = [{"slot": 1, "from": "n2", "to": spare}]
-    order = row("r1", job="llm", attempt=1, replace=moves, placement=placement)
+async def test_launchers_that_start_nothing_are_reported_to_the_controller(leader: Leader) -> None:
+    await report_job(leader, 1, "n1 n2", "n3")
+    order = row("r1", job="llm", attempt=1, replace=LOST, placement={"in_allocation": True})
     outcome = await LauncherRestarts(leader.ledger, start_seconds=0).restart(order)
     assert (await restart_ordered(leader, "n1")).without == ("n2",)
-    if waits:
-        assert (outcome.outcome, outcome.reason_code) == ("refused", "no_spare")
-    else:
-        assert isinstance(outcome, OutboxRow)
+    assert (outcome.outcome, outcome.reason_code) == ("refused", "no_start")
 
 
 @pytest.mark.parametrize(

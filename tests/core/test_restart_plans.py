@@ -7,10 +7,10 @@ from detectors.core.cluster.job_starts import DescribedStart
 from detectors.core.leader.council import Council
 from detectors.core.leader.council_state import NewestRestart, NodeCheck
 from detectors.core.leader.crash_loops import FailureCount
-from detectors.core.leader.scheduler_view import SchedulerView, SchedulerViews
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
-from outrider.incidents import Replace, open_incident
+from outrider.incidents import Replace, State, open_incident
 from outrider.protocol.wire import Placement, RerunPlan
 from outrider.recovery.failure_record import FailureRecord, NodeFailure
 from outrider.signals import Subject
@@ -192,6 +192,32 @@ def test_launchers_that_request_nodes_keep_their_allocation_until_an_operator_re
     command = incident("job.planned_stop", reason_code="command", members=["n2"])
     assert site.moves(command) == {"n2": "s1", "n3": None}
     assert not site.plan(command).placement.in_allocation
+
+
+def after_launchers_started_nothing():
+    site = Site(own_spares=("own1", "own2"), launcher=True)
+    site.restart().moves = site.plan(lost("n2")).replace
+    site.restart().error_code = "no_start"
+    return site
+
+
+@pytest.mark.parametrize(("scheduled", "keeps_launchers"), [("running", False), ("partial", True)])
+def test_the_scheduler_gets_the_plan_that_launchers_did_not_carry_out(scheduled, keeps_launchers):
+    site = after_launchers_started_nothing()
+    site.scheduler_reports(jobs={"j1": ScheduledJob(state=scheduled, attempt=2)})
+    plan = site.plan(lost("n2"))
+    assert plan.gives_up_launchers and plan.replace == site.restart().moves
+    assert (plan.placement.in_allocation, plan.placement.has_launchers) == (False, keeps_launchers)
+
+
+def test_launchers_that_started_nothing_get_the_order_for_a_node_that_was_lost_meanwhile():
+    site = after_launchers_started_nothing()
+    silent = site.council.store.open_suspected("node.lost", Subject(node="n3"), "restart", "", NOW)
+    site.council.store.add_job(silent, "j1", 2)
+    assert site.plan(lost("n2")).placement.in_allocation
+    silent.state = State.CONFIRMED
+    assert not site.plan(lost("n2")).placement.in_allocation
+    assert site.plan(lost("n2"), lost("n3")).placement.in_allocation
 
 
 @pytest.mark.parametrize(("attempt", "moves"), [(1, {"n2": None}), (2, {})])

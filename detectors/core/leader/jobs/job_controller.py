@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from detectors.core.cluster.state import JobState
-from detectors.core.leader.council_state import OrderedAction
+from detectors.core.leader.council_state import NewestRestart, OrderedAction
 from detectors.core.leader.incidents.causality import (
     is_about_job,
     is_commanded,
@@ -32,6 +32,7 @@ from detectors.core.leader.orders.gate import OrderGate
 from outrider.catalogue import FAULTS
 from outrider.incidents import (
     CONFIRMED,
+    NO_START,
     OPEN,
     PROGRAM_FAILED,
     ActionResult,
@@ -309,6 +310,9 @@ class JobController:
         if (restart := record.restart) is not None and restart.decision_id == result.decision_id:
             restart.outcome = result.outcome
             restart.error = result.detail.error or code
+            if code == NO_START and _waits_for_request(state, restart, incident):
+                code = "no_spare"
+                restart.error = "its launchers have requested one from the scheduler"
             restart.error_code = code
             restart.outcome_t = now
             restart.lacks_nodes |= code in ("no_spare", "no_target")
@@ -318,8 +322,8 @@ class JobController:
         if result.outcome == "done":
             self.suspects.note_placed(state.key, set(filter(None, result.detail.nodes or ())))
             return store.progress(incident, State.RECOVERING, now) if is_under_way else []
-        # Another spare follows one that has failed its check.
-        has_failed = result.outcome == "failed" and code != "spare_unfit"
+        # Another spare follows one that has failed its check, and the scheduler the launchers.
+        has_failed = result.outcome == "failed" and code not in ("spare_unfit", NO_START)
         if (
             has_failed
             and is_planned(incident)
@@ -330,6 +334,12 @@ class JobController:
             reason = "no node is free" if code == "no_spare" else "the order has failed"
             return store.close(incident, State.RESOLVED, reason, now)
         return []
+
+
+def _waits_for_request(state: JobState, restart: NewestRestart, incident: Incident) -> bool:
+    """Return whether launchers start nothing because a node that they have requested is missing."""
+    lacks_node = restart.lacks_nodes or not all(move.to for move in restart.moves)
+    return state.requests_nodes and lacks_node and not (restart.shrinks or is_commanded(incident))
 
 
 def _has_progressed(view: WitnessView, incident: Incident) -> bool:

@@ -15,6 +15,7 @@ from detectors.core.leader.council_state import NewestRestart
 from detectors.core.leader.scheduler_view import ScheduledJob
 from outrider.config.policy import Policy
 from outrider.incidents import (
+    NO_START,
     OUTAGE_FAULT,
     PROGRAM_FAILED,
     RESTARTING,
@@ -73,7 +74,7 @@ class WantedRestart:
     Attributes:
         refusal: why it would be refused; None: it is allowed.
         is_new: its incident, or one of that incident's nodes, has not had this answer yet.
-        differs: its nodes are not those of the last order.
+        differs: its nodes, or who carries it out, are not those of the last order.
         has_lost_spare: that order names a spare that is unfit by now.
         lacking: nodes that the job must leave, and for which no spare is known.
         repairable: the first of these that is broken; empty: none is.
@@ -224,7 +225,7 @@ def _was_stopped_for_a_fault(facts: JobFacts, stop: JobStop) -> bool:
         has_stepped = stop.has_seen_progress and stopped_t > restart.decided_t + VIEW_LAG_SECONDS
         return stop.seconds > hung_seconds and not has_stepped
     if restart.refusal is None:
-        is_open = restart.outcome is None or restart.error_code == "no_spare"
+        is_open = restart.outcome is None or restart.error_code in ("no_spare", NO_START)
         return is_open or stopped_t <= facts.effect_due_t
     return facts.is_stopped_by_outrider and stopped_t <= restart.decided_t + TEARDOWN_SECONDS
 
@@ -337,7 +338,7 @@ def _scheduler_is_unreachable(facts: JobFacts) -> JobAssessment | None:
 
 def _restart_under_way(facts: JobFacts) -> JobAssessment | None:
     wanted = facts.wanted
-    if not _is_under_way(facts) or (wanted and wanted.has_lost_spare and not wanted.refusal):
+    if not _is_under_way(facts) or (wanted and _supersedes(wanted, facts) and not wanted.refusal):
         return None
     if facts.order is not None and facts.order.repeats:  # operators were paged for the first
         why = "Its restart has had no effect, and is ordered again"
@@ -348,6 +349,12 @@ def _restart_under_way(facts: JobFacts) -> JobAssessment | None:
     return JobAssessment(
         Lifecycle.RECOVERING, RESTARTING, "A restart is under way", until=facts.effect_due_t
     )
+
+
+def _supersedes(wanted: WantedRestart, facts: JobFacts) -> bool:
+    """Return whether the last order can no longer bring the job back as it is wanted now."""
+    is_open = facts.order is not None and facts.order.outcome in (None, "done")
+    return wanted.has_lost_spare if is_open else wanted.differs
 
 
 def _cannot_be_started(facts: JobFacts) -> JobAssessment | None:
@@ -637,7 +644,10 @@ def effect_due_t(restart: NewestRestart, policy: Policy) -> float:
 
 def _is_under_way(facts: JobFacts) -> bool:
     order = facts.order
-    return order is not None and order.outcome in (None, "done") and facts.now < facts.effect_due_t
+    is_open = order is not None and (
+        order.outcome in (None, "done") or order.error_code == NO_START
+    )
+    return is_open and facts.now < facts.effect_due_t
 
 
 def _wait_limit(facts: JobFacts) -> float:

@@ -123,14 +123,11 @@ class RestartNeeds:
         ordered = self.planner.ordered_moves(state)
         lacking = tuple(dict.fromkeys(move.from_ for move in plan.replace if not move.to))
         broken = (node for node in lacking if self._nodes.of(node).state is ServiceState.BROKEN)
-        # Launchers that wait for a requested node learn of a release themselves. Another order
-        # would start nothing if the node's launcher is gone, and so end in the scheduler's queue.
-        awaits_request = state.requests_nodes and restart and restart.error_code == "no_spare"
-        is_only_released = awaits_request and set(plan.replace) < set(ordered)
         wanted = WantedRestart(
             refusal=self.refusal(request, now),
             is_new=self.is_new(incident, request, now),
-            differs=(set(plan.replace) != set(ordered) and not is_only_released)
+            differs=set(plan.replace) != set(ordered)
+            or plan.gives_up_launchers
             or plan.shrinks != bool(restart and restart.shrinks),
             has_lost_spare=any(move.to in unfit for move in ordered),
             lacking=lacking,

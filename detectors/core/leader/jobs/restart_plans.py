@@ -13,7 +13,7 @@ from detectors.core.leader.incidents.causality import is_commanded, is_exit, is_
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.nodes.node_table import NodeTable
 from outrider.catalogue import FAULTS
-from outrider.incidents import Incident, Replace, not_released, still_faulty
+from outrider.incidents import NO_START, Incident, Replace, State, not_released, still_faulty
 from outrider.node_conditions import ServiceState
 from outrider.protocol.wire import Placement, RerunPlan
 from outrider.recovery.placement import place
@@ -29,6 +29,7 @@ class RestartPlan:
             again without a new one).
         rerun: the steps that it runs again, or skips.
         placement: None if the job has no launchers, and leaves only faulty nodes.
+        gives_up_launchers: they have not carried out the same plan, so the scheduler gets it.
         checked: its spares that the site tests while they wait, and so not at the restart.
     """
 
@@ -37,6 +38,7 @@ class RestartPlan:
     rerun: RerunPlan | None = None
     placement: Placement | None = None
     checked: tuple[str, ...] = ()
+    gives_up_launchers: bool = False
 
     @property
     def shrinks(self) -> bool:
@@ -164,6 +166,7 @@ class RestartPlanner:
             for node, spare in moves.items()
             for slot in state.node_ranks[node]
         )
+        gives_up = in_allocation and self._gives_up_launchers(state, replace)
         placement = None
         if state.job.launcher or suspects or not moves.keys() <= faulty | rerun_nodes:
             allocation = {*state.node_ranks, *state.job.spares}
@@ -177,9 +180,9 @@ class RestartPlanner:
                 avoided=tuple(sorted((unusable & allocation) - quarantined)),
                 suspects=tuple(sorted((suspects | unwanted) - quarantined)),
                 unwanted=tuple(sorted(unwanted - quarantined)),
-                in_allocation=in_allocation,
+                in_allocation=in_allocation and not gives_up,
                 shrinks=shrinks,
-                has_launchers=has_launchers,
+                has_launchers=has_launchers and (not gives_up or self._lacks_pods(state)),
                 can_stay=not in_allocation
                 and (may_shrink or is_planned(incident) or only_suspects),
                 failures=self.failure_count(state.key),
@@ -189,7 +192,25 @@ class RestartPlanner:
                 else 0,
             )
         checked = tuple(sorted(spare for spare in moves.values() if spare in self._nodes.checks))
-        return RestartPlan(replace, rule, rerun, placement, checked)
+        return RestartPlan(replace, rule, rerun, placement, checked, gives_up)
+
+    def _gives_up_launchers(self, state: JobState, moves: tuple[Replace, ...]) -> bool:
+        """Return whether launchers have started nothing for these moves, and no fault explains it.
+
+        If a node has just fallen silent, the order for that may keep the allocation.
+        """
+        restart = self.newest_restart(state)
+        if restart is None or restart.error_code != NO_START or set(moves) != set(restart.moves):
+            return False
+        return not any(
+            incident.state is State.SUSPECTED and FAULTS[incident.fault].loses_host
+            for incident in self._store.open_on_job(state.key)
+        )
+
+    def _lacks_pods(self, state: JobState) -> bool:
+        """Return whether its launchers cannot have started, because some do not run yet."""
+        scheduled = self._nodes.schedulers.job(state)
+        return scheduled is not None and scheduled.state in ("partial", "starting")
 
     def _loses_batch_host(self, state: JobState, causes: Sequence[Incident]) -> bool:
         """Return whether the allocation ends: a broken GPU leaves the batch script running."""
