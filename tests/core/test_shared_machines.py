@@ -132,8 +132,7 @@ def test_the_pool_keeps_its_size_whichever_nodes_fail_and_come_back(seed: int) -
             spares.claimed[free[0]] = f"i{number}"
         elif out:
             node, incident = out.pop(chance.randrange(len(out)))
-            spares.refill(node, incident)
-            spares.end_claim(node)
+            spares.note_release(node, incident, lambda _: (), refills=True)
 
 
 def test_the_pool_does_not_grow_when_the_spare_is_released_too() -> None:

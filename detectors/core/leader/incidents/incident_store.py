@@ -159,7 +159,7 @@ class IncidentStore:
             if action_id in actions
         )
 
-    def deferred_jobs(self, incident: Incident) -> list[str]:
+    def _deferred_jobs(self, incident: Incident) -> list[str]:
         """Return its jobs that have lost ranks, and whose restart waits for their storage."""
         known = self.known
         return [
@@ -192,15 +192,16 @@ class IncidentStore:
         incident.jobs[job] = attempt
         self._index.update(incident)
 
-    def release_unharmed_jobs(self, incident: Incident) -> None:
+    def release_unharmed_jobs(self, incident: Incident) -> bool:
         """Let the jobs of a retracted fault continue, but for those that still need a restart.
 
-        Jobs that have to leave its nodes all do.
+        Jobs that have to leave its nodes all do. Return whether a restart is still deferred.
         """
-        deferred = self.deferred_jobs(incident)
+        deferred = self._deferred_jobs(incident)
         if deferred and not nodes_to_remove(incident):
             needed = {*deferred, *incident.restarted}
             incident.jobs = {job: at for job, at in incident.jobs.items() if job in needed}
+        return bool(deferred)
 
     def refresh(self, incident: Incident, vote: Vote, tally: Tally) -> None:
         """Update an incident from the most complete vote."""

@@ -157,8 +157,7 @@ class IncidentLifecycle:
         """Resolve or update a confirmed incident."""
         vote = tally.newest
         if tally.outcome is VoteOutcome.REFUTED:
-            if self.store.deferred_jobs(incident) or self.store.restart_ordered(incident):
-                self.store.release_unharmed_jobs(incident)
+            if self.store.release_unharmed_jobs(incident) or self.store.restart_ordered(incident):
                 return []
             if vote is not None and self._host_outage(vote) is incident:
                 if incident.id not in self._retracted:

@@ -268,16 +268,9 @@ class NodeController:
             ordered.safety.unfit_spares.remove(node)
         for record in filter(None, (job.first_failures for job in known.jobs.values())):
             record.forget(node)
-        spares = self.table.spares
-        if node in spares.names and node not in spares.claimed:
-            # Jobs run on the pool's nodes anyway, as where a scheduler places them: it is whole.
-            used = [name for name, by in spares.claimed.items() if by == incident]
-            if used and not self._store.moving_to(used[0]):
-                spares.end_claim(used[0])
-        elif self._store.policy.refill_spares:
-            spares.refill(node, incident)
-        if not self._store.moving_to(node):
-            spares.end_claim(node)
+        self.table.spares.note_release(
+            node, incident, self._store.moving_to, refills=self._store.policy.refill_spares
+        )
         known.orders_of(incident).answers.pop(f"release {node}", None)
         known.releases[node] = WantedRelease(
             incident, f"released by {who}" + (f": {reason}" if reason else "")

@@ -1,5 +1,7 @@
 """The site's pool of spare nodes."""
 
+from collections.abc import Callable, Sized
+
 from detectors.core.cluster.state import ClusterState
 from detectors.core.leader.council_state import RecoveryRecord
 
@@ -19,12 +21,28 @@ class Spares:
             return self._cluster.fleet.spares
         return tuple(dict.fromkeys((*self._cluster.fleet.spares, *self._ordered.refilled)))
 
-    def refill(self, node: str, incident: str) -> None:
-        """Make a repaired node a spare, in place of one that its incident has used up."""
-        replaced = set(self._ordered.refilled.values())
-        used = [
-            name for name, by in self.claimed.items() if by == incident and name not in replaced
-        ]
+    def note_release(
+        self, node: str, incident: str, moving_to: Callable[[str], Sized], *, refills: bool
+    ) -> None:
+        """Let a repaired node make up for a spare that its incident has used.
+
+        Args:
+            moving_to: returns the jobs that were ordered to a node, and have not started there.
+            refills: nodes that are not of the pool may join it.
+        """
+        used = [name for name, by in self.claimed.items() if by == incident]
+        freed = [node]
+        if node in self.names and node not in self.claimed:
+            freed += used[:1]  # jobs run on the pool's nodes anyway, so the pool is whole again
+        elif refills:
+            replaced = set(self._ordered.refilled.values())
+            self._refill(node, [name for name in used if name not in replaced])
+        for name in freed:
+            if not moving_to(name):
+                self._end_claim(name)
+
+    def _refill(self, node: str, used: list[str]) -> None:
+        """Make a node a spare, in place of the first one that was used."""
         if not used or used[0] == node:
             return
         if node not in self.names:
@@ -36,7 +54,7 @@ class Spares:
                 for name, spare in self._ordered.refilled.items()
             }
 
-    def end_claim(self, node: str) -> None:
+    def _end_claim(self, node: str) -> None:
         """End the claim on a spare. An unused node that stood in for it leaves the pool."""
         self.claimed.pop(node, None)
         self._ordered.refilled = {
