@@ -187,6 +187,12 @@ STATES = {
     "finished": (stop("finished", ranks_left=0), "finished", "finished", None),
     "finishing": (stop("finished", ranks_left=1), "finishing", "finishing", PHASE_END),
     "hangs": (DOWN | stop("hang"), "stalled", "waiting", PHASE_END),
+    "hangs, no fresh view": (
+        DOWN | {"was_hung": True} | at(1100.0),
+        "stalled",
+        "waiting",
+        PHASE_END,
+    ),
     "starts slowly": (DOWN | stop("quiet") | at(PHASE_END + 1), "stalled", "waiting", PHASE_END),
     "hung too long": (
         DOWN | stop("hang") | at(PHASE_END + TEARDOWN_SECONDS),
@@ -244,6 +250,10 @@ RESTARTS = {
     "first order": wanted(),
     "first refusal is to be recorded": wanted("limit: j1"),
     "refusal has passed": refused("limit: j1") | wanted(),
+    "ended while it waited": order("failed", "no_spare")
+    | wanted()
+    | scheduler("failed")
+    | at(500.0),
     "other nodes after a failure": order("failed", "no_spare") | wanted(differs=True),
     "resumed after a failure": order("failed", "suspended") | wanted() | scheduler("running"),
     "spare lost under way": order() | wanted(differs=True, has_lost_spare=True),

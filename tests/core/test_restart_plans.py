@@ -210,6 +210,12 @@ def test_the_scheduler_gets_the_plan_that_launchers_did_not_carry_out(scheduled,
     assert (plan.placement.in_allocation, plan.placement.has_launchers) == (False, keeps_launchers)
 
 
+def test_launchers_get_no_order_once_the_scheduler_has_ended_their_job():
+    site = Site(own_spares=("own1",), launcher=True)
+    site.scheduler_reports(jobs={"j1": ScheduledJob(state="failed", attempt=2)})
+    assert not site.plan(incident()).placement.in_allocation
+
+
 def test_launchers_that_started_nothing_get_the_order_for_a_node_that_was_lost_meanwhile():
     site = after_launchers_started_nothing()
     silent = site.council.store.open_suspected("node.lost", Subject(node="n3"), "restart", "", NOW)

@@ -52,6 +52,11 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
     is_by_scheduler: bool = False
     absent_from: tuple[str, ...] = ()
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has come to an end that no person has asked for."""
+        return self.state in ("failed", "completed", "gone")
+
 
 class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
     """The answer of one scheduler.

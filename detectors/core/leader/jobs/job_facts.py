@@ -68,6 +68,7 @@ class FactFinder:
             stop=stop,
             is_down=self._outages.is_down(state),
             is_given_up=is_given_up,
+            was_hung=outage is not None and outage.kind == "hang",
             is_starting=is_starting,
             should_step=state.phase in (None, "init", "compile", "train", "data"),
             lacks_nodes_until=description_due_t(state),

@@ -97,6 +97,7 @@ class JobFacts:
         since: when it last trained, or started.
         stop: why it makes no progress, as most witnesses see it; None: they see no reason.
         is_down: it has an outage; `is_given_up`: no one wants this attempt back.
+        was_hung: its outage was a hang when the witnesses last reported it.
         is_starting: it has not finished a step yet.
         should_step: it is in no phase that pauses its steps, such as an evaluation.
         lacks_nodes_until: until when the description that names its nodes is waited for.
@@ -125,6 +126,7 @@ class JobFacts:
     stop: JobStop | None = None
     is_down: bool = False
     is_given_up: bool = False
+    was_hung: bool = False
     is_starting: bool = False
     should_step: bool = False
     lacks_nodes_until: float = 0.0
@@ -153,7 +155,7 @@ class JobFacts:
     @property
     def has_ended_in_scheduler(self) -> bool:
         """Whether its scheduler reports an end that no person has asked for."""
-        return self.scheduler_state in ("failed", "completed", "gone")
+        return self.scheduled is not None and self.scheduled.has_ended
 
     @property
     def scheduler_failure(self) -> str:
@@ -165,6 +167,11 @@ class JobFacts:
     def keeps_launchers(self) -> bool:
         """Whether its scheduler still runs launchers of it, which may wait for each other."""
         return self.has_launchers and self.scheduler_state in ("running", "partial", "starting")
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether its ranks live and make no progress, as far as is known."""
+        return self.was_hung if self.stop is None else self.stop.kind in ("hang", "quiet")
 
     @property
     def order(self) -> NewestRestart | None:
@@ -381,12 +388,14 @@ def _needs_an_order(facts: JobFacts) -> JobAssessment | None:
     if (order := facts.order) is None:
         return _ORDER
     differs = wanted.has_lost_spare if order.outcome == "done" else wanted.differs
-    is_resumed = (
-        order.error_code == "suspended"
-        and facts.scheduler_state in ("running", "pending", "failed")
-        and facts.now >= order.outcome_t + REPEAT_SECONDS
+    # It was resumed, or has lost the allocation in which it waited for a node.
+    waits_in_vain = (
+        facts.scheduler_state in ("running", "pending", "failed")
+        if order.error_code == "suspended"
+        else order.error_code == "no_spare" and facts.scheduler_state == "failed"
     )
-    return _ORDER if differs or is_resumed or is_repeat_due(facts) else None
+    is_due = waits_in_vain and facts.now >= order.outcome_t + REPEAT_SECONDS
+    return _ORDER if differs or is_due or is_repeat_due(facts) else None
 
 
 def is_repeat_due(facts: JobFacts) -> bool:
@@ -501,11 +510,11 @@ def _ends(facts: JobFacts) -> JobAssessment | None:
 def _is_down(facts: JobFacts) -> JobAssessment | None:
     if not facts.is_down:
         return None
-    if facts.stop is not None and facts.stop.kind in ("hang", "quiet"):
+    if facts.is_stalled:
         limit_t = facts.since + facts.phase_seconds
         if facts.now < limit_t + TEARDOWN_SECONDS:
             why = "Outrider waits for the limit of its phase before a restart: it may only be slow"
-            if facts.stop.kind == "quiet":
+            if facts.stop is not None and facts.stop.kind == "quiet":
                 why = f"It takes much longer than its earlier starts. {why}"
             return JobAssessment(Lifecycle.STALLED, "waiting", why, facts.advice, limit_t)
     elif not facts.fault and facts.now < facts.since + CAUSE_SECONDS:
@@ -617,8 +626,7 @@ def _needs_person(facts: JobFacts, found: JobAssessment, is_overdue: bool) -> bo
         return False  # the site wants no pages for outages
     if found.reason_code == RESTARTING or found.state is Lifecycle.STALLED:
         return is_overdue
-    is_stall = facts.stop is not None and facts.stop.kind in ("hang", "quiet")
-    may_be_slow = is_stall and found.reason_code == "observe" and facts.wanted is None
+    may_be_slow = facts.is_stalled and found.reason_code == "observe" and facts.wanted is None
     seconds = max(SELF_RECOVERY_SECONDS, facts.phase_seconds if may_be_slow else 0.0)
     if found.reason_code == PODS_STARTING:
         seconds = PARTIAL_SECONDS

@@ -123,7 +123,7 @@ class RestartPlanner:
         restart = self.newest_restart(state)
         lacks_nodes = restart is not None and restart.lacks_nodes
         rule = self.resume_rule(state.key, incident)
-        has_launchers = state.job.launcher and not self._loses_batch_host(state, causes)
+        has_launchers = state.job.launcher and not self._loses_allocation(state, causes)
         # An operator's restart is the way out for a job that has waited too long for its request.
         requests_nodes = has_launchers and state.requests_nodes and not is_commanded(incident)
         # Only launchers that get the order discard the newest steps, and those restart in place.
@@ -212,8 +212,11 @@ class RestartPlanner:
         scheduled = self._nodes.schedulers.job(state)
         return scheduled is not None and scheduled.state in ("partial", "starting")
 
-    def _loses_batch_host(self, state: JobState, causes: Sequence[Incident]) -> bool:
+    def _loses_allocation(self, state: JobState, causes: Sequence[Incident]) -> bool:
         """Return whether the allocation ends: a broken GPU leaves the batch script running."""
+        scheduled = self._nodes.schedulers.job(state)
+        if scheduled is not None and scheduled.has_ended:
+            return True
         host = state.batch_host
         return self._nodes.of(host).is_host_down or any(
             FAULTS[cause.fault].loses_host and host in cause.nodes for cause in causes
