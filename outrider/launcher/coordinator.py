@@ -527,10 +527,13 @@ class Coordinator:
             return
         in_service = {*placement.avoided, *placement.suspects}
         quarantined = [name for name in order.without if name not in in_service]
+        # A plan for this attempt names all nodes that it must leave. Any other was released.
+        is_complete = bool(placement.in_allocation) and not is_old
+        kept = (name for name in layout.without if not (is_complete and name in self._first_ranks))
         self.layout = replace(
             layout,
             order_fence=order.fence,
-            without=tuple(dict.fromkeys((*layout.without, *quarantined))),
+            without=tuple(dict.fromkeys((*kept, *quarantined))),
             placement=placement,
             restarts=placement.failures,
         )

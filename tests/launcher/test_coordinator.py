@@ -727,6 +727,15 @@ def test_an_order_from_before_a_nodes_release_does_not_keep_the_job_off_it(is_kn
     assert (job.running_on, job.coordinator.layout.attempt) == (("n0", "n1"), 2)
 
 
+def test_a_later_plan_that_overtakes_a_nodes_release_takes_the_node_back():
+    job = SimulatedJob(nodes=2)
+    placement = Placement(in_allocation=True)
+    job.send("n0", RestartOrder(attempt=1, fence=9, without=("n1",), placement=placement))
+    job.send("n0", RestartOrder(attempt=1, fence=11, placement=placement))
+    job.wait(1)
+    assert (job.running_on, job.coordinator.layout.attempt) == (("n0", "n1"), 2)
+
+
 def test_an_order_to_shrink_does_not_wait_for_a_node():
     job = SimulatedJob(nodes=3, nodes_min=2, nodes_max=3, join_seconds=60.0)
     job.send(
