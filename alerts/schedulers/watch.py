@@ -107,10 +107,12 @@ class SchedulerWatch:
         if not isinstance(scheduler, JobReader):
             return {}
         down = council.down_jobs(now, now)
+        before = by_key(self._written[0].jobs, lambda job: job.launch)
+        unanswered = {key for key, job in before.items() if job.problem}
         asked = [
             (key, condition)
             for key, condition in council.conditions.items()
-            if _needs_scheduler_state(condition, now)
+            if (key in unanswered or _needs_scheduler_state(condition, now))
             and (key in down or condition.reason_code != PROGRAM_FAILED)
         ]
 
@@ -120,7 +122,6 @@ class SchedulerWatch:
 
         found = {}
         problem = ""
-        before = by_key(self._written[0].jobs, lambda job: job.launch)
         for key, condition in sorted(asked, key=urgency)[:JOBS_MAX]:
             job = None
             try:
