@@ -19,6 +19,9 @@ RELEASE: Final = "outrider"
 TRAINING: Final = "training"
 WITNESS_USER: Final = 10001
 _JOB_LABEL: Final = {"outrider.dev/job": JOB}
+_OTHER_LABEL: Final = {"app": "other"}
+#: How long each pod of the other team runs, seconds.
+_OTHER_POD_SECONDS: Final = 20
 #: As in `deploy/kubernetes/jobset.yaml`; a test compares the two.
 FAILURE_POLICY: Final = {
     "backoffLimit": 20,
@@ -82,6 +85,8 @@ def site_objects(site: PodSite) -> list[JsonObject]:
     return [
         _object("Namespace", RELEASE),
         _object("Namespace", TRAINING),
+        _object("PriorityClass", TRAINING, value=1000, preemptionPolicy="Never")
+        | {"apiVersion": "scheduling.k8s.io/v1"},
         _object("PersistentVolume", "witness", spec=volume),
         _object("Secret", "drill", RELEASE, stringData=secret),
         _object("Service", "drill", RELEASE, spec=witnesses),
@@ -144,6 +149,7 @@ def job_object(site: PodSite, command: Sequence[str], environment: Mapping[str, 
     pod = {
         "restartPolicy": "Never",
         "subdomain": JOB,
+        "priorityClassName": TRAINING,
         "nodeSelector": {GPU_LABEL: "true"},
         "affinity": {
             "podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}
@@ -159,6 +165,33 @@ def job_object(site: PodSite, command: Sequence[str], environment: Mapping[str, 
         "template": {"metadata": {"labels": _JOB_LABEL}, "spec": pod},
     }
     return _object("Job", JOB, TRAINING, spec=spec) | {"apiVersion": "batch/v1"}
+
+
+def other_job(site: PodSite) -> JsonObject:
+    """Return another team's Job, whose short pods of a lower priority take every free node."""
+    apart = [
+        {
+            "labelSelector": {"matchLabels": label},
+            "namespaceSelector": {},
+            "topologyKey": "kubernetes.io/hostname",
+        }
+        for label in (_JOB_LABEL, _OTHER_LABEL)
+    ]
+    command = ["sleep", str(_OTHER_POD_SECONDS)]
+    pod = {
+        "restartPolicy": "Never",
+        "nodeSelector": {GPU_LABEL: "true"},
+        "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart}},
+        "containers": [{"name": "other", "image": image_name("agent"), "command": command}],
+    }
+    spec = {
+        "parallelism": len(site.nodes),
+        "completions": 10_000,
+        "completionMode": "Indexed",
+        "backoffLimitPerIndex": 0,
+        "template": {"metadata": {"labels": _OTHER_LABEL}, "spec": pod},
+    }
+    return _object("Job", "other", "default", spec=spec) | {"apiVersion": "batch/v1"}
 
 
 def _object(kind: str, name: str, namespace: str = "", **more: object) -> JsonObject:

@@ -8,7 +8,7 @@ from drills.harness.training.nodes import DrillNode
 from drills.harness.training.scheduler import DrillScheduler
 from drills.harness.training.site import JOB
 from testbed.pods.control_plane import ControlPlane
-from testbed.pods.manifests import TRAINING, job_endpoint, job_object
+from testbed.pods.manifests import TRAINING, job_endpoint, job_object, other_job
 from testbed.pods.site import PodSite
 
 
@@ -39,7 +39,8 @@ class KubernetesJobs(DrillScheduler):
     async def _start_job(self) -> None:
         words = self.launcher_command(f"--rdzv-endpoint={job_endpoint()}")
         command = ["outrider", *words[len(OUTRIDER) :]]
-        await self.control_plane.apply([job_object(self.site, command, self.job_environment)])
+        job = job_object(self.site, command, self.job_environment)
+        await self.control_plane.apply([job, other_job(self.site)])
 
     async def cancel(self) -> None:
         await self.control_plane.call(

@@ -66,6 +66,7 @@ FOUND_AMONG_OTHERS = {
     230: "a spare in another job's allocation counted as free",
     260: "a job that awaited an approval was given up when another got its GPUs",
     334: "a moved job waited for good beside the node that it had left",
+    356: "a stalled replica lost its GPU, and its copy stayed on a node that the job left",
     30025: "a restart that had waited for storage was not ordered when that returned",
     30032: "launchers started ranks a second time on a quarantined node",
     30085: "an order that a release had overtaken kept the job off that node for good",
@@ -79,6 +80,10 @@ FOUND_AMONG_OTHERS = {
     41305: "the release of a lost node sent a job that awaited a requested one to the queue",
     41393: "a pod that was placed on a node before it lost a GPU waited there for good",
     41404: "a rank's restart gave the allocation back while the loss of a node was unconfirmed",
+    42024: "a job that Slurm had ended waited for a node that nobody had requested",
+    42116: "a later order overtook a release, and the job waited beside its repaired node",
+    42127: "a hung job counted as failed while the witnesses' views were stale",
+    42139: "a job that was held during a long outage of Slurm had no page",
 }
 
 

@@ -19,6 +19,8 @@ __all__ = ["PROGRAMS", "SPARES", "SlurmDaemons", "missing_program", "write_slurm
 
 #: Nodes that wait in the job's allocation.
 SPARES: Final = 2
+#: How long each of the other jobs in the queue runs, seconds.
+OTHER_JOB_SECONDS: Final = 20
 #: A copy of `deploy/slurm/run.sbatch`, which is not installed; a test compares the two.
 BATCH_SCRIPT: Final = Path(__file__).with_name("run.sbatch")
 
@@ -104,7 +106,17 @@ class SlurmDaemons(DrillScheduler):
             GLOO_SOCKET_IFNAME="eth0",
             **self.job_environment,
         )
+        if not self._number:
+            await self._fill_queue()
         self._number = str(number)
+
+    async def _fill_queue(self) -> None:
+        """Submit short jobs of a lower priority, which take every node that is free."""
+        await asyncio.to_thread(
+            self._slurm.sbatch,
+            *("--job-name=other", "--array=0-999", "--nice=10000", "--output=/dev/null"),
+            f"--wrap=sleep {OTHER_JOB_SECONDS}",
+        )
 
     async def cancel(self) -> None:
         await asyncio.to_thread(self._slurm.call, "scancel", self._number)
