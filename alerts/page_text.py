@@ -56,6 +56,8 @@ _NO_RETRY: Final = FOLLOWED_UP | {
     "not_supported",
 }
 
+_WAITS: Final = frozenset({"no_spare", "pending"})
+
 #: An action that was requested, in words.
 _ACTIONS: Final = {
     "quarantine": "take {node} out of service",
@@ -326,7 +328,7 @@ def _outcome(deliveries: list[DeliveryView], reason_code: str | None) -> str:
         if row.state == "dead":
             error = f": {row.error}" if row.error else ""
             if reason_code in _NO_RETRY:
-                return f"not done{error}"
+                return f"{'had to wait' if reason_code in _WAITS else 'not done'}{error}"
             return f"failed{error} (retry: `{outrider_command('outbox retry', row.id)}`)"
     return "done" if all(row.state == "done" for row in deliveries) else "in progress"
 

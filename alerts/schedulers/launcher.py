@@ -90,14 +90,17 @@ class LauncherRestarts:
     async def wait_for_nodes(self, row: OutboxRow) -> None:
         """Pass on an order that needs new nodes: its launchers must not start on the old ones.
 
-        A job that still trains is left alone, and so is one that may stay on its nodes.
+        A job that still trains is left alone, and so is one that may stay on its nodes, or whose
+        launchers end with its allocation.
         """
         try:
             order = read_message(row.body).data
         except UNREADABLE:
             return  # the sender reports what is wrong
         placement = order.placement
-        if placement is None or placement.graceful or set(_left_nodes(order)) <= order.suspects():
+        if placement is None or not placement.has_launchers or placement.graceful:
+            return
+        if set(_left_nodes(order)) <= order.suspects():
             return
         known = await self._next_attempt(order, None)
         if known and known.launcher:

@@ -49,6 +49,7 @@ from alerts.schedulers.slurm_api import (
     make_api,
 )
 from alerts.schedulers.slurm_states import (
+    BLOCKING_REASONS,
     ENDED,
     FAILED,
     FAILED_PROLOG,
@@ -686,7 +687,9 @@ def _scheduled(job: SlurmJob) -> ScheduledJob:
         return ScheduledJob(state="held", reason=job.reason, is_by_scheduler=is_by_slurm)
     if state is None:
         return ScheduledJob(state="unknown", reason="+".join(sorted(job.states)))
-    return ScheduledJob(state=state, reason=job.reason if state in ("pending", "held") else "")
+    reason = job.reason if state in ("pending", "held") else ""
+    is_blocked = reason.replace("_", " ").startswith(BLOCKING_REASONS)  # scontrol joins words
+    return ScheduledJob(state=state, reason=reason, is_blocked=is_blocked)
 
 
 def _node_state(node: SlurmNode) -> NodeState:
@@ -698,7 +701,7 @@ def _node_state(node: SlurmNode) -> NodeState:
         busy=bool(node.states & {"ALLOCATED", "MIXED", "COMPLETING"}),
         ours=read_fence(node.reason) is not None,
         reason=node.reason,
-        drained=bool(node.states & {"DRAIN", "FAIL"}),
+        drained=bool(node.states & {"DRAIN", "FAIL", "REBOOT_ISSUED"}),
     )
 
 

@@ -61,6 +61,20 @@ FAILED_PROLOG: Final = "launch failed requeued held"
 FAILED_STARTS: Final = frozenset(
     {FAILED_PROLOG, "launch failure limit exceeded requeued held", "JobHoldMaxRequeue"}
 )
+#: Beginnings of the reasons for which a pending job would not start on a free node either. Source:
+#: Slurm's "Job Reason Codes".
+BLOCKING_REASONS: Final = (
+    "Assoc",
+    "BeginTime",
+    "Dependency",
+    "Invalid",
+    "Licenses",
+    "Max",
+    "Partition",
+    "QOS",
+    "ReqNodeNotAvail, Reserved",
+    "Reservation",
+)
 
 
 def job_state(words: Set[str]) -> SchedulerState | None:

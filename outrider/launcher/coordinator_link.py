@@ -563,9 +563,18 @@ class CoordinatorLink:
         if coordinator.phase is Phase.PREPARING and attempt != self._prepared_attempt:
             self._prepared_attempt = attempt
             self._spawn(self._prepare(coordinator, attempt))
-            if self._options.request_spare:
+            if self._requests_spares(coordinator):
                 kept = coordinator.sound_spares(self._clock.now()).union(coordinator.layout.slots)
                 self._requests.on_attempt(set(self._slots) - kept)
+
+    def _requests_spares(self, coordinator: Coordinator) -> bool:
+        """Return whether to ask for nodes. Without its batch host the job is going to be requeued.
+
+        A request would then compete with it for its own nodes.
+        """
+        host = coordinator.nodes.get(self._options.batch_host)
+        is_ending = self.over or (host is not None and host.is_silent(self._clock.now()))
+        return bool(self._options.request_spare) and not is_ending
 
     def _spare_script(self, lost: str) -> str:
         """Return the script of a new spare, with the launchers that it can ask now."""
@@ -645,7 +654,7 @@ class CoordinatorLink:
                 self._upstream.abort()
             if count % round(PING_SECONDS / TICK_SECONDS) == 0:
                 self.send(self._make_ping())
-                if self._coordinator is not None and self._options.request_spare and not self.over:
+                if self._coordinator is not None and self._requests_spares(self._coordinator):
                     self._requests.on_waiting(self._coordinator.missing_nodes(now))
                 for channel in self._connections.values():
                     channel.send(b"\n")

@@ -108,6 +108,7 @@ async def test_launchers_that_start_nothing_are_reported_to_the_controller(leade
     [
         ({}, True, True),
         ({}, False, False),
+        ({"has_launchers": False}, True, False),
         ({"graceful": True}, True, False),
         ({"suspects": ["n2"]}, True, False),
     ],
@@ -119,7 +120,7 @@ async def test_launchers_leave_a_lost_node_while_the_scheduler_finds_another(
     is_passed_on: bool,
 ) -> None:
     await report_job(leader, 1, "n1 n2", "", launcher=has_launchers)
-    placement = {"in_allocation": False} | more
+    placement = {"in_allocation": False, "has_launchers": True} | more
     order = row("r1", job="llm", attempt=1, replace=LOST, placement=placement)
     restarts = LauncherRestarts(leader.ledger)
     assert isinstance(await restarts.restart(order), OutboxRow)

@@ -876,6 +876,23 @@ async def test_only_a_prologs_hold_of_a_restart_is_ended(tmp_path, reason, is_re
     assert world.one.held == (shown == "held")
 
 
+@pytest.mark.parametrize(
+    ("reason", "is_blocked"),
+    [
+        ("Resources", False),
+        ("ReqNodeNotAvail,_UnavailableNodes:n2", False),
+        ("ReqNodeNotAvail,_Reserved_for_maintenance", True),
+        ("PartitionDown", True),
+        ("QOSMaxNodePerUserLimit", True),
+    ],
+)
+async def test_a_pending_job_shows_whether_a_free_node_would_help(tmp_path, reason, is_blocked):
+    world = FakeSlurm(tmp_path)
+    world.one = parse_job({"job_id": 7, "job_state": "PENDING", "priority": 9, "reason": reason})
+    scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
+    assert (await scheduler.job("j1", "7")).is_blocked is is_blocked
+
+
 @pytest.mark.parametrize("stage", ["kubernetes"], indirect=True)
 async def test_an_uncordon_alone_returns_no_broken_node(stage: Stage) -> None:
     await stage.scheduler.quarantine(order(node="n2"))

@@ -394,6 +394,34 @@ def job_state(cluster):
     return cluster.council.cluster.jobs["j1"]
 
 
+def test_a_requeue_that_ends_a_later_attempt_of_the_launchers_is_paged_too():
+    cluster = running()
+    lose_gpu(cluster)
+    start_on(cluster, "n1", "n5", "n3", "n4", steps=False)
+    for rank in range(4):
+        cluster.kill(rank, -15)
+    cluster.run(3)
+    cluster.result(restarts(cluster)[-1], "failed", reason_code="pending")
+    scheduler_says(cluster, "pending")
+    cluster.run(70)
+    assert (condition(cluster).state, condition(cluster).needs_person) == ("queued", True)
+    assert len(restarts(cluster)) == 1
+
+
+@pytest.mark.parametrize("requests_nodes", [False, True])
+def test_launchers_that_start_nothing_lose_their_job_unless_they_await_a_request(requests_nodes):
+    cluster = running(spares=0)
+    slots = [[f"n{number}", 0] for number in range(1, 5)]
+    own = {"launcher": True, "requests_nodes": requests_nodes, "spares": ["x"][requests_nodes:]}
+    cluster.signal("job", job="j1", value=1, data=cluster.start() | {"slots": slots} | own)
+    lose_gpu(cluster)
+    cluster.result(restarts(cluster)[-1], "failed", reason_code="no_start")
+    cluster.run(2)
+    receivers = [action.target.placement.in_allocation for action in restarts(cluster)]
+    assert receivers == ([True] if requests_nodes else [True, False])
+    assert condition(cluster).reason_code == ("no_node" if requests_nodes else "restarting")
+
+
 def without_a_node(error="no_spare", **view):
     """Return a cluster whose order to leave n2 has just failed."""
     cluster = running(spares=0)

@@ -309,6 +309,11 @@ def test_a_state_that_outlasts_its_limit_is_failed_and_keeps_its_reason():
         ),
         (refused("crash_loop: j1"), "outrider restart j1"),
         (
+            order("failed", "pending")
+            | {"scheduled": ScheduledJob(state="pending", reason="PartitionDown", is_blocked=True)},
+            "remove that reason",
+        ),
+        (
             order("failed", "no_spare") | wanted(lacking=("n3", "n2"), repairable="n2"),
             "n2 and run `outrider release n2",
         ),

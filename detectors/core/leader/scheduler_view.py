@@ -41,6 +41,7 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
         launch, attempt: the submission and attempt that the scheduler was asked about.
         problem: why the scheduler cannot be asked now; the state is then its last answer.
         is_by_scheduler: it is held because it failed to start, and not by a person.
+        is_blocked: it is pending for a reason that no free node would remove.
         absent_from: the namespaces that have no job with this uid.
     """
 
@@ -50,6 +51,7 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int = 0
     problem: str = ""
     is_by_scheduler: bool = False
+    is_blocked: bool = False
     absent_from: tuple[str, ...] = ()
 
     @property

@@ -6,6 +6,7 @@ asks for that step (`job_orders`). A lost, late or repeated report changes when 
 the final state. The cost of a pass grows with the number of jobs, not with their ranks.
 """
 
+import shlex
 from functools import partial
 from typing import Final
 
@@ -312,10 +313,12 @@ class JobController:
             restart.error = result.detail.error or code
             if code == NO_START and _waits_for_request(state, restart, incident):
                 code = "no_spare"
-                restart.error = "its launchers have requested one from the scheduler"
+                restart.error = _request_text(state)
             restart.error_code = code
             restart.outcome_t = now
             restart.lacks_nodes |= code in ("no_spare", "no_target")
+            if code == "pending":
+                self._follow_requeue(state, restart, incident, now)
         if "job_over" in (result.detail.result, code):  # it was cancelled, or its time was over
             is_meant = incident.jobs.get(state.key, 0) >= state.attempt
             return self.give_up(state.key, f"{state.name} has ended", now) if is_meant else []
@@ -335,11 +338,32 @@ class JobController:
             return store.close(incident, State.RESOLVED, reason, now)
         return []
 
+    def _follow_requeue(
+        self, state: JobState, restart: NewestRestart, incident: Incident, now: float
+    ) -> None:
+        """Let an order that has queued a job stand for an attempt that launchers began meanwhile.
+
+        It has ended that one too, whose stop would otherwise count as the scheduler's own.
+        """
+        stop = self.outages.agreed_stop(state, now)
+        if restart.attempt < state.attempt and stop is not None and stop.kind != "quiet":
+            restart.attempt = state.attempt
+            restart.moves = tuple(move for move in restart.moves if move.from_ in state.node_ranks)
+            if incident.state in OPEN:
+                self._store.add_job(incident, state.key, state.attempt)
+                incident.restarted[state.key] = state.attempt
+
 
 def _waits_for_request(state: JobState, restart: NewestRestart, incident: Incident) -> bool:
     """Return whether launchers start nothing because a node that they have requested is missing."""
     lacks_node = restart.lacks_nodes or not all(move.to for move in restart.moves)
     return state.requests_nodes and lacks_node and not (restart.shrinks or is_commanded(incident))
+
+
+def _request_text(state: JobState) -> str:
+    user = state.owner.user or state.user
+    command = shlex.join(["squeue", "--states=PD", *([] if user is None else [f"--user={user}"])])
+    return f"its launchers have requested one; `{command}` shows why that request waits"
 
 
 def _has_progressed(view: WitnessView, incident: Incident) -> bool:

@@ -53,6 +53,7 @@ LAUNCHER_SECONDS: Final = 30.0
 #: How long a job may be down before a person is woken, seconds. Launchers or schedulers often
 #: bring it back within this time, whatever has become of Outrider's order.
 SELF_RECOVERY_SECONDS: Final = 60.0
+_UNBLOCK: Final = "remove that reason in its scheduler or wait for its end, and it starts by itself"
 PODS_STARTING: Final = "pods_starting"
 #: Why an order fails if it has to wait for a node, and why it would fail again.
 _WAITS: Final = frozenset({"no_spare", "pending", "suspended"})
@@ -292,7 +293,8 @@ def _suspended(facts: JobFacts) -> JobAssessment | None:
         return None
     reason = facts.scheduled.reason if facts.scheduled else ""
     why = f"It is {state} in its scheduler{f' ({reason})' if reason else ''}"
-    return JobAssessment(Lifecycle.SUSPENDED, state, why, "resume it there", _queue_limit(facts))
+    advice = "release it there" if state == "held" else "resume it there"
+    return JobAssessment(Lifecycle.SUSPENDED, state, why, advice, _queue_limit(facts))
 
 
 # --- a fault asks for a restart ---
@@ -455,7 +457,11 @@ def _no_node_is_free(facts: JobFacts) -> JobAssessment | None:
     if len(lacking) > 1:
         advice += f"; it lacks {len(lacking)} nodes ({compress(lacking)})"
     if order.error_code == "pending":
-        why = f"It has given all its nodes back, and waits in its scheduler's queue ({order.error})"
+        error = order.error
+        if facts.scheduled is not None and facts.scheduled.is_blocked:
+            error = facts.scheduled.reason
+            advice = _UNBLOCK
+        why = f"It has given all its nodes back, and waits in its scheduler's queue ({error})"
         return JobAssessment(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
     why = f"It keeps its other nodes, and waits for a free one ({order.error})"
     return JobAssessment(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
@@ -486,7 +492,7 @@ def _waits_in_scheduler(facts: JobFacts) -> JobAssessment | None:
     if job is None or job.state not in ("pending", "partial"):
         return None
     reason = f" ({job.reason})" if job.reason else ""
-    advice = "free a node for it, and it starts by itself"
+    advice = _UNBLOCK if job.is_blocked else "free a node for it, and it starts by itself"
     if job.state == "pending":
         why = f"It waits in its scheduler's queue{reason}"
         return JobAssessment(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
