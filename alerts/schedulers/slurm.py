@@ -467,11 +467,10 @@ class SlurmScheduler:
         # A drained node gets no job anyway, and would stay excluded after its repair.
         leaving = await self._read_nodes(left - set(nodes) - users)
         ours = {node.name for node in leaving if "DRAIN" not in node.states}
-        excluded = ",".join(sorted(users | ours))
         await self._api.update(
             name,
             f"ReqNodeList={required}",
-            f"ExcNodeList={excluded}",
+            _exclusion(users | ours),
             f"Comment={_comment(job, order, 'placed', ours)}",
         )
         await self._sleep(CREDENTIAL_SECONDS)  # while it is held: once released it may start
@@ -522,17 +521,19 @@ class SlurmScheduler:
                 # It gives up the nodes that it asked for first, and takes suspects last.
                 kept = set(job.excluded)
                 if waited >= seconds * 2 / 3 or not job.required:
-                    kept = _excluded_by_user(job) | (kept - _last_choices(order))
+                    kept = _never_taken(job, order)
                 if job.required or job.held or kept != set(job.excluded):
                     await self._take_any_nodes(job, kept)
         if "PENDING" not in job.states:
             return ()  # its nodes are booting, or it was requeued again
+        if job.held and (kept := _never_taken(job, order)) != set(job.excluded):
+            await self._api.update(f"JobId={job.reference}", _exclusion(kept))
         reason = f"job {number} waits in the queue for any nodes: {job.reason or 'no reason given'}"
         raise SchedulerError(reason, "pending", again=False)
 
     async def _take_any_nodes(self, job: SlurmJob, excluded: Set[str]) -> None:
         """Let a job that waits have any nodes but the excluded ones."""
-        changes = ("ReqNodeList=", f"ExcNodeList={','.join(sorted(excluded))}")
+        changes = ("ReqNodeList=", _exclusion(excluded))
         try:
             await self._api.update(f"JobId={job.reference}", *changes)
             if job.held:
@@ -555,10 +556,14 @@ def _check_can_be_requeued(job: SlurmJob) -> None:
         raise SchedulerError(reason, "strange_answer", again=True)
 
 
-def _last_choices(order: Data) -> set[str]:
-    """Return the nodes that a job leaves, but takes again if it gets no others."""
-    placement = order.placement
-    return order.suspects().union(placement.avoided if placement and placement.graceful else ())
+def _exclusion(nodes: Set[str]) -> str:
+    return f"ExcNodeList={','.join(sorted(nodes))}"
+
+
+def _never_taken(job: SlurmJob, order: Data) -> set[str]:
+    """Return the excluded nodes but for those that a job takes again if it gets no others."""
+    last_choices = order.suspects().union(order.placement.avoided if order.placement else ())
+    return _excluded_by_user(job) | (set(job.excluded) - last_choices)
 
 
 def _may_be_released(job: SlurmJob) -> bool:

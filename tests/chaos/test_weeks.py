@@ -84,6 +84,7 @@ FOUND_AMONG_OTHERS = {
     42116: "a later order overtook a release, and the job waited beside its repaired node",
     42127: "a hung job counted as failed while the witnesses' views were stale",
     42139: "a job that was held during a long outage of Slurm had no page",
+    42350: "a job that lost a node during a move waited for good beside the one that it had left",
 }
 
 
