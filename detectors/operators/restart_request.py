@@ -82,11 +82,14 @@ def _order(
 ) -> str:
     """Give a command about a job, and return the incident that the leader opens for it."""
     job = body["job"]
-    before = _commanded(client, job)
-    client.post(f"/v1/{command}", body)
+    before = _commanded(client).keys()
+    accepted = client.post(f"/v1/{command}", body) or {}
+    # The witness has found the job that is meant. Up to 0.3 it knows only names.
+    meant = {accepted.get("id") or accepted.get("target") or job, job}
     # The command expires after `RESTART_SECONDS`, so it cannot be carried out after this loop.
     for _ in range(round(RESTART_SECONDS / POLL_SECONDS) + 4):
-        if new := _commanded(client, job) - before:
+        found = _commanded(client)
+        if new := [name for name in found.keys() - before if meant & found[name]]:
             return min(new)
         sleep(POLL_SECONDS)
     raise OutriderError(f"job {job} is not {verb}: no leader has ordered it; see `outrider status`")
@@ -101,12 +104,12 @@ def _follow(
         sleep(POLL_SECONDS)
 
 
-def _commanded(client: OperatorClient, job: str) -> set[str]:
-    """Return the recent incidents that record operators' commands about a job."""
+def _commanded(client: OperatorClient) -> dict[str, set[str | None]]:
+    """Return the recent incidents that record operators' commands, with their job's names."""
     return {
-        incident.incident
+        incident.incident: _names_of_job(incident)
         for incident in read_views(IncidentView, client.get("/v1/incidents"))
-        if incident.fault == "job.planned_stop" and job in _names_of_job(incident)
+        if incident.fault == "job.planned_stop"
     }
 
 

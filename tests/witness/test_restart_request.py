@@ -20,6 +20,7 @@ class FakeWitness:
 
     def post(self, path: str, body: Any) -> Any:
         self._names += ["new"] if self._history else []
+        return {"target": "j"}
 
     def get(self, path: str) -> Any:
         if path == "/v1/incidents":
@@ -40,6 +41,11 @@ def result(outcome: str, **detail: str) -> dict[str, Any]:
 
 def test_waits_until_the_order_is_accepted() -> None:
     assert restart(ORDERED, result("done")).startswith("the restart of job j was accepted")
+
+
+def test_follows_the_job_that_the_witness_has_found_for_any_form_of_its_name() -> None:
+    witness = FakeWitness(ORDERED, result("done"))
+    assert "was accepted" in request_restart(witness, "team/j", "ann", "", sleep=lambda _: None)
 
 
 @pytest.mark.parametrize(
