@@ -16,6 +16,7 @@ from alerts.schedulers.kube_objects import Owner, Owners
 from alerts.schedulers.kube_owners import SUSPENDABLE, suspend_patch
 from alerts.schedulers.kube_states import (
     SUSPENDED,
+    condition_text,
     is_suspended,
     pod_phase,
     why_ended,
@@ -150,6 +151,28 @@ class JobPods:
             )
         return pods
 
+    async def why_not_created(self, owner: Owner, pods: list[JsonObject]) -> str:
+        """Return why the API refuses a job's missing pods, as for a quota; empty: it does not.
+
+        Only events of the Jobs show that. Their names begin with that of their topmost owner.
+        """
+        try:
+            events, _ = await self._api.list(
+                f"/api/v1/namespaces/{owner.namespace}/events",
+                fieldSelector="involvedObject.kind=Job,reason=FailedCreate",
+            )
+        except SchedulerError:
+            return ""  # the role of an earlier chart may not list them
+        created = (item["metadata"].get("creationTimestamp", "") for item in (owner.body, *pods))
+        since = max(created)
+        refusals = [
+            (event["lastTimestamp"], condition_text(event))
+            for event in events
+            if f"{event['involvedObject']['name']}-".startswith(f"{owner.name}-")
+            and (event.get("lastTimestamp") or "") >= since
+        ]
+        return max(refusals, default=("", ""))[1]
+
     async def end_lost(self, pods: list[JsonObject], lost: set[str], job: str) -> None:
         """Wait until the job's controller has deleted its pods; finish that on lost nodes.
 
@@ -254,9 +277,11 @@ class JobPods:
             return ""
         waiting = [(pod["metadata"]["name"], why) for pod in pods if (why := why_waiting(pod))]
         if waiting:
-            why = f"{len(waiting)} pods wait, such as {waiting[0][0]}: {waiting[0][1]}"
+            more = f" with {len(waiting) - 1} others" if waiting[1:] else ""
+            why = f"pod {waiting[0][0]} waits{more}: {waiting[0][1]}"
         elif len(pods) < max(1, count):
             why = why_not_admitted(await self._api.get(workload.path)) if workload else ""
+            why = why or await self.why_not_created(owner, pods)
             why = why or f"{len(pods)} of {count} pods exist; `kubectl describe` says why"
         else:
             return (

@@ -5,6 +5,7 @@ Trainer 2.3, `trainjob_types.go`; Training Operator 1.9, `common_types.go`; Volc
 `batch/v1alpha1/job.go`.
 """
 
+import textwrap
 from typing import Final
 
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerState
@@ -168,4 +169,4 @@ def why_not_admitted(workload: JsonObject) -> str:
 def condition_text(condition: JsonObject) -> str:
     """Return the reason and the message of a condition as one line."""
     parts = filter(None, (condition.get("reason"), condition.get("message")))
-    return " ".join(": ".join(map(str, parts)).split())[:300]
+    return textwrap.shorten(": ".join(map(str, parts)), 300, placeholder=" ..")

@@ -45,7 +45,7 @@ from alerts.schedulers.kube_states import SUSPENDED, is_live, is_suspended, sche
 from alerts.schedulers.kueue import Kueue, workload_state
 from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
-from detectors.core.leader.scheduler_view import ScheduledJob
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerState
 from outrider.catalogue import FAULTS
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
@@ -100,7 +100,12 @@ class KubernetesScheduler(KubeNodes):
         if found is None:  # whether it was deleted depends on its namespace
             searched = self._target.namespaces
             return ScheduledJob(state="unknown", absent_from=searched) if is_uid(launch) else None
-        return scheduled_job(found[0].body, found[1])
+        owner, pods = found
+        job = scheduled_job(owner.body, pods)
+        if job.state == "starting" and (why := await self._job_pods.why_not_created(owner, pods)):
+            state: SchedulerState = "partial" if any(map(is_live, pods)) else "pending"
+            return ScheduledJob(state=state, reason=why, is_blocked=True)
+        return job
 
     async def replace_unstarted(self, order: Data, is_covered: JobTest) -> int:
         """See `alerts.schedulers.base.UnstartedWork`."""

@@ -46,6 +46,10 @@ rules:
   - apiGroups: [""]
     resources: ["pods/status"]
     verbs: ["patch"]
+  # Only its events show why a Job cannot create pods, as for a quota.
+  - apiGroups: [""]
+    resources: ["events"]
+    verbs: ["list"]
   - apiGroups: ["batch"]
     resources: ["jobs"]
     verbs: ["get", "list", "patch"]

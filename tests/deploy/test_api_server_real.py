@@ -457,6 +457,27 @@ async def test_a_job_that_finds_no_node_is_reported_in_the_schedulers_words(
     assert (caught.value.code, caught.value.again) == ("no_spare", False)
 
 
+async def test_a_job_whose_new_pod_exceeds_a_quota_is_not_shown_as_starting(job: RunningJob):
+    await job.submit(3, 2)
+    quotas = "/api/v1/namespaces/default/resourcequotas"
+    full = {"pods": "0"}
+    await job.api.create(quotas, {"metadata": {"name": "team"}, "spec": {"hard": full}})
+    scheduler = KubernetesScheduler(job.cluster.target)
+    await scheduler.open()
+    try:
+        await job.api.patch_status(f"{quotas}/team", {"status": {"hard": full, "used": full}})
+        path = f"/apis/batch/v1/namespaces/default/jobs/{job.name}"
+        await job.api.patch(path, {"spec": {"completions": 3, "parallelism": 3}})
+        while (found := await scheduler.job(job.name, "")).state == "starting":
+            await asyncio.sleep(0.1)
+        assert (found.state, found.is_blocked) == ("partial", True)
+        assert "quota: team" in found.reason
+    finally:
+        await scheduler.close()
+        uid = (await job.api.get(f"{quotas}/team"))["metadata"]["uid"]
+        await job.api.delete(f"{quotas}/team", uid, 0)
+
+
 @pytest.mark.parametrize(
     "spec",
     [{"backoffLimit": 0}, {"backoffLimitPerIndex": 0, "podFailurePolicy": {"rules": [FAIL]}}],

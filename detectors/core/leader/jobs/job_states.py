@@ -456,14 +456,14 @@ def _no_node_is_free(facts: JobFacts) -> JobAssessment | None:
         advice = f"repair {node} and run `{release}`, or free another node for it"
     if len(lacking) > 1:
         advice += f"; it lacks {len(lacking)} nodes ({compress(lacking)})"
+    error = order.error
+    if facts.scheduled is not None and facts.scheduled.is_blocked:
+        error = facts.scheduled.reason
+        advice = _UNBLOCK
     if order.error_code == "pending":
-        error = order.error
-        if facts.scheduled is not None and facts.scheduled.is_blocked:
-            error = facts.scheduled.reason
-            advice = _UNBLOCK
         why = f"It has given all its nodes back, and waits in its scheduler's queue ({error})"
         return JobAssessment(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
-    why = f"It keeps its other nodes, and waits for a free one ({order.error})"
+    why = f"It keeps its other nodes, and waits for a free one ({error})"
     return JobAssessment(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
 
 
