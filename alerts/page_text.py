@@ -52,7 +52,6 @@ _NO_RETRY: Final = FOLLOWED_UP | {
     "job_failed",
     "job_over",
     "foreign_job",
-    "no_such_node",
     "not_supported",
 }
 

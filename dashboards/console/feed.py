@@ -291,7 +291,7 @@ class Feed:
             leader,
             recent.heard,
             recent.now(),
-            recent.busy_spares(),
+            recent.busy_spares(leader.conditions),
             recent.agentless,
         )
         summaries = {incident.incident: self._summary(incident, before) for incident in incidents}

@@ -791,7 +791,7 @@ class Witness:
             council,
             recent.heard,
             recent.now(),
-            recent.busy_spares(),
+            recent.busy_spares(council.conditions),
             recent.agentless,
         )
 

@@ -694,6 +694,19 @@ def test_a_job_in_a_crash_loop_is_not_restarted_while_another_is():
     assert (site.newest.incident, site.newest.decided_t) == (cause.id, NOW)
 
 
+@pytest.mark.parametrize("is_in_fleet", [True, False])
+def test_a_lost_node_that_was_deleted_from_scheduler_and_fleet_is_released(is_in_fleet):
+    site = Site()
+    actions = site.act(incident("node.lost", nodes=["idle"], jobs=()))
+    quarantine = next(action for action in actions if action.action == "quarantine")
+    site.result(quarantine, "failed", reason_code="no_such_node")
+    if not is_in_fleet:
+        nodes = tuple(node for node in site.fleet.nodes if node.node != "idle")
+        site.council.set_fleet(replace(site.fleet, nodes=nodes))
+    site.turn(NOW + 5)
+    assert ("idle" in site.known.nodes) is is_in_fleet
+
+
 # --- the outcome of a restart ---
 
 

@@ -25,6 +25,7 @@ from detectors.witness.status.chart_data import (
     finite,
 )
 from outrider.fleet import Fleet
+from outrider.incidents import JobCondition
 from outrider.job_keys import id_of, name_of
 from outrider.protocol.restart_summaries import NodeRanks
 from outrider.protocol.step_summaries import NodeSteps
@@ -370,10 +371,12 @@ class RecentState:
             for history in self.listed()
         }
 
-    def busy_spares(self) -> set[str]:
+    def busy_spares(self, conditions: Mapping[str, JobCondition]) -> set[str]:
         """Return the spares of the configuration on which a job runs or waits."""
         spares = set(self.fleet.spares)
-        running = (job for job in self.jobs.values() if spares and job.state == "running")
+        waiting = {key for key, job in conditions.items() if job.reason_code == "no_node"}
+        jobs = self.jobs.items() if spares else ()
+        running = (job for key, job in jobs if job.state == "running" or key in waiting)
         held = ({*job.spares, *(node for node, _ in job.slots)} for job in running)
         return {node for nodes in held for node in nodes & spares}
 

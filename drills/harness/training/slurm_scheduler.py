@@ -114,7 +114,7 @@ class SlurmDaemons(DrillScheduler):
         """Submit short jobs of a lower priority, which take every node that is free."""
         await asyncio.to_thread(
             self._slurm.sbatch,
-            *("--job-name=other", "--array=0-999", "--nice=10000", "--output=/dev/null"),
+            *("--job-name=other", "--array=0-999", "--priority=100", "--output=/dev/null"),
             f"--wrap=sleep {OTHER_JOB_SECONDS}",
         )
 

@@ -287,6 +287,15 @@ class NodeController:
                 decisions += self.release(node, "the scheduler", "it is in service there", now)
         return decisions
 
+    def release_deleted(self, now: float) -> list[Decision]:
+        """Release the nodes that have left the fleet, and that their scheduler does not have."""
+        decisions: list[Decision] = []
+        for node, incident in list(self._ordered.quarantined.items()):
+            answer = self._gate.answer(incident, "quarantine", node)
+            if answer and answer.error_code == "no_such_node" and not self.table.has(node):
+                decisions += self.release(node, "the scheduler", "it was deleted there", now)
+        return decisions
+
     def follow_start(self, state: JobState, now: float) -> list[Decision]:
         """Release the nodes on which a scheduler starts a job long after it has taken them out.
 
