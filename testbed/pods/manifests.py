@@ -85,8 +85,7 @@ def site_objects(site: PodSite) -> list[JsonObject]:
     return [
         _object("Namespace", RELEASE),
         _object("Namespace", TRAINING),
-        _object("PriorityClass", TRAINING, value=1000, preemptionPolicy="Never")
-        | {"apiVersion": "scheduling.k8s.io/v1"},
+        _object("PriorityClass", TRAINING, value=1000) | {"apiVersion": "scheduling.k8s.io/v1"},
         _object("PersistentVolume", "witness", spec=volume),
         _object("Secret", "drill", RELEASE, stringData=secret),
         _object("Service", "drill", RELEASE, spec=witnesses),
@@ -182,6 +181,7 @@ def other_job(site: PodSite) -> JsonObject:
         "restartPolicy": "Never",
         "nodeSelector": {GPU_LABEL: "true"},
         "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart}},
+        "terminationGracePeriodSeconds": 5,
         "containers": [{"name": "other", "image": image_name("agent"), "command": command}],
     }
     spec = {

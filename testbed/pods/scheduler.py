@@ -22,6 +22,7 @@ class KubernetesJobs(DrillScheduler):
     def __init__(self, site: PodSite, nodes: Mapping[str, DrillNode]) -> None:
         super().__init__(site, nodes)
         self.control_plane = ControlPlane(site)
+        self._waiting = [other_job(site)]  # submitted once, behind the job
 
     async def node_is_up(self, node: DrillNode) -> None:
         async def is_ready() -> bool:
@@ -40,7 +41,8 @@ class KubernetesJobs(DrillScheduler):
         words = self.launcher_command(f"--rdzv-endpoint={job_endpoint()}")
         command = ["outrider", *words[len(OUTRIDER) :]]
         job = job_object(self.site, command, self.job_environment)
-        await self.control_plane.apply([job, other_job(self.site)])
+        await self.control_plane.apply([job, *self._waiting])
+        self._waiting = []
 
     async def cancel(self) -> None:
         await self.control_plane.call(
