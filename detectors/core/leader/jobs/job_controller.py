@@ -25,7 +25,7 @@ from detectors.core.leader.jobs.job_facts import FactFinder
 from detectors.core.leader.jobs.job_orders import JobOrders
 from detectors.core.leader.jobs.job_states import ControllerStep, JobFacts, derive, is_outage
 from detectors.core.leader.jobs.node_suspects import NodeSuspects
-from detectors.core.leader.jobs.outages import STOP_FAULTS, Outages
+from detectors.core.leader.jobs.outages import STOP_FAULTS, Outages, first_view_t
 from detectors.core.leader.jobs.restart_needs import RestartNeeds
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.action_limits import mode_of
@@ -279,6 +279,9 @@ class JobController:
             return False
         if incident.details.awaits_verdict and ballot and ballot.is_suspected(now):
             return False  # the job is in its rerun
+        states = filter(None, map(self._store.cluster.jobs.get, incident.jobs))
+        if any(now <= first_view_t(state) for state in states):
+            return False
         # Steps prove that a host and its network work, but not that a GPU will keep working.
         on_gpus = still_faulty(incident) if incident.fault.startswith("gpu.") else ()
         final = (Removal.OBSERVED, Removal.NOT_APPROVED)  # no order will move the job

@@ -197,7 +197,7 @@ class Outages:
             for witness, received in self._quorum.views.items()
             if (stop := received.view.stops.get(state.key)) is not None
             and stop.incarnation == state.incarnation
-            and received.arrived > since
+            and received.arrived > max(since, first_view_t(state))
             and self._quorum.is_up(witness, now)
         ]
 
@@ -382,6 +382,11 @@ class Outages:
                 text = f"{incident.explanation.rstrip('.')}{f' ({error})' if error else ''}"
                 return f". Attempt {state.attempt} has failed too: {text}"
         return ""
+
+
+def first_view_t(state: JobState) -> float:
+    """Return from when views are of a job's present attempt, if an earlier one had its number."""
+    return state.began_t + VIEW_LAG_SECONDS if state.epoch else float("-inf")
 
 
 def _withdrawn(job: str, outage: Outage, now: float) -> list[Decision]:
