@@ -33,9 +33,10 @@ ONCE_SECONDS: Final = 3600.0
 RESTART_SECONDS: Final = 30.0
 #: Credentials of one node that are refused; witnesses apply it, not the council.
 REVOKED: Final = "revoked"
-#: Entry for all witnesses that a node was released, and how long it stays, seconds.
+#: Entry for all witnesses that a node was released, and how long it stays, seconds: longer than
+#: the signals that a restarted witness reads again.
 RELEASED: Final = "released"
-RELEASED_SECONDS: Final = 60.0
+RELEASED_SECONDS: Final = 600.0
 #: Entry that names the spares of a job's restart: witnesses believe them that they run the job.
 MOVED: Final = "moved"
 MOVED_SECONDS: Final = 3600.0

@@ -69,7 +69,14 @@ from detectors.witness.local_state.journal import Journal
 from detectors.witness.local_state.journal_retention import JournalRetention
 from detectors.witness.local_state.kept_commands import KeptCommands
 from detectors.witness.local_state.state_folder import mark_format
-from detectors.witness.operator_input import MOVED, PLANNED, RELEASED, REVOKED, begin_if_due
+from detectors.witness.operator_input import (
+    MOVED,
+    PLANNED,
+    RELEASED,
+    RELEASED_SECONDS,
+    REVOKED,
+    begin_if_due,
+)
 from detectors.witness.order_board import OrderBoard
 from detectors.witness.sources.bmc_sensors import BmcSensors
 from detectors.witness.sources.node_probes import NodeProbes
@@ -286,6 +293,7 @@ class Witness:
         self._down_jobs: set[str] = set()
         self._down_jobs_due = float("-inf")
         #: Number of the newest entry about a released node that was read.
+        self._has_read_controls = False
         self._released_read = 0
 
     async def run(self, ready: Callable[[], None] = lambda: None) -> None:
@@ -523,6 +531,8 @@ class Witness:
         revoked = {}
         assigned: dict[str, set[str]] = {}
         controls = await self.ledger.controls(self._jobs_read)
+        is_first = not self._has_read_controls
+        self._has_read_controls = True
         for control in controls:
             if control.kind == "maintenance" and control.origin.what != "fault":
                 maintenance[control.key] = control
@@ -538,7 +548,9 @@ class Witness:
                 self.engine.read_entry(control, self.recent_state.is_running)
             elif control.kind == RELEASED and control.number > self._released_read:
                 self._released_read = control.number
-                self._observe_maintenance(control, "off")
+                # A witness that has just started reads it late, and must keep what came since.
+                age_seconds = RELEASED_SECONDS - (control.seconds_left or 0.0)
+                self._observe_maintenance(control, "off", age_seconds if is_first else 0.0)
         # A leader up to 0.3 names the job without its id.
         self.rights.assigned = {
             key: assigned.get(key, assigned[job.job])
@@ -554,14 +566,16 @@ class Witness:
         self._reports = read_reports(controls)
         await self.commands.save(controls)
 
-    def _observe_maintenance(self, control: Control, value: str) -> None:
+    def _observe_maintenance(self, control: Control, value: str, age_seconds: float = 0.0) -> None:
         """Report to the engine that a node or job is being maintained, or no longer is."""
         is_job = control.origin.what == "job"
+        now = self.clock.monotonic()
         self.engine.observe(
             Signal(
-                t=self.clock.monotonic(),
+                t=now,
                 kind="maintenance",
                 value=value,
+                data={"observed_s": now - age_seconds} if age_seconds else {},
                 source="operator",
                 job=control.key if is_job else None,
                 node=None if is_job else control.key,

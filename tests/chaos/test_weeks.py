@@ -85,6 +85,8 @@ FOUND_AMONG_OTHERS = {
     42127: "a hung job counted as failed while the witnesses' views were stale",
     42139: "a job that was held during a long outage of Slurm had no page",
     42350: "a job that lost a node during a move waited for good beside the one that it had left",
+    42523: "views of the attempt before were taken for that of new pods with its number",
+    42542: "a restarted witness dropped an Xid that had come after a node's release",
 }
 
 

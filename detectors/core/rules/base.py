@@ -123,7 +123,7 @@ class Events:
         """Handle the first known boot of a node, or another one than before (`again`)."""
 
     def node_repaired(self, node: str, now: float) -> None:
-        """Handle a node that was maintained or released."""
+        """Handle a node that was maintained or released, at a time that may be past (`now`)."""
 
     def node_failed(self, node: str, text: str, now: float) -> None:
         """Handle a hardware report that a node is lost: a panic, or all of its ports down."""

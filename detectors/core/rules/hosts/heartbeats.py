@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil, inf
 
 from detectors.core.cluster.engine_memory import EngineMemory, KnownNode
+from detectors.core.cluster.state import observed_t
 from detectors.core.cluster.window import Arrivals, moved
 from detectors.core.rules.base import Handler, LateNode, Rule, RuleContext
 from outrider.protocol.wire import Heartbeat
@@ -147,7 +148,7 @@ class HeartbeatRule(Rule):
             self.arrivals.judged[row] = False
             self.arrivals.late[row] = False
         else:
-            self.rules.node_repaired(self.cluster.nodes[row], now)
+            self.rules.node_repaired(self.cluster.nodes[row], observed_t(signal, payload, now))
             # The time-out starts again: silence during the maintenance does not count.
             self.arrivals.judged[row] = (
                 self.arrivals.count[row] >= self.policy.heartbeats_before_judging
