@@ -19,7 +19,6 @@ RELEASE: Final = "outrider"
 TRAINING: Final = "training"
 WITNESS_USER: Final = 10001
 _JOB_LABEL: Final = {"outrider.dev/job": JOB}
-_OTHER_LABEL: Final = {"app": "other"}
 #: How long each pod of the other team runs, seconds.
 _OTHER_POD_SECONDS: Final = 20
 #: As in `deploy/kubernetes/jobset.yaml`; a test compares the two.
@@ -166,21 +165,19 @@ def job_object(site: PodSite, command: Sequence[str], environment: Mapping[str, 
     return _object("Job", JOB, TRAINING, spec=spec) | {"apiVersion": "batch/v1"}
 
 
+def on_whole_nodes(job: JsonObject) -> JsonObject:
+    """Let each pod of a Job take a port of its node, which stands for all of its GPUs."""
+    container = job["spec"]["template"]["spec"]["containers"][0]
+    container["ports"] = [{"containerPort": 9, "hostPort": 9}]
+    return job
+
+
 def other_job(site: PodSite) -> JsonObject:
     """Return another team's Job, whose short pods of a lower priority take every free node."""
-    apart = [
-        {
-            "labelSelector": {"matchLabels": label},
-            "namespaceSelector": {},
-            "topologyKey": "kubernetes.io/hostname",
-        }
-        for label in (_JOB_LABEL, _OTHER_LABEL)
-    ]
     command = ["sleep", str(_OTHER_POD_SECONDS)]
     pod = {
         "restartPolicy": "Never",
         "nodeSelector": {GPU_LABEL: "true"},
-        "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart}},
         "terminationGracePeriodSeconds": 5,
         "containers": [{"name": "other", "image": image_name("agent"), "command": command}],
     }
@@ -189,7 +186,7 @@ def other_job(site: PodSite) -> JsonObject:
         "completions": 10_000,
         "completionMode": "Indexed",
         "backoffLimitPerIndex": 0,
-        "template": {"metadata": {"labels": _OTHER_LABEL}, "spec": pod},
+        "template": {"spec": pod},
     }
     return _object("Job", "other", "default", spec=spec) | {"apiVersion": "batch/v1"}
 

@@ -8,7 +8,7 @@ from drills.harness.training.nodes import DrillNode
 from drills.harness.training.scheduler import DrillScheduler
 from drills.harness.training.site import JOB
 from testbed.pods.control_plane import ControlPlane
-from testbed.pods.manifests import TRAINING, job_endpoint, job_object, other_job
+from testbed.pods.manifests import TRAINING, job_endpoint, job_object, on_whole_nodes, other_job
 from testbed.pods.site import PodSite
 
 
@@ -41,7 +41,7 @@ class KubernetesJobs(DrillScheduler):
         words = self.launcher_command(f"--rdzv-endpoint={job_endpoint()}")
         command = ["outrider", *words[len(OUTRIDER) :]]
         job = job_object(self.site, command, self.job_environment)
-        await self.control_plane.apply([job, *self._waiting])
+        await self.control_plane.apply([*map(on_whole_nodes, [job, *self._waiting])])
         self._waiting = []
 
     async def cancel(self) -> None:
