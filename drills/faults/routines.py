@@ -119,9 +119,10 @@ async def paused_site(c: CampaignCluster, chance: random.Random) -> float:
 async def job_moved(c: CampaignCluster, chance: random.Random) -> float:
     node = chance.choice(c.job_nodes)
     before = c.attempt
-    now = time.monotonic()
-    await c.operate("move", job=JOB, node=node)
-    await until(lambda: c.has_started_after(before), "the job does not restart", JOB_UP_SECONDS)
+    async with c.scheduler.idle_node():  # without one, a job that trains is not moved
+        now = time.monotonic()
+        await c.operate("move", job=JOB, node=node)
+        await until(lambda: c.has_started_after(before), "the job does not restart", JOB_UP_SECONDS)
     await until(lambda: node not in c.job_nodes, f"the job is still on {node}")
     return now
 

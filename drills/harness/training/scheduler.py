@@ -6,10 +6,11 @@ receiver checks signatures, and drops a repeated `webhook-id`, an old `fence` an
 
 import abc
 import asyncio
+import contextlib
 import signal
 import time
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -145,6 +146,11 @@ class DrillScheduler(abc.ABC):
     def expected_spares(self) -> int:
         """Return how many spares the job has at least, once all nodes are repaired."""
         return 0
+
+    @contextlib.asynccontextmanager
+    async def idle_node(self) -> AsyncIterator[None]:
+        """Keep other jobs from taking all nodes."""
+        yield
 
     # --- faults ---
 

@@ -1,15 +1,16 @@
 """Real Slurm as the scheduler of a campaign: a slurmd in the network namespace of each node."""
 
 import asyncio
+import contextlib
 import re
 import shlex
 import signal
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Final
 
 from drills.harness.kernel import unshare_mounts
-from drills.harness.processes import END_SECONDS, send_signal, until
+from drills.harness.processes import END_SECONDS, DrillError, send_signal, until
 from drills.harness.slurm import PROGRAMS, Slurm, missing_program, write_slurm_files
 from drills.harness.training.nodes import DrillNode
 from drills.harness.training.scheduler import DrillScheduler
@@ -55,6 +56,7 @@ class SlurmDaemons(DrillScheduler):
         self._slurm = Slurm(site.run_dir / "slurm", site.folder / "logs")
         self.environment = self._slurm.daemons.environment
         self._number = ""
+        self._others = 0  # the number of their job array
 
     async def start(self) -> None:
         await super().start()
@@ -112,11 +114,31 @@ class SlurmDaemons(DrillScheduler):
 
     async def _fill_queue(self) -> None:
         """Submit short jobs of a lower priority, which take every node that is free."""
-        await asyncio.to_thread(
+        self._others = await asyncio.to_thread(
             self._slurm.sbatch,
             *("--job-name=other", "--array=0-999", "--priority=100", "--output=/dev/null"),
             f"--wrap=sleep {OTHER_JOB_SECONDS}",
         )
+
+    @contextlib.asynccontextmanager
+    async def idle_node(self) -> AsyncIterator[None]:
+        await self._limit_others(1)
+        try:
+            await until(
+                lambda: asyncio.to_thread(self._has_idle_node), "no node becomes idle", 120.0
+            )
+            yield
+        finally:
+            await self._limit_others(0)
+
+    async def _limit_others(self, count: int) -> None:
+        """Let so many of the other jobs run at once; 0: any number."""
+        words = ("update", f"JobId={self._others}", f"ArrayTaskThrottle={count}")
+        with contextlib.suppress(DrillError):  # it also names the tasks that have ended
+            await asyncio.to_thread(self._slurm.scontrol, *words)
+
+    def _has_idle_node(self) -> bool:
+        return "State=IDLE " in self._slurm.scontrol("show", "nodes")
 
     async def cancel(self) -> None:
         await asyncio.to_thread(self._slurm.call, "scancel", self._number)
