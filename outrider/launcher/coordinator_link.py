@@ -5,7 +5,8 @@ of the deputies, in the order of the last layout, takes over.
 
 A launcher that starts late, on a repaired node or in a new pod, has only the job's endpoint. So a
 launcher that took over writes its address into the job's folder of snapshots, which all nodes
-share. The file is a hint: it counts only while a coordinator answers there.
+share. The file is a hint: it counts only while a coordinator answers there. While it cannot be
+written, as on a full disk, that launcher calls the endpoint instead.
 
 Every connection is an `AuthenticatedChannel`, so both sides have proved a secret of the job before
 a message counts. A launcher that is alone does not listen.
@@ -427,6 +428,9 @@ class CoordinatorLink:
                     self._follow_instead(target)
             elif coordinator is not None and self._first_server is None and not announced:
                 announced = await file.announce(own)
+                if not announced and coordinator.phase is Phase.WAITING and self._options.endpoint:
+                    claim = coordinator.claim(*own, self._clock.now())
+                    self._spawn(send_once(self._options.endpoint, claim, self._secrets))
 
     def _follow_instead(self, target: Address) -> None:
         """Leave the present coordinator, or stop being it, for the one that the job has."""

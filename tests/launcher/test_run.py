@@ -164,7 +164,11 @@ def test_ranks_can_save_when_every_process_gets_sigterm(start: Start) -> None:
     assert (status, output) == (143, "saved\n"), errors
 
 
-def test_a_repaired_first_node_joins_again_as_a_spare(start: Start, tmp_path: Path) -> None:
+@pytest.mark.parametrize("can_announce", [True, False], ids=["shared folder", "full disk"])
+def test_a_repaired_first_node_joins_again_as_a_spare(
+    start: Start, tmp_path: Path, can_announce: bool
+) -> None:
+    variables = {} if can_announce else {"OUTRIDER_LAUNCH": "uid"}
     script = """
         import os, pathlib, time
         pathlib.Path("started-{OUTRIDER_ATTEMPT}-{RANK}".format(**os.environ)).touch()
@@ -175,12 +179,22 @@ def test_a_repaired_first_node_joins_again_as_a_spare(start: Start, tmp_path: Pa
 
     def node(number: int) -> subprocess.Popen[str]:
         own = (f"--node=n{number}", f"--node-rank={number}")
-        return start(script, *common, *own, "--max-restarts=3", snapshots=tmp_path / "snapshots")
+        return start(
+            script,
+            *common,
+            *own,
+            "--max-restarts=3",
+            snapshots=tmp_path / "snapshots",
+            variables=variables,
+        )
 
     first = node(0)
     until(lambda: is_open(port))
     second = node(1)
     until(lambda: len(list(tmp_path.glob("started-1-*"))) == 2)
+    if not can_announce:
+        (fence,) = tmp_path.glob("snapshots/*/FENCE")
+        (fence.parent / "COORDINATOR/unwritable").mkdir(parents=True)
     first.kill()
     first.wait()
     replacement = node(2)  # it finds the endpoint free, as a new first pod does
