@@ -46,6 +46,8 @@ class SchedulerWatch:
         self._nodes_seconds = nodes_seconds
         self._nodes: dict[str, NodeState] = {}
         self._nodes_t = float("-inf")
+        #: The jobs for which the last question had an answer.
+        self._answered: set[str] = set()
         #: The last view in the ledger, and when it was written. One of another deliverer may be.
         self._written = (SchedulerView(), float("-inf"))
 
@@ -108,11 +110,11 @@ class SchedulerWatch:
             return {}
         down = council.down_jobs(now, now)
         before = by_key(self._written[0].jobs, lambda job: job.launch)
-        unanswered = {key for key, job in before.items() if job.problem}
+        self._answered &= council.conditions.keys()
         asked = [
             (key, condition)
             for key, condition in council.conditions.items()
-            if (key in unanswered or _needs_scheduler_state(condition, now))
+            if _needs_scheduler_state(condition, now, is_answered=key in self._answered)
             and (key in down or condition.reason_code != PROGRAM_FAILED)
         ]
 
@@ -129,7 +131,10 @@ class SchedulerWatch:
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
                 problem = str(error)
-            if problem:  # its last report of this attempt still holds
+            if not problem:
+                self._answered.add(key)
+            else:  # its last report of this attempt still holds
+                self._answered.discard(key)
                 job = before.get(key)
                 if job is None or job.attempt != condition.attempt:
                     job = ScheduledJob(state="unknown")
@@ -140,8 +145,9 @@ class SchedulerWatch:
         return by_name(found)
 
 
-def _needs_scheduler_state(condition: JobCondition, now: float) -> bool:
+def _needs_scheduler_state(condition: JobCondition, now: float, *, is_answered: bool) -> bool:
     """Return whether the scheduler's answer could change the state of a job."""
     if condition.state is Lifecycle.FINISHED:
-        return condition.reason_code == "stopped" and now < condition.since + STOPPED_SECONDS
+        is_recent = now < condition.since + STOPPED_SECONDS
+        return condition.reason_code == "stopped" and (is_recent or not is_answered)
     return condition.state is not Lifecycle.STARTING

@@ -119,6 +119,7 @@ def restart_while_storage_hangs(patch):
 
 def requeue_a_suspended_job(patch):
     patch.setattr(slurm, "SUSPENDED", frozenset())
+    patch.setitem(slurm_states.JOB_STATES, "SUSPENDED", "running")
 
 
 def count_evictions_as_failures(patch):
@@ -188,7 +189,7 @@ def ignore_an_approval_once_the_job_trains(patch):
 def requeue_a_job_whose_batch_host_lost_a_gpu(patch):
     patch.setattr(
         restart_plans.RestartPlanner,
-        "_loses_batch_host",
+        "_loses_allocation",
         lambda _, state, causes: any(state.batch_host in cause.nodes for cause in causes),
     )
 

@@ -314,7 +314,10 @@ class JobController:
         if (restart := record.restart) is not None and restart.decision_id == result.decision_id:
             restart.outcome = result.outcome
             restart.error = result.detail.error or code
-            if code == NO_START and _waits_for_request(state, restart, incident):
+            scheduled = self._nodes.schedulers.job(state)
+            if code == NO_START and scheduled is not None and scheduled.state == "suspended":
+                code = "suspended"  # its launchers are too, and get the order when it is resumed
+            elif code == NO_START and _waits_for_request(state, restart, incident):
                 code = "no_spare"
                 restart.error = _request_text(state)
             restart.error_code = code
