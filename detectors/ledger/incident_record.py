@@ -22,7 +22,9 @@ from outrider.incidents import (
     IncidentChange,
     JobOutage,
     State,
+    WitnessView,
 )
+from outrider.job_keys import id_of, name_of
 from outrider.restart_phases import RestartPhases
 from outrider.signals import Signal, Subject, reported_key
 
@@ -265,6 +267,13 @@ class RecoveryMilestones:
                 self._times.setdefault((incident, name), signal.t)
                 if name == "restored":
                     self._times[incident, name] = signal.t
+
+    def add_view(self, view: WitnessView, records: dict[str, IncidentRecord], now: float) -> None:
+        """Take a first step from another witness: its view can end the incident before a signal."""
+        for key, (attempt, step) in view.jobs.items() if self._incidents_of_job else ():
+            if step >= 0:
+                data = {"attempt": attempt, "launch": id_of(key)}
+                self.add(Signal(t=now, kind="step", job=name_of(key), data=data), records)
 
     def pop_all(self) -> dict[tuple[str, str], float]:
         """Return (incident, name) -> time, and forget them."""

@@ -550,7 +550,10 @@ class Leader:
         is_urgent = any(row.awaits_effect for row in self._actions.values())
         counted = 0
         while self.backlog and not (is_urgent and counted >= FAULTS_PER_ROUND):
-            decisions = self._filter.observe(council, self.backlog.pop(), now)
+            event = self.backlog.pop()
+            if isinstance(event, WitnessView):
+                self._recovery_times.add_view(event, self._records, now)
+            decisions = self._filter.observe(council, event, now)
             this_round.decisions += decisions
             counted += 1
             is_urgent = is_urgent or any(map(_restarts, decisions))
