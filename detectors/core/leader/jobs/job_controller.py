@@ -347,9 +347,9 @@ class JobController:
     def _follow_requeue(
         self, state: JobState, restart: NewestRestart, incident: Incident, now: float
     ) -> None:
-        """Let an order that has queued a job stand for an attempt that launchers began meanwhile.
+        """Assign a requeue to the attempt that the launchers started while it was under way.
 
-        It has ended that one too, whose stop would otherwise count as the scheduler's own.
+        The requeue has ended that attempt too. Otherwise this would look like a pre-emption.
         """
         stop = self.outages.agreed_stop(state, now)
         if restart.attempt < state.attempt and stop is not None and stop.kind != "quiet":
