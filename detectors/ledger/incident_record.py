@@ -271,7 +271,7 @@ class RecoveryMilestones:
     def add_view(self, view: WitnessView, records: dict[str, IncidentRecord], now: float) -> None:
         """Take a first step from another witness: its view can end the incident before a signal."""
         for key, (attempt, step) in view.jobs.items() if self._incidents_of_job else ():
-            if step >= 0:
+            if step >= 0 and name_of(key) in self._incidents_of_job:
                 data = {"attempt": attempt, "launch": id_of(key)}
                 self.add(Signal(t=now, kind="step", job=name_of(key), data=data), records)
 

@@ -25,6 +25,7 @@ from outrider.incidents import (
     State,
     Vote,
     VoteDetails,
+    WitnessView,
 )
 from outrider.refusals import parse_refusal
 from outrider.restart_phases import RestartPhases
@@ -317,6 +318,14 @@ async def test_records_the_times_of_a_recovery(office: Office) -> None:
     found = await read_incident(office.ledger, "i1")
     assert found is not None
     assert set(found["recovery"]) == {"load", "rebuild", "verify", "total"}
+
+
+async def test_records_a_first_step_that_only_another_witness_has_seen(office: Office) -> None:
+    await office.turn(change(), action("restart", "r", job="j1", attempt=1))
+    view = WitnessView(witness="w2", t=104.0, expires_seconds=60.0, jobs={"j1": (2, 40)})
+    await office.ledger.put_votes([view])
+    await office.turn(change("resolved"))
+    assert "first_step" in (await read_incident(office.ledger, "i1"))["times"]
 
 
 async def test_does_not_repeat_a_command_on_which_the_council_failed(

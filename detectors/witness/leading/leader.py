@@ -511,6 +511,8 @@ class Leader:
         this_round.commands, self._in_force = read_commands(controls, self._in_force)
         for command in this_round.commands:
             this_round.decisions += self._filter.observe(council, command.event, now)
+        for view in (vote for vote in votes if isinstance(vote, WitnessView)):
+            self._recovery_times.add_view(view, self._records, now)
         self.backlog.add(votes)
         await self._count_votes(council, this_round, now)
         if (
@@ -550,10 +552,7 @@ class Leader:
         is_urgent = any(row.awaits_effect for row in self._actions.values())
         counted = 0
         while self.backlog and not (is_urgent and counted >= FAULTS_PER_ROUND):
-            event = self.backlog.pop()
-            if isinstance(event, WitnessView):
-                self._recovery_times.add_view(event, self._records, now)
-            decisions = self._filter.observe(council, event, now)
+            decisions = self._filter.observe(council, self.backlog.pop(), now)
             this_round.decisions += decisions
             counted += 1
             is_urgent = is_urgent or any(map(_restarts, decisions))
