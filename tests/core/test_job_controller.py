@@ -334,6 +334,16 @@ def test_save_orders_a_snapshot_and_nothing_else():
     assert snapshot.action == "snapshot" and not cluster.council.open
 
 
+def test_a_spooled_description_of_an_earlier_submission_does_not_replace_the_next():
+    cluster = running()
+    slots = [list(slot) for slot in cluster.fleet.jobs[0].slots]
+    for launch, age in (("8", 1.0), ("7", 5.0)):
+        data = {"launch": launch, "slots": slots, "observed_s": cluster.now - age}
+        cluster.signal("job", job="j1", value=1, data=data)
+    for machine in (cluster.council, *cluster.engines.values()):
+        assert list(machine.cluster.jobs) == ["j1@8"]
+
+
 def test_the_late_answer_about_an_earlier_submission_does_not_end_the_next():
     cluster = running()
     cluster.submit("7")

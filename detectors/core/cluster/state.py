@@ -276,6 +276,8 @@ class JobState:
         #: How often it has begun to count its attempts again; see `job_starts`.
         self.epoch = 0
         self.described = DescribedStart()
+        #: When its first description was made, if that says so.
+        self.first_seen_t = NEVER
         #: Number of the user that it runs as; None: unknown.
         self.user: int | None = None
         self.owner = JobOwner()
@@ -714,22 +716,34 @@ class ClusterState:
 
     def _described_first(
         self, name: str, attempt: int, signal: Signal, payload: JobPayload, now: float
-    ) -> JobState:
-        """Add a job. It replaces those of its name that have no id, or whose GPUs it now uses."""
+    ) -> JobState | None:
+        """Add a job. It replaces those of its name that have no id, or whose GPUs it now uses.
+
+        Returns:
+            None if one of those came after it: its report has waited in an agent's spool.
+        """
         unidentified = self.jobs.get(job_key(name))
         base = unidentified.job if unidentified else self._configured.get(name, Job(job=name))
         base = msgspec.structs.replace(base, launch=payload.launch or "")
         state = JobState(self._merged(base, attempt, payload), now, signal.node)
         state.epoch = payload.epoch or 0
         state.is_adopted = name not in self._configured
+        t = observed_t(signal, payload, now)
+        state.first_seen_t = NEVER if payload.observed_s is None else t
         earlier = self.named(name)
-        for other in earlier:
-            is_same_user = other.user in (None, payload.user)
-            if other is unidentified:
-                self._forget(other)
-            elif is_same_user and self._has_gpus_of(state, other):
-                self.replaced[other.key] = other.attempt
-                self._forget(other)
+        rivals = [
+            other
+            for other in earlier
+            if other is not unidentified and other.user in (None, payload.user)
+            if self._has_gpus_of(state, other)
+        ]
+        if any(t < other.first_seen_t for other in rivals):
+            return None
+        if unidentified is not None:
+            self._forget(unidentified)
+        for other in rivals:
+            self.replaced[other.key] = other.attempt
+            self._forget(other)
         self.replaced.pop(state.key, None)
         self._make_room()
         self._add(state)
