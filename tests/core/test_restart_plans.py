@@ -182,6 +182,17 @@ def test_the_scheduler_is_asked_for_the_suspects_that_get_no_spare(
     assert (site.moves(cause), site.plan(cause).placement.can_stay) == (moves, can_stay)
 
 
+def test_the_scheduler_is_asked_to_avoid_a_broken_node_that_is_still_in_service():
+    site = Site(spares=())
+    unapproved = incident("gpu.fallen_off_bus", Subject(node="n2"), "gpu")
+    unapproved.nodes, unapproved.response = ["n2"], "restart"
+    site.known.incidents[unapproved.id] = unapproved
+    site.known.node_faults["n2"] = [unapproved.id]
+    site.scheduler_reports()
+    assert site.moves(incident()) == {"n2": None}
+    assert site.plan(incident()).placement.suspects == ("n2",)
+
+
 def test_launchers_that_request_nodes_keep_their_allocation_until_an_operator_restarts_them():
     site = Site(spares=("s1",), launcher=True)
     site.job.requests_nodes = True

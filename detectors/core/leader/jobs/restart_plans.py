@@ -112,6 +112,7 @@ class RestartPlanner:
         }
         rows = self._nodes.among(state.node_ranks.keys())
         out = {node for node, row in rows.items() if row.is_removed}
+        broken = {node for node, row in rows.items() if row.state is ServiceState.BROKEN}
         unusable = faulty | vacated | out | (unfit - state.node_ranks.keys())
         # The job may stay on these, and leaves them if that costs nothing.
         unwanted = (
@@ -132,11 +133,11 @@ class RestartPlanner:
         )
 
         def choose(leaving: set[str]) -> dict[str, str | None]:
-            leaving = leaving | rerun_nodes
             moves = self._moves(
-                state, unusable, leaving, incident.id, shared, own_only=requests_nodes
+                state, unusable, leaving | rerun_nodes, incident.id, shared, own_only=requests_nodes
             )
-            staying = sorted(suspects & state.node_ranks.keys()) if asks_scheduler else []
+            failing = leaving & (suspects | broken) & state.node_ranks.keys()
+            staying = sorted(failing) if asks_scheduler else []
             return moves | {node: None for node in staying if node not in moves}
 
         moves = choose(suspects)
