@@ -93,7 +93,7 @@ REPLICA_LAG_SECONDS: Final = 1.0
 #: How long a pager counts as failing after its last attempt, seconds.
 PAGER_ERROR_SECONDS: Final = 3600.0
 #: The sections of the configuration that a deliverer reads at its start.
-_SECTIONS: Final = ("alerts", "ledger", "policy", "security", "witness")
+_SECTIONS: Final = ("alerts", "ledger", "security", "witness")
 #: Types that are done without any target: agents write snapshots themselves, operators may use
 #: only the console, and a site that quarantines nothing has nothing to release.
 OPTIONAL_TYPES: Final = frozenset(
@@ -605,12 +605,10 @@ async def serve(config: Config) -> None:
     switches = {node.node: leaf_of(node) for node in config.get(FleetSection).nodes}
     following = asyncio.create_task(follow_switches(config, switches))
     try:
-        policy = site_policy(config)
-        has_checks = settings.repair.is_set or policy.node_check_seconds
+        has_checks = settings.repair.is_set or site_policy(config).node_check_seconds
         report = _witness_reports(config) if has_checks else None
         node_checks = _node_checks(config, ledger, report)
-        site = config.get(SiteSection).name
-        senders = make_senders(settings, ledger, site, switches, report, policy)
+        senders = make_senders(settings, ledger, config.get(SiteSection).name, switches, report)
         security = config.get(SecuritySection)
         tokens = security.viewer_tokens() if security.viewer_token_file else ()
         async with metrics.serve(settings, ledger, tokens), scheduler_reports(config, ledger):

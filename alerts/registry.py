@@ -15,7 +15,6 @@ from alerts.schedulers.witness_client import Report
 from alerts.sender import Sender, SenderContext
 from detectors.ledger.protocol import Ledger
 from outrider.config.alerts import AlertsConfig
-from outrider.config.policy import Policy
 from outrider.errors import InputError
 
 #: Groups of entry points.
@@ -35,21 +34,19 @@ def make_senders(
     site: str,
     switches: Mapping[str, str] = _NO_SWITCHES,
     report: Report | None = None,
-    policy: Policy | None = None,
 ) -> list[Sender]:
     """Return a sender for each configured target.
 
     Args:
         switches: node -> its leaf switch, where it has exactly one; a label of its alerts.
         report: sends signals to the witnesses.
-        policy: see `SchedulerSender`.
 
     Raises:
         InputError: a secret cannot be read, or a package that a kind needs is missing.
     """
     senders: list[Sender] = []
     scheduler_senders: list[SchedulerSender] = []
-    for sender in _configured(SenderContext(settings, ledger, site, switches), policy):
+    for sender in _configured(SenderContext(settings, ledger, site, switches)):
         if isinstance(sender, SchedulerSender):
             scheduler_senders.append(sender)
         else:
@@ -72,7 +69,7 @@ def make_senders(
     return [*senders, *scheduler_senders]
 
 
-def _configured(around: SenderContext, policy: Policy | None) -> Iterator[Sender]:
+def _configured(around: SenderContext) -> Iterator[Sender]:
     """Yield the sender of each table in `[alerts]`. Raises InputError."""
     settings = around.settings
     points = {
@@ -85,9 +82,7 @@ def _configured(around: SenderContext, policy: Policy | None) -> Iterator[Sender
             sender: Sender = point.load()(table, around)
             return sender
         scheduler = point.load()(table)
-        return SchedulerSender(
-            scheduler, table.types, table.attempts_max, settings.spare_check, policy
-        )
+        return SchedulerSender(scheduler, table.types, table.attempts_max, settings.spare_check)
 
     for kind in _SECTIONS:
         for table in getattr(settings, kind):

@@ -510,9 +510,14 @@ class Resume(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeTarget(msgspec.Struct, frozen=True, kw_only=True):
-    """Target of `quarantine`, `drain`, `release` and `agent_restart`."""
+    """Target of `quarantine`, `drain`, `release` and `agent_restart`.
+
+    Attributes:
+        unstarted: jobs that wait to start on the node and must leave it, as `namespace/name`.
+    """
 
     node: str
+    unstarted: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RepairTarget(NodeTarget, frozen=True, kw_only=True):

@@ -6,10 +6,9 @@ changes nothing, and one that was already carried out succeeds. The contract tes
 `tests/alerts/test_schedulers.py` apply to every scheduler.
 """
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import partial
 from typing import Final, Literal, Protocol, runtime_checkable
 
 import msgspec
@@ -17,15 +16,12 @@ import msgspec
 from alerts.schedulers.spare_check import refuse_unfit_spares
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, Message, read_message
-from detectors.core.leader.orders.action_limits import removal_covers
 from detectors.core.leader.scheduler_view import ScheduledJob
 from detectors.ledger.protocol import OutboxRow
 from outrider.config.alerts import SpareCheck
-from outrider.config.policy import Policy
 from outrider.errors import InputError
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import UNREADABLE
-from outrider.signals import JobOwner
 
 #: Webhook types that a scheduler handles.
 TYPES: Final = (
@@ -34,10 +30,6 @@ TYPES: Final = (
     "node.release.requested",
     "job.restart.requested",
 )
-_REMOVALS: Final = TYPES[:2]
-
-#: Takes a job's name and owner.
-JobTest = Callable[[str, JobOwner], bool]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,27 +147,17 @@ class JobReader(Protocol):
 class UnstartedWork(Protocol):
     """A scheduler that binds parts of jobs to a node before they start. This is optional."""
 
-    async def replace_unstarted(self, order: Data, is_covered: JobTest) -> int:
-        """Have those of some jobs placed again, whose node has left service; return how many."""
+    async def unstarted_jobs(self, node: str) -> tuple[str, ...]:
+        """Return the jobs that wait to start on a node, as `Data.unstarted` names them."""
         ...
 
 
 class SchedulerSender:
-    """One scheduler behind the deliverer. Checks spares before a restart uses them.
-
-    Args:
-        policy: the site's; None: only the jobs that an order names are touched.
-    """
+    """One scheduler behind the deliverer. Checks spares before a restart uses them."""
 
     def __init__(
-        self,
-        scheduler: Scheduler,
-        types: tuple[str, ...],
-        attempts_max: int,
-        check: SpareCheck,
-        policy: Policy | None = None,
+        self, scheduler: Scheduler, types: tuple[str, ...], attempts_max: int, check: SpareCheck
     ) -> None:
-        self._policy = policy
         self.name = scheduler.name
         self.types = types or TYPES
         self.attempts_max = attempts_max
@@ -199,8 +181,6 @@ class SchedulerSender:
             return refusal
         try:
             done = await carry_out(self.scheduler, message)
-            if message.type in _REMOVALS and done.status != "old_fence":
-                done = await self._replace_unstarted(message.data, done)
         except SchedulerError as error:
             return Attempt(
                 outcome="retry" if error.again else "refused",
@@ -217,15 +197,6 @@ class SchedulerSender:
             reason_code=done.status,
             detail=msgspec.structs.replace(done.detail, result=done.status),
         )
-
-    async def _replace_unstarted(self, order: Data, removal: Done) -> Done:
-        """Complete a node's removal. No rank shows the controllers what waits to start there."""
-        if self._policy is None or not isinstance(self.scheduler, UnstartedWork):
-            return removal
-        is_covered = partial(removal_covers, self._policy, order.fault or "", order_node(order))
-        count = await self.scheduler.replace_unstarted(order, is_covered)
-        note = f"{removal.note}; pods that had not started there: {count} replaced"
-        return replace(removal, note=note) if count else removal
 
 
 async def carry_out(scheduler: Scheduler, message: Message) -> Done:

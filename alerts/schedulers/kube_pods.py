@@ -151,6 +151,10 @@ class JobPods:
             )
         return pods
 
+    def qualified_job(self, pod: JsonObject) -> str:
+        """Return the job of a pod as `namespace/name`."""
+        return f"{pod['metadata']['namespace']}/{pod['metadata']['labels'][self._label]}"
+
     async def why_not_created(self, owner: Owner, pods: list[JsonObject]) -> str:
         """Return why the API refuses a job's missing pods, as for a quota; empty: it does not.
 
@@ -166,12 +170,17 @@ class JobPods:
         created = (item["metadata"].get("creationTimestamp", "") for item in (owner.body, *pods))
         since = max(created)
         refusals = [
-            (event["lastTimestamp"], condition_text(event))
+            event
             for event in events
             if f"{event['involvedObject']['name']}-".startswith(f"{owner.name}-")
             and (event.get("lastTimestamp") or "") >= since
         ]
-        return max(refusals, default=("", ""))[1]
+        for event in sorted(refusals, key=lambda event: event["lastTimestamp"], reverse=True):
+            job = event["involvedObject"] | {"controller": True}
+            missing_pod = {"metadata": {"namespace": owner.namespace, "ownerReferences": [job]}}
+            if any(found.uid == owner.uid for found in await self._owners.chain(missing_pod)):
+                return condition_text(event)
+        return ""
 
     async def end_lost(self, pods: list[JsonObject], lost: set[str], job: str) -> None:
         """Wait until the job's controller has deleted its pods; finish that on lost nodes.

@@ -13,12 +13,11 @@ otherwise the controller could place its replacement there again.
 """
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from alerts.schedulers.base import (
     Done,
-    JobTest,
     SchedulerError,
     order_job,
     order_node,
@@ -50,7 +49,6 @@ from outrider.catalogue import FAULTS
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import JsonObject
-from outrider.signals import JobOwner
 
 #: Creation time of the newest pod of the attempt that is being ended.
 UP_TO: Final = "outrider.dev/ended-up-to"
@@ -107,20 +105,27 @@ class KubernetesScheduler(KubeNodes):
             return ScheduledJob(state=state, reason=why, is_blocked=True)
         return job
 
-    async def replace_unstarted(self, order: Data, is_covered: JobTest) -> int:
-        """See `alerts.schedulers.base.UnstartedWork`."""
+    async def unstarted_jobs(self, node: str) -> tuple[str, ...]:
+        pods = await self._job_pods.list_unstarted(self._target.namespaces, node)
+        return tuple(sorted(set(map(self._job_pods.qualified_job, pods))))
+
+    async def quarantine(self, order: Data) -> Done:
+        return await self._replace_unstarted(order, await super().quarantine(order))
+
+    async def drain(self, order: Data) -> Done:
+        return await self._replace_unstarted(order, await super().drain(order))
+
+    async def _replace_unstarted(self, order: Data, removal: Done) -> Done:
+        """Replace the pods that wait to start on a node, of the jobs that its removal names."""
+        if not order.unstarted or removal.status == "old_fence":
+            return removal
         node = order_node(order)
-        pods = [
-            pod
-            for pod in await self._job_pods.list_unstarted(self._target.namespaces, node)
-            if is_covered(
-                pod["metadata"]["labels"][self._target.job_label],
-                JobOwner(namespace=pod["metadata"]["namespace"]),
-            )
-        ]
+        waiting = await self._job_pods.list_unstarted(self._target.namespaces, node)
+        pods = [pod for pod in waiting if self._job_pods.qualified_job(pod) in order.unstarted]
         fault = FAULTS.get(order.fault or "")
         await self._job_pods.replace(pods, {node} if fault and fault.loses_host else set())
-        return len(pods)
+        note = f"{removal.note}; pods that had not started there: {len(pods)} replaced"
+        return replace(removal, note=note)
 
     async def restart(self, order: Data) -> Done:
         job = order_job(order)

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from alerts.schedulers.base import JobReader, NodeState, Scheduler, SchedulerError
+from alerts.schedulers.base import JobReader, NodeState, Scheduler, SchedulerError, UnstartedWork
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW, Control, Ledger, LedgerError
 from detectors.ledger.views import CouncilView, read_leader_state
@@ -27,6 +27,9 @@ WAITING_SECONDS: Final = 15.0
 KEPT_SECONDS: Final = 300.0
 #: Jobs asked about in one turn, those with most idle GPUs first.
 JOBS_MAX: Final = 32
+#: Drained nodes asked for their unstarted jobs in one turn, and the interval while they have some.
+NODES_MAX: Final = 32
+UNSTARTED_SECONDS: Final = 60.0
 #: A job that was stopped is asked about for this long: it may be queued again, seconds.
 STOPPED_SECONDS: Final = 120.0
 
@@ -46,6 +49,8 @@ class SchedulerWatch:
         self._nodes_seconds = nodes_seconds
         self._nodes: dict[str, NodeState] = {}
         self._nodes_t = float("-inf")
+        #: Drained node -> when it was asked for its unstarted jobs, and the answer.
+        self._unstarted: dict[str, tuple[float, tuple[str, ...]]] = {}
         #: The jobs for which the last question had an answer.
         self._answered: set[str] = set()
         #: The last view in the ledger, and when it was written. One of another deliverer may be.
@@ -86,6 +91,7 @@ class SchedulerWatch:
                 for name, row in council.nodes.items()
                 if row.incident and name in nodes and not nodes[name].in_service
             ),
+            unstarted=await self._read_unstarted(council.recovery.confirmed_t, now),
             jobs=await self._read_jobs(council, now),
         )
         if view != self._written[0] or now - self._written[1] >= KEPT_SECONDS / 3:
@@ -103,6 +109,27 @@ class SchedulerWatch:
             self._nodes_t = now
         except (SchedulerError, InputError) as error:
             log.warning("scheduler_unreadable", target=self._scheduler.name, error=str(error))
+
+    async def _read_unstarted(
+        self, drained_t: dict[str, float], now: float
+    ) -> dict[str, tuple[str, ...]]:
+        """Ask each node after its drain, until no job waits there: it gets no new ones."""
+        scheduler = self._scheduler
+        if not isinstance(scheduler, UnstartedWork):
+            return {}
+        known = {node: self._unstarted.get(node, (float("-inf"), ())) for node in drained_t}
+        self._unstarted = known
+        due = [
+            node
+            for node, (read_t, jobs) in sorted(known.items(), key=lambda item: item[1])
+            if read_t < drained_t[node] or (jobs and now >= read_t + UNSTARTED_SECONDS)
+        ]
+        try:
+            for node in due[:NODES_MAX]:
+                known[node] = (now, await scheduler.unstarted_jobs(node))
+        except (SchedulerError, InputError) as error:
+            log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
+        return {node: jobs for node, (_, jobs) in known.items() if jobs}
 
     async def _read_jobs(self, council: CouncilView, now: float) -> dict[str, ScheduledJob]:
         scheduler = self._scheduler

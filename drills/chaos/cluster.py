@@ -21,8 +21,7 @@ from drills.chaos.models.slurm_model import SlurmModel
 from drills.chaos.models.training import StorageModel, TrainingModel
 from drills.chaos.site import ChaosSite
 from drills.chaos.story import WITNESSES, FailureKind, JobSpec, Kind, Story
-from outrider.config.alerts import AlertsConfig
-from outrider.config.site import Config, site_policy
+from outrider.config.alerts import SpareCheck
 from outrider.signals import Signal
 from outrider.system.site_commands import CommandResult
 
@@ -139,11 +138,10 @@ class ChaosCluster:
         return any(kind not in _RECEIVER_FAILURES for kind, _ in +self.failures)
 
     def scheduler_target(
-        self, config: Config, ledger: Ledger
+        self, check: SpareCheck, ledger: Ledger
     ) -> tuple[Sender, list[SuspensionReporter]]:
         """Return what a deliverer runs for the scheduler."""
-        check = config.get(AlertsConfig).spare_check
-        sender = SchedulerSender(self.scheduler.adapter(), (), 12, check, site_policy(config))
+        sender = SchedulerSender(self.scheduler.adapter(), (), 12, check)
         if not isinstance(slurm := self.scheduler, SlurmModel):
             return sender, []
         return sender, [SuspensionReporter(slurm.target, ledger, self._report_as_service, slurm)]

@@ -26,6 +26,7 @@ from drills.chaos.story import WITNESSES, Event, FailureKind, Kind, Story, Viola
 from drills.chaos.virtual_site import VirtualSite, collecting_errors
 from drills.harness.settings import free_members
 from drills.harness.virtual_time import VirtualLoop
+from outrider.config.alerts import AlertsConfig
 from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
 
@@ -70,8 +71,9 @@ def play_virtual(story: Story, folder: Path) -> ChaosResult:
     async def connect_and_play() -> ChaosResult:
         run = ChaosRun(story, site, folder)
         if story.scheduler != "webhook":
+            check = config.get(AlertsConfig).spare_check
             site.receiver_types = (PAGE,)
-            site.scheduler_target = partial(run.cluster.scheduler_target, config)
+            site.scheduler_target = partial(run.cluster.scheduler_target, check)
         with mock.patch.object(spare_check, "run_command", run.cluster.check_spare):
             return await run.play()
 

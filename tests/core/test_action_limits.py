@@ -6,7 +6,7 @@ from support.votes import make_vote
 
 from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.leader.council_state import CouncilState, Guard, RecoveryRecord
-from detectors.core.leader.orders.action_limits import ActionLimiter, mode_of, removal_covers
+from detectors.core.leader.orders.action_limits import ActionLimiter, mode_of
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
@@ -270,27 +270,3 @@ def test_a_job_is_selected_if_it_matches_every_list(selector, mode):
     assert mode_of(policy, "node.lost", [llm]) == mode
     assert mode_of(policy, "node.lost", hit_jobs=[llm]) == mode
     assert mode_of(policy, "node.lost", [llm, job()]) == mode_of(policy, "node.lost") == "observe"
-
-
-def selecting(mode, **lists):
-    return {"selected_jobs": [{"mode": mode, **lists}]}
-
-
-@pytest.mark.parametrize(
-    ("settings", "is_covered"),
-    [
-        ({}, True),
-        (selecting("observe", namespaces=["research"]), False),
-        (selecting("observe", namespaces=["training"]), True),
-        (selecting("advise", names=["ll*"]), False),
-        (selecting("observe", users=[1000]), False),
-        ({"jobs": {"llm": {"mode": "observe"}}}, False),
-        ({"mode": "observe"} | selecting("act", namespaces=["training"]), False),
-        ({"mode": "observe"} | selecting("act", namespaces=["research"]), True),
-        ({"mode": "advise"}, True),
-        ({"mode": "advise"} | selecting("act", namespaces=["training"]), False),
-    ],
-)
-def test_a_removal_moves_an_unstarted_job_only_if_its_mode_allows_that(settings, is_covered):
-    owner = JobOwner(namespace="research")
-    assert removal_covers(policy_with(**settings), "node.lost", "n1", "llm", owner) is is_covered

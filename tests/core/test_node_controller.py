@@ -2,6 +2,7 @@
 
 import json
 
+import msgspec
 import pytest
 from support.councils import state_of_version_4
 
@@ -126,3 +127,50 @@ def test_a_recovery_continues_from_a_state_of_version_4(mode):
     assert orders(cluster) == (["snapshot", "quarantine", "restart"] if mode == "advise" else [])
     move_to_spare(cluster)
     assert not cluster.council.open and row(cluster).is_removed
+
+
+def selecting(mode, **lists):
+    return {"selected_jobs": [{"mode": mode, **lists}]}
+
+
+def with_unstarted_job(**settings):
+    """Return a cluster in which `research/llm` waits to start on the node of a lost GPU."""
+    policy = msgspec.convert({"mode": "act"} | settings, Policy)
+    cluster = with_lost_gpu(**msgspec.structs.asdict(policy))
+    view = SchedulerView(unstarted={"n2": ("research/llm",)})
+    cluster.council.observe(SchedulerViews([view]), cluster.now)
+    return cluster
+
+
+def moved_jobs(cluster):
+    cluster.run(5)
+    removals = (each for each in cluster.actions() if each.node and each.is_carried_out)
+    return [name for removal in removals for name in removal.target.unstarted or ()]
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_moved"),
+    [
+        ({}, True),
+        (selecting("observe", namespaces=["research"]), False),
+        (selecting("observe", namespaces=["training"]), True),
+        (selecting("advise", names=["ll*"]), False),
+        (selecting("observe", users=[1000]), False),
+        ({"jobs": {"llm": {"mode": "observe"}}}, False),
+        ({"mode": "observe"} | selecting("act", names=["j1"]), False),
+        ({"mode": "observe"} | selecting("act", names=["j1", "llm"]), True),
+    ],
+)
+def test_an_unstarted_job_leaves_a_drained_node_once_if_its_mode_allows_that(settings, is_moved):
+    cluster = with_unstarted_job(**settings)
+    assert moved_jobs(cluster) == ["research/llm"] * is_moved
+    cluster.change_leader()
+    assert moved_jobs(cluster) == ["research/llm"] * is_moved
+
+
+def test_an_unstarted_job_stays_on_a_drained_node_during_its_maintenance():
+    cluster = with_unstarted_job()
+    cluster.command("maintenance_on", "llm")
+    assert moved_jobs(cluster) == []
+    cluster.command("maintenance_off", "llm")
+    assert moved_jobs(cluster) == ["research/llm"]

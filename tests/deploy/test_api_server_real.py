@@ -23,6 +23,7 @@ from support.idle_program import machines, sleeping_job
 from alerts.registry import make_senders
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import KubeApi
+from alerts.schedulers.kube_objects import Owner
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.schedulers.node_reports import read_kubernetes
 from alerts.webhook_schema import Data
@@ -44,7 +45,6 @@ from outrider.errors import InputError, OutriderError
 from outrider.incidents import Replace
 from outrider.protocol.pod_jobs import PodJob
 from outrider.protocol.wire import Placement
-from outrider.signals import JobOwner
 from outrider.system import pod_api
 from outrider.topology.in_cluster import enroll
 
@@ -414,11 +414,12 @@ async def test_a_quarantine_replaces_the_pod_that_a_lost_node_has_not_started(jo
     scheduler = KubernetesScheduler(job.cluster.target)
     await scheduler.open()
     try:
-        order = Data(fence=5, incident="i", fault="node.lost", node=lost)
-        await scheduler.quarantine(order)
-        assert await scheduler.replace_unstarted(order, lambda *_: False) == 0
-        own = (job.name, JobOwner(namespace="default"))
-        assert await scheduler.replace_unstarted(order, lambda *found: found == own) == 1
+        order = {"incident": "i", "fault": "node.lost", "node": lost}
+        await scheduler.quarantine(Data(fence=5, unstarted=(f"other/{job.name}",), **order))
+        waiting = await scheduler.unstarted_jobs(lost)
+        assert waiting == (f"default/{job.name}",)
+        await scheduler.quarantine(Data(fence=6, unstarted=waiting, **order))
+        assert await scheduler.unstarted_jobs(lost) == ()
     finally:
         await scheduler.close()
     while len(pods := await job.pods()) < 3:
@@ -472,6 +473,9 @@ async def test_a_job_whose_new_pod_exceeds_a_quota_is_not_shown_as_starting(job:
             await asyncio.sleep(0.1)
         assert (found.state, found.is_blocked) == ("partial", True)
         assert "quota: team" in found.reason
+        prefix = {"name": job.name.rpartition("-")[0], "namespace": "default", "uid": "other"}
+        other = Owner("batch", "v1", "Job", path, {"metadata": prefix})
+        assert await scheduler._job_pods.why_not_created(other, []) == ""
     finally:
         await scheduler.close()
         uid = (await job.api.get(f"{quotas}/team"))["metadata"]["uid"]

@@ -118,6 +118,7 @@ class RecoveryRecord(Struct, kw_only=True):
         actions: by decision id; `requests`: by incident.
         quarantined, drained: node -> the incident for which that was ordered.
         confirmed_t: such a node -> when a scheduler reported that it has taken it out.
+        moved_off: such a node -> the unstarted jobs that were ordered to leave it.
         released_t, released_fence: node -> when and with which fence it was last released.
         claimed: spare -> the incident that uses it.
         refilled: repaired node that is a spare now -> the spare that took its slot.
@@ -130,6 +131,7 @@ class RecoveryRecord(Struct, kw_only=True):
     quarantined: dict[str, str] = {}
     drained: dict[str, str] = {}
     confirmed_t: dict[str, float] = {}
+    moved_off: dict[str, list[str]] = {}
     released_t: dict[str, float] = {}
     released_fence: dict[str, int] = field(name="released", default_factory=dict)
     claimed: dict[str, str] = {}

@@ -131,7 +131,7 @@ class JobOrders:
     def _note_crash_loop(
         self, incident: Incident, request: OrderRequest, refusal: ActionRefusal, now: float
     ) -> None:
-        (state,) = request.jobs
+        state = self._store.cluster.jobs[request.about]
         count = self._known.job(state.key).failures
         incident.details.crash_loop = CrashLoop(
             job=state.name, failures=count.failures, committed=count.committed

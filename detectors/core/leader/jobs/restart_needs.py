@@ -97,7 +97,7 @@ class RestartNeeds:
 
     def is_new(self, incident: Incident, request: OrderRequest, now: float) -> bool:
         """Return whether no order covers an incident, and asking would get a new answer."""
-        (state,) = request.jobs
+        state = self._store.cluster.jobs[request.about]
         restart = self.planner.newest_restart(state)
         # One that was refused needs no order once another has got one, unless it discards steps.
         keeps_steps = self.planner.resume_rule(state.key, incident) != "last_good"

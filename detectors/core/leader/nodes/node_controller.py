@@ -8,6 +8,8 @@ that is done too.
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec import UNSET
+
 from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import Answer, OrderedAction, WantedRelease
 from detectors.core.leader.incidents.causality import is_commanded, is_program_error
@@ -15,6 +17,7 @@ from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.nodes.node_states import NodeStateKeeper, broken_nodes
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.nodes.repairs import repair_for, wanted_repairs
+from detectors.core.leader.nodes.unstarted_jobs import jobs_called
 from detectors.core.leader.orders.action_limits import HOUR
 from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
@@ -94,7 +97,10 @@ class NodeController:
         action: ActionName = "quarantine" if stops_ranks or node in ordered.quarantined else "drain"
         removed_by = (ordered.quarantined if action == "quarantine" else ordered.drained).get(node)
         answer = self._gate.answer(incident.id, action, node)
-        if removed_by == incident.id and not (answer and _is_due_again(answer, now)):
+        is_own = removed_by == incident.id
+        unstarted = self._movable_jobs(node, action, incident, now) if is_own else ()
+        moves_more = not set(unstarted).issubset(ordered.moved_off.get(node, ()))
+        if is_own and not (moves_more or (answer and _is_due_again(answer, now))):
             return None
         # A second fault of a node that is out gets one order, which tells the scheduler of it.
         is_told = answer is not None and answer.refused is None
@@ -113,7 +119,7 @@ class NodeController:
             jobs=jobs,
             nodes=incident.nodes if node in incident.nodes else [*incident.nodes, node],
             hit_jobs=[] if jobs else self._jobs_without_ranks_on(node, incident),
-            takes_nodes=removed_by != incident.id,
+            takes_nodes=not is_own,
             objection=self._lack_of_spares(node, incident, now) if needs_spare else None,
         )
         if request.objection and self._gate.limiter.refusal(request, now) is request.objection:
@@ -121,7 +127,22 @@ class NodeController:
         times = self._gate.limiter.times_removed(node, now) + self._is_in_service(node)
         again = f"; taken out {times} times recently" if times > 1 else ""
         reason = incident.explanation + again
-        return WantedOrder(request, NodeTarget(node=node), reason, times_removed=times)
+        target = NodeTarget(node=node, unstarted=unstarted or UNSET)
+        return WantedOrder(request, target, reason, times_removed=times)
+
+    def _movable_jobs(
+        self, node: str, action: ActionName, incident: Incident, now: float
+    ) -> tuple[str, ...]:
+        """Return the jobs that wait to start on a drained node, and that the gate would move."""
+        found = []
+        for name in self.table.schedulers.unstarted.get(node, ()):
+            jobs = jobs_called(name, self._store.cluster, self._store.policy)
+            request = OrderRequest(
+                action=action, incident=incident.id, fault=incident.fault, jobs=jobs, nodes=[node]
+            )
+            if jobs and self._gate.limiter.refusal(request, now) is None:
+                found.append(name)
+        return tuple(found)
 
     def _is_in_service(self, node: str) -> bool:
         return node not in self._ordered.quarantined and node not in self._ordered.drained
@@ -179,6 +200,8 @@ class NodeController:
             (ordered.quarantined if action.action == "quarantine" else ordered.drained)[node] = (
                 action.incident
             )
+            if isinstance(action.target, NodeTarget) and action.target.unstarted:
+                ordered.moved_off[node] = list(action.target.unstarted)
             self._known.releases.pop(node, None)
             self._known.incidents[action.incident].details.short_of_spares = None
         elif action.action == "repair":
@@ -259,6 +282,7 @@ class NodeController:
             ordered.quarantined,
             ordered.drained,
             ordered.confirmed_t,
+            ordered.moved_off,
             known.node_checks,
             known.repairs,
             known.node_faults,

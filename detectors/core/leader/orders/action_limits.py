@@ -2,11 +2,11 @@
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Final
 
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.state import ClusterState
 from detectors.core.leader.council_state import CouncilState
-from detectors.core.leader.orders.requests import OrderRequest
+from detectors.core.leader.orders.requests import OrderRequest, OwnedJob
 from outrider.config.policy import Mode, Policy, matches_node
 from outrider.incidents import Incident
 from outrider.maintenance import silence_key
@@ -18,7 +18,6 @@ from outrider.refusals import (
     ActionRefusal,
     RefusalKind,
 )
-from outrider.signals import JobOwner
 
 #: Modes, most careful first.
 MODES: Final[tuple[Mode, ...]] = ("observe", "advise", "act")
@@ -32,19 +31,6 @@ _BLIND: Final = ActionRefusal(
 _MASS_FAILURE: Final = ActionRefusal(
     RefusalKind.BRAKE, "many nodes were lost at once without a common cause"
 )
-
-
-class OwnedJob(Protocol):
-    """What a job's mode depends on."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def user(self) -> int | None: ...
-
-    @property
-    def owner(self) -> JobOwner: ...
 
 
 def mode_of(
@@ -75,25 +61,6 @@ def mode_of(
         if any(matches_node(pattern, node) for node in nodes for pattern in group.nodes)
     ]
     return min([*modes, *(scope.mode for scope in scopes if scope.mode)], key=MODES.index)
-
-
-class _UnstartedJob(NamedTuple):
-    name: str
-    owner: JobOwner
-    user: int | None = None
-
-
-def removal_covers(policy: Policy, fault: str, node: str, name: str, owner: JobOwner) -> bool:
-    """Return whether the order that takes a node out may move a job that waits to start there.
-
-    In mode `advise` it may if the order must have been approved, because no job needs less.
-    """
-    selectors = policy.selected_jobs
-    if any(rule.users and rule.mode != "act" for rule in selectors):
-        return False  # a job's user is known only once it runs
-    mode = mode_of(policy, fault, [_UnstartedJob(name, owner)], [node])
-    others = (mode_of(policy, fault, (), [node]), *(rule.mode for rule in selectors))
-    return mode == "act" or (mode == "advise" and "act" not in others)
 
 
 class ActionLimiter:
@@ -190,7 +157,7 @@ class ActionLimiter:
                 found[f"rack {node.rack}"] = self._policy.rack_actions_per_hour
         return dict(sorted(found.items()))
 
-    def maintained(self, jobs: Iterable[JobState], nodes: Iterable[str]) -> tuple[str, ...]:
+    def maintained(self, jobs: Iterable[OwnedJob], nodes: Iterable[str]) -> tuple[str, ...]:
         """Return which of these jobs and nodes are being maintained, the jobs first."""
         if not self.guard.maintenance:
             return ()

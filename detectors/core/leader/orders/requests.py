@@ -2,10 +2,27 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
-from detectors.core.cluster.state import JobState
 from outrider.incidents import ActionName, ActionTarget
 from outrider.refusals import ActionRefusal
+from outrider.signals import JobOwner
+
+
+class OwnedJob(Protocol):
+    """What a job's mode and its maintenance depend on."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def key(self) -> str: ...
+
+    @property
+    def user(self) -> int | None: ...
+
+    @property
+    def owner(self) -> JobOwner: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,9 +46,9 @@ class OrderRequest:
     fault: str
     about: str = ""
     attempt: int = 0
-    jobs: Sequence[JobState] = ()
+    jobs: Sequence[OwnedJob] = ()
     nodes: Sequence[str] = ()
-    hit_jobs: Sequence[JobState] = ()
+    hit_jobs: Sequence[OwnedJob] = ()
     takes_nodes: bool = False
     is_commanded: bool = False
     is_amended: bool = False
