@@ -34,8 +34,8 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
       submission that it belongs to, such as Slurm's job ID, if it is known. Attempts count from 1
       in each, so an order for another submission must not be carried out.
     - `job_keys`: of a drain or quarantine, the jobs that its incident has hit, as `NAME@ID`.
-    - `unstarted`: of a drain or quarantine, the jobs whose pods wait to start on `node` and are to
-      be replaced, as `NAMESPACE/NAME`.
+    - `unstarted`: of a drain or quarantine, the jobs whose pods on `node` have started no rank and
+      are to be replaced, as `NAMESPACE/NAME`.
     - `user`: number of the user that the job runs as, if it is known. Users choose `job` and
       `launch` themselves, so do not restart a job that belongs to someone else.
     - `replace`: slots that move to another node; ranks keep their slots.

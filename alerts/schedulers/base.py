@@ -147,8 +147,8 @@ class JobReader(Protocol):
 class UnstartedWork(Protocol):
     """A scheduler that binds parts of jobs to a node before they start. This is optional."""
 
-    async def unstarted_jobs(self, node: str) -> tuple[str, ...]:
-        """Return the jobs that wait to start on a node, as `Data.unstarted` names them."""
+    async def bound_jobs(self, node: str) -> dict[str, bool]:
+        """Return a node's jobs as `namespace/name`, each with whether it has started there."""
         ...
 
 

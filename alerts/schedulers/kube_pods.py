@@ -135,14 +135,14 @@ class JobPods:
                     f"pod {meta['name']} has changed", "busy", again=True
                 ) from None
 
-    async def list_unstarted(self, namespaces: Iterable[str], node: str) -> list[JsonObject]:
-        """Return the Jobs' pods that wait to start on a node: no rank shows that they are there."""
+    async def list_on_node(self, namespaces: Iterable[str], node: str) -> list[JsonObject]:
+        """Return the labelled pods of Jobs that are bound to a node, and have not ended."""
         pods: list[JsonObject] = []
         for namespace in namespaces:
             found, _ = await self._api.list(
                 f"/api/v1/namespaces/{namespace}/pods",
                 labelSelector=self._label,
-                fieldSelector=f"spec.nodeName={node},status.phase=Pending",
+                fieldSelector=f"spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed",
             )
             pods += (
                 pod

@@ -40,12 +40,18 @@ from alerts.schedulers.kube_objects import (
 )
 from alerts.schedulers.kube_owners import SUSPENDABLE, can_replace_pods, way_to_restart
 from alerts.schedulers.kube_pods import JobPods
-from alerts.schedulers.kube_states import SUSPENDED, is_live, is_suspended, scheduled_job, why_ended
+from alerts.schedulers.kube_states import (
+    SUSPENDED,
+    is_live,
+    is_suspended,
+    pod_phase,
+    scheduled_job,
+    why_ended,
+)
 from alerts.schedulers.kueue import Kueue, workload_state
 from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerState
-from outrider.catalogue import FAULTS
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import JsonObject
@@ -105,27 +111,34 @@ class KubernetesScheduler(KubeNodes):
             return ScheduledJob(state=state, reason=why, is_blocked=True)
         return job
 
-    async def unstarted_jobs(self, node: str) -> tuple[str, ...]:
-        pods = await self._job_pods.list_unstarted(self._target.namespaces, node)
-        return tuple(sorted(set(map(self._job_pods.qualified_job, pods))))
+    async def bound_jobs(self, node: str) -> dict[str, bool]:
+        jobs: dict[str, bool] = {}
+        for pod in await self._job_pods.list_on_node(self._target.namespaces, node):
+            job = self._job_pods.qualified_job(pod)
+            jobs[job] = jobs.get(job, True) and pod_phase(pod) != "Pending"
+        return jobs
 
     async def quarantine(self, order: Data) -> Done:
-        return await self._replace_unstarted(order, await super().quarantine(order))
+        removal = await super().quarantine(order)
+        return await self._replace_unstarted(order, removal, is_quarantine=True)
 
     async def drain(self, order: Data) -> Done:
-        return await self._replace_unstarted(order, await super().drain(order))
+        removal = await super().drain(order)
+        return await self._replace_unstarted(order, removal, is_quarantine=False)
 
-    async def _replace_unstarted(self, order: Data, removal: Done) -> Done:
-        """Replace the pods that wait to start on a node, of the jobs that its removal names."""
+    async def _replace_unstarted(self, order: Data, removal: Done, *, is_quarantine: bool) -> Done:
+        """Replace a node's pods of the jobs that its removal names; a drain spares running ones."""
         if not order.unstarted or removal.status == "old_fence":
             return removal
         node = order_node(order)
-        waiting = await self._job_pods.list_unstarted(self._target.namespaces, node)
-        pods = [pod for pod in waiting if self._job_pods.qualified_job(pod) in order.unstarted]
-        fault = FAULTS.get(order.fault or "")
-        await self._job_pods.replace(pods, {node} if fault and fault.loses_host else set())
-        note = f"{removal.note}; pods that had not started there: {len(pods)} replaced"
-        return replace(removal, note=note)
+        pods = [
+            pod
+            for pod in await self._job_pods.list_on_node(self._target.namespaces, node)
+            if self._job_pods.qualified_job(pod) in order.unstarted
+            and (is_quarantine or pod_phase(pod) == "Pending")
+        ]
+        await self._job_pods.replace(pods, {node} if is_quarantine else set())
+        return replace(removal, note=f"{removal.note}; {len(pods)} pods without ranks replaced")
 
     async def restart(self, order: Data) -> Done:
         job = order_job(order)

@@ -27,9 +27,9 @@ WAITING_SECONDS: Final = 15.0
 KEPT_SECONDS: Final = 300.0
 #: Jobs asked about in one turn, those with most idle GPUs first.
 JOBS_MAX: Final = 32
-#: Drained nodes asked for their unstarted jobs in one turn, and the interval while they have some.
+#: Drained nodes asked for their jobs in one turn, and the interval while they have some.
 NODES_MAX: Final = 32
-UNSTARTED_SECONDS: Final = 60.0
+BOUND_SECONDS: Final = 60.0
 #: A job that was stopped is asked about for this long: it may be queued again, seconds.
 STOPPED_SECONDS: Final = 120.0
 
@@ -49,8 +49,8 @@ class SchedulerWatch:
         self._nodes_seconds = nodes_seconds
         self._nodes: dict[str, NodeState] = {}
         self._nodes_t = float("-inf")
-        #: Drained node -> when it was asked for its unstarted jobs, and the answer.
-        self._unstarted: dict[str, tuple[float, tuple[str, ...]]] = {}
+        #: Drained node -> when it was asked for its jobs, and the answer.
+        self._bound: dict[str, tuple[float, dict[str, bool]]] = {}
         #: The jobs for which the last question had an answer.
         self._answered: set[str] = set()
         #: The last view in the ledger, and when it was written. One of another deliverer may be.
@@ -91,7 +91,7 @@ class SchedulerWatch:
                 for name, row in council.nodes.items()
                 if row.incident and name in nodes and not nodes[name].in_service
             ),
-            unstarted=await self._read_unstarted(council.recovery.confirmed_t, now),
+            bound=await self._read_bound(council.recovery.confirmed_t, now),
             jobs=await self._read_jobs(council, now),
         )
         if view != self._written[0] or now - self._written[1] >= KEPT_SECONDS / 3:
@@ -110,23 +110,23 @@ class SchedulerWatch:
         except (SchedulerError, InputError) as error:
             log.warning("scheduler_unreadable", target=self._scheduler.name, error=str(error))
 
-    async def _read_unstarted(
+    async def _read_bound(
         self, drained_t: dict[str, float], now: float
-    ) -> dict[str, tuple[str, ...]]:
-        """Ask each node after its drain, until no job waits there: it gets no new ones."""
+    ) -> dict[str, dict[str, bool]]:
+        """Ask each node after its drain, until no job is left there: it gets no new ones."""
         scheduler = self._scheduler
         if not isinstance(scheduler, UnstartedWork):
             return {}
-        known = {node: self._unstarted.get(node, (float("-inf"), ())) for node in drained_t}
-        self._unstarted = known
+        known = {node: self._bound.get(node, (float("-inf"), {})) for node in drained_t}
+        self._bound = known
         due = [
             node
-            for node, (read_t, jobs) in sorted(known.items(), key=lambda item: item[1])
-            if read_t < drained_t[node] or (jobs and now >= read_t + UNSTARTED_SECONDS)
+            for node, (read_t, jobs) in sorted(known.items(), key=lambda item: item[1][0])
+            if read_t < drained_t[node] or (jobs and now >= read_t + BOUND_SECONDS)
         ]
         try:
             for node in due[:NODES_MAX]:
-                known[node] = (now, await scheduler.unstarted_jobs(node))
+                known[node] = (now, await scheduler.bound_jobs(node))
         except (SchedulerError, InputError) as error:
             log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
         return {node: jobs for node, (_, jobs) in known.items() if jobs}

@@ -51,19 +51,19 @@ async def test_only_a_job_that_does_not_train_is_asked_about(leader, council, tm
     assert job.state == "unknown" and "Unable to contact" in job.problem
 
 
-async def test_a_drained_node_is_asked_for_unstarted_jobs_until_it_has_none(leader, council):
+async def test_a_drained_node_is_asked_for_its_jobs_until_it_has_none(leader, council):
     asked = []
 
     class BindingScheduler:
         name = "k"
 
-        async def unstarted_jobs(self, node):
+        async def bound_jobs(self, node):
             asked.append(node)
-            return ("team/llm",) if node == "n1" else ()
+            return {"team/llm": False} if node == "n1" else {}
 
     council.recovery.confirmed_t.update(n1=0.0, n2=0.0)
     reader = watch.SchedulerWatch(leader.ledger, BindingScheduler(), 0.0)
-    for now in (1.0, 2.0, 1.0 + watch.UNSTARTED_SECONDS):
-        found = await reader._read_unstarted(council.recovery.confirmed_t, now)
-        assert found == {"n1": ("team/llm",)}
+    for now in (1.0, 2.0, 1.0 + watch.BOUND_SECONDS):
+        found = await reader._read_bound(council.recovery.confirmed_t, now)
+        assert found == {"n1": {"team/llm": False}}
     assert asked == ["n1", "n2", "n1"]

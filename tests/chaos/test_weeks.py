@@ -89,6 +89,7 @@ FOUND_AMONG_OTHERS = {
     42523: "views of the attempt before were taken for that of new pods with its number",
     42542: "a restarted witness dropped an Xid that had come after a node's release",
     43091: "a spooled description of an earlier submission ended the job that had followed it",
+    44081: "launchers that had started no rank yet stayed on quarantined nodes for good",
 }
 
 

@@ -133,11 +133,11 @@ def selecting(mode, **lists):
     return {"selected_jobs": [{"mode": mode, **lists}]}
 
 
-def with_unstarted_job(**settings):
+def with_unstarted_job(bound=None, **settings):
     """Return a cluster in which `research/llm` waits to start on the node of a lost GPU."""
     policy = msgspec.convert({"mode": "act"} | settings, Policy)
     cluster = with_lost_gpu(**msgspec.structs.asdict(policy))
-    view = SchedulerView(unstarted={"n2": ("research/llm",)})
+    view = SchedulerView(bound={"n2": bound or {"research/llm": False}})
     cluster.council.observe(SchedulerViews([view]), cluster.now)
     return cluster
 
@@ -166,6 +166,11 @@ def test_an_unstarted_job_leaves_a_drained_node_once_if_its_mode_allows_that(set
     assert moved_jobs(cluster) == ["research/llm"] * is_moved
     cluster.change_leader()
     assert moved_jobs(cluster) == ["research/llm"] * is_moved
+
+
+def test_running_pods_leave_a_quarantined_node_this_way_only_if_their_job_has_no_ranks():
+    cluster = with_unstarted_job({"research/llm": True, "research/j1": True})
+    assert moved_jobs(cluster) == ["research/llm"]
 
 
 def test_an_unstarted_job_stays_on_a_drained_node_during_its_maintenance():

@@ -416,10 +416,10 @@ async def test_a_quarantine_replaces_the_pod_that_a_lost_node_has_not_started(jo
     try:
         order = {"incident": "i", "fault": "node.lost", "node": lost}
         await scheduler.quarantine(Data(fence=5, unstarted=(f"other/{job.name}",), **order))
-        waiting = await scheduler.unstarted_jobs(lost)
-        assert waiting == (f"default/{job.name}",)
-        await scheduler.quarantine(Data(fence=6, unstarted=waiting, **order))
-        assert await scheduler.unstarted_jobs(lost) == ()
+        waiting = await scheduler.bound_jobs(lost)
+        assert waiting == {f"default/{job.name}": False}
+        await scheduler.quarantine(Data(fence=6, unstarted=tuple(waiting), **order))
+        assert await scheduler.bound_jobs(lost) == {}
     finally:
         await scheduler.close()
     while len(pods := await job.pods()) < 3:

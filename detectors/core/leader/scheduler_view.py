@@ -68,14 +68,14 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
         returned: node that Outrider has drained, and that is in service -> when that was read,
             seconds on the ledger's clock.
         down: broken nodes that get no job there, for whatever reason.
-        unstarted: node that Outrider has drained -> the jobs that still wait to start there, as
-            `namespace/name`. No rank shows them.
+        bound: node that Outrider has drained -> the jobs that still have pods there, as
+            `namespace/name` -> whether those run.
     """
 
     drained: dict[str, str] = {}
     returned: dict[str, float] = {}
     down: tuple[str, ...] = ()
-    unstarted: dict[str, tuple[str, ...]] = {}
+    bound: dict[str, dict[str, bool]] = {}
     jobs: dict[str, ScheduledJob] = {}
 
 
@@ -86,14 +86,14 @@ class SchedulerViews:
         self.drained: dict[str, str] = {}
         self.returned: dict[str, float] = {}
         self.down: set[str] = set()
-        self.unstarted: dict[str, tuple[str, ...]] = {}
+        self.bound: dict[str, dict[str, bool]] = {}
         self.has_scheduler = False
         self._jobs: dict[str, ScheduledJob] = {}
         for view in views:
             self.drained |= view.drained
             self.returned |= view.returned
             self.down.update(view.down)
-            self.unstarted |= view.unstarted
+            self.bound |= view.bound
             self.has_scheduler = True
             for form, job in view.jobs.items():
                 key = from_short_form(form, job.launch)

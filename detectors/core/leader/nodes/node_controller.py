@@ -17,7 +17,7 @@ from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.nodes.node_states import NodeStateKeeper, broken_nodes
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.nodes.repairs import repair_for, wanted_repairs
-from detectors.core.leader.nodes.unstarted_jobs import jobs_called
+from detectors.core.leader.nodes.unstarted_jobs import has_ranks, jobs_called
 from detectors.core.leader.orders.action_limits import HOUR
 from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
@@ -135,8 +135,11 @@ class NodeController:
     ) -> tuple[str, ...]:
         """Return the jobs that wait to start on a drained node, and that the gate would move."""
         found = []
-        for name in self.table.schedulers.unstarted.get(node, ()):
-            jobs = jobs_called(name, self._store.cluster, self._store.policy)
+        cluster, policy = self._store.cluster, self._store.policy
+        for name, pods_run in sorted(self.table.schedulers.bound.get(node, {}).items()):
+            if pods_run and (action == "drain" or has_ranks(name, cluster)):
+                continue  # it may finish there, or the job controller moves it
+            jobs = jobs_called(name, cluster, policy)
             request = OrderRequest(
                 action=action, incident=incident.id, fault=incident.fault, jobs=jobs, nodes=[node]
             )

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from detectors.core.cluster.state import ClusterState
+from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.leader.orders.requests import OwnedJob
 from outrider.config.policy import Policy
 from outrider.signals import JobOwner
@@ -16,11 +16,20 @@ class _NewJob(NamedTuple):
     user: int | None = None
 
 
+def _known(qualified: str, cluster: ClusterState) -> list[JobState]:
+    namespace, _, name = qualified.partition("/")
+    return [state for state in cluster.named(name) if state.owner.namespace in ("", namespace)]
+
+
+def has_ranks(qualified: str, cluster: ClusterState) -> bool:
+    """Return whether a job called `namespace/name` has started ranks, and is not over."""
+    return not all(state.is_inactive for state in _known(qualified, cluster))
+
+
 def jobs_called(qualified: str, cluster: ClusterState, policy: Policy) -> Sequence[OwnedJob]:
     """Return the jobs that `namespace/name` can mean; none if its mode cannot be known yet."""
     namespace, _, name = qualified.partition("/")
-    named = cluster.named(name)
-    if known := [state for state in named if state.owner.namespace in ("", namespace)]:
+    if known := _known(qualified, cluster):
         return known
     if any(rule.users and rule.mode != "act" for rule in policy.selected_jobs):
         return ()  # a job's user is known only once it runs
