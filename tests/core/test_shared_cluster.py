@@ -8,6 +8,7 @@ from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import ActionResult, OperatorEvent, ResultDetail, State
 from outrider.job_keys import by_key, by_name, id_of, job_key, name_of
+from outrider.recovery.failure_record import FailureRecord, NodeFailure
 from outrider.signals import Subject
 
 
@@ -146,6 +147,23 @@ def test_the_rank_that_has_ended_early_is_named_when_its_peer_loses_it(hangs):
         send(cluster, "process_exit", "9", 1, 0)
     cluster.run(25 if hangs else 2)
     assert "rank 1 had ended without an error" in cluster.changes("confirmed")[0].explanation
+
+
+def test_a_job_submitted_before_the_last_one_has_failed_for_good_ends_its_warning_and_suspects():
+    cluster = site(faults={"job.rank_exit": {"response": "page"}})
+    start(cluster, "9", "n1")
+    send(cluster, "process_exit", "9", 1, rank=0)
+    failures = [NodeFailure("n1", cluster.now, 10.0)] * 2
+    cluster.council.state.job("train@9").first_failures = FailureRecord(failures=failures)
+    for state, seconds in (("running", 5), ("gone", 5)):
+        job = ScheduledJob(state=state, launch="9", attempt=1)
+        cluster.council.observe(SchedulerViews([SchedulerView(jobs={"train": job})]), cluster.now)
+        cluster.run(seconds)
+        if state == "running":
+            start(cluster, "10", "n2")
+    assert cluster.council.open and not cluster.council.state.nodes
+    cluster.run(45)
+    assert not cluster.council.open
 
 
 def test_a_job_that_asked_for_restarts_and_has_failed_for_good_keeps_one_warning_for_a_while(

@@ -136,8 +136,15 @@ class JobController:
             outage.left_to_owner_t = None
         elif outage.left_to_owner_t is None:
             outage.left_to_owner_t = facts.now
-        seconds = NOTICE_SECONDS if facts.is_left_to_owner else WARNING_SECONDS
-        return outage.left_to_owner_t is not None and facts.now >= outage.left_to_owner_t + seconds
+        if outage.left_to_owner_t is None or facts.now < outage.left_to_owner_t + NOTICE_SECONDS:
+            return False
+        is_submitted_again = any(
+            other.run == state.run and other.began_t > outage.since
+            for other in self._store.cluster.named(state.name)
+            if other is not state
+        )
+        is_old = facts.now >= outage.left_to_owner_t + WARNING_SECONDS
+        return facts.is_left_to_owner or is_submitted_again or is_old
 
     def _set_condition(self, state: JobState, condition: JobCondition, facts: JobFacts) -> None:
         if facts.is_given_up or (facts.stop is not None and facts.stop.ranks_left == 0):
