@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from drills.chaos.models.machines import Machine, ProcessModel, Program, TaskEnvironment
 from drills.chaos.models.training import AttemptKey, RankModel, TrainingModel
+from outrider.launcher.awake_clock import GAP_SECONDS
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.coordinator import SILENT_SECONDS, Coordinator, JobPlan, Phase
 from outrider.launcher.messages import (
@@ -203,6 +204,7 @@ class LauncherModel(ProcessModel):
         self._is_new = True
         self._is_drained = False
         self._released_fence = 0
+        self._resumed_t = float("-inf")
         self._is_quarantined = machine.stop_order is not None
         self._is_stopping = False
         self._kill_t: float | None = None
@@ -314,7 +316,7 @@ class LauncherModel(ProcessModel):
                     reason=order.reason or "",
                     placement=order.placement,
                 )
-                if self.is_frozen:
+                if self.is_frozen or time.monotonic() <= self._resumed_t + GAP_SECONDS:
                     self._order = self._order.with_time_to_save()
                 self._send(self._order)
             case "hold" if order.job is not None:
@@ -343,6 +345,8 @@ class LauncherModel(ProcessModel):
             self._exit(137)
 
     def freeze(self, *, is_frozen: bool) -> None:
+        if self.is_frozen and not is_frozen:
+            self._resumed_t = time.monotonic()
         super().freeze(is_frozen=is_frozen)
         if self._rank is not None:
             self._rank.freeze(is_frozen=is_frozen)
