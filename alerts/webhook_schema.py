@@ -38,6 +38,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
       are to be replaced, as `NAMESPACE/NAME`.
     - `user`: number of the user that the job runs as, if it is known. Users choose `job` and
       `launch` themselves, so do not restart a job that belongs to someone else.
+    - `namespace`: of a job in Kubernetes, if it is known.
     - `replace`: slots that move to another node; ranks keep their slots.
     - `slots`: the node of each slot in the next attempt, in rank order. Null: the scheduler
       chooses. Empty: unknown.
@@ -67,6 +68,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     job_keys: tuple[str, ...] = ()
     unstarted: tuple[str, ...] = ()
     user: int | None = None
+    namespace: str | None = None
     ranks: tuple[int, ...] | None = None
     replace: tuple[Replace, ...] = ()
     slots: tuple[str | None, ...] = ()

@@ -551,6 +551,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
         attempt: the attempt to end.
         launch: the submission that it belongs to; None: unknown.
         user: number of the user that the job runs as; None: unknown.
+        namespace: of the job in Kubernetes, if it is known.
         replay: the steps that the next attempt runs again, or skips.
         placement: the rest of the decision.
         checked: its spares that need no check now.
@@ -560,6 +561,7 @@ class RestartTarget(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int
     launch: str | None = None
     user: int | None = None
+    namespace: str | msgspec.UnsetType = msgspec.UNSET
     replace: tuple[Replace, ...] = ()
     resume: Resume = Resume()
     replay: RerunPlan | msgspec.UnsetType = msgspec.UNSET

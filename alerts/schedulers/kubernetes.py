@@ -142,6 +142,12 @@ class KubernetesScheduler(KubeNodes):
 
     async def restart(self, order: Data) -> Done:
         job = order_job(order)
+        if order.namespace not in (None, *self._target.namespaces):
+            reason = (
+                f"Outrider may not touch jobs in the namespace {order.namespace}: add it to"
+                " `namespaces`, or to the chart's `jobs.namespaces`"
+            )
+            raise SchedulerError(reason, "no_such_job", again=False)
         labelled = await self._pods(job, order.launch)
         pods = await self._choose_pods(labelled, order)
         seen = pods or [pod for found in labelled.values() for pod in found if is_live(pod)]

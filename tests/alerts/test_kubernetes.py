@@ -239,6 +239,12 @@ async def test_an_order_leaves_a_job_alone_that_was_created_after_it(
     assert (await carry_out(scheduler, message)).status == status
 
 
+async def test_a_job_of_another_namespace_is_not_taken_for_deleted(both) -> None:
+    launch = "11111111-2222-3333-4444-555555555555"
+    with pytest.raises(SchedulerError, match="namespace vision: add it"):
+        await both[1].restart(Data(fence=5, job="vit", launch=launch, namespace="vision"))
+
+
 async def test_refuses_to_restart_pods_without_owner(start) -> None:
     kube, scheduler = await start("Pod")
     with pytest.raises(SchedulerError) as caught:

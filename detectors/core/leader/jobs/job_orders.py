@@ -254,6 +254,7 @@ def _restart_target(state: JobState, plan: RestartPlan) -> RestartTarget:
         attempt=state.attempt,
         launch=state.launch or None,
         user=state.user,
+        namespace=state.owner.namespace or msgspec.UNSET,
         replace=plan.replace,
         resume=Resume(rule=plan.rule),
         replay=plan.rerun or msgspec.UNSET,
