@@ -293,7 +293,7 @@ def test_attempts_that_fail_before_a_step_belong_to_the_first_incident():
         if condition(cluster).state is not Lifecycle.FAILED:
             start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
     first, *later = cluster.council.open.values()
-    assert [incident.details.outage for incident in later] == [first.id] * 2
+    assert [incident.details.outage for incident in later] == [first.id]
     pages = [
         decision
         for decision in cluster.out
@@ -848,6 +848,16 @@ def test_a_later_failure_keeps_its_own_page_only_if_it_needs_an_approval(mode, i
     cluster.run(2)
     first, later = cluster.council.open.values()
     assert (later.fault, later.details.outage) == ("job.oom", first.id if is_attributed else None)
+
+
+def test_only_the_first_and_the_newest_failure_of_an_outage_stay_open():
+    cluster = failing_at_its_start()
+    for _ in range(2):
+        cluster.kill(1)
+        cluster.run(2)
+        start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
+    attempts = [incident.jobs["j1"] for incident in cluster.council.open.values()]
+    assert attempts == [1, 3]
 
 
 def test_a_repeated_order_belongs_to_the_incident_of_the_last_order():

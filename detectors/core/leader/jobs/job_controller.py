@@ -198,7 +198,23 @@ class JobController:
         if is_stop and mode_of(self._policy, incident.fault, [state]) == "act":
             first = self.outages.first_cause(state)
             incident.details.outage = first.id if first is not None else None
+            decisions += self._close_repetitions(incident, state, now)
         return decisions
+
+    def _close_repetitions(self, newest: Incident, state: JobState, now: float) -> list[Decision]:
+        """Keep only the first and the newest of a program's failures within one outage."""
+        between = [
+            other
+            for other in self._store.open_on_job(state.key)
+            if other.details.outage and other.details.outage == newest.details.outage
+            if is_program_error(other) and other.jobs[state.key] < state.attempt
+        ]
+        reason = f"attempt {state.attempt} has failed too"
+        return [
+            decision
+            for other in between
+            for decision in self._store.close(other, State.RESOLVED, reason, now)
+        ]
 
     def _asks_for_restarts(self, state: JobState, incident: Incident) -> bool:
         """Return whether a job or the policy wants a restart after the program's own error."""
