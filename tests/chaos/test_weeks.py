@@ -90,6 +90,7 @@ FOUND_AMONG_OTHERS = {
     42542: "a restarted witness dropped an Xid that had come after a node's release",
     43091: "a spooled description of an earlier submission ended the job that had followed it",
     44081: "launchers that had started no rank yet stayed on quarantined nodes for good",
+    44248: "a recalled vote on an attempt restarted the new pods that had got its number",
 }
 
 

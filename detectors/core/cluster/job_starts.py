@@ -19,6 +19,19 @@ class DescribedStart:
     t: float = float("-inf")
 
 
+def incarnation_of(launch: str, attempt: int, epoch: int) -> str:
+    """Return what identifies one start among all starts of jobs with the same name."""
+    start = f"{attempt}+{epoch}" if epoch else f"{attempt}"
+    return f"{launch}/{start}" if launch else start
+
+
+def is_of_earlier_epoch(incarnation: str, launch: str, attempt: int, epoch: int) -> bool:
+    """Return whether an incarnation is that of this attempt's number before `epoch`."""
+    rest = incarnation.removeprefix(incarnation_of(launch, attempt, 0))
+    own = rest.removeprefix("+") if rest else "0"
+    return rest != incarnation and rest[:1] in ("", "+") and own.isdecimal() and int(own) < epoch
+
+
 def has_later_fence(described: DescribedStart, attempt: int, payload: JobPayload) -> bool:
     """Return whether an attempt's number is used again: each start raises the job's fence."""
     return attempt <= described.attempt and payload.fence > described.fence

@@ -19,7 +19,12 @@ import msgspec
 
 from detectors.core.cluster.engine_memory import KnownJob
 from detectors.core.cluster.exit_keys import ExitKeys
-from detectors.core.cluster.job_starts import DescribedStart, follows_an_end, has_later_fence
+from detectors.core.cluster.job_starts import (
+    DescribedStart,
+    follows_an_end,
+    has_later_fence,
+    incarnation_of,
+)
 from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.core.cluster.topology import Topology, topology_of
 from detectors.core.cluster.window import NEVER, Median
@@ -262,7 +267,7 @@ class JobState:
     All times are in seconds on the witness's clock.
     """
 
-    def __init__(self, job: Job, now: float, reporter: str | None = None) -> None:
+    def __init__(self, job: Job, now: float, reporter: str | None = None, epoch: int = 0) -> None:
         self.key = job.key
         self.name = job.job
         #: The node that described the job first.
@@ -274,7 +279,7 @@ class JobState:
         #: The scheduler's id; empty: unknown.
         self.launch = job.launch
         #: How often it has begun to count its attempts again; see `job_starts`.
-        self.epoch = 0
+        self.epoch = epoch
         self.described = DescribedStart()
         #: When its first description was made, if that says so.
         self.first_seen_t = NEVER
@@ -307,7 +312,7 @@ class JobState:
         """Begin a new attempt: reset all progress."""
         self.attempt = attempt
         #: Identity of this start among all starts of jobs with this name. Rules read it each step.
-        self.incarnation = f"{self.launch}/{attempt}" if self.launch else f"{attempt}"
+        self.incarnation = incarnation_of(self.launch, attempt, self.epoch)
         self.phase: str | None = None
         self.began_t = now
         self.phase_t = now
@@ -725,8 +730,7 @@ class ClusterState:
         unidentified = self.jobs.get(job_key(name))
         base = unidentified.job if unidentified else self._configured.get(name, Job(job=name))
         base = msgspec.structs.replace(base, launch=payload.launch or "")
-        state = JobState(self._merged(base, attempt, payload), now, signal.node)
-        state.epoch = payload.epoch or 0
+        state = JobState(self._merged(base, attempt, payload), now, signal.node, payload.epoch or 0)
         state.is_adopted = name not in self._configured
         t = observed_t(signal, payload, now)
         state.first_seen_t = NEVER if payload.observed_s is None else t
@@ -760,6 +764,7 @@ class ClusterState:
         if (attempt < state.attempt or epoch < state.epoch) and not counts_again:
             return None
         job = self._merged(state.job, attempt, payload)
+        state.epoch = epoch
         if attempt > state.attempt or counts_again or state.slots != job.slots:
             self._unlist(state)
             state.set_members(job)
@@ -768,7 +773,6 @@ class ClusterState:
             self._attempt_began(state.key, False)
         else:
             state.job = job
-        state.epoch = epoch
         return state
 
     def _merged(self, base: Job, attempt: int, payload: JobPayload) -> Job:

@@ -4,6 +4,7 @@ There is one incident for each cause, however many signals, ranks or collectors 
 a fact with evidence and a diagnosis: the controllers read it, and it orders nothing.
 """
 
+from detectors.core.cluster.job_starts import is_of_earlier_epoch
 from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.cluster.thresholds import LIVE, Thresholds
 from detectors.core.leader.council_state import CouncilState
@@ -146,6 +147,8 @@ class IncidentStore:
         attempt = vote.details.attempt
         if state is None or attempt is None:
             return job in self.cluster.replaced and is_about_job(vote)
+        if is_of_earlier_epoch(vote.incarnation, state.launch, attempt, state.epoch):
+            return True
         outage = self.known.outages.get(job)
         is_given_up = outage and outage.given_up and outage.incarnation == vote.incarnation
         return attempt < state.attempt or bool(is_given_up and vote.fault in JOB_EFFECTS)

@@ -197,7 +197,7 @@ class Outages:
             for witness, received in self._quorum.views.items()
             if (stop := received.view.stops.get(state.key)) is not None
             and stop.incarnation == state.incarnation
-            and received.arrived > max(since, first_view_t(state))
+            and received.arrived > since
             and self._quorum.is_up(witness, now)
         ]
 

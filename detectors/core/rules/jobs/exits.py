@@ -16,6 +16,7 @@ from functools import lru_cache
 from math import inf
 
 from detectors.core.cluster.exit_keys import NAMED_RANKS_MAX
+from detectors.core.cluster.job_starts import incarnation_of
 from detectors.core.cluster.state import JobState, observed_t
 from detectors.core.rules.analysis.ended_ranks import early_ends
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
@@ -262,7 +263,7 @@ class ExitRule(Rule):
             "job.start_failed",
             Subject(job=state.key),
             now=now,
-            incarnation=str(state.attempt),
+            incarnation=incarnation_of("", state.attempt, state.epoch),
             reason=f"the processes of {state.name} could not connect to each other at the start",
             reason_code="start_failed",
             lasts=LASTS_SECONDS,
