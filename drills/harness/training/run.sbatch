@@ -29,7 +29,7 @@ status=$(mktemp "$PWD/.status-$SLURM_JOB_ID-XXXXXX")
 # Give the sbatch of --request-spare the partition and time limit of this job, too.
 srun --ntasks-per-node=1 --kill-on-bad-exit=0 --no-kill \
     outrider run --nnodes 16 --nproc-per-node 8 --status-file "$status" \
-    --request-spare "sbatch --job-name=$OUTRIDER_JOB-spare -N1 --gpus-per-node=8 --exclusive --mem=0 --exclude={lost}" \
+    --request-spare "sbatch --job-name=$OUTRIDER_JOB-spare -N1 --gpus-per-node=8 --exclusive --mem=0" \
     train.py
 # srun reports the exit status of a lost node, the file that of the job.
 code=$(cat "$status")
