@@ -91,6 +91,7 @@ FOUND_AMONG_OTHERS = {
     43091: "a spooled description of an earlier submission ended the job that had followed it",
     44081: "launchers that had started no rank yet stayed on quarantined nodes for good",
     44248: "a recalled vote on an attempt restarted the new pods that had got its number",
+    45061: "a quarantine that had expired in a pause was repeated only after minutes",
 }
 
 

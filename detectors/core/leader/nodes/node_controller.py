@@ -372,6 +372,6 @@ def _is_due_again(answer: Answer, now: float) -> bool:
     has_failed = (
         answer.outcome in ("failed", "timed_out") and answer.error_code not in _NOTHING_TO_TELL
     )
-    return has_failed and now >= answer.t + min(
-        HOUR, REPEAT_SECONDS * 2.0 ** min(answer.repeats, 8)
-    )
+    # One that has timed out has waited already, perhaps only for the end of a pause.
+    pauses = 2.0 ** min(answer.repeats, 8) - (answer.outcome == "timed_out")
+    return has_failed and now >= answer.t + min(HOUR, REPEAT_SECONDS * pauses)
