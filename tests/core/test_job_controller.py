@@ -850,6 +850,29 @@ def test_a_later_failure_keeps_its_own_page_only_if_it_needs_an_approval(mode, i
     assert (later.fault, later.details.outage) == ("job.oom", first.id if is_attributed else None)
 
 
+def test_the_advice_names_the_approval_that_also_takes_the_broken_node_out():
+    cluster = Cluster(small_fleet(nodes=6, spares=2), Policy(mode="advise"))
+    cluster.run(10)
+    lose_gpu(cluster)
+    (of_node,) = cluster.council.open
+    start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
+    cluster.kill(1)
+    cluster.run(3)
+    assert len(cluster.council.open) == 2
+    assert condition(cluster).advice == f"`outrider approve {of_node[:8]}`"
+    cluster.command("approve", of_node)
+    assert moves(cluster) == {"n2": "n5"} and cluster.council.nodes.table.of("n2").is_removed
+
+
+def test_another_programs_error_on_a_spare_does_not_keep_a_job_off_it():
+    cluster = running(spares=1)
+    cluster.signal("xid", node="n5", gpu=0, value=31)
+    cluster.run(2)
+    assert [incident.culprit for incident in cluster.council.open.values()] == ["app"]
+    lose_gpu(cluster)
+    assert moves(cluster) == {"n2": "n5"}
+
+
 def test_only_the_first_and_the_newest_failure_of_an_outage_stay_open():
     cluster = failing_at_its_start()
     for _ in range(2):

@@ -11,12 +11,17 @@ from detectors.core.leader.jobs.job_states import (
     effect_due_t,
 )
 from detectors.core.leader.jobs.outages import Outages
-from detectors.core.leader.jobs.restart_needs import RestartNeeds, description_due_t
+from detectors.core.leader.jobs.restart_needs import (
+    RestartNeeds,
+    calls_for_restart,
+    description_due_t,
+)
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.action_limits import mode_of
 from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.incidents import Incident, JobStop, Lifecycle
+from outrider.node_conditions import Removal
 from outrider.refusals import OBSERVED, ActionRefusal
 
 
@@ -88,11 +93,18 @@ class FactFinder:
             is_left_to_owner=outage.left_to_owner_t is not None
             if outage and is_given_up
             else any(cause.details.left_to_owner for cause in causes),
+            node_approval=self._node_approval(state) if restart and restart.refusal else "",
             approval_t=ordered.safety.approvals.get(restart.incident) if restart else None,
             has_launchers=state.job.launcher,
             is_stopped_by_outrider=state.job.launcher
             or not state.node_ranks.keys().isdisjoint(ordered.quarantined.keys()),
         )
+
+    def _node_approval(self, state: JobState) -> str:
+        rows = self._nodes.among(state.node_ranks.keys()).values()
+        waiting = (row.incident for row in rows if row.removal is Removal.AWAITS_APPROVAL)
+        incidents = filter(None, map(self._store.open.get, waiting))
+        return next((incident.id for incident in incidents if calls_for_restart(incident)), "")
 
     def _command_name(self, state: JobState) -> str:
         """Return a job's name, or its key if a command could mean another job by that."""

@@ -113,6 +113,7 @@ class JobFacts:
         holds: the refusal that an operator's restart would get.
         is_program_error: every confirmed cause of its stop is an error of its own.
         is_left_to_owner: it has not asked to be restarted after that, or was given up for it.
+        node_approval: the incident whose approval takes a broken node of it out, and restarts it.
         approval_t: when the approval that its restart waits for expires; None: never.
         is_stopped_by_outrider: it runs on a node that is quarantined, or has launchers: then
             Outrider's own actions end its ranks.
@@ -143,6 +144,7 @@ class JobFacts:
     holds: ActionRefusal | None = None
     is_program_error: bool = False
     is_left_to_owner: bool = False
+    node_approval: str = ""
     approval_t: float | None = None
     has_launchers: bool = False
     is_stopped_by_outrider: bool = False
@@ -422,7 +424,7 @@ def _restart_refused(facts: JobFacts) -> JobAssessment | None:
     kind = refusal.kind
     advice = facts.advice
     if facts.wanted and not facts.holds and kind in (RefusalKind.ADVISE, RefusalKind.MAINTENANCE):
-        advice = restart_advice(facts.job, restart.incident, refusal)
+        advice = restart_advice(facts.job, facts.node_approval or restart.incident, refusal)
     why = f"Its restart was refused ({refusal.text})"
     if kind in _FINAL_REFUSALS:
         return JobAssessment(Lifecycle.FAILED, kind.value, why, advice)
