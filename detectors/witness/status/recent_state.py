@@ -25,7 +25,7 @@ from detectors.witness.status.chart_data import (
     finite,
 )
 from outrider.fleet import Fleet
-from outrider.incidents import JobCondition
+from outrider.incidents import JobCondition, Lifecycle
 from outrider.job_keys import id_of, name_of
 from outrider.protocol.restart_summaries import NodeRanks
 from outrider.protocol.step_summaries import NodeSteps
@@ -374,7 +374,11 @@ class RecentState:
     def busy_spares(self, conditions: Mapping[str, JobCondition]) -> set[str]:
         """Return the spares of the configuration on which a job runs or waits."""
         spares = set(self.fleet.spares)
-        waiting = {key for key, job in conditions.items() if job.reason_code == "no_node"}
+        waiting = {
+            key
+            for key, job in conditions.items()
+            if job.state is Lifecycle.WAITING and job.reason_code != "held"
+        }
         jobs = self.jobs.items() if spares else ()
         running = (job for key, job in jobs if job.state == "running" or key in waiting)
         held = ({*job.spares, *(node for node, _ in job.slots)} for job in running)
