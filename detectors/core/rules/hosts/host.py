@@ -284,6 +284,8 @@ class HostRule(Rule):
         self, fault: str, node: str, piece: Evidence, now: float, reason: str, code: str
     ) -> None:
         """Suspect a machine on which new jobs fail; those that run may continue."""
+        if self.thresholds.needs_second_layer:
+            reason += ". A message alone drains no node: do that if new jobs fail there"
         self._suspect(
             fault,
             node,
