@@ -931,7 +931,7 @@ def test_a_failed_quarantine_is_ordered_again_after_growing_pauses_and_counts_on
 def test_a_failed_release_is_ordered_again():
     site = Site()
     site.act(lost("idle"))
-    site.result(site.release("idle"), "timed_out")
+    site.result(site.release("idle"), "failed")
     assert ordered(site.turn(NOW + 120)) == ["release"]
 
 
