@@ -144,9 +144,12 @@ class SlurmScheduler:
                 raise
             return ScheduledJob(state="gone")
         # A pre-emption queues a job again with the nodes that its last restart asked for.
-        is_ordered = any(job.job_id == ordered for ordered, _ in self._under_way)
-        if job.required and _is_released(job) and _is_passed_over(job) and not is_ordered:
-            await self._take_any_nodes(job, set(job.excluded))
+        if _is_released(job) and _is_passed_over(job):
+            users = _excluded_by_user(job)
+            excluded = users | await self._not_drained(set(job.excluded) - users)
+            is_ordered = any(job.job_id == ordered for ordered, _ in self._under_way)
+            if (job.required or excluded != set(job.excluded)) and not is_ordered:
+                await self._take_any_nodes(job, excluded)
         return _scheduled(job)
 
     def _number(self, name: str, launch: str) -> int | None:
@@ -464,9 +467,7 @@ class SlurmScheduler:
         required = ",".join(dict.fromkeys(nodes))
         users = _excluded_by_user(job)
         left = order.suspects().union(item.from_ for item in order.replace)
-        # A drained node gets no job anyway, and would stay excluded after its repair.
-        leaving = await self._read_nodes(left - set(nodes) - users)
-        ours = {node.name for node in leaving if "DRAIN" not in node.states}
+        ours = await self._not_drained(left - set(nodes) - users)
         await self._api.update(
             name,
             f"ReqNodeList={required}",
@@ -479,6 +480,10 @@ class SlurmScheduler:
                 return False
             await self._release(job, f"Comment={_comment(job, order, 'released', ours)}")
         return True
+
+    async def _not_drained(self, names: set[str]) -> set[str]:
+        """Return the nodes that need an exclusion. A drained one would keep it after its repair."""
+        return {node.name for node in await self._read_nodes(names) if "DRAIN" not in node.states}
 
     async def _release(self, job: SlurmJob, *changes: str) -> None:
         name = f"JobId={job.reference}"

@@ -92,6 +92,7 @@ FOUND_AMONG_OTHERS = {
     44081: "launchers that had started no rank yet stayed on quarantined nodes for good",
     44248: "a recalled vote on an attempt restarted the new pods that had got its number",
     45061: "a quarantine that had expired in a pause was repeated only after minutes",
+    45385: "a node that was drained after a job's requeue stayed excluded after its repair",
 }
 
 
