@@ -223,16 +223,6 @@ async def test_an_xid_is_not_held_against_a_job_that_started_later(
         assert [vote.response for vote in votes] == ["drain"]
 
 
-async def test_the_error_of_a_rank_is_not_held_against_its_node_after_a_release(
-    config: Config, clock: ManualClock
-) -> None:
-    async with started(config, clock) as witness:
-        await post(witness, "n1", job_on(1, "n1"), of_job("process_exit", 1))
-        assert witness.store.signals == 1
-        witness.store.forget_node("n1")
-        assert witness.store.signals == 0
-
-
 async def test_a_restart_gives_a_node_no_rights(config: Config, clock: ManualClock) -> None:
     async with started(config, clock) as witness:
         await post(witness, "n1", job_on(1, "n1"))

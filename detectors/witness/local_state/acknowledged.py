@@ -239,9 +239,7 @@ class AcknowledgedStore:
 
     def forget_node(self, node: str) -> None:
         """Forget the events of a node that was repaired, and end the recalled votes on it."""
-        for key, signal in list(self._by_node.get(node, {}).items()):
-            if signal.job is None or signal.kind in EVENTS:  # a rank's error may blame its GPU
-                self._delete(key)
+        self._forget_events(node)
         for key, recalled in list(self._recalled.items()):
             if recalled.vote.subject.node == node:
                 self._delete(key)
