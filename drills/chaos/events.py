@@ -87,8 +87,6 @@ class People:
         if job is not None and kind == "restart":
             self._judge.check_help(job)
             self._cluster.training_of(job.launch).allowed_ends += 1
-        elif job is not None and kind == "approve":
-            self._judge.note_reaction(self._cluster.training_of(job.launch).label)
         with contextlib.suppress(LedgerError):
             async with self._site.reading() as ledger:
                 if kind == "resume":
@@ -112,7 +110,6 @@ class People:
     def release_hold(self, job: DownJob) -> None:
         label = self._cluster.training_of(job.launch).label
         self._cluster.note(f"operator: releases {label} in its scheduler")
-        self._judge.note_reaction(label)
         self._cluster.scheduler.release_hold(label)
 
     async def watch_own_job(self, label: str) -> None:

@@ -20,7 +20,6 @@ from drills.chaos.models.receiver import RESTART
 from drills.chaos.models.training import HEALTHY_UNTOUCHED, RankModel, TrainingModel
 from drills.chaos.story import FAULTS, Kind, Violation
 from outrider.config.alerts import AlertsConfig
-from outrider.config.policy import Policy
 from outrider.launcher.coordinator import ORDER_OF_NODES_SECONDS
 from outrider.rank_environment import first_attempt_in
 
@@ -47,11 +46,6 @@ LAG_SECONDS: Final = 10.0
 RETRY_SECONDS: Final = AlertsConfig().backoff_seconds_max
 #: Until Outrider has read of an administrator's drain, seconds.
 DRAIN_SECONDS: Final = AlertsConfig().node_reports_seconds + LAG_SECONDS
-_POLICY: Final = Policy()
-#: Faults within this time can keep the mass-failure circuit breaker open, seconds.
-MASS_SECONDS: Final = (
-    _POLICY.hard_limit_seconds + _POLICY.brake_window_seconds + _POLICY.brake_hold_seconds
-)
 #: What pages say if the policy leaves a decision to people.
 _LEFT_TO_PEOPLE: Final = ("was refused", "has failed at", "may only be slow")
 _REPAIR: Final = re.compile(r"repair (\S+) and run")
@@ -67,7 +61,6 @@ class _JobClocks:
         attended_t: not left to its launchers alone.
         silent_t: in no need of a page, or paged for.
         wanted_t: not cancelled.
-        helped_t: waiting for a person who then approved or released it.
         is_hit: a fault has stopped it since it was last steady.
         nodes: of its ranks when it last made a step.
     """
@@ -76,7 +69,6 @@ class _JobClocks:
     attended_t: float
     silent_t: float
     wanted_t: float
-    helped_t: float = _NEVER
     is_hit: bool = False
     is_paged: bool = False
     nodes: set[str] = field(default_factory=set)
@@ -147,13 +139,6 @@ class Judge:
         clocks = self._jobs[job]
         clocks.excused_t = clocks.attended_t = time.monotonic()
 
-    def note_reaction(self, job: str) -> None:
-        """Note that a person approves or releases a job. `BOUND_SECONDS` covers one reaction."""
-        clocks = self._jobs[job]
-        if clocks.helped_t > clocks.excused_t:
-            clocks.excused_t += REACTION_SECONDS
-        clocks.helped_t = time.monotonic()
-
     # --- at intervals ---
 
     def observe(self, now: float) -> None:
@@ -214,8 +199,6 @@ class Judge:
         cluster = self._cluster
         mode = cluster.story.mode
         limit = 3 * LAG_SECONDS + REACTION_SECONDS * (mode == "advise")
-        recent = sum(now - node.damaged_t < MASS_SECONDS for node in cluster.machines.values())
-        limit += _POLICY.brake_hold_seconds * (recent > _POLICY.brake_nodes)
         since = max(self._hindered_t, self._unreachable_t + RETRY_SECONDS)
         for name, machine in cluster.machines.items():
             if not cluster.lasting[Kind.DRAIN, name]:

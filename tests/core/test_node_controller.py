@@ -168,6 +168,14 @@ def test_an_unstarted_job_leaves_a_drained_node_once_if_its_mode_allows_that(set
     assert moved_jobs(cluster) == ["research/llm"] * is_moved
 
 
+@pytest.mark.parametrize("settings", [{}, selecting("act", names=["j1"])])
+def test_an_unstarted_job_in_mode_advise_is_moved_only_after_an_approval(settings):
+    cluster = with_unstarted_job(mode="advise", **settings)
+    assert moved_jobs(cluster) == []
+    cluster.command("approve", row(cluster).incident)
+    assert moved_jobs(cluster) == ["research/llm"]
+
+
 def test_running_pods_leave_a_quarantined_node_this_way_only_if_their_job_has_no_ranks():
     cluster = with_unstarted_job({"research/llm": True, "research/j1": True})
     assert moved_jobs(cluster) == ["research/llm"]

@@ -928,6 +928,12 @@ def test_a_failed_quarantine_is_ordered_again_after_growing_pauses_and_counts_on
     assert site.recovery.safety.offenders == {"idle": [NOW]}
 
 
+def test_a_release_that_has_timed_out_is_ordered_again_at_once():
+    site = Site()
+    site.act(lost("idle"))
+    assert ordered(site.result(site.release("idle"), "timed_out")) == ["release"]
+
+
 def test_a_failed_release_is_ordered_again():
     site = Site()
     site.act(lost("idle"))

@@ -88,7 +88,7 @@ class Machine:
         copies: job -> the step of which the agent holds a copy in memory.
         stop_order: the order that has taken it out of service; `stopped_t`: when that arrived.
         is_reported_broken: a witness has told its agent so.
-        damaged_t: when it last got a flaw.
+        was_flawed: it has had a flaw during the run.
         is_vouched_for: a person has returned it to service in spite of its flaw.
         rank_failures: how many ranks have died on it without being asked to.
     """
@@ -96,7 +96,7 @@ class Machine:
     def __init__(self, name: str, agents: EmulatedAgents) -> None:
         self.name = name
         self.flaw: Flaw | None = None
-        self.damaged_t = float("-inf")
+        self.was_flawed = False
         self.is_vouched_for = False
         self.is_reported_broken = False
         self._broken_number = 0
@@ -123,18 +123,13 @@ class Machine:
         """Report a fault of its GPU."""
         self.report(Signal(t=0.0, kind="xid", gpu=0, value=xid))
 
-    @property
-    def was_flawed(self) -> bool:
-        """Whether it has had a flaw during the run."""
-        return self.damaged_t > float("-inf")
-
     def damage(self, flaw: Flaw) -> None:
         """Give the node a flaw."""
         if not self.has_power:
             return
         self.is_vouched_for = False
         self.flaw = flaw
-        self.damaged_t = time.monotonic()
+        self.was_flawed = True
         if flaw is Flaw.NO_POWER:
             self._agents.cut_power(self.name)
             self.copies.clear()

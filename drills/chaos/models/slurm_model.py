@@ -406,7 +406,6 @@ class SlurmModel:
             node.reason = reason
 
     async def command(self, *words: str) -> None:
-        states_before = {job.number: job.state for job in self._jobs.values()}
         await self._ask()
         self.changes += 1
         job = self._numbered(words[-1])
@@ -417,9 +416,7 @@ class SlurmModel:
         if words[0] == "requeuehold":
             if job.state == "PENDING" and not job.tasks:
                 raise parse_error("Job is pending execution")
-            # Slurm has no conditional requeue: no client knows what happens while its call travels.
-            is_known = job.state == states_before.get(job.number)
-            if is_known and job.state in ("CANCELLED", "PREEMPTED", "SUSPENDED"):
+            if job.state in ("CANCELLED", "PREEMPTED", "SUSPENDED"):
                 text = f"job {job.number} was {job.state} and is requeued"
                 self.violations.append(Violation(PEOPLE_WIN, text))
             self._check_kept(job)
