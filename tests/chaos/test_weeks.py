@@ -73,7 +73,6 @@ FOUND_AMONG_OTHERS = {
     30100: "a description that had waited in a spool was taken for a new start",
     30129: "another team's pods with the same label made a failed job count as replaced",
     40023: "an order that a later one had replaced gave the job's nodes back",
-    40096: "an approved restart put a job back on a broken node whose drain was not yet approved",
     41142: "a restart that had expired in a pause was repeated only after minutes",
     41152: "a pod that was placed on a node before it lost power was never replaced",
     41173: "storage that hung later made outages of programs that had failed",
