@@ -35,8 +35,10 @@ STAND_INS = {
             unit=/etc/systemd/system/$(echo "$name" | sed 's/@.*/@/').service
             command=$(sed -n "s/%i/${name#*@}/; s/%H/$(hostname)/; s/^ExecStart=//p" "$unit")
             user=$(sed -n 's/^User=//p' "$unit")
+            # Named here: in the redirection, `hostname` would be the first child that pgrep finds.
+            log=$WORK/$name-$(hostname).log
             (cd /; exec env -i /usr/sbin/runuser -u "${user:-root}" -- $command) \
-                < /dev/null > "$WORK/$name-$(hostname).log" 2>&1 &
+                < /dev/null > "$log" 2>&1 &
             until pgrep --parent $! > "/run/$name.pid"; do kill -0 $!; sleep 0.1; done
         done
     """,
