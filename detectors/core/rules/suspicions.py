@@ -75,6 +75,8 @@ class Suspicion:
         self.subject |= newer.subject
         if newer.whole_node:
             self.subject = self.subject.without("gpu", "pci", "uuid", "rank")
+        if self.verdict is Verdict.CLEAR:
+            self.since = newer.since
         self.seen = newer.seen
         self.verdict = newer.verdict
         self.sure = newer.sure
@@ -239,6 +241,12 @@ class SuspicionTable:
         known.seen = now
         known.ends = now + lasts if self.thresholds.is_ongoing else None
         return True
+
+    def begin_again(self, key: str, since: float) -> None:
+        """Date an open suspicion anew: its part was repaired, and has failed again at once."""
+        if (known := self.by_key.get(key)) is not None:
+            known.since = since
+            self.dirty[key] = None
 
     def corroborate(
         self, fault: str, key_subject: Subject, piece: Evidence, response: str, reason_code: str

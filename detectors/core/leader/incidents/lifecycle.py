@@ -58,12 +58,14 @@ class IncidentLifecycle:
         incident = self.store.of_key(ballot.key)
         if incident is None:
             return self._open(tally, now)
+        if (vote := tally.newest) is not None:
+            began_t = max(ballot.opened, vote.details.since or 0.0)
+            if self.store.is_after_repair(incident, vote, began_t):
+                return self._open(tally, now)
         if incident.state not in OPEN:
             if ballot.opened > incident.changed_t:
                 return self._open(tally, now)  # suspected again after it was over
             return self._outlives(incident, ballot, tally, now)
-        if tally.newest and self.store.is_after_repair(incident, tally.newest, ballot.opened):
-            return self._open(tally, now)
         if ballot.key != incident.keys[0]:
             return self._merged(incident, ballot, tally, now)
         if incident.state is State.SUSPECTED:

@@ -202,7 +202,10 @@ class GpuXidRule(Rule):
         lasting = self.thresholds.outlive_a_boot
         kept = []
         for case in self.cases.get(node, ()):
-            if case.last >= now - 1.0 or (case.key is not None and case.key[0] in lasting):
+            is_recent = case.last >= now - 1.0
+            if is_recent and case.key is not None and case.opened < now - 1.0:
+                self.suspicions.begin_again(vote_key(*case.key, ""), max(now, case.last))
+            if is_recent or (case.key is not None and case.key[0] in lasting):
                 kept.append(case)
             else:
                 self._retract(case, now, f"{node} {why} since")
