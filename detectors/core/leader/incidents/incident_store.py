@@ -14,6 +14,7 @@ from detectors.core.leader.incidents.causality import (
     explains,
     explains_in_record,
     is_about_job,
+    is_exit,
 )
 from detectors.core.leader.incidents.open_index import OpenIndex
 from detectors.core.leader.incidents.quorum import Tally
@@ -151,7 +152,8 @@ class IncidentStore:
             return True
         outage = self.known.outages.get(job)
         is_given_up = outage and outage.given_up and outage.incarnation == vote.incarnation
-        return attempt < state.attempt or bool(is_given_up and vote.fault in JOB_EFFECTS)
+        is_effect = vote.fault in JOB_EFFECTS or is_exit(vote)
+        return attempt < state.attempt or bool(is_given_up and is_effect)
 
     def restart_ordered(self, incident: Incident) -> bool:
         """Return whether a restart was ordered for the incident."""
