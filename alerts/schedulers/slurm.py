@@ -649,7 +649,11 @@ def _already_done(job: SlurmJob, order: Data) -> Done | None:
     if job.states & ENDED and "PENDING" not in job.states:
         reason = f"job {job.job_id} has ended: {'+'.join(sorted(job.states))}"
         raise SchedulerError(reason, "job_over", again=False)
-    if still_needed(order, job.nodes, exact=True) or order.attempt is None:
+    if order.attempt is None:
+        return None
+    # Slurm has placed the job for an earlier order of this incident, and knows what it can get.
+    is_placed = _was_released_for(job, order) and order.faulty_nodes().isdisjoint(job.nodes)
+    if not is_placed and still_needed(order, job.nodes, exact=True):
         return None
     if attempt > order.attempt and job.states & RUNNING:
         return Done(status="old_attempt", note=f"job {job.job_id} already runs attempt {attempt}")
@@ -665,7 +669,7 @@ def _block_distribution(job: SlurmJob) -> list[str]:
 
 
 _COMMENT: Final = re.compile(
-    r"outrider fence=\d+ incident=\S* (?:without=(?P<without>\S+) )?"
+    r"outrider fence=\d+ incident=(?P<incident>\S*) (?:without=(?P<without>\S+) )?"
     r"(?P<stage>\w+)(?:; (?P<own>.*))?",
     re.DOTALL,
 )
@@ -683,6 +687,11 @@ def _comment(job: SlurmJob, order: Data, stage: str, excluded: set[str]) -> str:
 def _is_released(job: SlurmJob) -> bool:
     found = _COMMENT.fullmatch(job.comment)
     return found is not None and found["stage"] == "released"
+
+
+def _was_released_for(job: SlurmJob, order: Data) -> bool:
+    found = _COMMENT.fullmatch(job.comment)
+    return found is not None and (found["incident"], found["stage"]) == (order.incident, "released")
 
 
 def _excluded_by_user(job: SlurmJob) -> set[str]:
