@@ -91,7 +91,10 @@ FOUND_AMONG_OTHERS = {
     44081: "launchers that had started no rank yet stayed on quarantined nodes for good",
     44248: "a recalled vote on an attempt restarted the new pods that had got its number",
     45061: "a quarantine that had expired in a pause was repeated only after minutes",
+    45251: "an Xid within a second after a release was taken for the one before it",
     45385: "a node that was drained after a job's requeue stayed excluded after its repair",
+    45439: "a job that Slurm had placed after a move was requeued a second time",
+    45581: "a job that lost a node during a move gave its only spare to the healthy node",
 }
 
 

@@ -113,10 +113,15 @@ class RestartPlanner:
         rows = self._nodes.among(state.node_ranks.keys())
         out = {node for node, row in rows.items() if row.is_removed}
         broken = {node for node, row in rows.items() if row.state is ServiceState.BROKEN}
-        unusable = faulty | vacated | out | (unfit - state.node_ranks.keys())
+        unusable = faulty | out | (unfit - state.node_ranks.keys())
+        # A job that has lost a node needs its spares for that one first.
+        is_short = not (faulty | out).isdisjoint(state.node_ranks.keys() - vacated)
+        unusable |= vacated - state.node_ranks.keys() if is_short else vacated
         # The job may stay on these, and leaves them if that costs nothing.
         unwanted = (
-            {node for node, row in rows.items() if row.state is not ServiceState.SUSPECT}
+            vacated.union(
+                node for node, row in rows.items() if row.state is not ServiceState.SUSPECT
+            )
             - unusable
             - suspects
         )
