@@ -111,6 +111,7 @@ class KnownMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         is_wrapper: it passes on the exception of a worker or a rank, which is printed below it.
         is_state: a tool describes its machine. Job scripts print that too, so it ends no job.
         is_of_device: a GPU or a disk gives it, so no exception of the same rank explains it.
+        is_of_all_ranks: they agree on it and raise it together, so no other node would help.
     """
 
     name: str
@@ -129,6 +130,7 @@ class KnownMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     is_wrapper: bool = False
     is_state: bool = False
     is_of_device: bool = False
+    is_of_all_ranks: bool = False
     fault: str = ""
     culprit: Culprit | None = None
     response: Response | None = None

@@ -41,7 +41,12 @@ from outrider.launcher.messages import (
     Stop,
     ToLauncher,
 )
-from outrider.launcher.restart_budget import Failure, has_progressed, why_restart_is_useless
+from outrider.launcher.restart_budget import (
+    Failure,
+    has_progressed,
+    may_other_nodes_help,
+    why_restart_is_useless,
+)
 from outrider.launcher.restart_times import DowntimeClock
 from outrider.protocol.wire import Placement
 from outrider.recovery.failure_record import FailureRecord, NodeFailure
@@ -644,7 +649,7 @@ class Coordinator:
         before = self._failure_before
         self._failure_before = failure
         restarts = 0 if has_progressed(failure, before) else self.layout.restarts
-        if self._will_leave_suspect(failure, now):
+        if may_other_nodes_help(failure, before) and self._will_leave_suspect(failure, now):
             self._failure_before = None
         elif not failure.trained and self._gives_up_broken_node(failure):
             return ""

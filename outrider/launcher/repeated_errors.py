@@ -19,11 +19,12 @@ def last_exception(lines: list[str]) -> str:
     return next((match[1] for match in matches if match), "")
 
 
-def incurable_message(error: str, before: str) -> str | None:
+def incurable_message(error: str, before: str, *, on_any_node: bool = False) -> str | None:
     """Return the name of an error's entry, if the error has come back and no restart can help.
 
     Args:
         error, before: the exceptions that ended this attempt and the one before it.
+        on_any_node: a restart on other nodes must be as useless.
     """
     if not error or error.translate(_NO_DIGITS) != before.translate(_NO_DIGITS):
         return None
@@ -32,5 +33,6 @@ def incurable_message(error: str, before: str) -> str | None:
 
     record = parse_line(error)
     entry = record.entry if record is not None else None
-    is_cause = entry is not None and entry.role == "cause" and entry.log == "job"
-    return entry.name if entry is not None and is_cause and not entry.is_restarted else None
+    if entry is None or entry.role != "cause" or entry.log != "job" or entry.is_restarted:
+        return None
+    return entry.name if entry.is_of_all_ranks or not on_any_node else None

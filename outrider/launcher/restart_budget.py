@@ -44,6 +44,11 @@ def has_progressed(failure: Failure, before: Failure | None) -> bool:
     return failure.trained and made_progress(failure.ran_seconds, failed_at_same_step=is_same_step)
 
 
+def may_other_nodes_help(failure: Failure, before: Failure | None) -> bool:
+    """Return whether the node on which the last two attempts failed first may be the cause."""
+    return before is None or not incurable_message(failure.error, before.error, on_any_node=True)
+
+
 def why_restart_is_useless(failure: Failure, before: Failure | None) -> str:
     """Return why another attempt on the same nodes would fail as the last two did, or nothing."""
     if before is None:

@@ -634,6 +634,22 @@ def test_ranks_leave_a_node_that_was_first_to_fail_twice() -> None:
         assert job.running_on == ("n0", expected)
 
 
+@pytest.mark.parametrize(
+    ("error", "is_over"),
+    [
+        ("RestoreError: step 16 was saved by a run that differs from this start", True),
+        ("ImportError: libcudnn.so.9: cannot open shared object file", False),
+    ],
+)
+def test_no_spare_is_tried_for_an_error_that_all_ranks_raise_together(error, is_over):
+    job = SimulatedJob(nodes=2, spares=1)
+    for attempt in (1, 2):
+        job.send("n0", RankExit(attempt=attempt, local_rank=0, code=1, trained=False, error=error))
+        job.wait(1)
+    assert (job.coordinator.exit_code == 1) is is_over
+    assert bool(job.launchers["n2"].starts) is not is_over
+
+
 def test_an_order_names_the_spare() -> None:
     job = SimulatedJob(nodes=2, spares=3)
     placement = Placement(moves={"n1": "n4"}, avoided=("n2",))

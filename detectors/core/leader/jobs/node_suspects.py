@@ -15,6 +15,7 @@ from detectors.core.leader.jobs.restart_needs import RestartNeeds
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.action_limits import mode_of
 from outrider.catalogue import FAULTS
+from outrider.catalogue.message_book import MessageBook
 from outrider.incidents import Decision, Incident, State
 from outrider.node_conditions import ServiceState
 from outrider.recovery.failure_record import FailureRecord, NodeFailure, Relocation
@@ -49,6 +50,11 @@ class NodeSuspects:
             return []
         if len(state.node_ranks) == 1 and not state.job.spares:
             return []  # whatever the cause, its only node is the first to fail
+        # An error that no restart cures may be one of a new node, such as a missing library.
+        is_incurable = is_exit(incident) and incident.asked == incident.response == "page"
+        message = MessageBook().named(incident.reason_code) if is_incurable else None
+        if message is not None and message.is_of_all_ranks:
+            return []
         assert node is not None
         job = self._known.job(state.key)
         trained = self._progress.steps(state, now) is not None
@@ -68,8 +74,6 @@ class NodeSuspects:
             ran_seconds=now - state.began_t,
             symptom=f"{symptom} {incident.details.exit_code or ''}",
         )
-        # An error that no restart cures may be one of a new node, such as a missing library.
-        is_incurable = is_exit(incident) and incident.asked == incident.response == "page"
         dead = (incident.details.dead_ranks or {}).get(state.key, ())
         is_alone = set(dead) <= set(state.node_ranks[node])
         recurs = is_unseen or (is_incurable and is_alone and node in newcomers)
