@@ -184,6 +184,31 @@ def test_a_job_that_asked_for_restarts_and_has_failed_for_good_keeps_one_warning
     assert not cluster.council.open
 
 
+def test_the_exit_of_a_job_that_was_given_up_opens_no_incident_whatever_its_error():
+    """A restarted witness judges it again, and has forgotten the Xid of a released node."""
+    cluster = site()
+    start(cluster, "9", "n1")
+    cluster.council.jobs.give_up("train@9", "it was deleted", cluster.now)
+    send(cluster, "process_exit", "9", 1, rank=0, error="RuntimeError: CUDA error: unknown error")
+    cluster.run(5)
+    assert not cluster.changes("confirmed")
+
+
+def test_ranks_of_several_nodes_that_cannot_start_make_no_node_a_suspect():
+    cluster = site()
+    error = "RestoreError: step 16 was saved by a run that differs from this start"
+    for attempt in (1, 2):
+        about = {"launch": "9", "attempt": attempt}
+        slots = {"slots": [["n1", 0], ["n2", 0]], "launcher": True}
+        cluster.signal("job", job="train", value=attempt, source="launcher", data=about | slots)
+        for rank in (0, 1):
+            data = about | {"error": error}
+            cluster.signal("process_exit", job="train", value=1, rank=rank, data=data)
+        cluster.run(5)
+    assert cluster.changes("confirmed")
+    assert not cluster.council.state.nodes and not restarted(cluster)
+
+
 def command(cluster, kind, target):
     cluster.council.observe(OperatorEvent(kind=kind, target=target, who="sre"), cluster.now)
 

@@ -109,39 +109,12 @@ class JobArrivals:
 
     def _succeed(self, state: JobState, now: float) -> list[Decision]:
         """Give up the stopped jobs of a run that a new job continues."""
-        decisions: list[Decision] = []
-        for other in self._cluster.named(state.name):
-            if (
-                other is not state
-                and other.run == state.run
-                and self._is_replaced(other, state, now)
-            ):
-                decisions += self._jobs.give_up(
-                    other.key, f"{state.name} was submitted again", now, state
-                )
-        return decisions
-
-    def _is_replaced(self, old: JobState, new: JobState, now: float) -> bool:
-        """Return whether a job has stopped for good, and is not just a sibling in a sweep."""
-        scheduled = self._nodes.table.schedulers.job(old)
-        is_alive = scheduled is not None and scheduled.state not in (
-            "cancelled",
-            "completed",
-            "failed",
-            "gone",
-            "ending",
-        )
-        if is_alive or self._jobs.outages.is_given_up(old):
-            return False
-        stop = self._jobs.outages.agreed_stop(old, now)
-        restart = self._known.job(old.key).restart_of(old.attempt)
-        is_ordered = restart is not None and restart.refusal is None
-        has_ended = stop is not None and stop.kind in ("dead", "stopped", "cancelled")
-        if not old.node_ranks.keys().isdisjoint(new.node_ranks):
-            return has_ended or (
-                old.size == new.size and (is_ordered or self._jobs.outages.is_down(old))
-            )
-        return has_ended and (old.size == new.size or not is_ordered)
+        reason = f"{state.name} was submitted again"
+        return [
+            decision
+            for old in self._jobs.successors.replaced_by(state, now)
+            for decision in self._jobs.give_up(old.key, reason, now, state)
+        ]
 
     def _forget(self, job: str, now: float, successor: JobState | None = None) -> list[Decision]:
         how = (

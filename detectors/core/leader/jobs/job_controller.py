@@ -27,6 +27,7 @@ from detectors.core.leader.jobs.job_states import ControllerStep, JobFacts, deri
 from detectors.core.leader.jobs.node_suspects import NodeSuspects
 from detectors.core.leader.jobs.outages import STOP_FAULTS, Outages, first_view_t
 from detectors.core.leader.jobs.restart_needs import RestartNeeds
+from detectors.core.leader.jobs.successors import Successors
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.action_limits import mode_of
 from detectors.core.leader.orders.gate import OrderGate
@@ -67,6 +68,7 @@ class JobController:
         self.conditions = store.known.conditions
         self.outages = Outages(lifecycle)
         self.needs = RestartNeeds(lifecycle, gate, nodes, self.outages)
+        self.successors = Successors(store, nodes, self.outages)
         self.progress = AttemptProgress(store.known, lifecycle.quorum)
         self.suspects = NodeSuspects(store, nodes, self.needs, self.progress)
         self._finder = FactFinder(store, gate, nodes, self.outages, self.needs, self.progress)
@@ -138,11 +140,7 @@ class JobController:
             outage.left_to_owner_t = facts.now
         if outage.left_to_owner_t is None or facts.now < outage.left_to_owner_t + NOTICE_SECONDS:
             return False
-        is_submitted_again = any(
-            other.run == state.run and other.began_t > outage.since
-            for other in self._store.cluster.named(state.name)
-            if other is not state
-        )
+        is_submitted_again = self.successors.is_replaced(state, outage.since, facts.now)
         is_old = facts.now >= outage.left_to_owner_t + WARNING_SECONDS
         return facts.is_left_to_owner or is_submitted_again or is_old
 
