@@ -124,6 +124,8 @@ class SideThread(threading.Thread):
         self._last_snapshot = LastSnapshot(context, snapshotter)
         #: The step at which a stall was copied.
         self._stall_copied_step: int | None = None
+        #: The step at which the site has ordered a copy, because it suspected a fault of the job.
+        self._order_copied_step: int | None = None
         self._check_area_at = 0.0
         self._ask_again_at = 0.0
         self._ask_again_seconds = _ASK_AGAIN_SECONDS
@@ -371,12 +373,14 @@ class SideThread(threading.Thread):
         self._ack_state = "failed"  # if it raises
         match command.command:
             case "copy":
+                self._order_copied_step = self._progress.completed
                 copied = self._snapshotter.copy("copy", command.incident)
                 self._ack_state = "done" if copied else "failed"
             case "publish":
                 begun = self._snapshotter.write_ordered(command, now)
                 self._ack_state = "working" if begun else "failed"
             case "drop":
+                self._order_copied_step = None
                 self._copier.drop()
                 self._ack_state = "done"
             case "exit":
@@ -457,7 +461,7 @@ class SideThread(threading.Thread):
         ordered = self._snapshotter.ordered_step >= self._copier.last_step >= 0
         is_late = now >= hold_until
         # A rank that was stalled may have lost its peers unnoticed, and so hold the only copy.
-        was_stalled = self._stall_copied_step == progress.completed
+        was_stalled = progress.completed in (self._stall_copied_step, self._order_copied_step)
         must_save = communication or (was_stalled and not self._context.holders.found.copied)
         if ordered or not must_save or (is_late and self._last_snapshot.advance(now)):
             progress.released.set()

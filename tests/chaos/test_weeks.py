@@ -95,6 +95,7 @@ FOUND_AMONG_OTHERS = {
     45385: "a node that was drained after a job's requeue stayed excluded after its repair",
     45439: "a job that Slurm had placed after a move was requeued a second time",
     45581: "a job that lost a node during a move gave its only spare to the healthy node",
+    46015: "a replica that failed soon after its peer's node was lost did not save its copy",
 }
 
 

@@ -458,12 +458,18 @@ def test_a_program_error_is_not_delayed_and_not_saved(job, agent, tmp_path):
     assert not agent.events_of("collective_error")
 
 
-def test_a_replica_that_fails_in_a_stall_saves_what_may_be_the_only_copy(job, agent, tmp_path):
+@pytest.mark.parametrize("is_ordered", [False, True], ids=["stalled", "copied on an order"])
+def test_a_replica_that_fails_saves_what_may_be_the_only_copy(job, agent, tmp_path, is_ordered):
     script = job(rank(tmp_path, agent, world=2))
     script.train(3)
     other_ranks_hold_the_same(tmp_path / "snapshots/j", 1)
     until(lambda: replicas.read_holders(tmp_path / "snapshots/j").step >= 0)
-    until(lambda: agent.hellos and agent.page(0).side().situation == "stalled")
+    until(lambda: agent.hellos)
+    if is_ordered:
+        number = agent.command(0, "copy")
+        until(lambda: agent.page(0).side().ack == number)
+    else:
+        until(lambda: agent.page(0).side().situation == "stalled")
     _break(script, RuntimeError("CUDA error: unspecified launch failure"))
     assert newest_step(tmp_path / "snapshots", "j") == 2
 

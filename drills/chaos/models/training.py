@@ -257,6 +257,7 @@ class RankModel(ProcessModel):
         self._write: tuple[int, float, int | None] | None = None
         self._exit_code: int | None = None  # of its exit after that snapshot
         self._is_announced = False
+        self._order_copied_step: int | None = None
 
     @property
     def is_working(self) -> bool:
@@ -309,7 +310,9 @@ class RankModel(ProcessModel):
 
     def _raise(self, error: str) -> None:
         """End by an exception of its own. After a stall, it first saves the copy that it made."""
-        if self._attempt.step is None or time.monotonic() < self._attempt.step_t + STALL_SECONDS:
+        step = self._attempt.step
+        is_late = time.monotonic() >= self._attempt.step_t + STALL_SECONDS
+        if step is None or not (is_late or step == self._order_copied_step):
             self.exit(1, error)
             return
         self.error = error
@@ -382,6 +385,7 @@ class RankModel(ProcessModel):
             self._training.check_end(self._attempt)
             self._save_and_exit(STOPPED)
         elif order.order == "copy" and not order.stalled and not self.is_frozen:
+            self._order_copied_step = self._attempt.step
             self._copy()
         elif order.order == "publish" and not self.is_frozen:
             self._save(order.fence)
