@@ -567,6 +567,18 @@ def test_an_amended_restart_frees_only_the_spare_of_the_node_that_is_back(own_sp
     assert list(site.recovery.claimed) == [kept]
 
 
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_an_order_that_replaces_a_lost_spare_waits_for_the_snapshot_of_the_first(is_saved):
+    site = Site()
+    snapshot, _, first = site.act(lost("n2"))
+    if is_saved:
+        site.result(snapshot, "done")
+    site.council.nodes.reject_spare("s1")
+    [second] = site.turn(NOW + 1) + site.turn(NOW + 2)
+    assert (moves(first), moves(second)) == ({"n2": "s1"}, {"n2": "s2"})
+    assert second.after == (() if is_saved else (snapshot.decision_id,))
+
+
 def test_a_spare_is_free_again_once_no_order_moves_a_slot_to_it():
     site = Site()
     restarts = site.act(lost("n1"))[-2:]

@@ -60,6 +60,11 @@ class Answer(Struct, kw_only=True, omit_defaults=True):
     outcome: str | None = None
     error_code: str = ""
 
+    @property
+    def is_under_way(self) -> bool:
+        """Whether it was ordered, and has no outcome yet."""
+        return bool(self.decision_id) and self.outcome is None
+
 
 class IncidentOrders(Struct, kw_only=True, omit_defaults=True):
     """The requests that were made on behalf of one incident.

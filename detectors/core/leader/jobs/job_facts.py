@@ -137,7 +137,7 @@ class FactFinder:
 
     def _is_saving(self, state: JobState, restart: NewestRestart) -> bool:
         answer = self._gate.answer(restart.incident, "snapshot", state.key, state.attempt)
-        return bool(answer and answer.decision_id and not (answer.outcome or restart.outcome))
+        return bool(answer and answer.is_under_way and not restart.outcome)
 
     def _holds(self, state: JobState, now: float) -> ActionRefusal | None:
         """Return what would refuse an operator's restart of a job."""

@@ -124,8 +124,13 @@ class JobOrders:
             for move in plan.replace
             if move.to and move.to not in state.job.spares
         }
+        # An order that amends another must not end the ranks while they save for that one.
+        saving = self._gate.answer(incident.id, "snapshot", state.key, state.attempt)
         return WantedOrder(
-            needs.request(incident, state, plan), _restart_target(state, plan), incident.explanation
+            needs.request(incident, state, plan),
+            _restart_target(state, plan),
+            incident.explanation,
+            after=(saving.decision_id,) if saving and saving.is_under_way else (),
         )
 
     def _note_crash_loop(
