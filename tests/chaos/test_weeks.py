@@ -96,6 +96,7 @@ FOUND_AMONG_OTHERS = {
     45439: "a job that Slurm had placed after a move was requeued a second time",
     45581: "a job that lost a node during a move gave its only spare to the healthy node",
     46015: "a replica that failed soon after its peer's node was lost did not save its copy",
+    47101: "a failed job was forgotten when another team's job of its name got its GPUs",
 }
 
 

@@ -722,7 +722,7 @@ class ClusterState:
     def _described_first(
         self, name: str, attempt: int, signal: Signal, payload: JobPayload, now: float
     ) -> JobState | None:
-        """Add a job. It replaces those of its name that have no id, or whose GPUs it now uses.
+        """Add a job. It replaces one of its name without an id, and its owner's on its GPUs.
 
         Returns:
             None if one of those came after it: its report has waited in an agent's spool.
@@ -735,10 +735,12 @@ class ClusterState:
         t = observed_t(signal, payload, now)
         state.first_seen_t = NEVER if payload.observed_s is None else t
         earlier = self.named(name)
+        namespace = payload.owner.namespace if payload.owner else ""
         rivals = [
             other
             for other in earlier
             if other is not unidentified and other.user in (None, payload.user)
+            if not namespace or other.owner.namespace in ("", namespace)
             if self._has_gpus_of(state, other)
         ]
         if any(t < other.first_seen_t for other in rivals):
