@@ -319,6 +319,7 @@ def test_a_state_that_outlasts_its_limit_is_failed_and_keeps_its_reason():
         ),
         (order("failed", "no_spare") | wanted(lacking=("n2",)), "free a node"),
         (order("failed", "no_spare"), "free a node"),
+        (order("failed", "not_supported"), "submit it again"),
         (scheduler("partial"), "free a node"),
         (STORAGE, "storage"),
     ],
@@ -416,3 +417,9 @@ def test_a_harmless_stop_becomes_an_outage_after_its_limit(kind, facts, limit_se
 def test_ranks_that_stop_soon_after_a_decision_were_stopped_for_its_fault(kind, facts, last_t):
     assert counts_as_outage(facts | stop(kind, 100.0) | at(last_t + 100.0))
     assert not counts_as_outage(facts | stop(kind, 100.0) | at(last_t + 100.5))
+
+
+@pytest.mark.parametrize(("now", "needs_person"), [(QUEUE_END, False), (QUEUE_END + 60, True)])
+def test_a_job_that_is_suspended_while_it_is_down_wakes_nobody_until_its_limit(now, needs_person):
+    facts = DOWN | order("failed", "no_spare") | scheduler("suspended") | at(now)
+    assert condition_of(facts).needs_person is needs_person

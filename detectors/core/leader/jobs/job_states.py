@@ -187,6 +187,8 @@ class JobFacts:
         order = self.order
         if self.scheduler_state == "gone" or (order and order.error_code == "job_failed"):
             return "submit it again"
+        if order and order.error_code == "not_supported":
+            return "end it if it still runs, and submit it again"
         return restart_advice(self.job, "", self.holds)
 
 
@@ -632,7 +634,7 @@ def _needs_person(facts: JobFacts, found: JobAssessment, is_overdue: bool) -> bo
     rule = facts.policy.faults.get(OUTAGE_FAULT)
     if rule is not None and rule.response in ("ignore", "watch"):
         return False  # the site wants no pages for outages
-    if found.reason_code == RESTARTING or found.state is Lifecycle.STALLED:
+    if found.reason_code in (RESTARTING, "suspended") or found.state is Lifecycle.STALLED:
         return is_overdue
     may_be_slow = facts.is_stalled and found.reason_code == "observe" and facts.wanted is None
     seconds = max(SELF_RECOVERY_SECONDS, facts.phase_seconds if may_be_slow else 0.0)
