@@ -32,6 +32,7 @@ OWNERS_MAX: Final = 5
 NAME_MAX: Final = 253
 MAP_PREFIX: Final = "outrider-ranks-"
 JOB: Final = ("batch", "Job")
+CRON_JOB: Final = ("batch", "CronJob")
 JOBSET: Final = ("jobset.x-k8s.io", "JobSet")
 TRAIN_JOB: Final = ("trainer.kubeflow.org", "TrainJob")
 PYTORCH_JOB: Final = ("kubeflow.org", "PyTorchJob")
@@ -118,6 +119,8 @@ class Owners:
                 break
             api_version = reference["apiVersion"]
             group, _, version = api_version.rpartition("/")
+            if (group, reference["kind"]) == CRON_JOB:
+                break  # it submits jobs, and has no part in how they run
             base = f"/apis/{api_version}" if group else f"/api/{version}"
             plural = await self._plural(api_version, reference["kind"])
             path = f"{base}/namespaces/{namespace}/{plural}/{reference['name']}"
@@ -130,7 +133,7 @@ class Owners:
                     raise
                 reason = (
                     f"jobs of the kind {reference['kind']} are not supported, and Outrider may not"
-                    f" read them: {error.reason}"
+                    f" read them (see the chart's `jobs.otherKinds`): {error.reason}"
                 )
                 raise SchedulerError(reason, "not_supported", again=False) from None
             owners.append(Owner(group, version, reference["kind"], path, item))

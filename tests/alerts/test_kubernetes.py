@@ -174,6 +174,16 @@ async def test_volcano_commands_have_unique_names(start) -> None:
     assert all(len(name) <= 63 for name in made)
 
 
+async def test_the_job_of_a_cron_job_is_restarted_as_any_other(start) -> None:
+    kube, scheduler = await start("Job")
+    owner = {"apiVersion": "batch/v1", "kind": "CronJob", "name": "nightly", "uid": "c"}
+    kube.top["metadata"]["ownerReferences"] = [owner | {"controller": True}]
+    await scheduler.quarantine(order(node="n2"))
+    assert (await scheduler.restart(RESTART)).status == "done"
+    assert kube.placed() == ["n1", "n9", "n3"]
+    assert not any("cronjobs" in path for _, path, _ in kube.requests)
+
+
 @pytest.mark.parametrize("kind", ["Job", "JobSet", "TrainJob", "PyTorchJob", "VolcanoJob"])
 async def test_restart_keeps_indexes_and_leaves_lost_node(start, kind: str) -> None:
     kube, scheduler = await start(kind)
