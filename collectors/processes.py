@@ -376,7 +376,16 @@ class Processes(Collector):
         ]
         pods = sorted({process.pod for process in self._known.values() if process.pod})
         ranks = list(self._found_ranks())
-        return Readings(signals=signals, samples=samples, ranks=ranks, pods=pods)
+        users = sorted({process.user for process in self._launchers()})
+        return Readings(
+            signals=signals, samples=samples, ranks=ranks, pods=pods, launcher_users=users
+        )
+
+    def _launchers(self) -> Iterator[ProcessInfo]:
+        node, only_socket = self.context.node, self.context.section.ranks_of_socket
+        for process in self._known.values():
+            if process.is_launcher and belongs_to_node(process, node, only_socket):
+                yield process
 
     def _found_ranks(self) -> Iterator[FoundRank]:
         for root, rank in self._ranks.items():

@@ -1,7 +1,7 @@
 """Report which collectors are working to the witnesses, which compute monitoring coverage."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Final
 
 import msgspec
@@ -16,11 +16,20 @@ _NAMES: Final = frozenset(name for names in COLLECTORS.values() for name in name
 
 
 class CollectorReports:
-    """Sends one signal when the state of a collector changes."""
+    """Sends one signal when the state of a collector changes.
+
+    Args:
+        users: those who may use the agent. The job of another user's launcher is not watched.
+    """
 
     def __init__(
-        self, node: str, states: Mapping[str, CollectorState], send: Callable[[Signal], object]
+        self,
+        node: str,
+        states: Mapping[str, CollectorState],
+        send: Callable[[Signal], object],
+        users: Container[int],
     ) -> None:
+        self._users = users
         self._node = node
         self._states = {name: state for name, state in states.items() if name in _NAMES}
         self._send = send
@@ -37,14 +46,18 @@ class CollectorReports:
             state.supported is None and state.success is None for state in self._states.values()
         ):
             return
-        conditions: list[str] = [state.condition for state in self._states.values()]
+        statuses = {name: self._status(state) for name, state in self._states.items()}
+        conditions: list[str] = [status.state for status in statuses.values()]
         if not conditions or (conditions == self._sent and now < self._due_t):
             return
         self._sent = conditions
         self._due_t = now + REPEAT_SECONDS
-        statuses = {
-            name: CollectorStatus(state.condition, state.reason[:REASON_CHARS_MAX])
-            for name, state in self._states.items()
-        }
         data = {"states": msgspec.to_builtins(statuses)}
         self._send(Signal(t=now, kind=COLLECTOR_REPORT, node=self._node, source="agent", data=data))
+
+    def _status(self, state: CollectorState) -> CollectorStatus:
+        refused = [user for user in state.launcher_users if user not in self._users]
+        if refused and state.condition == "reads":
+            reason = f"user {refused[0]} runs `outrider run`, and is not in [agent] users"
+            return CollectorStatus("broken", reason)
+        return CollectorStatus(state.condition, state.reason[:REASON_CHARS_MAX])

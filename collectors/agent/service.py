@@ -201,7 +201,9 @@ class Agent:
         )
         self.supervisor.on_rank = self._on_rank_found
         self.supervisor.on_pods = self._on_pods_found
-        self.reports = CollectorReports(node, self.supervisor.states, self.spool.add)
+        self.reports = CollectorReports(
+            node, self.supervisor.states, self.spool.add, self.server.users
+        )
         self.exposition.sources.append(self.supervisor.families)
 
     def _build(self, config: Config, credential: AgentCredential) -> None:

@@ -79,6 +79,7 @@ class CollectorState:
     errors: int = 0
     samples: list[MetricSample] = field(default_factory=list)
     last_signals: list[Signal] = field(default_factory=list)
+    launcher_users: list[int] = field(default_factory=list)
     #: The samples that were last asked for, and their families.
     _grouped: tuple[list[MetricSample], list[MetricFamily]] | None = None
 
@@ -109,6 +110,7 @@ class CollectorState:
         match result.outcome:
             case Readings(signals=found, samples=samples, note=note):
                 self._mark_good(note, result.now)
+                self.launcher_users = result.outcome.launcher_users
                 if samples is not None:
                     valid = [
                         sample

@@ -52,6 +52,7 @@ class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):
     `samples` replace the collector's previous ones; None keeps them (a reading of events only).
     `ranks` tell the agent whose jobs run here. `note` names a source that replaces the usual one.
     `pods`: uids of the pods whose jobs the agent is to look up; None: the collector has none.
+    `launcher_users`: those who run `outrider run` here. Only the launcher itself reports its job.
     """
 
     signals: list[Signal] = []
@@ -59,6 +60,7 @@ class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):
     ranks: list[FoundRank] = []
     note: str = ""
     pods: list[str] | None = None
+    launcher_users: list[int] = []
 
 
 class NoData(msgspec.Struct, frozen=True, tag="no_data"):

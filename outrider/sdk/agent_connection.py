@@ -209,9 +209,11 @@ class AgentConnection:
             self._send()
         except (OSError, ValueError, KeyError, TypeError) as error:
             if not isinstance(error, BlockingIOError):
+                is_refused = isinstance(error, PermissionError)
+                advice = f" (user {os.getuid()} must be in [agent] users)" if is_refused else ""
                 warn_once(
                     "agent",
-                    f"agent at {self._path}: {error}; training continues without it, "
+                    f"agent at {self._path}: {error}{advice}; training continues without it, "
                     "and the connection is retried",
                 )
                 self.close()

@@ -374,6 +374,14 @@ def test_few_nodes_list_all_ranks_of_a_large_slurm_job(bench: Bench, rank, lists
 
 
 @pytest.mark.real
+def test_the_users_of_launchers_are_reported(bench: Bench) -> None:
+    words = [sys.executable, "-c", "input()", "/usr/bin/outrider", "run", "train.py"]
+    with subprocess.Popen(words, env={}, stdin=subprocess.PIPE) as launcher:
+        users = bench.collector.read(bench.now).launcher_users
+        launcher.kill()
+    assert os.getuid() in users
+
+
 def test_a_launcher_under_srun_is_not_a_rank(bench: Bench) -> None:
     environment = {"SLURM_JOB_ID": "odjob9", "SLURM_PROCID": "0", **SLURM_JOB}
     words = [sys.executable, "-c", "input()", "/usr/bin/outrider", "run", "train.py"]

@@ -50,7 +50,7 @@ class Site:
         }
         self.sent: list[Signal] = []
         self.agents = {
-            node: CollectorReports(node, states, self.sent.append)
+            node: CollectorReports(node, states, self.sent.append, users={0})
             for node, states in self.states.items()
         }
 
@@ -87,6 +87,16 @@ def test_a_broken_collector_is_blind_from_its_first_report_until_it_reads_again(
     assert later.gaps == (first,)
     assert ("outrider_coverage_nodes", ("kernel_log", "blind"), 1.0) in coverage_readings(later)
     kmsg.success = True
+    assert site.run("n1", "n2").is_complete
+
+
+def test_jobs_are_blind_while_a_launcher_of_a_user_without_access_runs() -> None:
+    site = Site()
+    site.states["n2"]["processes"].launcher_users = [0, 1000]
+    (gap,) = site.run("n1", "n2").gaps
+    assert (gap.kinds, gap.nodes, gap.is_blind) == (("jobs",), "n2", True)
+    assert "user 1000" in gap.reason and "[agent] users" in gap.reason
+    site.states["n2"]["processes"].launcher_users = [0]
     assert site.run("n1", "n2").is_complete
 
 
