@@ -8,6 +8,9 @@ import msgspec
 
 from outrider.shell_commands import outrider_command
 
+#: Begins the reason of a node that someone else has taken out of service.
+DRAINED_BY_OTHERS: Final = "drained in its scheduler"
+
 
 class ServiceState(StrEnum):
     """Whether jobs may use a node. docs/explanation/job-states.md describes the states."""

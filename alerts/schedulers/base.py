@@ -81,7 +81,7 @@ class NodeState:
     Attributes:
         in_service: it accepts new work.
         ours: it is out of service because of Outrider.
-        drained: someone has asked that it gets no new work; it is not only down or reserved.
+        drained: it gets no new work until a person returns it; it is not only silent or reserved.
     """
 
     node: str

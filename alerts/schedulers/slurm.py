@@ -713,14 +713,17 @@ def _scheduled(job: SlurmJob) -> ScheduledJob:
 
 def _node_state(node: SlurmNode) -> NodeState:
     out = node.states & _OUT
+    is_silent = bool(node.states & {"NOT_RESPONDING", "NO_RESPOND"})
+    # As after an unexpected reboot: with `ReturnToService` below 2, only a person resumes it.
+    is_kept_down = "DOWN" in node.states and not is_silent
     return NodeState(
         node=node.name,
         in_service=not out,
-        alive=not node.states & {"DOWN", "NOT_RESPONDING", "NO_RESPOND"},
+        alive=not (is_silent or "DOWN" in node.states),
         busy=bool(node.states & {"ALLOCATED", "MIXED", "COMPLETING"}),
         ours=read_fence(node.reason) is not None,
         reason=node.reason,
-        drained=bool(node.states & {"DRAIN", "FAIL", "REBOOT_ISSUED"}),
+        drained=is_kept_down or bool(node.states & {"DRAIN", "FAIL", "REBOOT_ISSUED"}),
     )
 
 

@@ -463,16 +463,23 @@ def release(node: str, config: Path | None, reason: str, is_rack: bool = False) 
     """
     from detectors.ledger.views import StatusView, read_view
     from detectors.operators.node_lists import chosen_nodes, nodes_text, send_for_each
+    from outrider.node_conditions import DRAINED_BY_OTHERS
 
     client = _client(config)
     nodes = given = chosen_nodes(read_config(config), node, is_rack=is_rack)
+    site = read_view(StatusView, client.get("/v1/status"))
     if len(given) > 1:
-        site = read_view(StatusView, client.get("/v1/status"))
         nodes = [name for name in given if name in site.node_states or name in site.out_of_service]
     send_for_each(client, "release", nodes, {"who": user_name(), "reason": reason})
     click.echo(
         f"released: {nodes_text(nodes)}" if nodes else f"in service already: {nodes_text(given)}"
     )
+    rows = {name: site.node_states[name] for name in nodes if name in site.node_states}
+    if drained := [name for name, row in rows.items() if row.reason.startswith(DRAINED_BY_OTHERS)]:
+        click.echo(
+            f"{nodes_text(drained)}: {rows[drained[0]].reason}. Outrider did not do that: end it"
+            " there, with `scontrol update State=RESUME` or `kubectl uncordon`"
+        )
 
 
 @click.command()

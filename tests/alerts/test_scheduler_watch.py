@@ -37,6 +37,13 @@ async def test_nodes_are_told_apart_by_who_has_drained_them(leader, council, tmp
     assert (view.drained, list(view.returned)) == ({"n1": "maintenance"}, ["n3"])
 
 
+async def test_a_node_that_answers_and_stays_down_counts_as_drained(leader, council, tmp_path):
+    slurm = SlurmModel(machines("n1", "n2"), tmp_path, print)
+    await slurm.update("NodeName=n1", "State=DOWN", "Reason=Node unexpectedly rebooted")
+    view = await view_after_a_turn(leader, slurm)
+    assert view.drained == {"n1": "Node unexpectedly rebooted"}
+
+
 async def test_only_a_job_that_does_not_train_is_asked_about(leader, council, tmp_path):
     slurm = SlurmModel(machines("n1"), tmp_path, print)
     slurm.submit(sleeping_job("llm"))

@@ -349,6 +349,7 @@ class SlurmModel:
         is_busy = node.is_occupied or any(name in job.tasks for job in self._jobs.values())
         states = {"DOWN" if node.is_down else "ALLOCATED" if is_busy else "IDLE"}
         states |= {"DRAIN"} if node.is_drained else set()
+        states |= set() if self._machines[name].has_power else {"NOT_RESPONDING"}
         states |= {"RESERVED"} if name in self._spec.reservation else set()
         return SlurmNode(
             name=name, states=frozenset(states), reason=node.reason, partitions=("train",)

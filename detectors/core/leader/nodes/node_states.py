@@ -13,7 +13,14 @@ from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
 from outrider.catalogue import FAULTS
 from outrider.incidents import OPEN, Decision, Incident, not_released, still_faulty
-from outrider.node_conditions import IN_SERVICE, NodeChange, NodeCondition, Removal, ServiceState
+from outrider.node_conditions import (
+    DRAINED_BY_OTHERS,
+    IN_SERVICE,
+    NodeChange,
+    NodeCondition,
+    Removal,
+    ServiceState,
+)
 from outrider.refusals import RefusalKind
 
 _REFUSED: Final = {
@@ -171,7 +178,7 @@ class NodeStateKeeper:
 
     def _takes_no_jobs(self, node: str) -> NodeCondition | None:
         if (reason := self._table.schedulers.drained.get(node)) is not None:
-            reason = f"drained in its scheduler: {reason}" if reason else "drained in its scheduler"
+            reason = f"{DRAINED_BY_OTHERS}: {reason}" if reason else DRAINED_BY_OTHERS
         elif node in self._ordered.guard.maintenance:
             reason = "maintenance"
         elif node in self._ordered.safety.unfit_spares:
