@@ -27,6 +27,7 @@ from outrider.incidents import (
     VoteDetails,
     WitnessView,
 )
+from outrider.node_conditions import NodeChange
 from outrider.refusals import parse_refusal
 from outrider.restart_phases import RestartPhases
 from outrider.signals import Signal, Subject
@@ -279,6 +280,19 @@ async def test_a_release_ends_stop_order_and_claim(office: Office) -> None:
     await office.turn()
     assert await office.ledger.read_orders("n2", 0) == []
     assert (await office.ledger.leader_state()).claims == {}
+
+
+async def test_witnesses_are_told_once_of_a_release_that_no_command_has_announced(office) -> None:
+    async def notices() -> list[tuple[str, int]]:
+        controls = await office.ledger.controls()
+        return [(found.key, found.number) for found in controls if found.kind == "released"]
+
+    await office.turn(change(), QUARANTINE, NodeChange(t=1.0, node="n2", incident="i1"))
+    await office.turn(action("release", "x1", fence=2, node="n2"))
+    first = await notices()
+    assert [node for node, _ in first] == ["n2"]
+    await office.turn(action("release", "x2", fence=3, node="n2"))
+    assert await notices() == first
 
 
 async def test_records_the_phases_of_a_restart_after_its_incident_ended(office: Office) -> None:

@@ -642,7 +642,7 @@ class Leader:
                 msgspec.structs.replace(entry, leader=self.holder, term=self.term)
                 for entry in writes.audit
             ),
-            controls=tuple(writes.controls),
+            controls=(*writes.controls, *writes.release_notices()),
             controls_done=tuple(
                 command.entry.number for command in this_round.commands if command.entry is not None
             ),

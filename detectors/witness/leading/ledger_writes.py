@@ -30,7 +30,7 @@ from detectors.ledger.protocol import (
 )
 from detectors.ledger.views import IncidentView, read_view
 from detectors.witness import webhook_bodies
-from detectors.witness.operator_input import MOVED, MOVED_SECONDS
+from detectors.witness.operator_input import MOVED, MOVED_SECONDS, RELEASED, RELEASED_SECONDS
 from detectors.witness.status.alert_states import is_next_diagnosis, is_notable, next_alerts
 from outrider.fleet import Job
 from outrider.incidents import (
@@ -106,6 +106,8 @@ class LedgerWrites:
         for record in records.values():
             for node in record.out_of_service:
                 self._broken_by.setdefault(node, []).append(record.incident)
+        #: Broken nodes of whose release no command has told the witnesses.
+        self._untold = set(self._broken_by)
 
     # --- what the turn brought ---
 
@@ -153,6 +155,7 @@ class LedgerWrites:
             )
         )
         if event.kind == "release":
+            self._untold.discard(event.target)
             self._release(event.target)
         record = self.records.get(event.target)
         if record is None:
@@ -167,6 +170,17 @@ class LedgerWrites:
             case _:
                 pass
         self._write(record, event.kind, {"who": event.who, "reason": event.reason})
+
+    def release_notices(self) -> list[Control]:
+        """Return the entries by which witnesses forget the faults of nodes that are back.
+
+        They would take the next Xid of a node that its scheduler has returned for a repetition.
+        """
+        body = encode_body(CommandOrigin(who="council"))
+        return [
+            Control(kind=RELEASED, key=node, body=body, seconds_left=RELEASED_SECONDS)
+            for node in sorted(self._untold.intersection(self.releases))
+        ]
 
     def add_milestone(self, incident: str, name: str, t: float) -> None:
         """Add how far a recovery has come (see `incident_record`)."""
