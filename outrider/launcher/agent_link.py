@@ -150,9 +150,11 @@ class AgentLink:
         *,
         ended: bool,
         error: str = "",
+        for_good: bool = False,
     ) -> None:
-        """Report a rank's end. `ended`: this launcher ended it."""
-        self._send(exit_line(job, start, rank, pid, code, ended=ended, error=error))
+        """Report a rank's end; see `exit_line`."""
+        line = exit_line(job, start, rank, pid, code, ended=ended, error=error, for_good=for_good)
+        self._send(line)
 
     def report_restart(self, job: str, start: Start, phases: RestartPhases) -> None:
         """Report where the time until an attempt's first step went."""
@@ -287,9 +289,22 @@ def description_line(
 
 
 def exit_line(
-    job: str, start: Start, rank: int, pid: int, code: int, *, ended: bool, error: str = ""
+    job: str,
+    start: Start,
+    rank: int,
+    pid: int,
+    code: int,
+    *,
+    ended: bool,
+    error: str = "",
+    for_good: bool = False,
 ) -> bytes:
-    """Return the line that reports a rank's end. `ended`: its launcher ended it."""
+    """Return the line that reports a rank's end.
+
+    Args:
+        ended: its launcher ended it, which may be for a restart.
+        for_good: a person has interrupted the launcher, so no restart is to be expected.
+    """
     report = ExitReport(
         job=job,
         launch=start.launch,
@@ -298,7 +313,7 @@ def exit_line(
         rank=rank,
         pid=pid,
         code=code,
-        reason="cancelled" if ended else None,
+        reason="planned" if for_good else "cancelled" if ended else None,
         error=error,
     )
     return encode(ClientLine(exit=report))

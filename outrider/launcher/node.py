@@ -603,7 +603,14 @@ class Launcher:
         if self._agent is not None:
             job = self._options.plan.job
             self._agent.report_exit(
-                job, self._start, rank.rank, rank.pid, code, ended=ended, error=rank.error
+                job,
+                self._start,
+                rank.rank,
+                rank.pid,
+                code,
+                ended=ended,
+                error=rank.error,
+                for_good=self._was_interrupted,
             )
         if self._stopping:
             self._check_ended()

@@ -1,6 +1,8 @@
 """A job's state and next step follow from what is known now."""
 
 import itertools
+import json
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -13,6 +15,7 @@ from detectors.core.leader.stored_state import encode_state
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import FaultRule, Policy, ScopeRule
 from outrider.incidents import Lifecycle, OperatorEvent, OutageChange, Vote
+from outrider.launcher.agent_link import exit_line
 from outrider.signals import JobOwner, Signal
 
 
@@ -583,6 +586,24 @@ def test_a_job_whose_ranks_were_stopped_keeps_its_nodes_only_while_launchers_run
     assert condition(cluster).state == ("waiting" if has_launchers else "finished")
     assert condition(cluster).since == pytest.approx(12, abs=0.5)
     assert job_state(cluster).is_inactive is not has_launchers
+
+
+@pytest.mark.parametrize(("for_good", "is_down"), [(False, True), (True, False)])
+def test_a_job_whose_launchers_were_interrupted_is_not_down_in_its_allocation(
+    monkeypatch, for_good, is_down
+):
+    monkeypatch.setattr("detectors.core.leader.jobs.job_states.PARTIAL_SECONDS", 10.0)
+    cluster = running()
+    describe(cluster, launcher=True, slots=[[f"n{number}", 0] for number in range(1, 5)])
+    scheduler_says(cluster, "running")
+    cluster.stepping = False
+    start = SimpleNamespace(launch="", attempt=1)
+    for rank in range(4):
+        report = json.loads(exit_line("j1", start, rank, 9, -2, ended=True, for_good=for_good))
+        data = {"reason": report["exit"]["reason"]}
+        cluster.signal("process_exit", job="j1", rank=rank, value=-2, data=data)
+    cluster.run(30)
+    assert cluster.council.jobs.outages.is_down(job_state(cluster)) is is_down
 
 
 def test_a_job_that_is_over_is_forgotten():

@@ -641,7 +641,7 @@ class RankManager:
             data["error"] = report.error[:ERROR_CHARS_MAX]
         self._owners.set_over(
             job_key(report.job, report.launch),
-            is_over=report.code == 0 or report.reason == "cancelled",
+            is_over=report.code == 0 or report.reason in ("cancelled", "planned"),
         )
         self._report_exit(report.job, report.attempt, report.rank, report.pid, report.code, data)
 
