@@ -55,6 +55,22 @@ class JobPods:
         path = f"/api/v1/namespaces/{namespace}/pods"
         return (await self._api.list(path, labelSelector=f"{self._label}={job}"))[0]
 
+    async def may_list(self, namespace: str) -> bool:
+        """Return whether Outrider has its role in a namespace."""
+        try:
+            await self.list_all(namespace, "outrider-no-such-job")
+        except SchedulerError as error:
+            if error.code != "unauthorised":
+                raise
+            return False
+        return True
+
+    def is_outside(self, namespaces: Iterable[str], job: str, launch: str) -> bool:
+        """Return whether a submission was last found in another namespace."""
+        known = self._known.get((job, launch))
+        folders = (f"/namespaces/{name}/" for name in namespaces)
+        return known is not None and not any(folder in known.path for folder in folders)
+
     async def find(
         self, namespaces: Sequence[str], job: str, launch: str
     ) -> tuple[Owner, list[JsonObject]] | None:

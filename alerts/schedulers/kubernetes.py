@@ -13,8 +13,10 @@ otherwise the controller could place its replacement there again.
 """
 
 import re
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 from alerts.schedulers.base import (
     Done,
@@ -68,6 +70,8 @@ REPLACED_UP_TO: Final = "outrider.dev/replaced-up-to"
 #: Value of a label. Source: Kubernetes, "Labels and Selectors", syntax and character set.
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")
 
+_T = TypeVar("_T")
+
 
 @dataclass(frozen=True, slots=True)
 class EndingAttempt:
@@ -98,12 +102,18 @@ class KubernetesScheduler(KubeNodes):
     async def job(self, name: str, launch: str) -> ScheduledJob | None:
         if not LABEL_VALUE.fullmatch(name):
             return None
-        found = await self._job_pods.find(self._target.namespaces, name, launch)
+        return await self._where_permitted(partial(self._job_in, name, launch))
+
+    async def _job_in(
+        self, name: str, launch: str, namespaces: tuple[str, ...]
+    ) -> ScheduledJob | None:
+        if self._job_pods.is_outside(namespaces, name, launch):
+            return ScheduledJob(state="unknown")
+        found = await self._job_pods.find(namespaces, name, launch)
         if found is None and self._job_pods.has_existed(name, launch):
             return ScheduledJob(state="cancelled")
         if found is None:  # whether it was deleted depends on its namespace
-            searched = self._target.namespaces
-            return ScheduledJob(state="unknown", absent_from=searched) if is_uid(launch) else None
+            return ScheduledJob(state="unknown", absent_from=namespaces) if is_uid(launch) else None
         owner, pods = found
         job = scheduled_job(owner.body, pods)
         if job.state == "starting" and (why := await self._job_pods.why_not_created(owner, pods)):
@@ -111,9 +121,25 @@ class KubernetesScheduler(KubeNodes):
             return ScheduledJob(state=state, reason=why, is_blocked=True)
         return job
 
+    async def _where_permitted(self, read: Callable[[tuple[str, ...]], Awaitable[_T]]) -> _T:
+        """Read the jobs' namespaces. One without Outrider's role, as a deleted one, is left out."""
+        namespaces = tuple(self._target.namespaces)
+        try:
+            return await read(namespaces)
+        except SchedulerError as error:
+            if error.code != "unauthorised":
+                raise
+            permitted = [name for name in namespaces if await self._job_pods.may_list(name)]
+            if len(permitted) in (0, len(namespaces)):
+                raise
+        return await read(tuple(permitted))
+
+    async def _pods_on(self, node: str) -> list[JsonObject]:
+        return await self._where_permitted(partial(self._job_pods.list_on_node, node=node))
+
     async def bound_jobs(self, node: str) -> dict[str, bool]:
         jobs: dict[str, bool] = {}
-        for pod in await self._job_pods.list_on_node(self._target.namespaces, node):
+        for pod in await self._pods_on(node):
             job = self._job_pods.qualified_job(pod)
             jobs[job] = jobs.get(job, True) and pod_phase(pod) != "Pending"
         return jobs
@@ -133,7 +159,7 @@ class KubernetesScheduler(KubeNodes):
         node = order_node(order)
         pods = [
             pod
-            for pod in await self._job_pods.list_on_node(self._target.namespaces, node)
+            for pod in await self._pods_on(node)
             if self._job_pods.qualified_job(pod) in order.unstarted
             and (is_quarantine or pod_phase(pod) == "Pending")
         ]
@@ -148,13 +174,13 @@ class KubernetesScheduler(KubeNodes):
                 " `namespaces`, or to the chart's `jobs.namespaces`"
             )
             raise SchedulerError(reason, "no_such_job", again=False)
-        labelled = await self._pods(job, order.launch)
+        labelled = await self._pods(job, order.launch, self._namespaces_of(order))
         pods = await self._choose_pods(labelled, order)
         seen = pods or [pod for found in labelled.values() for pod in found if is_live(pod)]
         submitted_again = Done(status="job_over", note=f"{job} was submitted again since")
         if are_of_another_launch(seen, order.launch):
             return submitted_again
-        without_pods = [name for name in self._target.namespaces if name not in labelled]
+        without_pods = [name for name in self._namespaces_of(order) if name not in labelled]
         found = await self._find_owners(order, pods, without_pods)
         if isinstance(found, Done):
             return found
@@ -257,7 +283,13 @@ class KubernetesScheduler(KubeNodes):
             detail=ResultDetail(kind=owner.kind, pods=len(pods), kueue=workload is not None),
         )
 
-    async def _pods(self, job: str, launch: str | None) -> dict[str, list[JsonObject]]:
+    def _namespaces_of(self, order: Data) -> Sequence[str]:
+        """Return where an order's job may be. An agent of an earlier release does not report it."""
+        return [order.namespace] if order.namespace else self._target.namespaces
+
+    async def _pods(
+        self, job: str, launch: str | None, namespaces: Sequence[str]
+    ) -> dict[str, list[JsonObject]]:
         """Return the pods with a job's label, for each namespace in which some have not ended.
 
         Pods of another uid say nothing about a job: any team may use its name.
@@ -267,7 +299,7 @@ class KubernetesScheduler(KubeNodes):
             reason = f"{job!r} is not a valid label value, so no pod can have it"
             raise SchedulerError(reason, "no_such_job", again=False)
         pods: dict[str, list[JsonObject]] = {}
-        for namespace in self._target.namespaces:
+        for namespace in namespaces:
             found = await self._job_pods.list_all(namespace, job)
             is_foreign = is_uid(launch) and are_of_another_launch([*filter(is_live, found)], launch)
             if any(map(is_live, found)) and not is_foreign:
@@ -364,7 +396,7 @@ class KubernetesScheduler(KubeNodes):
         if is_uid(order.launch):
             same = [
                 owner
-                for namespace in self._target.namespaces
+                for namespace in self._namespaces_of(order)
                 for kind in SUSPENDABLE
                 for owner in await self._job_pods.list_owners(kind, namespace)
                 if owner.uid == order.launch

@@ -255,6 +255,29 @@ async def test_a_job_of_another_namespace_is_not_taken_for_deleted(both) -> None
         await both[1].restart(Data(fence=5, job="vit", launch=launch, namespace="vision"))
 
 
+async def test_a_namespace_without_the_role_hinders_no_job_of_another(start) -> None:
+    kube, scheduler = await start("Job")
+    (own,) = scheduler._target.namespaces
+    scheduler._target = msgspec.structs.replace(scheduler._target, namespaces=("deleted", own))
+    permitted_list = scheduler._api.list
+
+    async def list_or_refuse(path, **selectors):
+        if "/namespaces/deleted/" in path:
+            raise SchedulerError("403", "unauthorised", again=True)
+        return await permitted_list(path, **selectors)
+
+    scheduler._api.list = list_or_refuse
+    assert (await scheduler.job("j1", "")).state == "running"
+    assert await scheduler.bound_jobs("n9") == {}
+    assert (await scheduler.job("gone", OLD_UID)).absent_from == (own,)
+    await scheduler.quarantine(order(node="n2"))
+    restart = msgspec.structs.replace(RESTART, namespace=own)
+    assert (await scheduler.restart(restart)).status == "done"
+    assert kube.placed() == ["n1", "n9", "n3"]
+    with pytest.raises(SchedulerError, match="403"):
+        await scheduler.restart(msgspec.structs.replace(restart, namespace="deleted"))
+
+
 async def test_refuses_to_restart_pods_without_owner(start) -> None:
     kube, scheduler = await start("Pod")
     with pytest.raises(SchedulerError) as caught:
