@@ -377,7 +377,8 @@ class RecentState:
         waiting = {
             key
             for key, job in conditions.items()
-            if job.state is Lifecycle.WAITING and job.reason_code != "held"
+            if (job.state is Lifecycle.WAITING and job.reason_code != "held")
+            or job.reason_code in ("failed", "no_effect")  # only its restart has failed
         }
         jobs = self.jobs.items() if spares else ()
         running = (job for key, job in jobs if job.state == "running" or key in waiting)
