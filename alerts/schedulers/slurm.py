@@ -653,7 +653,7 @@ def _already_done(job: SlurmJob, order: Data) -> Done | None:
         return None
     # Slurm has placed the job for an earlier order of this incident, and knows what it can get.
     is_placed = _was_released_for(job, order) and order.faulty_nodes().isdisjoint(job.nodes)
-    if not is_placed and still_needed(order, job.nodes, exact=True):
+    if not is_placed and still_needed(order, job.nodes, exact=False):
         return None
     if attempt > order.attempt and job.states & RUNNING:
         return Done(status="old_attempt", note=f"job {job.job_id} already runs attempt {attempt}")
