@@ -210,6 +210,8 @@ def is_outage(facts: JobFacts, stop: JobStop) -> bool:
         return True
     if stop.kind != "cancelled" and _was_stopped_for_a_fault(facts, stop):
         return True
+    if stop.kind == "stopped" and facts.keeps_launchers and facts.is_down:
+        return True  # its launchers have ended the ranks that hung, and still wait
     if facts.scheduler_state == "partial" or (stop.kind == "stopped" and facts.keeps_launchers):
         return stop.seconds > PARTIAL_SECONDS
     if facts.scheduler_state == "pending":
