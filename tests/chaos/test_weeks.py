@@ -97,6 +97,10 @@ FOUND_AMONG_OTHERS = {
     45581: "a job that lost a node during a move gave its only spare to the healthy node",
     46015: "a replica that failed soon after its peer's node was lost did not save its copy",
     47101: "a failed job was forgotten when another team's job of its name got its GPUs",
+    47221: "an order for launchers that had ended was waited for until Slurm forgot the job",
+    47379: "the pod on a lost node stayed, because a move had already named that node",
+    47386: "a job's outage ended when its launchers stopped the ranks that hung",
+    47425: "a job that trained was requeued, because Slurm had not chosen the spares of an order",
 }
 
 

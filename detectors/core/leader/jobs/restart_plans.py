@@ -172,7 +172,12 @@ class RestartPlanner:
             for node, spare in moves.items()
             for slot in state.node_ranks[node]
         )
-        gives_up = in_allocation and self._gives_up_launchers(state, replace)
+        has_asked_in_vain = restart is not None and restart.error_code == NO_START
+        gives_up = (
+            self._gives_up_launchers(state, replace)
+            if in_allocation
+            else has_asked_in_vain and not has_launchers
+        )
         placement = None
         if state.job.launcher or suspects or not moves.keys() <= faulty | rerun_nodes:
             allocation = {*state.node_ranks, *state.job.spares}
