@@ -104,10 +104,11 @@ class RestartNeeds:
         has_waited = keeps_steps and self._gate.answer_to(request) is not None
         if restart and (incident.id in restart.causes or (has_waited and not restart.refusal)):
             held = state.node_ranks.keys() & still_faulty(incident)
-            # A node that is only moved off is left gently, and a pod on a lost one never ends so.
-            causes = self.planner.earlier_causes(state)
-            faulty = {node for cause in causes for node in still_faulty(cause)}
-            if held <= faulty.intersection(move.from_ for move in restart.moves):
+            # An operator's move ends a pod gracefully, which never finishes on a lost node.
+            commands = filter(is_commanded, self.planner.earlier_causes(state))
+            vacated = {node for cause in commands for node in cause.details.members or ()}
+            is_forced = incident.id in restart.causes or held.isdisjoint(vacated)
+            if is_forced and held <= {move.from_ for move in restart.moves}:
                 return False
         return not self._gate.is_refused_as_before(request, self.refusal(request, now))
 
