@@ -245,8 +245,7 @@ async def test_posts_updates_and_resolves_incident_with_one_notification_each(
         await until(lambda: [notice for notice in pager.notified if notice["status"] == "resolved"])
     finally:
         await am.close()
-    # The second member waits for its peer with the alerts as they were, and may still send those.
-    assert [notice["status"] for notice in pager.notified][:2] == ["firing", "resolved"]
+    assert [notice["status"] for notice in pager.notified] == ["firing", "resolved"]
     assert [await cluster.alerts(member) for member in (0, 1)] == [[], []]
 
 
