@@ -691,7 +691,7 @@ def _is_released(job: SlurmJob) -> bool:
 
 def _was_released_for(job: SlurmJob, order: Data) -> bool:
     found = _COMMENT.fullmatch(job.comment)
-    return found is not None and (found["incident"], found["stage"]) == (order.incident, "released")
+    return found is not None and found["incident"] == order.incident and _is_released(job)
 
 
 def _excluded_by_user(job: SlurmJob) -> set[str]:

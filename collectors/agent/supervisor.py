@@ -108,9 +108,9 @@ class CollectorState:
             self.good_at = result.now if self.success else self.good_at
             return []
         match result.outcome:
-            case Readings(signals=found, samples=samples, note=note):
+            case Readings(signals=found, samples=samples, note=note, launcher_users=users):
                 self._mark_good(note, result.now)
-                self.launcher_users = result.outcome.launcher_users
+                self.launcher_users = users
                 if samples is not None:
                     valid = [
                         sample

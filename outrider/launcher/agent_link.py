@@ -150,10 +150,12 @@ class AgentLink:
         *,
         ended: bool,
         error: str = "",
-        for_good: bool = False,
+        is_interrupted: bool = False,
     ) -> None:
         """Report a rank's end; see `exit_line`."""
-        line = exit_line(job, start, rank, pid, code, ended=ended, error=error, for_good=for_good)
+        line = exit_line(
+            job, start, rank, pid, code, ended=ended, error=error, is_interrupted=is_interrupted
+        )
         self._send(line)
 
     def report_restart(self, job: str, start: Start, phases: RestartPhases) -> None:
@@ -297,13 +299,13 @@ def exit_line(
     *,
     ended: bool,
     error: str = "",
-    for_good: bool = False,
+    is_interrupted: bool = False,
 ) -> bytes:
     """Return the line that reports a rank's end.
 
     Args:
         ended: its launcher ended it, which may be for a restart.
-        for_good: a person has interrupted the launcher, so no restart is to be expected.
+        is_interrupted: a person has interrupted the launcher, so no restart is to be expected.
     """
     report = ExitReport(
         job=job,
@@ -313,7 +315,7 @@ def exit_line(
         rank=rank,
         pid=pid,
         code=code,
-        reason="planned" if for_good else "cancelled" if ended else None,
+        reason="planned" if is_interrupted else "cancelled" if ended else None,
         error=error,
     )
     return encode(ClientLine(exit=report))

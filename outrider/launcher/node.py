@@ -610,7 +610,7 @@ class Launcher:
                 code,
                 ended=ended,
                 error=rank.error,
-                for_good=self._was_interrupted,
+                is_interrupted=self._was_interrupted,
             )
         if self._stopping:
             self._check_ended()

@@ -588,9 +588,9 @@ def test_a_job_whose_ranks_were_stopped_keeps_its_nodes_only_while_launchers_run
     assert job_state(cluster).is_inactive is not has_launchers
 
 
-@pytest.mark.parametrize(("for_good", "is_down"), [(False, True), (True, False)])
+@pytest.mark.parametrize(("is_interrupted", "is_down"), [(False, True), (True, False)])
 def test_a_job_whose_launchers_were_interrupted_is_not_down_in_its_allocation(
-    monkeypatch, for_good, is_down
+    monkeypatch, is_interrupted, is_down
 ):
     monkeypatch.setattr("detectors.core.leader.jobs.job_states.PARTIAL_SECONDS", 10.0)
     cluster = running()
@@ -599,7 +599,9 @@ def test_a_job_whose_launchers_were_interrupted_is_not_down_in_its_allocation(
     cluster.stepping = False
     start = SimpleNamespace(launch="", attempt=1)
     for rank in range(4):
-        report = json.loads(exit_line("j1", start, rank, 9, -2, ended=True, for_good=for_good))
+        report = json.loads(
+            exit_line("j1", start, rank, 9, -2, ended=True, is_interrupted=is_interrupted)
+        )
         data = {"reason": report["exit"]["reason"]}
         cluster.signal("process_exit", job="j1", rank=rank, value=-2, data=data)
     cluster.run(30)

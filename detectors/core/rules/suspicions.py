@@ -242,8 +242,8 @@ class SuspicionTable:
         known.ends = now + lasts if self.thresholds.is_ongoing else None
         return True
 
-    def begin_again(self, key: str, since: float) -> None:
-        """Date an open suspicion anew: its part was repaired, and has failed again at once."""
+    def reset_start_time(self, key: str, since: float) -> None:
+        """Set when an open suspicion began, for a fault that recurs right after a repair."""
         if (known := self.by_key.get(key)) is not None:
             known.since = since
             self.dirty[key] = None

@@ -204,7 +204,7 @@ class GpuXidRule(Rule):
         for case in self.cases.get(node, ()):
             is_recent = case.last >= now - 1.0
             if is_recent and case.key is not None and case.opened < now - 1.0:
-                self.suspicions.begin_again(vote_key(*case.key, ""), max(now, case.last))
+                self.suspicions.reset_start_time(vote_key(*case.key, ""), max(now, case.last))
             if is_recent or (case.key is not None and case.key[0] in lasting):
                 kept.append(case)
             else:
