@@ -104,7 +104,7 @@ class Cluster:
         self.urls: list[str] = []
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    async def start(self) -> None:
+    async def start(self, peer_timeout: str) -> None:
         program = shutil.which("prometheus-alertmanager") or shutil.which("alertmanager")
         if program is None:
             pytest.skip("alertmanager is not installed")
@@ -126,7 +126,7 @@ class Cluster:
                 f"--web.listen-address=127.0.0.1:{http}",
                 f"--cluster.listen-address=127.0.0.1:{gossip}",
                 f"--cluster.peer=127.0.0.1:{ports[1 - number][1]}",
-                "--cluster.peer-timeout=1s",
+                f"--cluster.peer-timeout={peer_timeout}",
                 "--cluster.settle-timeout=2s",
                 "--cluster.gossip-interval=50ms",
                 *strict_mode(program),
@@ -177,10 +177,16 @@ async def pager() -> AsyncIterator[Pager]:
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, pager: Pager) -> AsyncIterator[Cluster]:
+def peer_timeout() -> str:
+    """Return how long the second member waits before it notifies."""
+    return "1s"
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, pager: Pager, peer_timeout: str) -> AsyncIterator[Cluster]:
     made = Cluster(tmp_path, pager)
     try:
-        await made.start()
+        await made.start(peer_timeout)
         yield made
     finally:
         made.stop()
@@ -196,6 +202,10 @@ def sender(cluster: Cluster, leader: Leader, **settings: Any) -> AlertmanagerSen
     return AlertmanagerSender(target, config, leader.ledger, "site", {"n2": "leaf1"})
 
 
+# The second member copies a group's alerts, waits for its peer, and only then reads the log of
+# notifications (`aggrGroup.flush`, `WaitStage`, `DedupStage`). If the first has sent the end by
+# then, it sends its copy as a new alert. So its wait must outlast the test.
+@pytest.mark.parametrize("peer_timeout", ["1h"])
 async def test_posts_updates_and_resolves_incident_with_one_notification_each(
     cluster, leader, pager
 ) -> None:
@@ -238,6 +248,9 @@ async def test_posts_updates_and_resolves_incident_with_one_notification_each(
             )
 
         await until(updated)
+        # Members leave out each other's notifications if their alerts have the same labels.
+        for member in (0, 1):
+            assert [held["labels"] for held in await cluster.alerts(member)] == [alert["labels"]]
         await write(leader, picture(state="resolved"))
         assert (
             await am.send(row("over", "incident.resolved", incident="i1"), time.time())
