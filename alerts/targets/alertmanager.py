@@ -1,7 +1,8 @@
 """Alerts posted to Alertmanager's API v2: on confirmation, at intervals while open, at the end.
 
 An alert is always made from the ledger's present record, so that a late or repeated row cannot
-bring back an old state.
+bring back an old state. Alertmanager keeps the post that arrives last, so an incident is read and
+posted under a lock of its own.
 Source of the format: prometheus/alertmanager `api/v2/openapi.yaml`, `postableAlerts`.
 """
 
@@ -10,7 +11,8 @@ import contextlib
 import json
 import math
 import time
-from collections.abc import Callable, Coroutine, Mapping
+import weakref
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from typing import Final
 
@@ -89,6 +91,7 @@ class AlertmanagerSender(Pager):
         self._follow_ups: set[asyncio.Task[None]] = set()
         #: Open incidents that were posted, oldest first.
         self._open: dict[str, None] = {}
+        self._locks = weakref.WeakValueDictionary[str, asyncio.Lock]()
 
     async def open(self) -> None:
         self._session = make_session()
@@ -105,15 +108,22 @@ class AlertmanagerSender(Pager):
     async def send(self, row: OutboxRow, now_wall: float) -> Attempt:
         if row.type == "test":
             return await self._post([test_alert(row.id, self._site, now_wall)], now_wall)
-        incident = await self._ledger.incident(row.incident)
-        if incident is None:
-            reason = "the ledger has no such incident any more"
-            return Attempt(outcome="refused", reason=reason, reason_code="unknown_incident")
-        view = incident.view()
-        attempt = await self._post_incident(view, now_wall)
+        called_t = time.monotonic()
+        async with self._current(row.incident) as view:
+            if view is None:
+                reason = "the ledger has no such incident any more"
+                return Attempt(outcome="refused", reason=reason, reason_code="unknown_incident")
+            attempt = await self._post_incident(view, now_wall + time.monotonic() - called_t)
         if view.incident in self._open:
             self._start(self._follow_up, view)
         return attempt
+
+    @contextlib.asynccontextmanager
+    async def _current(self, name: str) -> AsyncIterator[IncidentView | None]:
+        """Yield an incident's present record, and hold back other posts about it meanwhile."""
+        async with self._locks.setdefault(name, asyncio.Lock()):
+            stored = await self._ledger.incident(name)
+            yield stored.view() if stored else None
 
     def _start(
         self, post: Callable[[IncidentView], Coroutine[None, None, None]], posted: IncidentView
@@ -127,17 +137,18 @@ class AlertmanagerSender(Pager):
         """End the alerts that were too young for that. `_repeat` covers a failure."""
         await asyncio.sleep(SHORTEST_SECONDS)
         with contextlib.suppress(LedgerError):
-            if stored := await self._ledger.incident(posted.incident):
-                await self._post_incident(stored.view(), time.time())
+            async with self._current(posted.incident) as view:
+                if view is not None:
+                    await self._post_incident(view, time.time())
 
     async def _follow_up(self, posted: IncidentView) -> None:
         """Post an incident again if its explanation changes soon; `_repeat` covers a failure."""
         await asyncio.sleep(FOLLOW_UP_SECONDS)
         with contextlib.suppress(LedgerError):
-            stored = await self._ledger.incident(posted.incident)
-            is_open = posted.incident in self._open
-            if is_open and stored and stored.view().explanation != posted.explanation:
-                await self._post_incident(stored.view(), time.time())
+            async with self._current(posted.incident) as view:
+                is_open = posted.incident in self._open
+                if is_open and view is not None and view.explanation != posted.explanation:
+                    await self._post_incident(view, time.time())
 
     async def _post_incident(self, incident: IncidentView, now_wall: float) -> Attempt:
         alerts = self._alerts(incident, now_wall)
@@ -175,14 +186,14 @@ class AlertmanagerSender(Pager):
                 min(self._target.repeat_seconds, RETRY_SECONDS if self.error else math.inf)
             )
             try:
-                await self._repeat(time.time())
+                await self._repeat()
                 await self._end_unknown(time.time())
             except LedgerError as error:
                 log.warning("ledger_unreachable", error=str(error))
             except Exception:  # a bug here must not end the loop: open alerts would expire
                 log.exception("repeat_bug", target=self.name)
 
-    async def _repeat(self, now_wall: float) -> None:
+    async def _repeat(self) -> None:
         """Post every open alert. That of a broken node may be older than all listed incidents."""
         if "incident.confirmed" not in self.types:
             return
@@ -191,14 +202,14 @@ class AlertmanagerSender(Pager):
         names = {stored.incident for stored in listed if _is_firing(stored.view())}
         names.update(self._open, (row.incident for row in nodes.values() if row.incident))
         for name in sorted(names):
-            incident = await self._ledger.incident(name)
-            if incident is None:
-                self._open.pop(name, None)
-                continue
-            view = incident.view()
-            if name not in self._open and "page" not in view.times:
-                continue
-            attempt = await self._post_incident(view, now_wall)
+            async with self._current(name) as view:
+                if view is None:
+                    self._open.pop(name, None)
+                    continue
+                if name not in self._open and "page" not in view.times:
+                    continue
+                # At the time of the round's start, an alert that has ended since may be too young.
+                attempt = await self._post_incident(view, time.time())
             if attempt.outcome != "accepted":
                 log.warning(
                     "alert_not_repeated", target=self.name, incident=name, reason=attempt.reason
