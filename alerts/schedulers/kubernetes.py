@@ -12,7 +12,10 @@ after a crash leaves the next attempt's pods alone. Nodes are marked before any 
 otherwise the controller could place its replacement there again.
 """
 
+import asyncio
+import math
 import re
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -69,6 +72,8 @@ REPLACED_FENCE: Final = "outrider.dev/replaced-fence"
 REPLACED_UP_TO: Final = "outrider.dev/replaced-up-to"
 #: Value of a label. Source: Kubernetes, "Labels and Selectors", syntax and character set.
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?")
+#: The namespaces are probed for Outrider's role at most once in this time, seconds.
+ROLES_SECONDS: Final = 30.0
 
 _T = TypeVar("_T")
 
@@ -92,6 +97,10 @@ class KubernetesScheduler(KubeNodes):
         self._owners = Owners(self._api)
         self._kueue = Kueue(self._api, self._owners, target.job_label)
         self._job_pods = JobPods(self._api, self._owners, target.job_label)
+        #: The namespaces in which the last probe found the role, and its time.
+        self._permitted: tuple[str, ...] = ()
+        self._probed_t = -math.inf
+        self._probing = asyncio.Lock()
 
     async def open(self) -> None:
         await self._api.open()
@@ -123,16 +132,34 @@ class KubernetesScheduler(KubeNodes):
 
     async def _where_permitted(self, read: Callable[[tuple[str, ...]], Awaitable[_T]]) -> _T:
         """Read the jobs' namespaces. One without Outrider's role, as a deleted one, is left out."""
-        namespaces = tuple(self._target.namespaces)
+        namespaces = self._known_permitted() or tuple(self._target.namespaces)
         try:
             return await read(namespaces)
         except SchedulerError as error:
             if error.code != "unauthorised":
                 raise
-            permitted = [name for name in namespaces if await self._job_pods.may_list(name)]
-            if len(permitted) in (0, len(namespaces)):
+            permitted = await self._probe_roles()
+            if permitted in ((), namespaces):
                 raise
-        return await read(tuple(permitted))
+        return await read(permitted)
+
+    def _known_permitted(self) -> tuple[str, ...] | None:
+        """Return the result of the last probe; None: it is too old."""
+        return self._permitted if time.monotonic() < self._probed_t + ROLES_SECONDS else None
+
+    async def _probe_roles(self) -> tuple[str, ...]:
+        """Return the namespaces with Outrider's role. A new probe takes one request for each."""
+        async with self._probing:
+            if self._known_permitted() is None:
+                self._permitted = tuple(
+                    [
+                        name
+                        for name in self._target.namespaces
+                        if await self._job_pods.may_list(name)
+                    ]
+                )
+                self._probed_t = time.monotonic()
+            return self._permitted
 
     async def _pods_on(self, node: str) -> list[JsonObject]:
         return await self._where_permitted(partial(self._job_pods.list_on_node, node=node))

@@ -3,6 +3,7 @@
 Conflicts, broken watches, disruption budgets and bad tokens. Kueue: see `test_kueue`.
 """
 
+import asyncio
 import json
 from collections.abc import Callable
 from pathlib import Path
@@ -21,6 +22,7 @@ from alerts.schedulers.kube_objects import Owner
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.webhook_schema import Data, Message
 from outrider.config.alerts import SpareCheck
+from outrider.config.targets import KubernetesTarget
 from outrider.incidents import Replace
 from testbed.deliveries import row
 
@@ -276,6 +278,62 @@ async def test_a_namespace_without_the_role_hinders_no_job_of_another(start) -> 
     assert kube.placed() == ["n1", "n9", "n3"]
     with pytest.raises(SchedulerError, match="403"):
         await scheduler.restart(msgspec.structs.replace(restart, namespace="deleted"))
+
+
+class Namespaces:
+    """Twenty namespaces without pods. Records the lists, and refuses those in `without_role`."""
+
+    def __init__(self) -> None:
+        self.names = tuple(f"team{number}" for number in range(20))
+        self.without_role: set[str] = set()
+        self.asked: list[str] = []
+        self.scheduler = KubernetesScheduler(
+            KubernetesTarget(name="k", namespaces=self.names), self
+        )
+
+    async def list(self, path, **selectors):
+        namespace = path.split("/")[4]
+        self.asked.append(namespace)
+        await asyncio.sleep(0)
+        if namespace in self.without_role:
+            raise SchedulerError("403", "unauthorised", again=True)
+        return [], "1"
+
+
+@pytest.fixture
+def namespaces(monkeypatch) -> Namespaces:
+    monkeypatch.setattr("alerts.schedulers.kubernetes.ROLES_SECONDS", 1e9)
+    return Namespaces()
+
+
+async def test_questions_share_one_probe_for_a_missing_role(namespaces) -> None:
+    namespaces.without_role = {"team0"}
+    answers = await asyncio.gather(*(namespaces.scheduler.bound_jobs("n1") for _ in range(3)))
+    assert answers == [{}] * 3
+    assert namespaces.asked.count("team1") == 3 + 1
+    namespaces.asked.clear()
+    await namespaces.scheduler.bound_jobs("n1")
+    assert namespaces.asked == list(namespaces.names[1:])
+
+
+async def test_a_namespace_is_read_again_when_its_role_is_back(namespaces, monkeypatch) -> None:
+    namespaces.without_role = {"team0"}
+    await namespaces.scheduler.bound_jobs("n1")
+    namespaces.without_role.clear()
+    namespaces.asked.clear()
+    monkeypatch.setattr("alerts.schedulers.kubernetes.ROLES_SECONDS", 0.0)
+    await namespaces.scheduler.bound_jobs("n1")
+    assert namespaces.asked == list(namespaces.names)
+
+
+async def test_a_token_that_is_refused_everywhere_costs_one_request_a_question(namespaces) -> None:
+    namespaces.without_role = set(namespaces.names)
+    for _ in range(5):
+        with pytest.raises(SchedulerError, match="403"):
+            await namespaces.scheduler.bound_jobs("n1")
+    assert len(namespaces.asked) == 5 + len(namespaces.names)
+    namespaces.without_role.clear()
+    assert await namespaces.scheduler.bound_jobs("n1") == {}
 
 
 async def test_refuses_to_restart_pods_without_owner(start) -> None:
