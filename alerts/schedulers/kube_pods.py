@@ -215,16 +215,17 @@ class JobPods:
             reason = f"the job's controller did not end its pods within {POD_END_SECONDS:g} s"
             raise SchedulerError(reason, "busy", again=True)
         await self.end(stuck, lost)
-        await self.wait_ended(pods)
+        await self.wait_ended(pods, job)
 
-    async def wait_ended(self, pods: list[JsonObject]) -> None:
-        """Wait until the pods are deleted."""
+    async def wait_ended(self, pods: list[JsonObject], job: str) -> None:
+        """Wait until these pods of a job are deleted."""
+        selector = f"{self._label}={job}"
         for namespace in {pod["metadata"]["namespace"] for pod in pods}:
             uids = {
                 pod["metadata"]["uid"] for pod in pods if pod["metadata"]["namespace"] == namespace
             }
             path = f"/api/v1/namespaces/{namespace}/pods"
-            left = await self._api.wait_deleted(path, uids, POD_END_SECONDS)
+            left = await self._api.wait_deleted(path, uids, POD_END_SECONDS, labelSelector=selector)
             if left:
                 reason = f"{len(left)} pods did not end within {POD_END_SECONDS:g} s"
                 raise SchedulerError(reason, "busy", again=True)

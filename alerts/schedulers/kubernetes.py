@@ -300,7 +300,7 @@ class KubernetesScheduler(KubeNodes):
             placement = left_to or placement
         else:
             await self._job_pods.end(old, lost)
-            await self._job_pods.wait_ended(old)
+            await self._job_pods.wait_ended(old, job)
         await self._mark_ended(owner, order)
         if not left_to and (late := await self._watch_start(owner, workload, job, ending.pods)):
             placement += f"; {late}"

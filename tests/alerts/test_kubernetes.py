@@ -6,6 +6,7 @@ Conflicts, broken watches, disruption budgets and bad tokens. Kueue: see `test_k
 import asyncio
 import json
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import kube_cluster
@@ -334,6 +335,25 @@ async def test_a_token_that_is_refused_everywhere_costs_one_request_a_question(n
     assert len(namespaces.asked) == 5 + len(namespaces.names)
     namespaces.without_role.clear()
     assert await namespaces.scheduler.bound_jobs("n1") == {}
+
+
+async def test_a_restart_reads_no_pods_of_other_jobs(start) -> None:
+    requests = []
+    for others in (0, 40):
+        kube, scheduler = await start("Job")
+        for number in range(others):
+            name = f"other-{number}"
+            kube.pods[name] = kube_cluster.pod(name, 0, name, 0, "elsewhere", None)
+        kube._delete_all = partial(remove_pods, kube, [*kube.pods][:3])
+        await scheduler.quarantine(order(node="n2"))
+        assert (await scheduler.restart(RESTART)).status == "done"
+        requests.append(len(kube.requests))
+    assert requests[0] == requests[1]
+
+
+def remove_pods(kube: Kube, names: list[str]) -> None:
+    for name in kube.pods.keys() & names:
+        kube._remove(name)
 
 
 async def test_refuses_to_restart_pods_without_owner(start) -> None:
@@ -677,9 +697,9 @@ async def test_a_restart_that_ends_does_not_mark_a_later_order_as_done(both, mon
     amended = msgspec.structs.replace(RESTART, fence=8)
     wait_ended = scheduler._job_pods.wait_ended
 
-    async def amend_meanwhile(pods: list) -> None:
+    async def amend_meanwhile(pods: list, job: str) -> None:
         monkeypatch.undo()
-        await wait_ended(pods)
+        await wait_ended(pods, job)
         assert kube.placed() == ["n1", "n2", "n3"]
         with monkeypatch.context() as patch, pytest.raises(SchedulerError):
             patch.setattr(scheduler._job_pods, "end", refuse)
