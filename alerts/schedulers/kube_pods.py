@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import json
+import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
@@ -30,6 +31,8 @@ from outrider.units import rfc3339_text
 POD_END_SECONDS: Final = 60.0
 #: Submissions whose owners are remembered.
 KNOWN_MAX: Final = 4096
+#: A name that no owner had is searched for again after this time, seconds.
+SEARCH_SECONDS: Final = 60.0
 #: By this finalizer a Job counts a pod that ends.
 _TRACKING: Final = "batch.kubernetes.io/job-tracking"
 #: Pauses between two lists of a job's pods grow from the first to the second, seconds.
@@ -49,6 +52,8 @@ class JobPods:
         self._label = label
         #: Job and launch -> the topmost owner that was last found; None: there never was one.
         self._known: dict[tuple[str, str], Owner | None] = {}
+        #: Those of them whose last search found nothing -> when that was.
+        self._missed_t: dict[tuple[str, str], float] = {}
 
     async def list_all(self, namespace: str, job: str) -> list[JsonObject]:
         """Return the pods of a job, also those that have ended."""
@@ -82,19 +87,28 @@ class JobPods:
             if pods and (chain := await self._owners.chain(pods[0])):
                 self.remember(job, launch, chain[-1])
                 return chain[-1], pods
-        known = self._known.get((job, launch))
-        if is_uid(launch) and (job, launch) in self._known:  # a name can pass to a new owner
-            owner = await self._read_again(known)
-        else:
+        owner = await self._read_again(self._known.get((job, launch)))
+        if owner is None and self._is_search_due(job, launch):
             owner = await self._search(namespaces, job, launch)
-        self.remember(job, launch, owner or known)
+            self.remember(job, launch, owner or self._known.get((job, launch)))
+            if owner is None:
+                self._missed_t[job, launch] = time.monotonic()
         return None if owner is None else (owner, [])
+
+    def _is_search_due(self, job: str, launch: str) -> bool:
+        """Return whether to search: once for a uid, while a name can pass to a new owner."""
+        if is_uid(launch):
+            return (job, launch) not in self._known
+        return time.monotonic() >= self._missed_t.get((job, launch), -math.inf) + SEARCH_SECONDS
 
     def remember(self, job: str, launch: str, owner: Owner | None) -> None:
         """Note the topmost owner of a submission."""
         self._known[job, launch] = owner and replace(owner, body={"metadata": {"uid": owner.uid}})
+        self._missed_t.pop((job, launch), None)
         if len(self._known) > KNOWN_MAX:
-            del self._known[next(iter(self._known))]
+            oldest = next(iter(self._known))
+            del self._known[oldest]
+            self._missed_t.pop(oldest, None)
 
     def has_existed(self, job: str, launch: str) -> bool:
         """Return whether a submission was found before: if it is not now, it has been deleted."""

@@ -356,6 +356,33 @@ def remove_pods(kube: Kube, names: list[str]) -> None:
         kube._remove(name)
 
 
+def lists_of_jobs(kube: Kube) -> int:
+    return sum(path.endswith("/default/jobs") for _, path, _ in kube.requests)
+
+
+async def test_questions_about_a_job_without_pods_list_all_jobs_once(start) -> None:
+    kube, scheduler = await start("Job")
+    kube.top["spec"]["suspend"] = True
+    for _ in range(3):
+        assert (await scheduler.job("j1", "")).state == "suspended"
+    assert lists_of_jobs(kube) == 1
+
+
+async def test_a_name_that_no_job_has_is_searched_for_at_intervals(start, monkeypatch) -> None:
+    monkeypatch.setattr("alerts.schedulers.kube_pods.SEARCH_SECONDS", 1e9)
+    kube, scheduler = await start("Job")
+    kube.top["spec"]["suspend"] = True
+    assert (await scheduler.job("j1", "")).state == "suspended"
+    owners, kube.owners = kube.owners, {}
+    for _ in range(3):
+        assert (await scheduler.job("j1", "")).state == "cancelled"
+    assert lists_of_jobs(kube) == 2
+    kube.owners = owners
+    kube.top["metadata"]["uid"] = "submitted-again"
+    monkeypatch.setattr("alerts.schedulers.kube_pods.SEARCH_SECONDS", 0.0)
+    assert (await scheduler.job("j1", "")).state == "suspended"
+
+
 async def test_refuses_to_restart_pods_without_owner(start) -> None:
     kube, scheduler = await start("Pod")
     with pytest.raises(SchedulerError) as caught:
