@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import random
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -41,6 +41,7 @@ from alerts.sender import Attempt, Pager, Sender
 from alerts.webhook_schema import read_message
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Audit, Ledger, LedgerError, OutboxRow, RowState
+from detectors.ledger.views import read_leader_state
 from detectors.witness.api import server
 from detectors.witness.fleet_file import POLL_SECONDS as FLEET_POLL_SECONDS
 from detectors.witness.fleet_file import FleetFile
@@ -57,6 +58,7 @@ from outrider.fleet import leaf_of
 from outrider.incident_alerts import ALERT_CHANGED
 from outrider.incidents import ResultDetail
 from outrider.metrics import METRICS
+from outrider.node_conditions import Removal
 from outrider.protocol.wire import UNREADABLE
 from outrider.shell_commands import outrider_command
 from outrider.system.addresses import is_loopback
@@ -137,6 +139,26 @@ class ActionPause:
         return self.holds(row) and row.deadline > time.monotonic()
 
 
+async def _count_dead_letters(rows: Sequence[OutboxRow], ledger: Ledger) -> int:
+    """Return how many of the dead rows need an operator.
+
+    A removal of a node that its scheduler does not know counts while the node is broken and no
+    other scheduler has taken it out: it may be getting jobs under another name. One that was
+    deleted leaves the fleet too, and is then released.
+    """
+    count = sum(row.is_dead_letter for row in rows)
+    of_unknown_nodes = [
+        row
+        for row in rows
+        if row.action in ("quarantine", "drain") and row.detail.reason_code == "no_such_node"
+    ]
+    if not of_unknown_nodes:
+        return count
+    nodes = read_leader_state((await ledger.leader_state()).council).nodes
+    failed = {node.incident for node in nodes.values() if node.removal is Removal.FAILED}
+    return count + sum(row.incident in failed for row in of_unknown_nodes)
+
+
 class DelivererMetrics:
     """Attempts, circuit breakers and the outbox by state, in their own registry."""
 
@@ -172,7 +194,7 @@ class DelivererMetrics:
         try:
             for state in STATES:
                 rows = await ledger.list_rows(state=state, limit=COUNT_MAX)
-                count = sum(row.is_dead_letter for row in rows) if state == "dead" else len(rows)
+                count = await _count_dead_letters(rows, ledger) if state == "dead" else len(rows)
                 self._rows.labels(state).set(count)
         except LedgerError:
             self._rows.clear()

@@ -1,6 +1,7 @@
 """The deliverer's metrics endpoint."""
 
 import asyncio
+import json
 import re
 import time
 import zlib
@@ -8,6 +9,7 @@ from collections.abc import AsyncIterator
 
 import aiohttp
 import pytest
+from msgspec.structs import replace
 
 from alerts.deliverer import DelivererMetrics
 from detectors.ledger.protocol import LedgerError
@@ -41,6 +43,22 @@ async def test_exposes_attempts_breakers_and_rows(leader: Leader) -> None:
     assert 'outrider_outbox_rows{state="pending"} 1.0' in text
     for name in re.findall(r"^# TYPE (\S+)", text, re.MULTILINE):
         assert name.removesuffix("_created") in METRICS or name.endswith("_created")
+
+
+@pytest.mark.parametrize(
+    ("removal", "incident", "count"),
+    [("failed", "i1", 1), ("done", "i1", 0), (None, "", 0), ("failed", "i2", 0)],
+    ids=["still-in-service", "of-another-scheduler", "deleted-and-released", "later-fault"],
+)
+async def test_an_unknown_node_is_a_dead_letter_while_nothing_has_taken_it_out(
+    leader: Leader, removal: str | None, incident: str, count: int
+) -> None:
+    order = replace(row("a", "node.quarantine.requested", node="n2"), action="quarantine")
+    nodes = {"n2": {"state": "broken", "incident": incident, "removal": removal}} if removal else {}
+    await leader.commit(outbox=(order,), council=json.dumps({"nodes": nodes}).encode())
+    await leader.ledger.mark_dead("a", "no such node", ResultDetail(reason_code="no_such_node"))
+    text = (await DelivererMetrics().text(leader.ledger)).decode()
+    assert f'outrider_outbox_rows{{state="dead"}} {count}.0' in text
 
 
 @pytest.mark.parametrize(("token", "status"), [("good", 200), ("bad", 401), ("", 401)])
