@@ -5,6 +5,7 @@ import pytest
 from support.idle_program import machines, sleeping_job
 
 from alerts.schedulers import watch
+from alerts.schedulers.slurm_api import parse_node
 from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW
@@ -42,6 +43,25 @@ async def test_a_node_that_answers_and_stays_down_counts_as_drained(leader, coun
     await slurm.update("NodeName=n1", "State=DOWN", "Reason=Node unexpectedly rebooted")
     view = await view_after_a_turn(leader, slurm)
     assert view.drained == {"n1": "Node unexpectedly rebooted"}
+
+
+@pytest.mark.parametrize(
+    ("states", "drained"),
+    [
+        (["DOWN", "NOT_RESPONDING", "REBOOT_ISSUED"], {"n1": "new driver"}),
+        (["DOWN", "NOT_RESPONDING"], {}),
+        (["ALLOCATED", "REBOOT_REQUESTED"], {}),
+    ],
+)
+async def test_a_silent_node_counts_as_drained_only_if_slurm_reboots_it(
+    leader, council, tmp_path, states, drained
+):
+    async def nodes():
+        return [parse_node({"name": "n1", "state": states, "reason": "new driver"})]
+
+    slurm = SlurmModel(machines("n1"), tmp_path, print)
+    slurm.nodes = nodes
+    assert (await view_after_a_turn(leader, slurm)).drained == drained
 
 
 async def test_only_a_job_that_does_not_train_is_asked_about(leader, council, tmp_path):

@@ -100,3 +100,19 @@ def lose(cluster: Cluster, node: str, *, slots: list[str]) -> Action:
     cluster.stepping, cluster.next_step = True, cluster.now + 0.5
     cluster.run(5)
     return restart
+
+
+def test_an_xid_just_before_the_witnesses_learn_of_a_release_is_a_new_incident() -> None:
+    """The leader releases the node first. The witnesses add the Xid to the old suspicion."""
+    cluster = Cluster(small_fleet())
+    cluster.run(10)
+    cluster.signal("xid", node="n5", gpu=0, value=79)
+    cluster.run(20)
+    cluster.release("n5")
+    cluster.run(0.2)
+    cluster.signal("xid", node="n5", gpu=0, value=79)
+    cluster.run(0.2)
+    cluster.signal("maintenance", node="n5", value="off", source="operator")
+    cluster.run(20)
+    assert cluster.confirmed() == ["gpu.fallen_off_bus"] * 2
+    assert cluster.council.state.nodes["n5"].is_removed

@@ -7,6 +7,8 @@ from witness_doubles import FLEET
 
 from detectors.witness.status import recent_state as module
 from detectors.witness.status.recent_state import RecentState
+from outrider.fleet import Fleet
+from outrider.incidents import JobCondition, Lifecycle
 from outrider.signals import Signal
 from outrider.system.clock import ManualClock
 
@@ -132,3 +134,45 @@ def test_tolerates_malformed_signals(state: RecentState, signal: Signal) -> None
     state.on_signal(signal)
     state.on_signal(step(1, attempt=3))
     assert state.jobs["j1"].step == 1
+
+
+@pytest.fixture
+def all_spares(clock: ManualClock) -> RecentState:
+    """Return a site whose nodes are all spares, as on Kubernetes, with a job on n1 and n3."""
+    state = RecentState(Fleet(nodes=FLEET.nodes, spares=("n1", "n2", "n3")), clock)
+    data = {"attempt": 1, "slots": [["n1", 0], ["n3", 0]]}
+    state.on_signal(Signal(t=1.0, kind="job", job="j", value=1, data=data))
+    return state
+
+
+def test_spares_on_which_a_job_runs_are_busy(all_spares: RecentState) -> None:
+    assert all_spares.busy_spares({}) == {"n1", "n3"}
+
+
+def test_a_spare_in_the_allocation_of_a_job_is_busy(state: RecentState) -> None:
+    assert state.busy_spares({}) == set()
+    data = {"attempt": 2, "slots": [["n1", 0], ["n2", 0]], "spares": ["n3"]}
+    state.on_signal(Signal(t=1.0, kind="job", job="j1", value=2, data=data))
+    assert state.busy_spares({}) == {"n3"}
+
+
+@pytest.mark.parametrize(
+    ("lifecycle", "reason_code", "keeps_nodes"),
+    [
+        (Lifecycle.WAITING, "no_node", True),
+        (Lifecycle.FAILED, "failed", True),
+        (Lifecycle.FAILED, "no_effect", True),
+        (Lifecycle.WAITING, "held", False),
+        (Lifecycle.QUEUED, "queued", False),
+        (Lifecycle.FAILED, "program_failed", False),
+    ],
+)
+def test_spares_stay_busy_while_a_job_without_ranks_waits_on_them(
+    all_spares: RecentState, lifecycle: Lifecycle, reason_code: str, keeps_nodes: bool
+) -> None:
+    for rank in (0, 1):
+        all_spares.on_signal(
+            Signal(t=2.0, kind="process_exit", job="j", rank=rank, value=1, data={"attempt": 1})
+        )
+    condition = JobCondition(state=lifecycle, reason_code=reason_code, since=0)
+    assert all_spares.busy_spares({"j": condition}) == ({"n1", "n3"} if keeps_nodes else set())
