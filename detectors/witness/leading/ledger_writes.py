@@ -309,6 +309,10 @@ class LedgerWrites:
         elif change.event == "resolved":
             recovery = recovery_seconds(record)
             record = msgspec.structs.replace(record, recovery=recovery, standstills={})
+        if before is not None and record.state not in OPEN:
+            for job, outage in by_key(before.standstills, lambda outage: outage.launch).items():
+                ended = OutageChange(t=change.t, incident=change.incident, job=job)
+                self._hold_launchers(ended, outage)
         line = msgspec.to_builtins(change)
         for name in ("extra", "event", "t", "incident"):
             del line[name]
@@ -411,7 +415,7 @@ class LedgerWrites:
         record = msgspec.structs.replace(
             record, standstills=by_name({**outages, change.job: found})
         )
-        if change.pages and (before is None or before.reason_code != found.reason_code):
+        if change.pages and (before is None or _needs_another_page(before, found)):
             record = msgspec.structs.replace(record, stood=found.reason_code)
             self._outage_pages_due[change.incident] = None
         self._write(record, "standstill", {"reason": full_text(found)}, t=change.t)
@@ -510,6 +514,12 @@ class LedgerWrites:
                 line=_encode({**common, **line}),
             )
         )
+
+
+def _needs_another_page(before: JobOutage, found: JobOutage) -> bool:
+    """Return whether a job is down for another reason. Each hold needs its own release."""
+    is_held_again = found.reason_code == "held" and found.why != before.why
+    return found.reason_code != before.reason_code or is_held_again
 
 
 def _has_open_alert(record: IncidentRecord) -> bool:
