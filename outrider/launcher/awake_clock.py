@@ -21,10 +21,10 @@ class AwakeClock:
         self._suspended_seconds = 0.0
         self._resumed_t = float("-inf")
 
-    def has_just_resumed(self) -> bool:
-        """Return whether a suspension has ended within the last seconds."""
+    def has_resumed_within(self, seconds: float) -> bool:
+        """Return whether a suspension has ended that recently."""
         self.now()
-        return self._read_t - self._resumed_t <= GAP_SECONDS
+        return self._read_t - self._resumed_t <= seconds
 
     def now(self) -> float:
         """Return seconds since an arbitrary start."""

@@ -525,10 +525,10 @@ class Coordinator:
             order, without=tuple(name for name in order.without if name not in released)
         )
         # A second fault may be found while the job starts again: the order then names the attempt
-        # before, but a node that the new one uses.
+        # before, but a node that the new one uses. A job may stay on a suspect.
         placement = order.placement or Placement(failures=layout.restarts)
         is_old = order.attempt < layout.attempt or 0 < placement.attempt_fence < layout.fence
-        if is_old and not set(order.without) & set(layout.slots):
+        if is_old and set(order.without).difference(placement.suspects).isdisjoint(layout.slots):
             return
         in_service = {*placement.avoided, *placement.suspects}
         quarantined = [name for name in order.without if name not in in_service]

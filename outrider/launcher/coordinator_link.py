@@ -390,7 +390,8 @@ class CoordinatorLink:
 
     def on_order(self, order: RestartOrder) -> None:
         """Pass the site's restart order on to the coordinator."""
-        if self._clock.has_just_resumed():
+        # After that time the launchers stop a failed attempt themselves, and let its ranks save.
+        if self._clock.has_resumed_within(self._options.plan.order_seconds):
             order = order.with_time_to_save()
         if self.order is None or order.fence > self.order.fence:
             self.order = order

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from drills.chaos.models.machines import Machine, ProcessModel, Program, TaskEnvironment
 from drills.chaos.models.training import AttemptKey, RankModel, TrainingModel
-from outrider.launcher.awake_clock import GAP_SECONDS
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.coordinator import SILENT_SECONDS, Coordinator, JobPlan, Phase
 from outrider.launcher.messages import (
@@ -316,7 +315,7 @@ class LauncherModel(ProcessModel):
                     reason=order.reason or "",
                     placement=order.placement,
                 )
-                if self.is_frozen or time.monotonic() <= self._resumed_t + GAP_SECONDS:
+                if self.is_frozen or time.monotonic() <= self._resumed_t + self.plan.order_seconds:
                     self._order = self._order.with_time_to_save()
                 self._send(self._order)
             case "hold" if order.job is not None:
