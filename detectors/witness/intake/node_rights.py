@@ -41,6 +41,7 @@ USER_SOURCES: Final = frozenset({"launcher", "sdk", "page", "agent", "processes"
 #: Kinds that are read in a log, which may be that of all ranks of a job.
 READ_IN_LOGS: Final = frozenset({"step", "collective_timeout", "collective_error", "rank_error"})
 #: How long a signal waits for the members of its job, seconds. Agents report membership at once.
+#: While that report waits, so do the node's signals: they may show that its ranks have ended.
 WAIT_SECONDS: Final = 30.0
 #: How long a report of a job waits, seconds: agents repeat it every five minutes.
 REPORT_SECONDS: Final = 400.0
@@ -291,7 +292,7 @@ class NodeRights:
             allowed = self._allowed_part(node, signal)
             if allowed is not None:
                 yield structs.replace(allowed, t=now)
-            elif now - received < WAIT_SECONDS:
+            elif now - received < WAIT_SECONDS or waiting.reports:
                 waiting.signals.append((received, signal))
             else:
                 self.refused["foreign_rank"] += 1

@@ -404,7 +404,13 @@ class RecentState:
             return True
         if self._clock.monotonic() - max(history.heard_t, self.started_t) >= UNREPORTED_SECONDS:
             return True
-        return bool(history.slots) and all(map(self.is_silent, history.running_nodes()))
+        return bool(history.slots) and all(
+            self.is_silent(node) or self._has_booted_since(node, history.heard_t)
+            for node in history.running_nodes()
+        )
+
+    def _has_booted_since(self, node: str, t: float) -> bool:
+        return node in self._boots and self._boots[node][1] > t
 
     def pop_ended(self, standing: Container[str] = ()) -> list[str]:
         """Return the jobs that the witnesses may forget, each once.
@@ -448,7 +454,7 @@ class RecentState:
             return False  # agents report running ranks again and again
         if history.source == "site":
             return bool(history.slots)  # the configuration has it until it is changed
-        return any(self._boots[node][1] <= history.heard_t for node in beating & nodes)
+        return not all(self._has_booted_since(node, history.heard_t) for node in beating & nodes)
 
     def _evict(self) -> None:
         """Drop one history, if possible not that of a running job."""
@@ -522,7 +528,7 @@ class RecentState:
                     history.exits[rank] = signal.value
                     if len(history.exits) == len(history.slots) and history.ended_t is None:
                         history.ended_t = self._clock.monotonic()
-        elif signal.value != "end":
+        elif signal.value != "end" and signal.kind != "snapshot":  # agents save dead ranks too
             history.heard_t = self._clock.monotonic()
             if signal.kind in ("step", "phase"):
                 history.ended_t = None
