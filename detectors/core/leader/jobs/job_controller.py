@@ -41,6 +41,7 @@ from outrider.incidents import (
     Decision,
     Incident,
     JobCondition,
+    Replace,
     State,
     WitnessView,
     still_faulty,
@@ -162,11 +163,15 @@ class JobController:
         moves = self.needs.planner.ordered_moves(state) if state and not successor else ()
         decisions = self.outages.give_up(job, reason, now)
         decisions += self._store.leave_job(job, reason, now, successor)
-        for spare in filter(None, (move.to for move in moves)):
-            users = [*self._store.moving_to(spare), *self._store.cluster.jobs_on(spare)]
-            if all(map(self.outages.is_given_up, users)):
-                self._nodes.spares.claimed.pop(spare, None)
+        self._free_spares(job, moves)
         return decisions
+
+    def _free_spares(self, job: str, moves: tuple[Replace, ...]) -> None:
+        """End the claims on spares that a job will not be moved to, unless others need them."""
+        for spare in filter(None, (move.to for move in moves)):
+            moving = (state for state in self._store.moving_to(spare) if state.key != job)
+            if all(map(self.outages.is_given_up, (*moving, *self._store.cluster.jobs_on(spare)))):
+                self._nodes.spares.claimed.pop(spare, None)
 
     # --- incidents ---
 
@@ -346,6 +351,8 @@ class JobController:
             restart.lacks_nodes |= code in ("no_spare", "no_target")
             if code == "pending":
                 self._follow_requeue(state, restart, incident, now)
+            elif code in ("not_supported", "foreign_job", "job_failed"):
+                self._free_spares(state.key, restart.moves)
         if "job_over" in (result.detail.result, code):  # it was cancelled, or its time was over
             is_meant = incident.jobs.get(state.key, 0) >= state.attempt
             return self.give_up(state.key, f"{state.name} has ended", now) if is_meant else []

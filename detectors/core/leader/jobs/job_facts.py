@@ -6,6 +6,7 @@ from detectors.core.leader.incidents.causality import is_commanded, is_program_e
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.attempt_progress import AttemptProgress
 from detectors.core.leader.jobs.job_states import (
+    REPEAT_SECONDS,
     JobFacts,
     WantedRestart,
     effect_due_t,
@@ -84,7 +85,7 @@ class FactFinder:
             scheduled=self._nodes.schedulers.job(state),
             restart=restart,
             is_saving=restart is not None and self._is_saving(state, restart),
-            effect_due_t=effect_due_t(restart, self._policy) if restart else 0.0,
+            effect_due_t=self._effect_due_t(state, restart) if restart else 0.0,
             wanted=wanted,
             storage=self._needs.hanging_storage(state.key, now) if waits_for_storage else "",
             fault=causes[0].fault if causes else "",
@@ -99,6 +100,14 @@ class FactFinder:
             is_stopped_by_outrider=state.job.launcher
             or not state.node_ranks.keys().isdisjoint(ordered.quarantined.keys()),
         )
+
+    def _effect_due_t(self, state: JobState, restart: NewestRestart) -> float:
+        """Return until when an order may start an attempt; one can fail before it is seen."""
+        due_t = effect_due_t(restart, self._policy)
+        job = self._nodes.schedulers.job(state)
+        if restart.outcome == "done" and job and job.state == "failed" and not job.problem:
+            return min(due_t, restart.outcome_t + REPEAT_SECONDS)  # the report is newer by then
+        return due_t
 
     def _node_approval(self, state: JobState) -> str:
         rows = self._nodes.among(state.node_ranks.keys()).values()
