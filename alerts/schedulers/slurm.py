@@ -348,16 +348,19 @@ class SlurmScheduler:
         """Raise SchedulerError if a spare does not exist, or if the job had better keep its nodes.
 
         A job that can do without a new node gives up its allocation only if some node is idle.
-        Whether it may have that one, only Slurm knows.
+        Whether it may have that one, only Slurm knows; a reserved one needs a reservation.
         """
         await self._read_nodes({item.to for item in order.replace if item.to})
         can_stay = order.placement is not None and order.placement.can_stay
         if can_stay and job.states & RUNNING and order.replace:
             nodes = await self._api.nodes()
+            own = set(job.nodes)
+            is_reserved = any("RESERVED" in node.states for node in nodes if node.name in own)
             if not any(
                 "IDLE" in node.states and "DRAIN" not in node.states
                 for node in nodes
                 if job.partition in node.partitions
+                if is_reserved or "RESERVED" not in node.states
             ):
                 reason = f"no node of the partition {job.partition} is idle"
                 raise SchedulerError(reason, "no_spare", again=False)
@@ -523,10 +526,15 @@ class SlurmScheduler:
                 return job.nodes
             has_run = "RUNNING" in job.states
             if waited >= seconds / 3 and _is_passed_over(job):
-                # It gives up the nodes that it asked for first, and takes suspects last.
+                # It gives up the nodes that it asked for first, and takes suspects last: the one
+                # on which it has just failed after all others.
                 kept = set(job.excluded)
-                if waited >= seconds * 2 / 3 or not job.required:
-                    kept = _never_taken(job, order)
+                is_late = waited >= seconds * 2 / 3
+                if is_late or not job.required:
+                    never = _never_taken(job, order)
+                    left = {item.from_ for item in order.replace}
+                    has_others = not order.suspects() <= left
+                    kept = never | (kept & left) if has_others and not is_late else never
                 if job.required or job.held or kept != set(job.excluded):
                     await self._take_any_nodes(job, kept)
         if "PENDING" not in job.states:
@@ -703,7 +711,9 @@ def _scheduled(job: SlurmJob) -> ScheduledJob:
     state = job_state(job.states)
     if state == "pending" and job.held and not _may_be_released(job):
         is_by_slurm = job.reason in FAILED_STARTS
-        return ScheduledJob(state="held", reason=job.reason, is_by_scheduler=is_by_slurm)
+        # The count tells a second hold from the first, whose release no poll has seen.
+        reason = f"{job.reason}; requeues: {job.restarts}" if is_by_slurm else job.reason
+        return ScheduledJob(state="held", reason=reason, is_by_scheduler=is_by_slurm)
     if state is None:
         return ScheduledJob(state="unknown", reason="+".join(sorted(job.states)))
     reason = job.reason if state in ("pending", "held") else ""
