@@ -107,7 +107,7 @@ class ChaosCluster:
         training = self.trainings[label]
         has_launchers = training.spec.has_launchers
         program = self.launchers[label].start if has_launchers else training.start_plain
-        self.scheduler.submit(Submission(training.spec, program))
+        self.scheduler.submit(Submission(training.spec, program, on_host_lost=training.allow_end))
 
     def cancel(self, label: str) -> None:
         """Cancel a job."""

@@ -30,6 +30,8 @@ ROUTINE_SECONDS: Final = 900.0
 OWNER_SECONDS: Final = 200.0
 #: From a rank's end to the Xid that explains it, seconds.
 LATE_XID_SECONDS: Final = 2.0
+#: Until a node that has got its power back sends heartbeats, and counts as repaired, seconds.
+BOOT_SECONDS: Final = 2.0
 #: Jobs of a sweep, and the pause between their submissions, seconds.
 SWEEP_JOBS: Final = 5
 SWEEP_SECONDS: Final = 4.0
@@ -70,9 +72,12 @@ class People:
         while self._judge.has_job_that_could_train():
             await asyncio.sleep(5.0)
         cluster.note(f"operator: has repaired {node}")
+        was_off = not cluster.machines[node].has_power
         cluster.machines[node].repair()
         cluster.machines[node].report(_probe(hangs=cluster.storage.hangs))
         cluster.scheduler.reboot(node)
+        if was_off:
+            await asyncio.sleep(BOOT_SECONDS)
 
     async def command(self, words: list[str], job: DownJob | None = None) -> None:
         """Give a command as soon as the site is up."""

@@ -202,8 +202,8 @@ class RealSite:
                 raise OutriderError(f"{url} does not answer: see the logs in {self._folder}")
             await asyncio.sleep(0.3)
 
-    def send_heartbeat(self, witness: str, node: str, seq: int) -> None:
-        self._client.send_heartbeat(self._credentials[node], "boot", seq, witness)
+    def send_heartbeat(self, witness: str, node: str, boot: str, seq: int) -> None:
+        self._client.send_heartbeat(self._credentials[node], boot, seq, witness)
 
     async def send_signals(self, witness: str, node: str | None, signals: list[Signal]) -> bool:
         assert node is not None  # its deliverers know no scheduler

@@ -29,7 +29,7 @@ class ChaosSite(Protocol):
         """Run all services, and start again those that end."""
         ...
 
-    def send_heartbeat(self, witness: str, node: str, seq: int) -> None:
+    def send_heartbeat(self, witness: str, node: str, boot: str, seq: int) -> None:
         """Send one heartbeat, which may be lost."""
         ...
 

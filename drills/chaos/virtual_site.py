@@ -180,9 +180,9 @@ class VirtualSite:
         for ledger in self._ledgers.values():
             ledger.note_change()
 
-    def send_heartbeat(self, witness: str, node: str, seq: int) -> None:
+    def send_heartbeat(self, witness: str, node: str, boot: str, seq: int) -> None:
         if (service := self._witnesses.get(witness)) is not None:
-            service.datagrams.append((node, seq))
+            service.datagrams.append(Heartbeat(1, node, boot, 1, seq, 0.0, 0.0))
             if not self._processes[witness].stopped:
                 service.drain_heartbeats()
 
@@ -290,11 +290,11 @@ class _VirtualLedger(SqliteLedger):
 
 
 class _VirtualWitness(Witness):
-    """A witness without sockets. `datagrams`: (node, seq) of heartbeats that it has not read."""
+    """A witness without sockets. `datagrams`: the heartbeats that it has not read."""
 
     def __init__(self, config: Config, name: str, ledger: Ledger) -> None:
         super().__init__(config, name, ledger)
-        self.datagrams: list[tuple[str, int]] = []
+        self.datagrams: list[Heartbeat] = []
         self.engine.on_unprobed = lambda node: self._answer_later(node, "none")
 
     def _answer_later(self, node: str, answer: str) -> None:
@@ -305,7 +305,7 @@ class _VirtualWitness(Witness):
 
     def drain_heartbeats(self) -> int:
         waiting, self.datagrams = self.datagrams, []
-        self._on_heartbeats([Heartbeat(1, node, "boot", 1, seq, 0.0, 0.0) for node, seq in waiting])
+        self._on_heartbeats(waiting)
         return len(waiting)
 
     async def post(self, node: str | None, signals: list[Signal], sent: float) -> bool:

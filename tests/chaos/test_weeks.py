@@ -96,11 +96,20 @@ FOUND_AMONG_OTHERS = {
     45439: "a job that Slurm had placed after a move was requeued a second time",
     45581: "a job that lost a node during a move gave its only spare to the healthy node",
     46015: "a replica that failed soon after its peer's node was lost did not save its copy",
+    46323: "exits were dropped while the description of their new pods waited",
+    46596: "a node that had booted again counted as running its rank, so new pods were not seen",
+    46741: "launchers were held back for good after the storage had recovered",
+    46814: "an attempt that had failed unseen was waited for during three minutes",
+    46833: "a late order ended the next attempt for a node that it could stay on",
+    46891: "a job that Slurm held again after its release had no second page",
     47101: "a failed job was forgotten when another team's job of its name got its GPUs",
     47221: "an order for launchers that had ended was waited for until Slurm forgot the job",
+    47316: "an order that came seconds after a suspension ended a rank unsaved",
     47379: "the pod on a lost node stayed, because a move had already named that node",
     47386: "a job's outage ended when its launchers stopped the ranks that hung",
     47425: "a job that trained was requeued, because Slurm had not chosen the spares of an order",
+    47429: "of two suspects, a job got the one on which it had just failed again and again",
+    47722: "a moved job gave its nodes back because a node of a reservation was idle",
 }
 
 

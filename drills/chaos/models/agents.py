@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -39,6 +40,7 @@ class EmulatedAgents:
         self._site = site
         self._nodes = nodes
         self._tasks = tasks
+        self._boots: Counter[str] = Counter()
         self._numbers = itertools.count(1)
         self._spools: dict[tuple[str, str], list[Signal]] = {}
 
@@ -48,7 +50,7 @@ class EmulatedAgents:
             reporting = [node for node in self._nodes if node not in self.dead | self.muted]
             for witness in filter(self._reaches, WITNESSES):
                 for node in reporting:
-                    self._site.send_heartbeat(witness, node, seq)
+                    self._site.send_heartbeat(witness, node, f"boot{self._boots[node]}", seq)
             await asyncio.sleep(1.0)
 
     def report(self, node: str, signal: Signal) -> None:
@@ -64,6 +66,7 @@ class EmulatedAgents:
     def cut_power(self, node: str) -> None:
         """Silence a node; what it has not sent is lost."""
         self.dead.add(node)
+        self._boots[node] += 1
         for witness in WITNESSES:
             self._spools.pop((node, witness), []).clear()
 

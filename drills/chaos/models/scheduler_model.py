@@ -21,11 +21,17 @@ Note = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """A job, and what runs on each of its nodes. `spare_of`: the job that has requested it."""
+    """A job, and what runs on each of its nodes.
+
+    Attributes:
+        spare_of: the job that has requested it.
+        on_host_lost: called before the scheduler ends it for a node without power.
+    """
 
     spec: JobSpec
     program: Program
     spare_of: str = ""
+    on_host_lost: Callable[[], None] = lambda: None
 
 
 class SchedulerModel(Protocol):

@@ -157,6 +157,8 @@ class SlurmModel:
                 if job.submission.spec.has_launchers and name != job.batch_host:  # --no-kill
                     job.tasks.pop(name).kill()
                 else:
+                    if job.tasks[name].is_lost:
+                        job.submission.on_host_lost()
                     self._requeue(job)
 
     def _idle(self) -> list[str]:

@@ -20,8 +20,8 @@ STALL_SECONDS: Final = 3 * STEP_SECONDS
 #: How long ranks wait for each other at the start, and how long one lives on a crashing node.
 RENDEZVOUS_SECONDS: Final = 60.0
 CRASH_SECONDS: Final = 15.0
-#: How long an order to write the copy of a rank that has ended is expected, seconds.
-ORDER_SECONDS: Final = 600.0
+#: How long an attempt is remembered after its last rank has ended, seconds.
+KEPT_SECONDS: Final = 600.0
 #: Steps between two periodic snapshots.
 SNAPSHOT_STEPS: Final = 20
 #: Exit status of a rank whose node is drained, and of one that has saved after SIGTERM.
@@ -192,9 +192,9 @@ class TrainingModel:
             elif self._survivors_exit and any(rank.code is not None for rank in ranks):
                 for rank in running:
                     rank.lose_peer()
-            if any(rank.is_alive or rank.is_writing for rank in ranks):
+            if any(rank.is_alive for rank in ranks):
                 attempt.alive_t = now
-            elif now > attempt.alive_t + ORDER_SECONDS:
+            elif now > attempt.alive_t + KEPT_SECONDS:
                 del self.attempts[key]
 
     def _work(self, attempt: AttemptModel, now: float) -> None:
@@ -266,7 +266,7 @@ class RankModel(ProcessModel):
 
     @property
     def is_writing(self) -> bool:
-        """Whether a snapshot of its state is being written, by itself or by its agent."""
+        """Whether a snapshot of its state is being written."""
         return self._write is not None and not self.is_lost
 
     @property
@@ -387,11 +387,11 @@ class RankModel(ProcessModel):
         elif order.order == "copy" and not order.stalled and not self.is_frozen:
             self._order_copied_step = self._attempt.step
             self._copy()
-        elif order.order == "publish" and not self.is_frozen:
+        elif order.order == "publish" and self.is_alive and not self.is_frozen:
             self._save(order.fence)
 
     def exit(self, code: int, error: str = "", reason: str | None = None) -> None:
-        """End. Its agent finishes a snapshot that it was writing only if that was ordered."""
+        """End. No agent writes the copy of a replica: it only stays for the next attempt."""
         if not self.is_alive:
             return
         self.code = code
@@ -400,8 +400,7 @@ class RankModel(ProcessModel):
             self.machine.rank_failures += 1
             self._attempt.has_lost_rank = True
         self.error = error or self.error
-        if self._write is not None and self._write[2] is None:
-            self._write = None
+        self._write = None
         self._training.note(f"{self._training.label}: rank {self.index} ends with {code}")
         if self._on_exit is not None:
             self._on_exit(self)
@@ -418,7 +417,7 @@ class RankModel(ProcessModel):
             self.machine.copies[self._training.label] = step
 
     def _save(self, fence: int | None) -> None:
-        """Write its newest copy; after its exit the agent does."""
+        """Write its newest copy."""
         self._copy()
         step = self.machine.copies.get(self._training.label)
         if step is not None and step == self._attempt.step:
