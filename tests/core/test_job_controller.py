@@ -986,6 +986,7 @@ def test_the_end_of_every_outage_is_reported_when_a_job_gets_the_gpus_of_several
     stop_all_ranks(cluster, 1)
     cluster.out.clear()
     describe(cluster, "j3", slots=[["n1", 0], ["n6", 0]])
+    cluster.out += cluster.council.advance(cluster.now)
     ended = [(change.job, change.standstill, change.t) for change in outage_changes(cluster.out)]
     assert ended == [("j1", None, cluster.now), ("j2", None, cluster.now)]
 
@@ -1004,6 +1005,7 @@ def test_an_outage_without_a_cause_is_resolved_with_the_reason_and_time_of_its_e
     assert 10 < outage_changes(cluster.out)[-1].t <= cluster.now
     if end == "displaced":
         describe(cluster, "j2", slots=[["n1", 0]])
+        cluster.out += cluster.council.advance(cluster.now)
     elif end == "given up":
         cluster.out += cluster.council.jobs.give_up("j1", "no budget", cluster.now)
     else:
@@ -1096,3 +1098,34 @@ def test_a_job_that_its_namespace_no_longer_has_is_over(namespace, is_over):
     cluster.out += cluster.council.observe(views, cluster.now)
     cluster.run(2)
     assert (condition(cluster).state is Lifecycle.FINISHED) == is_over
+
+
+def test_a_dead_job_whose_gpus_are_taken_is_kept_if_its_scheduler_reports_in_the_same_turn():
+    cluster = running()
+    cluster.submit("7")
+    cluster.run(5)
+    cluster.command("pause")
+    stop_all_ranks(cluster, 1)
+    describe(cluster, "j2", slots=[["n1", 0]], launch="8")
+    scheduler_says(cluster, "failed")
+    assert condition(cluster).reason_code == "paused"
+
+
+@pytest.mark.parametrize(("state", "orders"), [("failed", 2), ("running", 1)])
+def test_a_restart_is_repeated_early_if_its_attempt_has_failed_unseen(state, orders):
+    cluster = running()
+    lose_gpu(cluster)
+    cluster.result(restarts(cluster)[0], "done")
+    scheduler_says(cluster, state)
+    cluster.run(70)
+    assert len(restarts(cluster)) == orders
+
+
+def test_a_restart_that_is_not_supported_does_not_keep_its_spare():
+    cluster = running()
+    lose_gpu(cluster)
+    assert list(cluster.council.state.recovery.claimed) == ["n5"]
+    cluster.result(restarts(cluster)[0], "failed", reason_code="not_supported")
+    cluster.run(100)
+    assert not cluster.council.state.recovery.claimed
+    assert len(restarts(cluster)) == 1

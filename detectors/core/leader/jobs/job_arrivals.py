@@ -22,6 +22,8 @@ class JobArrivals:
         self._jobs = jobs
         self._nodes = nodes
         self._forgotten: list[JobState] = []
+        #: Dead job -> the name of the one that has started on its GPUs since the last pass.
+        self._displaced: dict[str, str] = {}
         self._cluster.on_forget.append(self._forgotten.append)
         for state in self._cluster.jobs.values():
             record = self._known.job(state.key)
@@ -58,10 +60,22 @@ class JobArrivals:
             return decisions
         record.described = state.attempt
         self._jobs.suspects.note_start(state, slots_before if before is state else (), now)
-        for job in self._jobs.outages.displaced_by(state):
-            if not self._may_be_requeued(self._cluster.jobs[job]):
-                decisions += self._jobs.give_up(job, f"{state.name} has got its GPUs", now)
+        self._displaced |= dict.fromkeys(self._jobs.outages.displaced_by(state), state.name)
         return decisions + self._nodes.follow_start(state, now)
+
+    def give_up_displaced(self, now: float) -> list[Decision]:
+        """Give up the jobs that have lost their GPUs for good.
+
+        Not at once: a new leader reads the jobs before the schedulers' reports.
+        """
+        displaced, self._displaced = self._displaced, {}
+        return [
+            decision
+            for job, by in displaced.items()
+            if (state := self._cluster.jobs.get(job)) and self._jobs.outages.is_down(state)
+            if not self._may_be_requeued(state)
+            for decision in self._jobs.give_up(job, f"{by} has got its GPUs", now)
+        ]
 
     def _may_be_requeued(self, state: JobState) -> bool:
         """Return whether a job without nodes can still come back: its scheduler will tell."""
