@@ -173,6 +173,15 @@ def test_a_job_may_start_elsewhere_once_it_is_over() -> None:
     ], "nothing is lost"
 
 
+def test_an_exit_waits_as_long_as_the_description_of_its_start() -> None:
+    site = Site(TRAINING)
+    site.send("n7", description("n7", attempt=2))
+    site.send("n7", about("process_exit", job="j", rank=0, value=1))
+    assert site.wait(4 * WAIT_SECONDS) == []
+    site.over.add("j")
+    assert [signal.kind for signal in site.wait(1.0)] == ["job", "process_exit"]
+
+
 def test_a_name_that_one_node_holds_gives_way_to_two() -> None:
     site = Site(Job(job="j", slots=(("n9", 0),)))
     start = description("n1", "n2")

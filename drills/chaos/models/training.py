@@ -309,10 +309,10 @@ class RankModel(ProcessModel):
             self._announce()
 
     def _raise(self, error: str) -> None:
-        """End by an exception of its own. After a stall, it first saves the copy that it made."""
+        """End by an exception of its own. It first saves a copy of a stall or of an order."""
         step = self._attempt.step
         is_late = time.monotonic() >= self._attempt.step_t + STALL_SECONDS
-        if step is None or not (is_late or step == self._order_copied_step):
+        if step is None or not (is_late or self._write or step == self._order_copied_step):
             self.exit(1, error)
             return
         self.error = error
