@@ -321,6 +321,7 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
         ranks_left: of a job that ends, how many ranks have not exited yet; None: unknown.
         is_unseen: all of its agents are silent, so it may be making steps.
         has_seen_progress: if not, `quiet` counts from when the witness first heard of the attempt.
+        launchers_left: the launchers of all ranks have left on a signal.
     """
 
     kind: StopKind
@@ -330,6 +331,7 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
     ranks_left: int | None = None
     is_unseen: bool = False
     has_seen_progress: bool = True
+    launchers_left: bool = False
 
 
 class Lifecycle(StrEnum):

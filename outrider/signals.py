@@ -866,11 +866,13 @@ class ProcessExitPayload(Payload):
         reason: what the scheduler or launcher says.
         asked_to_stop: it had received SIGTERM: schedulers kill what has not ended some time later.
         error: the exception with which its output ends, as its launcher has read it.
+        launcher_leaves: its launcher got a signal, and ends too.
     """
 
     reason: str | None = None
     error: str | None = None
     asked_to_stop: Flag = None
+    launcher_leaves: Flag = None
 
 
 class RestartPhasesPayload(Payload):

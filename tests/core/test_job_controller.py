@@ -608,6 +608,28 @@ def test_a_job_whose_launchers_were_interrupted_is_not_down_in_its_allocation(
     assert cluster.council.jobs.outages.is_down(job_state(cluster)) is is_down
 
 
+@pytest.mark.parametrize(
+    ("leaving", "start", "is_down"),
+    [(4, 1, False), (0, 1, True), (3, 1, True), (4, 2, True), (4, 0, True)],
+    ids=["step ended", "launchers wait", "one launcher waits", "requeued", "pods"],
+)
+def test_launchers_that_have_left_on_a_signal_do_not_wait(monkeypatch, leaving, start, is_down):
+    monkeypatch.setattr("detectors.core.leader.jobs.job_states.PARTIAL_SECONDS", 10.0)
+    cluster = running()
+    describe(cluster, launcher=True, slots=[[f"n{number}", 0] for number in range(1, 5)])
+    job = ScheduledJob(state="running", launch=cluster.launch, attempt=1, start=start)
+    cluster.council.observe(SchedulerViews([SchedulerView(jobs={"j1": job})]), cluster.now)
+    cluster.stepping = False
+    for rank in range(4):
+        data = {"reason": "cancelled", "launcher_leaves": rank < leaving}
+        cluster.signal("process_exit", job="j1", rank=rank, value=-15, data=data)
+    cluster.run(5)
+    assert condition(cluster).state == ("waiting" if is_down else "finished")
+    cluster.restart(*WITNESSES)
+    cluster.run(25)
+    assert cluster.council.jobs.outages.is_down(job_state(cluster)) is is_down
+
+
 def test_a_job_that_is_over_is_forgotten():
     cluster = running()
     cluster.kill(1)

@@ -639,6 +639,8 @@ class RankManager:
             data["reason"] = report.reason
         if report.error:
             data["error"] = report.error[:ERROR_CHARS_MAX]
+        if report.launcher_leaves:
+            data["launcher_leaves"] = True
         self._owners.set_over(
             job_key(report.job, report.launch),
             is_over=report.code == 0 or report.reason in ("cancelled", "planned"),

@@ -24,6 +24,7 @@ class KnownJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         step_seconds: its usual step; None: not known.
         stop: why it makes no progress; None: it does.
         first_steps_left: after `step`, in which its attempt may still compile.
+        launchers_left: as in `JobStop`.
     """
 
     attempt: int
@@ -33,6 +34,7 @@ class KnownJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     step_seconds: float | None = None
     stop: StopKind | None = None
     first_steps_left: int = 0
+    launchers_left: bool = False
 
 
 class KnownLoss(msgspec.Struct, frozen=True, kw_only=True):

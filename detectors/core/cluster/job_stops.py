@@ -44,6 +44,7 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
         step_seconds=state.steps.value or 0.0,
         has_seen_progress=state.progress_t != NEVER,
         ranks_left=state.size - len(state.exits) if state.knows_exits else None,
+        launchers_left=state.launchers_left,
     )
 
 

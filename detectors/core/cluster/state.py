@@ -347,6 +347,8 @@ class JobState:
         self.rank_phase_t: dict[int, float] = {}
         #: rank -> (exit code, when).
         self.exits: dict[int, tuple[int, float]] = {}
+        #: Ranks whose launchers have left on a signal.
+        self.without_launcher: set[int] = set()
         #: False if some may have been reported before the witness was restarted.
         self.knows_exits = True
         #: Ranks that report phases, and have neither ended their run well nor exited with 0.
@@ -422,6 +424,11 @@ class JobState:
         return 0 < self.size == len(self.exits)
 
     @property
+    def launchers_left(self) -> bool:
+        """Whether the launchers of all ranks have left on a signal."""
+        return 0 < self.size == len(self.without_launcher)
+
+    @property
     def is_watched(self) -> bool:
         """Whether progress is expected: this attempt has reported some, or one before it has."""
         return self.reported or (self.attempt > 1 and len(self.steps) > 0)
@@ -454,6 +461,8 @@ class JobState:
         if known.stop not in (None, "hang", "failed"):
             self.outcome = known.stop
             self.ended_t = now
+        if known.launchers_left:
+            self.without_launcher = set(range(self.size))
         self.stepping = known.step >= 0
         self.first_steps_left = known.first_steps_left if self.stepping else FIRST_STEPS
         if known.step_seconds is not None:

@@ -43,6 +43,7 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
         is_by_scheduler: it is held because it failed to start, and not by a person.
         is_blocked: it is pending for a reason that no free node would remove.
         absent_from: the namespaces that have no job with this uid.
+        start: how often the scheduler has started it; 0: it replaces launchers without counting.
     """
 
     state: SchedulerState
@@ -53,6 +54,7 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
     is_by_scheduler: bool = False
     is_blocked: bool = False
     absent_from: tuple[str, ...] = ()
+    start: int = 0
 
     @property
     def has_ended(self) -> bool:

@@ -147,6 +147,7 @@ class WitnessViews(Rule):
                     step_seconds=state.steps.value,
                     stop=self._known_stop(state),
                     first_steps_left=state.first_steps_left,
+                    launchers_left=state.launchers_left,
                 )
 
     def _known_stop(self, state: JobState) -> StopKind | None:

@@ -62,6 +62,7 @@ class ExitReport(msgspec.Struct, kw_only=True):
     """A launcher's report that a process has exited.
 
     `code` < 0: minus the signal. `error`: the exception with which its output ends.
+    `launcher_leaves`: the launcher got a signal, and ends too.
     """
 
     job: str
@@ -73,6 +74,7 @@ class ExitReport(msgspec.Struct, kw_only=True):
     pid: int = 0
     reason: str | None = None
     error: str = ""
+    launcher_leaves: bool = False
 
 
 class JobDescription(msgspec.Struct, kw_only=True):

@@ -27,6 +27,7 @@ from outrider.incidents import (
 )
 from outrider.outage_text import restart_advice
 from outrider.parsers.text.hostlist import compress
+from outrider.rank_environment import start_of_attempt
 from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.shell_commands import outrider_command
 
@@ -169,6 +170,9 @@ class JobFacts:
     @property
     def keeps_launchers(self) -> bool:
         """Whether its scheduler still runs launchers of it, which may wait for each other."""
+        is_same_start = self.scheduled and self.scheduled.start == start_of_attempt(self.attempt)
+        if is_same_start and self.stop is not None and self.stop.launchers_left:
+            return False  # only its allocation continues
         return self.has_launchers and self.scheduler_state in ("running", "partial", "starting")
 
     @property

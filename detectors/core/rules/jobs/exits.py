@@ -166,6 +166,8 @@ class ExitRule(Rule):
             state.exits[rank] = (code, now)
             if code == 0:
                 state.unfinished.discard(rank)
+            if payload.launcher_leaves:
+                state.without_launcher.add(rank)
         if payload.error and rank is not None:
             self._errors.add_exception(state, rank, payload.error, now)
         if not reason and _precedes_teardown(state, code, payload):
