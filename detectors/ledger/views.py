@@ -195,6 +195,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         ended: `ended` or `failed`; None: it runs, or that is unknown.
+        shrunk_from: the most ranks that an elastic job has had; None: it has no fewer now.
         heard_s: seconds since a running rank was heard; None: never.
         spares: nodes that wait in its allocation.
         id: its scheduler's; empty: it has none. `user`: the number of its user.
@@ -211,6 +212,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     attempt: int = 1
     ranks: int | None = None
+    shrunk_from: int | None = None
     ended: str | None = None
     state: str = "unknown"
     heard_s: float | None = None

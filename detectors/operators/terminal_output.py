@@ -93,6 +93,8 @@ def print_status(status: StatusView) -> None:
     for job, line in status.jobs.items():
         shown = f"{line.owner.namespace}/{line.name}" if line.owner.namespace else job
         ranks = counted(line.ranks, "rank")
+        if line.shrunk_from:
+            ranks += f" (shrunk from {line.shrunk_from})"
         text = f"job {shown}: attempt {line.attempt}, {ranks}, {_job_state(line)}"
         if line.goodput is not None:
             text += f", goodput {100 * line.goodput:.1f} %"

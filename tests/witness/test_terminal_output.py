@@ -4,6 +4,10 @@ import pytest
 
 from detectors.ledger.views import IncidentView, StatusView, read_view
 from detectors.operators.terminal_output import print_incident, print_status
+from detectors.witness.status.recent_state import RecentState
+from outrider.fleet import Fleet
+from outrider.signals import Signal
+from outrider.system.clock import SystemClock
 
 
 def test_status_names_quarantined_nodes_and_repairs(capsys: pytest.CaptureFixture[str]) -> None:
@@ -53,3 +57,19 @@ def test_status_shows_what_saving_and_a_fault_cost(capsys: pytest.CaptureFixture
     assert [line.strip() for line in capsys.readouterr().out.splitlines() if "saving" in line] == [
         "overhead of saving 0.4 %; a killed rank would cost 1 step, a lost node 17 steps"
     ]
+
+
+def test_status_says_that_an_elastic_job_has_shrunk(capsys: pytest.CaptureFixture[str]) -> None:
+    recent = RecentState(Fleet(), SystemClock())
+
+    def shown(attempt: int, ranks: int, epoch: int = 0) -> str:
+        data = {"slots": [["n1", gpu] for gpu in range(ranks)], "nodes_min": 1, "epoch": epoch}
+        recent.on_signal(Signal(t=0.0, kind="job", job="llm", value=attempt, data=data))
+        print_status(StatusView(jobs=recent.job_states()))
+        return capsys.readouterr().out
+
+    assert "shrunk" not in shown(1, 3)
+    assert "2 ranks (shrunk from 3)" in shown(2, 2)
+    assert "1 rank (shrunk from 3)" in shown(3, 1)
+    assert "shrunk" not in shown(4, 3)
+    assert "shrunk" not in shown(1, 2, epoch=1), "its owner has started it with fewer"

@@ -107,6 +107,7 @@ class JobHistory:
         job: how lists and metrics name it: its key if another job had its name when it began.
         source: who described the job: `site` (the configuration), else the signal's source.
         epoch: how often it has begun to count its attempts again.
+        ranks_max: the most ranks that it has had since it began to count, if it is elastic.
         timeouts: node -> time-outs of collectives that its ranks reported.
         shed: number of points that were thinned out.
         exits: rank -> exit code in this attempt.
@@ -126,6 +127,7 @@ class JobHistory:
     spares: tuple[str, ...] = ()
     source: str = "site"
     epoch: int = 0
+    ranks_max: int = 0
     phase: str | None = None
     step: int = -1
     points: list[StepPoint] = field(default_factory=list)
@@ -356,6 +358,7 @@ class RecentState:
             history.job: JobStatus(
                 attempt=history.attempt,
                 ranks=len(history.slots),
+                shrunk_from=history.ranks_max if history.ranks_max > len(history.slots) else None,
                 ended=history.ended,
                 spares=history.spares,
                 state=history.state,
@@ -490,6 +493,8 @@ class RecentState:
                 if not history.slots:
                     self._take_name(history)
                 self._set_slots(history, signal.data.get("slots"))
+                if signal.data.get("nodes_min"):
+                    history.ranks_max = max(history.ranks_max, len(history.slots))
                 spares = signal.data.get("spares")
                 history.spares = tuple(map(str, spares)) if isinstance(spares, list | tuple) else ()
             case "step":
@@ -548,6 +553,8 @@ class RecentState:
         if attempt < history.attempt and not started_again:
             return False
         if attempt > history.attempt or started_again:
+            if attempt <= history.attempt:
+                history.ranks_max = 0
             history.attempt = attempt
             history.step = -1
             history.phase = None
