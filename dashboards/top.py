@@ -21,6 +21,7 @@ from outrider.cli.plurals import counted
 from outrider.config.site import read_config
 from outrider.errors import OutriderError
 from outrider.outage_text import full_text
+from outrider.rank_environment import attempt_text
 
 if TYPE_CHECKING:
     from rich.console import Group
@@ -229,7 +230,7 @@ def _jobs_table(jobs: Sequence[JobLine], rates: StepRates, limit: int) -> "Table
         rate = 0.0 if job.standing else rates.per_minute(job.job)
         table.add_row(
             Text(plain(job.job)),
-            str(job.attempt),
+            attempt_text(job.attempt),
             str(job.ranks or "?"),
             Text(plain(_state_text(job))),
             "?" if job.step is None else str(job.step),

@@ -174,6 +174,12 @@ def start_of_attempt(attempt: int) -> int:
     return (attempt - 1) // ATTEMPTS_IN_START + 1
 
 
+def attempt_text(attempt: int) -> str:
+    """Return an attempt's number for people: `3`, or `1 (start 2)` for 1001."""
+    start = start_of_attempt(attempt)
+    return f"{attempt - first_attempt_in(start) + 1} (start {start})" if start > 1 else str(attempt)
+
+
 def restarts_of(environment: Mapping[str, str]) -> int:
     """Return how often torchrun has restarted the ranks within this start.
 

@@ -34,6 +34,7 @@ from outrider.node_conditions import (
 )
 from outrider.outage_text import condition_text, full_text
 from outrider.parsers.text.hostlist import compress
+from outrider.rank_environment import attempt_text
 from outrider.shell_commands import outrider_command
 from outrider.site_health import SiteHealth
 
@@ -95,7 +96,7 @@ def print_status(status: StatusView) -> None:
         ranks = counted(line.ranks, "rank")
         if line.shrunk_from:
             ranks += f" (shrunk from {line.shrunk_from})"
-        text = f"job {shown}: attempt {line.attempt}, {ranks}, {_job_state(line)}"
+        text = f"job {shown}: attempt {attempt_text(line.attempt)}, {ranks}, {_job_state(line)}"
         if line.goodput is not None:
             text += f", goodput {100 * line.goodput:.1f} %"
         whose = (

@@ -73,3 +73,13 @@ def test_status_says_that_an_elastic_job_has_shrunk(capsys: pytest.CaptureFixtur
     assert "1 rank (shrunk from 3)" in shown(3, 1)
     assert "shrunk" not in shown(4, 3)
     assert "shrunk" not in shown(1, 2, epoch=1), "its owner has started it with fewer"
+
+
+@pytest.mark.parametrize(
+    ("attempt", "text"), [(3, "3"), (1001, "1 (start 2)"), (2004, "4 (start 3)")]
+)
+def test_status_counts_attempts_within_a_start(
+    capsys: pytest.CaptureFixture[str], attempt: int, text: str
+) -> None:
+    print_status(read_view(StatusView, {"jobs": {"a": {"attempt": attempt}}}))
+    assert f"job a: attempt {text}," in capsys.readouterr().out

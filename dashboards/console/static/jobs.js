@@ -12,6 +12,13 @@ const EVERY_MS = 2000;
 const INTERVALS_MS = 5000;
 /** Unless a range is chosen, a job's page begins shortly before its first known step, at most a day ago. */
 const DAY_SECONDS = 86400;
+/** As in `outrider.rank_environment`: the second start of a job begins with attempt 1001. */
+const ATTEMPTS_IN_START = 1000;
+
+function attemptText(attempt) {
+  const start = Math.ceil(attempt / ATTEMPTS_IN_START);
+  return start > 1 ? `${attempt - (start - 1) * ATTEMPTS_IN_START} (${t("start {n}", { n: start })})` : text(attempt);
+}
 const LEAD_SECONDS = 10;
 const NODES_MAX = 200;
 /** Jobs on the first page. */
@@ -45,7 +52,7 @@ function JobTable({ jobs, limit = Infinity, isExplained = () => true }) {
   const shown = [...jobs].sort((a, b) => urgency(a) - urgency(b) || text(a.job).localeCompare(text(b.job))).slice(0, limit);
   const rows = shown.map((job) => [
     html`<a href=${link("job", job.job)}>${text(job.job)}</a>`, html`<${JobState} job=${job} />`,
-    age(job), percent(job.goodput), job.step === null ? t("unknown") : text(job.step), figure(job.loss), stepTime(job), text(job.attempt), text(job.ranks), text(job.nodes),
+    age(job), percent(job.goodput), job.step === null ? t("unknown") : text(job.step), figure(job.loss), stepTime(job), attemptText(job.attempt), text(job.ranks), text(job.nodes),
   ]);
   return html`${shown.filter(isExplained).map((job) => html`<${Standing} key=${job.job} job=${job} />`)}
     <${Table} caption=${t("Jobs")} heads=${[t("job"), t("state"), t("age"), t("goodput"), t("step"), t("loss"), t("step time"), t("attempt"), t("ranks"), t("nodes")]} isCompact rows=${rows} empty=${t("No job is seen. A job appears here when it starts on a node with an agent:")} command="outrider run --nproc-per-node 8 train.py" />
@@ -106,7 +113,7 @@ export function JobPage({ name }) {
   if (!job) return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${name}</p><h1>${name}</h1><${Wait} error=${error} />`;
   const facts = [
     [t("phase"), t(text(job.phase) || "unknown")], [t("step"), job.step === null ? t("unknown") : job.step], [t("loss"), figure(job.loss)],
-    [t("step time"), stepTime(job)], [t("attempt"), job.attempt], [t("ranks"), job.ranks],
+    [t("step time"), stepTime(job)], [t("attempt"), attemptText(job.attempt)], [t("ranks"), job.ranks],
     [t("last step"), job.wall ? ago(job.wall) : t("unknown")], [t("age"), age(job)], [t("goodput"), percent(job.goodput)],
     ...(job.saving ? [[t("overhead of saving"), percent(job.saving.overhead)],
       [t("steps lost with a rank"), job.saving.rank_risk_steps ?? t("unknown")], [t("steps lost with a node"), job.saving.node_risk_steps ?? t("unknown")]] : []),
@@ -157,7 +164,7 @@ function concerns(incident, job) {
 }
 
 const Marks = ({ marks }) => html`<${Table} caption=${t("Snapshots and restarts")} heads=${[t("when"), t("what"), t("step"), t("detail")]}
-  rows=${[...marks].reverse().map((mark) => [html`<${When} wall=${mark.wall} />`, mark.kind === "attempt" ? t("start {n}", { n: text(mark.text) }) : `${t(text(mark.kind))} ${t(text(mark.text))}`,
+  rows=${[...marks].reverse().map((mark) => [html`<${When} wall=${mark.wall} />`, mark.kind === "attempt" ? `${t("attempt")} ${attemptText(mark.text)}` : `${t(text(mark.kind))} ${t(text(mark.text))}`,
     text(mark.step), [text(mark.cause), mark.rank === null ? "" : `${t("rank")} ${mark.rank}`, mark.count > 1 ? t("reported {n} times", { n: mark.count }) : ""].filter(Boolean).join(" · ")])} />`;
 
 function Slots({ slots }) {

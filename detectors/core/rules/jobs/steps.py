@@ -15,6 +15,7 @@ from detectors.core.rules.jobs.lost_work import LostWorkRule
 from detectors.core.rules.jobs.resume import ResumeRule
 from detectors.core.rules.jobs.stragglers import StragglerRule
 from outrider.protocol.step_summaries import NodeSteps
+from outrider.rank_environment import attempt_text
 from outrider.signals import Payload, Signal, SnapshotPayload, StepPayload
 
 
@@ -102,5 +103,5 @@ class StepRules(Rule):
                 continue  # `RerunRule` retracts it
             if attempt is not None and old.subject.job == state.key and attempt < state.attempt:
                 self.suspicions.retract(
-                    key, now, f"{state.name} runs again, in attempt {state.attempt}"
+                    key, now, f"{state.name} runs again, in attempt {attempt_text(state.attempt)}"
                 )
