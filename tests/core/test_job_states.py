@@ -320,12 +320,29 @@ def test_a_state_that_outlasts_its_limit_is_failed_and_keeps_its_reason():
         (order("failed", "no_spare") | wanted(lacking=("n2",)), "free a node"),
         (order("failed", "no_spare"), "free a node"),
         (order("failed", "not_supported"), "submit it again"),
+        (order("failed", "no_such_job"), "submit it again"),
+        (order("failed", "no_such_job") | {"has_pods": True}, "delete its pods"),
+        (order("failed", "not_supported") | {"has_pods": True}, "delete its pods"),
         (scheduler("partial"), "free a node"),
         (STORAGE, "storage"),
     ],
 )
 def test_the_advice_is_what_brings_this_job_back(facts, advice):
     assert advice in condition_of(DOWN | facts).advice
+
+
+@pytest.mark.parametrize(
+    ("facts", "why"),
+    [
+        (scheduler("cancelled"), "It was cancelled"),
+        (scheduler("cancelled", "TIMEOUT"), "Its scheduler has ended it (TIMEOUT)"),
+        (scheduler("failed"), "It has failed"),
+        (scheduler("gone", "BackoffLimit"), "It has failed"),
+        ({}, "It is over"),
+    ],
+)
+def test_a_job_that_was_given_up_says_how_it_ended(facts, why):
+    assert condition_of(facts | {"is_given_up": True}).why.startswith(why)
 
 
 @pytest.mark.parametrize(

@@ -59,6 +59,8 @@ PODS_STARTING: Final = "pods_starting"
 #: Why an order fails if it has to wait for a node, and why it would fail again.
 _WAITS: Final = frozenset({"no_spare", "pending", "suspended"})
 _HOPELESS: Final = frozenset({"no_target", "job_failed", "foreign_job", "not_supported"})
+#: Why an operator's restart would fail as the last order has.
+_OUT_OF_REACH: Final = frozenset({"no_such_job", "foreign_job", "not_supported"})
 
 
 class ControllerStep(Enum):
@@ -148,6 +150,7 @@ class JobFacts:
     node_approval: str = ""
     approval_t: float | None = None
     has_launchers: bool = False
+    has_pods: bool = False
     is_stopped_by_outrider: bool = False
 
     @property
@@ -191,8 +194,12 @@ class JobFacts:
         order = self.order
         if self.scheduler_state == "gone" or (order and order.error_code == "job_failed"):
             return "submit it again"
-        if order and order.error_code == "not_supported":
-            return "end it if it still runs, and submit it again"
+        if order and order.error_code in _OUT_OF_REACH:
+            return (
+                "delete its pods"
+                if self.has_pods
+                else "end it if it still runs, and submit it again"
+            )
         return restart_advice(self.job, "", self.holds)
 
 
@@ -277,13 +284,17 @@ _PROGRAM_FAILED: Final = JobAssessment(
 def _cancelled(facts: JobFacts) -> JobAssessment | None:
     if facts.is_given_up and facts.is_left_to_owner:
         return _PROGRAM_FAILED
-    if facts.is_given_up:
-        return JobAssessment(Lifecycle.FINISHED, "cancelled", "It was cancelled or given up")
-    if facts.scheduler_state != "cancelled":
+    job = facts.scheduled
+    if job is not None and job.state == "cancelled":
+        why = f"Its scheduler has ended it ({job.reason})" if job.reason else "It was cancelled"
+    elif not facts.is_given_up:
         return None
-    return JobAssessment(
-        Lifecycle.FINISHED, "cancelled", "It was cancelled or given up", step=ControllerStep.GIVE_UP
-    )
+    elif facts.scheduler_state == "failed" or facts.scheduler_failure:
+        why = "It has failed, and Outrider does not start it again"
+    else:
+        why = "It is over, and Outrider does not start it again"
+    step = ControllerStep.NOTHING if facts.is_given_up else ControllerStep.GIVE_UP
+    return JobAssessment(Lifecycle.FINISHED, "cancelled", why, step=step)
 
 
 def _failed_to_start(facts: JobFacts) -> JobAssessment | None:
