@@ -298,3 +298,12 @@ def test_a_rank_within_a_communicator_names_no_node(ranks_of: str | None, node: 
 def test_many_ranks_are_named_in_a_few_words() -> None:
     assert name_ranks(set(range(10_000)) - {77}) == "9999 ranks (0-76, 78-9999)"
     assert name_ranks(range(0, 10_000, 2)) == "5000 ranks (0, 2, 4, 6, ..)"
+
+
+def test_a_hung_job_that_begins_to_save_is_not_said_to_move_again() -> None:
+    cluster = standing()
+    cluster.run(45)
+    (hang,) = cluster.council.open.values()
+    cluster.signal("phase", job="j1", rank=0, value="checkpoint")
+    cluster.run(3)
+    assert "resolved: a rank is active again, without a new step" in hang.explanation

@@ -141,14 +141,14 @@ class HangRule(Rule):
 
     def job_advanced(self, state: JobState, now: float) -> None:
         """Handle a new step; the first ones give the job its step time."""
-        self._progressed(state, now)
+        self._progressed(state, now, "it moves again")
         if state.steps_seen <= STEP_TIME_WINDOW + 1:
             self._wake(state)
 
     def phase_reported(self, state: JobState, now: float) -> None:
         """Handle a phase, which has its own limit."""
         if state.moved_t == now:
-            self._progressed(state, now)
+            self._progressed(state, now, "a rank is active again, without a new step")
         self._wake(state)
 
     def job_described(self, state: JobState, now: float) -> None:
@@ -178,12 +178,12 @@ class HangRule(Rule):
         if self.suspected:
             self._report_stalls(sorted(self.suspected.items()), now)
 
-    def _progressed(self, state: JobState, now: float) -> None:
+    def _progressed(self, state: JobState, now: float, how: str) -> None:
         """Retract the suspicion of a job that makes progress again, and drop older evidence."""
         name = state.key
         if name in self.suspected:
             is_ending = state.phase == "end" or "end" in state.rank_phase.values()
-            what = "it is ending" if is_ending else "it moves again"
+            what = "it is ending" if is_ending else how
             self._release(state, now, f"{what} (step {state.step})")
         if name in self._timeouts:
             known = self._timeouts.pop(name)
