@@ -407,7 +407,7 @@ class Resumer:
         if identity.world == 1 and not (identity.agent or identity.copies):
             cause = "a single process keeps its last step only under `outrider run` or an agent"
         elif identity.attempt == 1:
-            cause = "no snapshot was completed at its end, and a new submission reads no copies"
+            cause = "no snapshot was completed at its end, and a new or resumed job reads no copies"
         else:
             cause = "no snapshot was completed at the fault, and no later step is whole in memory"
         return f"{cause}; save_every_steps and save_every_seconds limit such a loss"
