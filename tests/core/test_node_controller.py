@@ -187,3 +187,17 @@ def test_an_unstarted_job_stays_on_a_drained_node_during_its_maintenance():
     assert moved_jobs(cluster) == []
     cluster.command("maintenance_off", "llm")
     assert moved_jobs(cluster) == ["research/llm"]
+
+
+def test_a_node_that_is_removed_after_its_job_has_recovered_is_not_called_resolved():
+    cluster = running()
+    cluster.command("pause")
+    cluster.signal("xid", node="n2", gpu=0, value=79)
+    cluster.kill(1)
+    cluster.run(5)
+    move_to_spare(cluster)
+    assert not cluster.council.open
+    cluster.command("resume")
+    cluster.run(2)
+    removal = [action for action in cluster.actions() if action.action == "quarantine"][-1]
+    assert removal.is_carried_out and "GPU" in removal.reason and "resolved" not in removal.reason

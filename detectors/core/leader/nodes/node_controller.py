@@ -21,8 +21,10 @@ from detectors.core.leader.nodes.unstarted_jobs import has_ranks, jobs_called
 from detectors.core.leader.orders.action_limits import HOUR
 from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
+from outrider.catalogue import FAULTS
 from outrider.incidents import (
     CONFIRMED,
+    OPEN,
     Action,
     ActionName,
     ActionResult,
@@ -126,7 +128,9 @@ class NodeController:
             incident.details.short_of_spares = request.objection.text
         times = self._gate.limiter.times_removed(node, now) + self._is_in_service(node)
         again = f"; taken out {times} times recently" if times > 1 else ""
-        reason = incident.explanation + again
+        # The explanation of a closed incident ends with "resolved", but the node is still broken.
+        cause = incident.explanation if incident.state in OPEN else FAULTS[incident.fault].summary
+        reason = cause + again
         target = NodeTarget(node=node, unstarted=unstarted or UNSET)
         return WantedOrder(request, target, reason, times_removed=times)
 
