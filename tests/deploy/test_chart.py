@@ -56,6 +56,15 @@ def render(values: dict[str, Any]) -> list[dict[str, Any]]:
     return [part for text in texts for part in yaml.safe_load_all(text) if part]
 
 
+@pytest.mark.parametrize("users", [[], [1000]])
+def test_the_notes_warn_while_only_root_may_use_the_agent(users: list[int]) -> None:
+    helm = pytest.importorskip("helm_python.chart")
+    with helm.Chart.load(CHART) as chart:
+        files = chart.render({"agent": {"users": users}}, name="outrider", namespace="monitoring")
+    (notes,) = (text for name, text in files.items() if name.endswith("NOTES.txt"))
+    assert ("agent.users" in notes) == (not users)
+
+
 def settings(objects: list[dict[str, Any]]) -> str:
     (found,) = [manifest for manifest in objects if "outrider.toml" in manifest.get("data", {})]
     return found["data"]["outrider.toml"]

@@ -52,7 +52,8 @@ agent:
   nodeSelector: {}
   tolerations:
     - operator: Exists
-  # Users whose jobs may use the agent, by number. Root always may.
+  # Users whose jobs may use the agent, by number. Root always may. The jobs of other users are
+  # neither watched nor recovered.
   users: []
   # Folders on every node that are probed for hanging storage, such as /mnt/checkpoints.
   mounts: []
