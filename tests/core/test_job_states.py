@@ -440,3 +440,18 @@ def test_ranks_that_stop_soon_after_a_decision_were_stopped_for_its_fault(kind, 
 def test_a_job_that_is_suspended_while_it_is_down_wakes_nobody_until_its_limit(now, needs_person):
     facts = DOWN | order("failed", "no_spare") | scheduler("suspended") | at(now)
     assert condition_of(facts).needs_person is needs_person
+
+
+@pytest.mark.parametrize(
+    ("facts", "needs_person"),
+    [
+        ({}, False),
+        ({"is_program_error": False}, True),
+        (stop("failed"), True),
+        ({"has_pods": True}, True),
+    ],
+)
+def test_killed_ranks_that_no_scheduler_can_restart_are_left_to_their_owner(facts, needs_person):
+    killed = DOWN | stop("dead") | {"is_program_error": True} | wanted() | at(SINCE + 100)
+    refusal = scheduler("running") | order("failed", "not_supported")
+    assert condition_of(killed | refusal | facts).needs_person is needs_person

@@ -337,6 +337,10 @@ def _program_has_failed(facts: JobFacts) -> JobAssessment | None:
     was_started = facts.order and facts.order.outcome == "done" and not facts.has_launchers
     may_restart = facts.wanted is not None and not (is_final or was_started)
     has_ended = facts.scheduler_state == "gone" if may_restart else facts.has_ended_in_scheduler
+    # Such as a step that was killed in an interactive allocation, which outlives it.
+    is_refused = facts.order and facts.order.error_code == "not_supported" and not facts.has_pods
+    if is_refused and facts.stop is not None and facts.stop.kind == "dead":
+        return _PROGRAM_FAILED
     return _PROGRAM_FAILED if has_ended or facts.is_left_to_owner else None
 
 
