@@ -718,7 +718,7 @@ def _scheduled(job: SlurmJob) -> ScheduledJob:
         return ScheduledJob(state="unknown", reason="+".join(sorted(job.states)))
     reason = job.reason if state in ("pending", "held") else ""
     is_blocked = reason.replace("_", " ").startswith(BLOCKING_REASONS)  # scontrol joins words
-    return ScheduledJob(state=state, reason=reason, is_blocked=is_blocked)
+    return ScheduledJob(state=state, reason=reason, is_blocked=is_blocked, start=job.restarts + 1)
 
 
 def _node_state(node: SlurmNode) -> NodeState:

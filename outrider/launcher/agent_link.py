@@ -150,12 +150,10 @@ class AgentLink:
         *,
         ended: bool,
         error: str = "",
-        is_interrupted: bool = False,
+        leaves: bool = False,
     ) -> None:
         """Report a rank's end; see `exit_line`."""
-        line = exit_line(
-            job, start, rank, pid, code, ended=ended, error=error, is_interrupted=is_interrupted
-        )
+        line = exit_line(job, start, rank, pid, code, ended=ended, error=error, leaves=leaves)
         self._send(line)
 
     def report_restart(self, job: str, start: Start, phases: RestartPhases) -> None:
@@ -299,13 +297,13 @@ def exit_line(
     *,
     ended: bool,
     error: str = "",
-    is_interrupted: bool = False,
+    leaves: bool = False,
 ) -> bytes:
     """Return the line that reports a rank's end.
 
     Args:
         ended: its launcher ended it, which may be for a restart.
-        is_interrupted: a person has interrupted the launcher, so no restart is to be expected.
+        leaves: the launcher got a signal, and ends too.
     """
     report = ExitReport(
         job=job,
@@ -315,8 +313,9 @@ def exit_line(
         rank=rank,
         pid=pid,
         code=code,
-        reason="planned" if is_interrupted else "cancelled" if ended else None,
+        reason="cancelled" if ended else None,
         error=error,
+        launcher_leaves=leaves,
     )
     return encode(ClientLine(exit=report))
 

@@ -610,7 +610,7 @@ class Launcher:
                 code,
                 ended=ended,
                 error=rank.error,
-                is_interrupted=self._was_interrupted,
+                leaves=bool(self._leaving),
             )
         if self._stopping:
             self._check_ended()

@@ -588,26 +588,6 @@ def test_a_job_whose_ranks_were_stopped_keeps_its_nodes_only_while_launchers_run
     assert job_state(cluster).is_inactive is not has_launchers
 
 
-@pytest.mark.parametrize(("is_interrupted", "is_down"), [(False, True), (True, False)])
-def test_a_job_whose_launchers_were_interrupted_is_not_down_in_its_allocation(
-    monkeypatch, is_interrupted, is_down
-):
-    monkeypatch.setattr("detectors.core.leader.jobs.job_states.PARTIAL_SECONDS", 10.0)
-    cluster = running()
-    describe(cluster, launcher=True, slots=[[f"n{number}", 0] for number in range(1, 5)])
-    scheduler_says(cluster, "running")
-    cluster.stepping = False
-    start = SimpleNamespace(launch="", attempt=1)
-    for rank in range(4):
-        report = json.loads(
-            exit_line("j1", start, rank, 9, -2, ended=True, is_interrupted=is_interrupted)
-        )
-        data = {"reason": report["exit"]["reason"]}
-        cluster.signal("process_exit", job="j1", rank=rank, value=-2, data=data)
-    cluster.run(30)
-    assert cluster.council.jobs.outages.is_down(job_state(cluster)) is is_down
-
-
 @pytest.mark.parametrize(
     ("leaving", "start", "is_down"),
     [(4, 1, False), (0, 1, True), (3, 1, True), (4, 2, True), (4, 0, True)],
@@ -621,7 +601,9 @@ def test_launchers_that_have_left_on_a_signal_do_not_wait(monkeypatch, leaving, 
     cluster.council.observe(SchedulerViews([SchedulerView(jobs={"j1": job})]), cluster.now)
     cluster.stepping = False
     for rank in range(4):
-        data = {"reason": "cancelled", "launcher_leaves": rank < leaving}
+        attempt = SimpleNamespace(launch="", attempt=1)
+        line = exit_line("j1", attempt, rank, 9, -15, ended=True, leaves=rank < leaving)
+        data = {key: json.loads(line)["exit"][key] for key in ("reason", "launcher_leaves")}
         cluster.signal("process_exit", job="j1", rank=rank, value=-15, data=data)
     cluster.run(5)
     assert condition(cluster).state == ("waiting" if is_down else "finished")

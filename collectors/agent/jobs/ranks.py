@@ -643,7 +643,7 @@ class RankManager:
             data["launcher_leaves"] = True
         self._owners.set_over(
             job_key(report.job, report.launch),
-            is_over=report.code == 0 or report.reason in ("cancelled", "planned"),
+            is_over=report.code == 0 or report.reason == "cancelled",
         )
         self._report_exit(report.job, report.attempt, report.rank, report.pid, report.code, data)
 
