@@ -7,7 +7,7 @@ from alerts.webhook_schema import Data
 
 def reason_text(order: Data) -> str:
     """Return the reason for a node: one line, the fault first: `sinfo -R` cuts it."""
-    words = " ".join((order.explanation or order.reason or "").split())
+    words = " ".join((order.reason or order.explanation or "").split())
     origin = f"fence={order.fence} incident={order.incident}"
     return f"outrider {order.fault or 'order'} {origin}: {words}"[:200]
 

@@ -716,6 +716,10 @@ def _scheduled(job: SlurmJob) -> ScheduledJob:
         return ScheduledJob(state="held", reason=reason, is_by_scheduler=is_by_slurm)
     if state is None:
         return ScheduledJob(state="unknown", reason="+".join(sorted(job.states)))
+    if state == "cancelled":  # a time limit or a pre-emption is named
+        return ScheduledJob(
+            state=state, reason="+".join(sorted(job.states & ENDED - {"CANCELLED"}))
+        )
     reason = job.reason if state in ("pending", "held") else ""
     is_blocked = reason.replace("_", " ").startswith(BLOCKING_REASONS)  # scontrol joins words
     return ScheduledJob(state=state, reason=reason, is_blocked=is_blocked, start=job.restarts + 1)

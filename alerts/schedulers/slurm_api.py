@@ -33,6 +33,7 @@ T = TypeVar("T")
 _ERRORS: Final = (
     ("munge encode failed", "unauthorised", True),
     ("invalid job id", "no_such_job", False),
+    ("only batch jobs", "not_supported", False),  # the answer to a requeue of `salloc` or `srun`
     ("invalid node name", "no_such_node", False),
     ("not found", "no_such_node", False),
     # slurmrestd 22.05 answers this, with status 500, for a wrong or expired token.

@@ -143,6 +143,7 @@ async def test_limits_size_of_answer(
         ("slurm_load_jobs error: Protocol authentication error", "unauthorised"),
         ("slurm_load_jobs error: Invalid job id specified", "no_such_job"),
         ("slurm_update error: Invalid user id", "no_rights"),
+        ("Only batch jobs are accepted or processed for job 3", "not_supported"),
     ],
 )
 async def test_an_empty_json_answer_is_confirmed_without_json(tmp_path, message, code) -> None:

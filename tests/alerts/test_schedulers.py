@@ -702,6 +702,7 @@ def test_parses_answers_of_old_and_new_slurm() -> None:
 def test_reason_is_one_line_with_fence() -> None:
     text = reason_text(order(12, node="n2", reason=None))
     assert read_fence(text) == 12
+    assert reason_text(order(reason="n2 is broken")).endswith(": n2 is broken")
     assert "\n" not in reason_text(Data(fence=1, explanation="a\nb" * 500))
     assert len(reason_text(Data(fence=1, explanation="a\nb" * 500))) <= 200
     assert read_fence("outrider fence=5 incident=i1 node.lost: fence=6") == 5
@@ -995,3 +996,16 @@ async def test_slurm_restarts_for_the_submitter_root_and_old_agents(
     target = SlurmTarget(name="slurm", rank_map_dir=str(tmp_path), check_user=check)
     await SlurmScheduler(target, slurm).restart(msgspec.structs.replace(RESTART, user=user))
     assert slurm.restarts() == 1
+
+
+@pytest.mark.parametrize(
+    ("words", "reason", "start"),
+    [("TIMEOUT", "TIMEOUT", 0), ("CANCELLED", "", 0), ("RUNNING Restarts=2", "", 3)],
+)
+async def test_slurm_reports_why_a_job_ended_and_which_start_runs(tmp_path, words, reason, start):
+    world = FakeSlurm(tmp_path)
+    (record,) = parse_lines(f"JobId=7 JobState={words} JobName=j1 NodeList=n[1-3] Partition=train")
+    world.one = parse_job(record)
+    scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
+    job = await scheduler.job("j1", "7")
+    assert (job.reason, job.start) == (reason, start)
