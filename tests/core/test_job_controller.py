@@ -1133,3 +1133,13 @@ def test_a_restart_that_is_not_supported_does_not_keep_its_spare():
     cluster.run(100)
     assert not cluster.council.state.recovery.claimed
     assert len(restarts(cluster)) == 1
+
+
+def test_the_incident_says_that_its_job_has_shrunk():
+    cluster = running(spares=0)
+    lose_gpu(cluster)
+    (incident,) = cluster.council.open.values()
+    cluster.attempt += 1
+    describe(cluster, launcher=True, nodes_min=1, slots=[["n1", 0], ["n3", 0], ["n4", 0]])
+    cluster.run(2)
+    assert "j1 has shrunk from 4 ranks to 3" in incident.explanation

@@ -59,6 +59,11 @@ class JobArrivals:
         if payload.slots is None:  # the nodes are still those of the attempt before
             return decisions
         record.described = state.attempt
+        if state.nodes_min and state.size < len(slots_before):
+            for incident in self._store.open_on_job(state.key):
+                incident.explanation += (
+                    f"; {state.name} has shrunk from {len(slots_before)} ranks to {state.size}"
+                )
         self._jobs.suspects.note_start(state, slots_before if before is state else (), now)
         self._displaced |= dict.fromkeys(self._jobs.outages.displaced_by(state), state.name)
         return decisions + self._nodes.follow_start(state, now)

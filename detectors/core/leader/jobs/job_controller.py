@@ -48,6 +48,7 @@ from outrider.incidents import (
 )
 from outrider.job_keys import name_of
 from outrider.node_conditions import Removal
+from outrider.rank_environment import attempt_text
 from outrider.refusals import ActionRefusal, RefusalKind
 
 #: How long the alert of a failed program stays open, seconds. Alertmanager sends nothing of an
@@ -212,7 +213,7 @@ class JobController:
             if other.details.outage and other.details.outage == newest.details.outage
             if is_program_error(other) and other.jobs[state.key] < state.attempt
         ]
-        reason = f"attempt {state.attempt} has failed too"
+        reason = f"attempt {attempt_text(state.attempt)} has failed too"
         return [
             decision
             for other in between

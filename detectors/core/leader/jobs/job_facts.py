@@ -97,6 +97,7 @@ class FactFinder:
             node_approval=self._node_approval(state) if restart and restart.refusal else "",
             approval_t=ordered.safety.approvals.get(restart.incident) if restart else None,
             has_launchers=state.job.launcher,
+            has_pods=bool(state.owner.namespace),
             is_stopped_by_outrider=state.job.launcher
             or not state.node_ranks.keys().isdisjoint(ordered.quarantined.keys()),
         )

@@ -35,6 +35,7 @@ from outrider.incidents import (
     vote_key,
 )
 from outrider.job_keys import name_of
+from outrider.rank_environment import attempt_text
 from outrider.signals import Subject
 
 #: Faults of a job that does not run.
@@ -380,7 +381,7 @@ class Outages:
                 errors = (piece.text for piece in incident.evidence if piece.kind == "rank_error")
                 error = next((text for text in errors if text not in incident.explanation), "")
                 text = f"{incident.explanation.rstrip('.')}{f' ({error})' if error else ''}"
-                return f". Attempt {state.attempt} has failed too: {text}"
+                return f". Attempt {attempt_text(state.attempt)} has failed too: {text}"
         return ""
 
 
