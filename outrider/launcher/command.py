@@ -358,7 +358,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
     """
     from outrider.launcher import launch_plan as parts
     from outrider.launcher.coordinator import JobPlan
-    from outrider.snapshots.layout import why_not_a_folder
+    from outrider.snapshots.layout import job_folder, why_not_a_folder
 
     if why := why_not_a_folder(environment.get("OUTRIDER_SNAPSHOTS", "")):
         raise InputError(why, key="OUTRIDER_SNAPSHOTS")
@@ -380,6 +380,13 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
     else:
         own = {}
     job = given["rdzv_id"] or job_name(environment) or "job"
+    if root := environment.get("OUTRIDER_SNAPSHOTS"):
+        try:
+            job_folder(root, job)
+        except ValueError as error:
+            raise InputError(
+                str(error), key="--rdzv-id" if given["rdzv_id"] else "OUTRIDER_JOB"
+            ) from None
     master_port = given["master_port"]
     plan = JobPlan(
         job=job,
