@@ -97,10 +97,12 @@ class OrderFilter:
             return False
         self._remember(self._executed, order.id, None)
         job = job_key(order.job or "", order.launch)
-        highest = self._fences.get(job, 0)
-        fresh = order.fence == 0 or order.fence >= highest
-        if order.fence > highest:
-            self._remember(self._fences, job, order.fence)
+        # Only a later restart replaces a restart. A snapshot may overtake one that still waits.
+        series = (f"restart/{job}", job) if order.order == "restart" else (job,)
+        fresh = order.fence == 0 or order.fence >= self._fences.get(series[0], 0)
+        for key in series:
+            if order.fence > self._fences.get(key, 0):
+                self._remember(self._fences, key, order.fence)
         self.stale += not fresh
         stored = _StoredOrders(list(self._executed), dict(self._fences))
         try:

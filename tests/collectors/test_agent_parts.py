@@ -153,6 +153,15 @@ def test_accepts_an_order_once_even_after_a_restart(tmp_path: Path) -> None:
     assert (again.repeated, again.stale) == (1, 1)
 
 
+def test_a_restart_is_outdated_by_a_later_restart_and_not_by_a_snapshot(tmp_path: Path) -> None:
+    def restart(fence):
+        return Order(number=1, id=f"r{fence}", order="restart", job="j", fence=fence)
+
+    orders = OrderFilter(tmp_path / "orders")
+    sent = [order("a", 5), restart(4), restart(3), restart(7), order("b", 6)]
+    assert list(map(orders.accept, sent)) == [True, True, False, True, False]
+
+
 def test_fences_are_compared_within_one_job_only(tmp_path: Path) -> None:
     orders = OrderFilter(tmp_path / "orders")
     assert orders.accept(order("a", 9, "j1"))

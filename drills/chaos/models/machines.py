@@ -144,11 +144,11 @@ class Machine:
     def execute(self, order: Order) -> None:
         """Execute an order once, unless its fence is outdated."""
         job = job_key(order.job or "", order.launch)
-        highest = self._fences.get(job, 0)
-        if order.id in self._executed or 0 < order.fence < highest:
+        series = (f"restart/{job}", job) if order.order == "restart" else (job,)
+        if order.id in self._executed or 0 < order.fence < self._fences.get(series[0], 0):
             return
         self._executed.add(order.id)
-        self._fences[job] = max(highest, order.fence)
+        self._fences |= {key: max(self._fences.get(key, 0), order.fence) for key in series}
         if order.order == "stop" and order.job is None:
             self.stop_order = order
             self.stopped_t = time.monotonic()
