@@ -167,8 +167,8 @@ class Judge:
         trained_seconds = training.trained_seconds(now)
         if not cluster.lasting[Kind.CANCEL, job]:
             clocks.wanted_t = now
-        if trained_seconds:
-            clocks.nodes = {rank.node for rank in training.live_ranks()} or clocks.nodes
+        if trained_seconds and len(ranks := training.live_ranks()) == training.spec.nodes:
+            clocks.nodes = {rank.node for rank in ranks}
         if trained_seconds >= STEADY_SECONDS or self._is_blocked(job):
             clocks.excused_t = now
         elif now - clocks.excused_t > BOUND_SECONDS:
