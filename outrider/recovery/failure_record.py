@@ -57,7 +57,8 @@ class FailureRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
         window_seconds: how long a failure counts; 0: none does.
         attempt: the newest one that was counted.
         relocation: the move whose result is still open.
-        cleared: node whose failures are the program's -> since when that is known.
+        cleared: a node and the symptom with which the program fails there -> since when that is
+            known. A node alone stands for all symptoms.
     """
 
     window_seconds: float = WINDOW_SECONDS
@@ -83,15 +84,16 @@ class FailureRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
         self.attempt = attempt or self.attempt
         since = failure.t - self.window_seconds
         self.failures = [known for known in self.failures if known.t > since]
-        self.cleared = {node: t for node, t in self.cleared.items() if t > since}
+        self.cleared = {kind: t for kind, t in self.cleared.items() if t > since}
         moved = self.relocation
+        kind = f"{failure.node} {failure.symptom}"
         has_followed = moved and moved.to == failure.node and failure.symptom in moved.symptoms
         if moved and has_followed and (trained or len(moved.left) >= MOVES_MAX):
             self.relocation = None
-            self.cleared[failure.node] = failure.t
+            self.cleared[kind] = failure.t
             self.forget(failure.node, *moved.left)
             return moved
-        if failure.node not in self.cleared:
+        if self.cleared.keys().isdisjoint((failure.node, kind)):
             self.failures += [failure] * (SUSPECT_FAILURES if would_recur else 1)
         return None
 

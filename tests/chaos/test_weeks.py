@@ -108,6 +108,8 @@ FOUND_AMONG_OTHERS = {
     47425: "a job that trained was requeued, because Slurm had not chosen the spares of an order",
     47429: "of two suspects, a job got the one on which it had just failed again and again",
     47722: "a moved job gave its nodes back because a node of a reservation was idle",
+    48065: "an operator's snapshot overtook a restart, and the agents dropped that",
+    48105: "a node that could start no rank was kept, because other failures were the program's",
 }
 
 
