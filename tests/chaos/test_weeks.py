@@ -110,6 +110,7 @@ FOUND_AMONG_OTHERS = {
     47722: "a moved job gave its nodes back because a node of a reservation was idle",
     48065: "an operator's snapshot overtook a restart, and the agents dropped that",
     48105: "a node that could start no rank was kept, because other failures were the program's",
+    48135: "a client that died just before the storage recovered kept its job waiting",
 }
 
 

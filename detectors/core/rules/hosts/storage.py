@@ -5,12 +5,12 @@ that rack or switch, and a hang on all nodes to the server.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from detectors.core.cluster.table_quotas import TableReserve
-from detectors.core.rules.base import Handler, Rule, RuleContext
+from detectors.core.rules.base import Handler, LateNode, Rule, RuleContext
 from detectors.core.rules.network.shared_ports import Locate
 from detectors.core.rules.suspicions import Suspicion
 from outrider.catalogue import FAULTS
@@ -270,9 +270,19 @@ class StorageRule(Rule):
             return None
         return _SHARED[causes[0].level], causes[0].name
 
-    def _answers(self, where: str, node: str, now: float) -> None:
+    def nodes_late(self, nodes: Sequence[LateNode], now: float) -> None:
+        """End a hang that only these nodes have yet to withdraw, if others are served again."""
+        late = {self.cluster.nodes[found.row] for found in nodes}
+        for where in list(self._begun):
+            served = self._served.get(where)
+            if served and not late.isdisjoint(self._hanging[where]):
+                last = max(served, key=served.__getitem__)
+                if served[last] > max(self._hanging[where].values()):
+                    self._answers(where, last, now, late)
+
+    def _answers(self, where: str, node: str, now: float, late: Container[str] = ()) -> None:
         # A client that has died meanwhile will never report that it is served again.
-        if all(map(self._is_silent, self._hanging[where])):
+        if all(client in late or self._is_silent(client) for client in self._hanging[where]):
             self._hanging[where].clear()
             self._begun.pop(where, None)
             if (subject := self._suspects.pop(where, None)) is not None:
