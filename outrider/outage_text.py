@@ -1,11 +1,16 @@
 """Describe a job's outage, in the same words for pages, the terminal and the console."""
 
+from typing import Final
+
 from outrider.incidents import PROGRAM_FAILED, UNSEEN, JobCondition, JobOutage
 from outrider.job_keys import name_of
 from outrider.maintenance import split_key
 from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.shell_commands import outrider_command
 from outrider.units import utc_text
+
+#: The advice for a job that its scheduler cannot start again.
+SUBMIT_AGAIN: Final = "submit it again"
 
 
 def restart_advice(job: str, incident: str, refusal: ActionRefusal | None = None) -> str:

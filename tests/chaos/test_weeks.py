@@ -111,6 +111,7 @@ FOUND_AMONG_OTHERS = {
     48065: "an operator's snapshot overtook a restart, and the agents dropped that",
     48105: "a node that could start no rank was kept, because other failures were the program's",
     48135: "a client that died just before the storage recovered kept its job waiting",
+    48339: "a job was given up when another got its GPUs before its scheduler had answered",
 }
 
 

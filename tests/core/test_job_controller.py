@@ -1143,3 +1143,16 @@ def test_the_incident_says_that_its_job_has_shrunk():
     describe(cluster, launcher=True, nodes_min=1, slots=[["n1", 0], ["n3", 0], ["n4", 0]])
     cluster.run(2)
     assert "j1 has shrunk from 4 ranks to 3" in incident.explanation
+
+
+def test_a_pause_that_is_over_is_not_given_as_the_reason_of_an_outage():
+    cluster = running()
+    cluster.command("pause")
+    lose_gpu(cluster)
+    stop_all_ranks(cluster, 1)
+    cluster.release("n2")
+    cluster.run(30)
+    assert condition(cluster).reason_code == "paused"
+    cluster.command("resume")
+    cluster.run(5)
+    assert condition(cluster).reason_code == "not_ordered"

@@ -52,7 +52,7 @@ from outrider.incidents import (
 )
 from outrider.job_keys import by_key, by_name, name_of
 from outrider.node_conditions import NodeChange
-from outrider.outage_text import full_text
+from outrider.outage_text import SUBMIT_AGAIN, full_text
 from outrider.restart_phases import RestartPhases
 
 
@@ -517,9 +517,10 @@ class LedgerWrites:
 
 
 def _needs_another_page(before: JobOutage, found: JobOutage) -> bool:
-    """Return whether a job is down for another reason. Each hold needs its own release."""
+    """Return whether a job is down for another reason, or the last page's advice is used up."""
     is_held_again = found.reason_code == "held" and found.why != before.why
-    return found.reason_code != before.reason_code or is_held_again
+    is_forgotten = found.advice == SUBMIT_AGAIN != before.advice
+    return found.reason_code != before.reason_code or is_held_again or is_forgotten
 
 
 def _has_open_alert(record: IncidentRecord) -> bool:

@@ -88,7 +88,11 @@ class JobArrivals:
         scheduled = schedulers.job(state)
         restart = self._known.job(state.key).restart_of(state.attempt)
         is_observed = restart and restart.refusal and restart.refusal.kind is RefusalKind.OBSERVE
-        is_known = scheduled is None or scheduled.state not in ("gone", "unknown")
+        is_known = (
+            scheduled is None
+            or bool(scheduled.problem)  # it has not answered yet
+            or scheduled.state not in ("gone", "unknown")
+        )
         return schedulers.has_scheduler and bool(id_of(state.key)) and is_known and not is_observed
 
     def note_phase(self, signal: Signal, payload: PhasePayload, now: float) -> None:

@@ -25,7 +25,7 @@ from outrider.incidents import (
     JobStop,
     Lifecycle,
 )
-from outrider.outage_text import restart_advice
+from outrider.outage_text import SUBMIT_AGAIN, restart_advice
 from outrider.parsers.text.hostlist import compress
 from outrider.rank_environment import start_of_attempt
 from outrider.refusals import ActionRefusal, RefusalKind
@@ -193,7 +193,7 @@ class JobFacts:
         """What brings the job back, if nothing more specific is known."""
         order = self.order
         if self.scheduler_state == "gone" or (order and order.error_code == "job_failed"):
-            return "submit it again"
+            return SUBMIT_AGAIN
         if order and order.error_code in _OUT_OF_REACH:
             return (
                 "delete its pods"
@@ -445,6 +445,8 @@ def _restart_refused(facts: JobFacts) -> JobAssessment | None:
     if restart is None or (refusal := restart.refusal) is None or not facts.is_down:
         return None
     kind = refusal.kind
+    if kind is RefusalKind.PAUSED and not (facts.holds or facts.wanted):
+        return None  # the pause is over, and nothing asks again
     advice = facts.advice
     if facts.wanted and not facts.holds and kind in (RefusalKind.ADVISE, RefusalKind.MAINTENANCE):
         advice = restart_advice(facts.job, facts.node_approval or restart.incident, refusal)
