@@ -1149,9 +1149,12 @@ def test_a_pause_that_is_over_is_not_given_as_the_reason_of_an_outage():
     cluster = running()
     cluster.command("pause")
     lose_gpu(cluster)
-    stop_all_ranks(cluster, 1)
     cluster.release("n2")
     cluster.run(30)
+    for incident in list(cluster.council.open.values()):
+        if incident.response == "restart":
+            cluster.command("false_alarm", incident.id)
+    cluster.run(15)
     assert condition(cluster).reason_code == "paused"
     cluster.command("resume")
     cluster.run(5)
