@@ -131,8 +131,8 @@ _ALERTS: Final = (
             "`outrider outbox --state dead` shows each message and why it has failed.",
             "Correct that, and run `outrider outbox retry ROW` for those that are still needed.",
             "If the scheduler has no node of that name, the broken node may still get jobs under "
-            "another one. Drain it there, and correct its name in `[fleet]`. If it no longer "
-            "exists, run `outrider release NODE`.",
+            "another one. Drain it there, and correct its name in `[fleet]`. If it was "
+            "deleted, run `outrider release NODE`.",
         ),
     ),
     OwnAlert(
