@@ -164,7 +164,8 @@ class Redundancy:
             partners.get(self._side.node, "")
             for partners in (found.partners, found.second_partners)
         )
-        self._side.set_partners((first, second), found.copies_key)
+        is_fetched = first or second or found.homes.get(self._identity.slot)
+        self._side.set_partners((first, second), found.copies_key if is_fetched else "")
         if (copier := self.step_copier) is not None:
             copier.every = found.every
             copier.send_every = found.send_every

@@ -155,8 +155,11 @@ class SideThread(threading.Thread):
         return self._connection.status(self._files)
 
     def set_partners(self, nodes: tuple[str, str], copies_key: str) -> None:
-        """Have the agent send copies of this rank's state to two other nodes; "": none."""
-        if nodes != self._partners or (any(nodes) and copies_key != self._copies_key):
+        """Have the agent send this rank's copies to two nodes, and hand them out for a key.
+
+        An empty name is no node, and an empty key is none.
+        """
+        if (nodes, copies_key) != (self._partners, self._copies_key):
             self._copies_key = copies_key
             self._partners = nodes
             self._reconnect = True

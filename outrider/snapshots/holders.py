@@ -57,13 +57,13 @@ class Holders:
             divisible by `every`: one for each different state, if one of them would be lost with
             its node.
         send_every: the same interval for the copies that go to the partner; 0: all do.
-        nodes: slot -> its node, if there are partners.
+        nodes: slot -> its node, if there are partners or `homes`.
         partners: node -> the node that keeps copies of its ranks' states too.
         partner_addresses: slot -> `address:port` at which that node hands its copies out.
         second_partners, second_partner_addresses: the same of a further node, where the agents want
             two.
         homes: slot -> the address of its own node, which holds what it sends if `send_every` is
-            set.
+            set. If no slot is `copied`, it hands out what the rank has copied at a fault.
         copies_key: secret of this attempt, for which they do so. Those who can read it can read the
             job's snapshots too.
         schedule: of periodic snapshots whose interval is in seconds.
@@ -126,7 +126,7 @@ def write_holders(job_folder: Path, holders: Holders) -> None:
     rows = (
         _Row(
             node,
-            holders.partners[node],
+            holders.partners.get(node, ""),
             holders.partner_addresses.get(slot),
             holders.homes.get(slot),
             holders.second_partners.get(node),
@@ -134,7 +134,7 @@ def write_holders(job_folder: Path, holders: Holders) -> None:
         )
         for slot, node in sorted(holders.nodes.items())
     )
-    names = (LAST_HOLDERS, HOLDERS) if holders.copied else (HOLDERS,)
+    names = (LAST_HOLDERS, HOLDERS) if holders.copied or holders.homes else (HOLDERS,)
     paths = [job_folder / FOLDER / name for name in names]
     files.write_linked(paths, [slot_table.dumps(head, rows)], files.link_over)
 
@@ -166,7 +166,7 @@ def read_holders(job_folder: Path, name: str = HOLDERS, *, slot: int | None = No
             every=head["every"],
             send_every=head["send_every"],
             nodes={at: row.node for at, row in rows.items()},
-            partners={row.node: row.partner for row in rows.values()},
+            partners={row.node: row.partner for row in rows.values() if row.partner},
             partner_addresses=_without_none((at, row.keeper) for at, row in rows.items()),
             second_partners=_without_none((row.node, row.second_partner) for row in rows.values()),
             second_partner_addresses=_without_none(

@@ -254,6 +254,10 @@ def compare(job_folder: Path, world: int) -> Holders:
     def keepers(of: Mapping[str, str]) -> dict[int, str]:
         return {slot: nodes[of[found[slot].info.node]].copies_at for slot in copied if of}
 
+    # A replica's only copy may stay behind on a node that the job leaves.
+    served = (copied if partners else ()) if copied else range(world)
+    homes = {slot: found[slot].info.copies_at for slot in served}
+    has_rows = bool(partners) or any(homes.values())
     every = max(member.info.every for member in found)
     send_every = max(member.info.send_every for member in found) if partners else 0
     described = [member.info.described[step] for member in found if step in member.info.described]
@@ -265,13 +269,13 @@ def compare(job_folder: Path, world: int) -> Holders:
         copied=copied,
         every=every,
         send_every=send_every if send_every > every else 0,
-        nodes={slot: member.info.node for slot, member in enumerate(found) if partners},
+        nodes={slot: member.info.node for slot, member in enumerate(found) if has_rows},
         partners=partners,
         partner_addresses=keepers(partners),
         second_partners=second,
         second_partner_addresses=keepers(second),
         reads_node_files=all(member.info.reads_node_files for member in found),
-        homes={slot: found[slot].info.copies_at for slot in copied if partners},
+        homes=homes if has_rows else {},
     )
 
 

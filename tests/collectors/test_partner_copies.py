@@ -225,6 +225,37 @@ def test_hands_a_copy_back_for_the_key_of_its_attempt_only(tmp_path):
         fetch_copy(place, "ab12", "j", 3, range(9))
 
 
+@pytest.mark.parametrize("later_attempts", [0, 1, 2])
+def test_hands_out_the_copy_of_its_own_rank_until_that_is_discarded(tmp_path, later_attempts):
+    receiver = CopyReceiver(settings(tmp_path))
+    start_receiver(receiver)
+    table = NodeSlots(tmp_path / "slots", "boot")
+    rank = ConnectedRank(job="j", launch="7", slot=3, rank=3, copy_bytes=5000, copies_key="ab12")
+    table.assign(rank, Mock())
+    (slot,) = table
+    copies = area.CopyArea.open(slot.copy)
+    label = area.Label(half=0, state="whole", attempt=1, step=9, length=5, cause="stall")
+    copies.view(label)[:] = b"state"
+    copies.set_label(label)
+    for attempt in range(2, 2 + later_attempts):  # they fail before their first step
+        table.assign(msgspec.structs.replace(rank, attempt=attempt, copies_key=""), Mock())
+    (slot,) = table
+    slot.ended = True
+    assert slot.has_copy_to_fetch()
+
+    def fetch(key):
+        return fetch_copy(f"127.0.0.1:{receiver.port}", key, "j", 3, range(20), 60.0)
+
+    assert fetch("ab12") == b"state"
+    for key in ("", "cd34"):
+        with pytest.raises(OSError):
+            fetch(key)
+    table.disown("j", 1)
+    with pytest.raises(OSError):
+        fetch("ab12")
+    assert not slot.has_copy_to_fetch()
+
+
 def test_keeps_no_copies_of_other_nodes_without_free_memory(tmp_path, monkeypatch):
     monkeypatch.setattr("collectors.agent.copies.partner_store.free_bytes", lambda: 20_000)
     pair = Pair(tmp_path)

@@ -81,6 +81,12 @@ def test_a_slow_network_costs_steps_only_if_a_node_is_lost(cluster, fault, lost)
     assert "disk" not in found.sources
 
 
+def test_replicas_resume_from_the_only_copy_on_a_node_that_its_rank_has_left(cluster):
+    found = cluster.trial("ddp", "moved", 0, settled=True)
+    assert (found.problem, found.lost) == ("", 0)
+    assert sorted(found.sources) == ["partner", "replica", "replica", "replica"]
+
+
 def test_survivors_a_step_apart_go_back_one_step_with_always_copy(cluster):
     found = cluster.trial("pp", "apart", 0, settled=True)
     assert (found.problem, found.lost) == ("", 1)

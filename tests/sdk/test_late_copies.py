@@ -12,14 +12,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from test_state_finder import Job
+from test_state_finder import KEY, Job
 
 from outrider.protocol.copy_wire import NoAnswerError
 from outrider.sdk.restore import late_copies, memory_finder
 from outrider.sdk.restore.late_copies import AGENT_RESTART_SECONDS, AgentStatus, OwnNode
 from outrider.sdk.restore.lost_steps import EarlierProgress, LossReason, notify_loss
 from outrider.sdk.restore.state_finder import StateFinder
-from outrider.snapshots.holders import LAST_HOLDERS, read_holders, write_holders
+from outrider.snapshots.holders import LAST_HOLDERS, Holders, read_holders, write_holders
 
 WAIT_SECONDS = 200
 
@@ -210,3 +210,43 @@ def test_the_site_learns_of_lost_steps_unless_the_user_gave_them_up(next_step, c
 
     notify_loss(notify, EarlierProgress(15, True), next_step, LossReason("a cause", chosen_by))
     assert sent == expected
+
+
+@pytest.fixture
+def replicas_moved(restart):
+    """Both ranks are replicas. Only `n1`, which slot 1 has left, has a copy of step 15."""
+    homes = {0: "n0", 1: "n1"}
+    write_holders(restart.folder, Holders(copies_key=KEY, nodes=homes, homes=homes))
+    restart.record("aa")
+    restart.copy(0)
+    restart.kept = {"n1": [15]}
+    return restart
+
+
+@pytest.mark.parametrize("last_steps", [[15, None], [None, None]])
+def test_a_replica_gets_its_copy_from_the_node_that_it_has_left(replicas_moved, last_steps):
+    replicas_moved.last_steps = last_steps
+    assert replicas_moved.outcome() == (15, "")
+
+
+def test_the_node_that_a_replica_has_left_is_waited_for_only_if_it_listens(replicas_moved):
+    replicas_moved.silent = {"n1": ("late", 5)}
+    assert (replicas_moved.outcome(), replicas_moved.waited) == ((15, ""), 5)
+    replicas_moved.silent = {"n1": ("down", 5)}
+    assert replicas_moved.outcome() == (10, "")
+
+
+def test_the_node_that_a_replica_has_left_is_not_asked_if_no_step_is_missing(
+    replicas_moved, monkeypatch
+):
+    replicas_moved.copy(0, 15)
+    monkeypatch.setattr(memory_finder, "fetch_copy", lambda *_: pytest.fail("a lost node is slow"))
+    assert replicas_moved.outcome() == (15, "")
+
+
+def test_a_copy_that_has_missed_the_order_to_discard_it_is_not_fetched(replicas_moved):
+    status = replicas_moved.agent_status
+    replicas_moved.agent_status = lambda slot: status(slot)._replace(
+        gone="" if slot else "discarded"
+    )
+    assert replicas_moved.outcome()[0] == 10

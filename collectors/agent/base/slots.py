@@ -101,6 +101,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
         start_ticks: when the process started, in clock ticks since boot.
         shared_folders: those that the rank can write to and that are the same for the agent.
         partner, second_partner: `address:port` of the nodes that the hello names; empty: none.
+        previous_key: the `copies_key` of the attempt whose copies it has inherited.
         disowned: its state may be corrupt, so no later attempt gets its copies.
     """
 
@@ -123,6 +124,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     partner: str = ""
     second_partner: str = ""
     copies_key: str = ""
+    previous_key: str = ""
     disowned: bool = False
     pid: int = 0
     uid: int = 0
@@ -163,6 +165,7 @@ class Slot:
         finished: it had announced the end of its run by then, and did not exit with an error. Its
             user can still change the progress page later.
         has_trained: it has finished a step.
+        saved_step: the newest that it has reported as committed.
         has_no_room: its memory could not be reserved, so the rank may ask again for less.
         is_unseen: the rank writes to a progress page that this agent cannot read, until it connects
             again.
@@ -185,6 +188,7 @@ class Slot:
         #: The rank has closed a run, and has not seen the snapshot of its last step committed.
         self.has_unsaved_step = False
         self.has_trained = False
+        self.saved_step = -1
         self.reserved = False
         self.has_no_room = False
         self.is_unseen = False
@@ -238,6 +242,14 @@ class Slot:
         finally:
             os.close(descriptor)
 
+    def has_copy_to_fetch(self) -> bool:
+        """Return whether its rank has failed and left a copy that another node may ask for."""
+        if not self.ended or self.finished:
+            return False
+        is_inherited = bool(self.previous_bytes and self.rank.previous_key)
+        own = self.labels() if self.rank.copies_key else []
+        return is_inherited or any(label.step > self.saved_step for label in own)
+
     def is_of_process(self, rank: ConnectedRank) -> bool:
         """Return whether a `hello` is from the process that has this slot."""
         own = self.rank
@@ -260,6 +272,8 @@ class Slot:
         """Take over the copies of the attempt before, or those that it had not replaced yet."""
         with contextlib.suppress(OSError):
             (earlier.previous if earlier.previous_bytes else earlier.copy).rename(self.previous)
+            key = earlier.rank.previous_key if earlier.previous_bytes else earlier.rank.copies_key
+            self.rank = msgspec.structs.replace(self.rank, previous_key=key)
             self.previous_bytes = earlier.previous_bytes or earlier.size_bytes
             earlier.previous_bytes = 0  # the same process gets the same names
 

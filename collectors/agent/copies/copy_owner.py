@@ -178,12 +178,16 @@ class CopyOwner:
         if self.why_gone(slot.rank):
             del self._gone[slot.rank.job]
 
-    def note_snapshot(self, rank: ConnectedRank, state: object, cause: object) -> None:
+    def note_snapshot(
+        self, rank: ConnectedRank, state: object, cause: object, step: object
+    ) -> None:
         """Keep the copies of a rank that ends while its last step is in memory only."""
         if state == "committed" or cause == "final":
             for slot in self._table:
                 if (slot.rank.job, slot.rank.pid) == (rank.job, rank.pid):
                     slot.has_unsaved_step = state != "committed"
+                    if state == "committed" and isinstance(step, int):
+                        slot.saved_step = step
 
     def _held(self) -> dict[_Attempt, _Copies]:
         held: dict[_Attempt, _Copies] = defaultdict(_Copies)

@@ -62,7 +62,7 @@ class CopyCounts(msgspec.Struct):
 
 
 class PartnerCopies:
-    """The agent's side: starts the process when a rank of this node has a partner.
+    """The agent's side: starts the process when a rank has a partner, or leaves a copy behind.
 
     Args:
         settings: of the process.

@@ -6,7 +6,8 @@ The agent starts this process, and passes its settings on standard input.
 
 Ranks whose state no other node holds copy it after each step into their node's memory. This
 process sends the copies to the partner node of their job (`partner_sender`), and receives and
-serves those of the node whose partner this one is. The agent's own loop would be held up by so many
+serves those of the node whose partner this one is. It also serves the copies that this node's own
+ranks have left, to a job that has moved away. The agent's own loop would be held up by so many
 bytes. The protocol is in `partner_messages`.
 """
 
@@ -18,7 +19,9 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
 import msgspec
 
@@ -86,6 +89,7 @@ class CopyReceiver:
         self._keys = settings.keys
         self._credential = settings.credential
         self._store = CopyStore(settings)
+        self._slots = Path(settings.slots)
         family = socket.AF_INET6 if ":" in settings.address else socket.AF_INET
         self._server = socket.create_server((settings.address, settings.port), family=family)
         self.port: int = self._server.getsockname()[1]
@@ -140,15 +144,27 @@ class CopyReceiver:
         self._proven.add(connection, peer)
         connection.settimeout(TIMEOUT_SECONDS)
 
+    def _areas_of(self, job: str, slot: int) -> Iterator[tuple[Path, bytes, int]]:
+        """Yield the copy areas of a slot, each with its key and user. Those for partners first."""
+        kept = self._store.path(job, slot).with_suffix(".json")
+        for description in (kept, *self._slots.glob(f"{quote(job, safe='')}*.{slot}.*.json")):
+            try:
+                rank = msgspec.json.decode(description.read_bytes(), type=ConnectedRank)
+            except FileNotFoundError:
+                continue
+            for suffix, key in ((".copy", rank.copies_key), (".previous", rank.previous_key)):
+                if key and (rank.job, rank.slot) == (job, slot):
+                    yield description.with_suffix(suffix), key.encode(), rank.uid
+
     def _serve_copy(
         self, connection: socket.socket, nonce: bytes, signed: SignedHeader, request: FetchRequest
     ) -> None:
-        path = self._store.path(request.fetch, request.slot)
-        rank = msgspec.json.decode(path.with_suffix(".json").read_bytes(), type=ConnectedRank)
-        key = rank.copies_key.encode()
-        if not key or not signed.is_signed(key, nonce):
+        areas = self._areas_of(request.fetch, request.slot)
+        found = next((found for found in areas if signed.is_signed(found[1], nonce)), None)
+        if found is None:
             return
-        self._admit(connection, f"user {rank.uid}")
+        path, key, uid = found
+        self._admit(connection, f"user {uid}")
         with os.fdopen(open_rank_file(path), "rb") as file:
             labels = area.read_labels(file.fileno())
             wanted = (label for label in labels if request.first <= label.step <= request.last)
@@ -215,21 +231,27 @@ class CopyReceiver:
 def _send_slow_digest(
     connection: socket.socket, key: bytes, nonce: bytes, descriptor: int, label: area.Label
 ) -> None:
-    """Answer a rank that cannot compute the label's digest, and that waits two seconds at most."""
+    """Answer a rank if the label has no digest that it can compute. It waits two seconds at most.
+
+    A rank's own copies have no digest at all.
+    """
 
     def answer(digest: Digest) -> bytes:
         return msgspec.json.encode({"length": label.length, "digest": str(digest)})
 
     digest = Digest(SLOW_KIND)
-    check = Digest(label.digest.partition(":")[0])
+    check = Digest(label.digest.partition(":")[0]) if label.digest else None
 
     def parts() -> Iterator[bytes]:
         for piece in pieces(descriptor, area.half_start(descriptor, label.half), label.length):
             digest.update(piece)
-            check.update(piece)
+            if check is not None:
+                check.update(piece)
             yield b""
-        if str(check) != label.digest:
+        if check is not None and str(check) != label.digest:
             raise OSError("the copy is damaged")
+        if label not in area.read_labels(descriptor):
+            raise OSError("the copy was replaced")
         yield answer(digest)
 
     send_header_slowly(connection, key, nonce, len(answer(digest)), parts())

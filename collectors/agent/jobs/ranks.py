@@ -618,7 +618,7 @@ class RankManager:
         )
         if event.kind == "snapshot":
             self._lost_ranks.on_snapshot(rank.job_key, data.get("fence"), data.get("state"))
-            self.copies.note_snapshot(rank, data.get("state"), data.get("cause"))
+            self.copies.note_snapshot(rank, data.get("state"), data.get("cause"), event.value)
         if is_writing(signal):
             self._snapshot_progress.add(signal)
         else:
@@ -746,6 +746,8 @@ class RankManager:
         slot.finished = side is not None and side.farewell == "end"
         if slot.finished:
             self._owners.set_over(slot.rank.job_key, is_over=True)
+        if slot.has_copy_to_fetch():
+            self._partner.start()
         self._loop.call_later(
             wait_seconds, lambda: self._report_kernel_exit(slot.rank, side, descriptor)
         )

@@ -110,6 +110,8 @@ class TrainingModel:
         self.on_start: Callable[[RankModel], None] = lambda rank: None
         self._machines = machines
         self._survivors_exit = survivors_exit
+        #: Where its ranks have trained last, as far as the shared folder has that.
+        self._homes: list[Machine] = []
 
     def start_plain(self, machine: Machine, environment: TaskEnvironment) -> "RankModel":
         """Start a rank without a launcher; a `Program`."""
@@ -212,14 +214,17 @@ class TrainingModel:
             attempt.step_t = self.step_t = now
             for rank in ranks:
                 rank.report("step", attempt.step, step_s=STEP_SECONDS)
+            if not self.storage.hangs:
+                self._homes = [rank.machine for rank in ranks]
             if attempt.step % SNAPSHOT_STEPS == 0 and not self.storage.hangs:
                 self.saved = attempt.step
                 attempt.ranks[0].report("snapshot", self.saved, state="committed", cause="periodic")
 
     def _resume(self, attempt: AttemptModel, now: float) -> None:
-        """Resume from storage, or from a copy in the memory of one of the attempt's nodes."""
-        own = (rank.machine.copies.get(self.label, 0) for rank in attempt.ranks.values())
-        step = max(self.saved, *own)
+        """Resume from storage, or from a copy on a node of this attempt or of the one before."""
+        holders = [rank.machine for rank in attempt.ranks.values()]
+        holders += self._homes if attempt.ranks[0].key.attempt > 1 else ()
+        step = max(self.saved, *(machine.copies.get(self.label, 0) for machine in holders))
         copies = [machine.copies.pop(self.label, 0) for machine in self._machines.values()]
         held = max(self.discarded, *copies) if self._site_saves else self.discarded
         self.note(f"{self.label}: resumes after step {step}")

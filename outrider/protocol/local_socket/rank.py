@@ -38,7 +38,7 @@ class RankHello:
         snapshots: folder of all snapshots, as the rank sees it; empty: none.
         dump_prefix: of its flight recorder's dumps; empty: unknown.
         partner, second_partner: nodes that are to keep copies of its state as well.
-        copies_key: with which a later attempt fetches these copies from a partner.
+        copies_key: with which a later attempt fetches these copies, here or from a partner.
     """
 
     hello: str = "rank"

@@ -86,6 +86,10 @@ class LateSources(Protocol):
 
     def silent(self) -> Collection[SilentHolder]: ...
 
+    def ask_former_node(self, steps: range) -> bool:
+        """Ask the node that the slot has left for these steps, once; return whether it had one."""
+        ...
+
     def ask_again(self, steps: range) -> bool:
         """Ask the silent holders for these steps; return whether one has answered."""
         ...
@@ -127,16 +131,23 @@ class LateCopies:
         self._is_in_job: dict[str, bool] = {}
 
     def wait(self, sources: LateSources, best: int, limit: int) -> bool:
-        """Wait until a silent holder answers; return False if none is worth waiting for.
+        """Wait until a further holder answers; return False if none is worth waiting for.
+
+        The nodes that the job has left are asked only here, because a lost one takes seconds.
 
         Args:
             best: the newest step that all ranks can restore without it; -1: none.
             limit: the last step that is of use.
         """
-        if best >= limit or not can_gain_steps(best, *self._finished_steps()):
+        if best >= limit:
             return False
+        lowest, highest, is_discarded = self._last_attempt()
+        if not can_gain_steps(best, lowest, highest):
+            return False
+        steps = range(best + 1, limit + 1)
         self._is_in_job = {"": False}  # the first format of `holders` has no names
-        has_answered = False
+        # The node that has corrupted the state may have missed the order to discard its copies.
+        has_answered = not is_discarded and sources.ask_former_node(steps)
         while True:
             awaited = self._awaited(sources.silent())
             own = [has_answered, self._identity.slot if awaited else -1]
@@ -144,7 +155,7 @@ class LateCopies:
             if any_has_answered or slot < 0:
                 return bool(any_has_answered)
             self._pause(awaited if slot == self._identity.slot else set())
-            has_answered = sources.ask_again(range(best + 1, limit + 1))
+            has_answered = sources.ask_again(steps)
 
     def why_missing(
         self, silent: Collection[SilentHolder], *, has_copies: bool
@@ -163,11 +174,15 @@ class LateCopies:
             return "", False
         return _REASONS[kinds[index]].format(world - 1 - from_end), kinds[index] == "discarded"
 
-    def _finished_steps(self) -> tuple[int | None, int | None]:
+    def _last_attempt(self) -> tuple[int | None, int | None, bool]:
+        """Return the range of the ranks' last steps, and whether the site discarded copies."""
         step = self._node.last_step
         own = [-_NO_STEP, -1] if step is None else [-step, step]
-        negated, highest = all_reduce_max(own, self._identity.world)
-        return (None, None) if negated == -_NO_STEP else (-negated, highest)
+        own.append(self._node.agent().gone == "discarded")
+        negated, highest, is_discarded = all_reduce_max(own, self._identity.world)
+        if negated == -_NO_STEP:
+            return None, None, bool(is_discarded)
+        return -negated, highest, bool(is_discarded)
 
     def _awaited(self, silent: Collection[SilentHolder]) -> set[str]:
         """Return the nodes for which this rank still waits."""

@@ -1,7 +1,8 @@
 """Find the newest step that all ranks can restore from copies in memory.
 
 A rank asks its own node first, then its partners. The ranks that have no copy get a replica's
-(`from_replicas`). If a node that may have a newer one is silent, they wait for it (`late_copies`).
+(`from_replicas`). If steps are still missing, replicas ask the nodes that they have left, and all
+wait for a silent node that may have them (`late_copies`).
 """
 
 import contextlib
@@ -66,6 +67,7 @@ class MemoryFinder:
         self._holders: dict[str, str] = {}
         self._silent: dict[str, SilentHolder] = {}
         self._answer_seconds = ANSWER_SECONDS
+        self._has_asked_former_node = False
         # A first attempt may be meant to roll back, after someone removed the newest snapshots.
         can_agree = identity.world == 1 or has_process_group(identity.world)
         if identity.attempt > 1 and can_agree:
@@ -104,6 +106,20 @@ class MemoryFinder:
         """Return the nodes that were asked for this slot's copies, and have not answered."""
         return list(filter(None, [self._silent_agent, *self._silent.values()]))
 
+    def ask_former_node(self, steps: range) -> bool:
+        """Ask the node that a replica has left for these steps, once; return whether it had one."""
+        slot = self._identity.slot
+        address, node = self._last.homes.get(slot), self._last.nodes.get(slot, "")
+        has_moved = node != self._node.agent().node
+        if self._has_asked_former_node or self._last.copied or not (address and has_moved):
+            return False
+        self._has_asked_former_node = True
+        self._holders[address] = node
+        copy = next(self._fetch(address, steps), None)
+        if address in self._silent and self._silent[address].silence == "down":
+            del self._silent[address], self._holders[address]  # without a copy, it does not listen
+        return copy is not None
+
     def ask_again(self, steps: range) -> bool:
         """Ask the silent nodes for these steps; return whether one has answered."""
         before = len(self.silent())
@@ -134,16 +150,16 @@ class MemoryFinder:
                 for label in area.whole():
                     copy = SavedState(label.step, "memory", area.view(label))
                     facts = read_facts(area.view(label))
-                    run = facts.get("run")
-                    is_of_run = (run["number"] if run else 1) == identity.run
-                    is_abandoned = self._is_abandoned(label.step, facts)
-                    if label.attempt < identity.attempt and is_of_run and not is_abandoned:
+                    if label.attempt < identity.attempt and self._is_of_run(label.step, facts):
                         found.append((label.attempt, copy))
         last = max((attempt for attempt, _ in found), default=0)
         return sorted((copy for of, copy in found if of == last), key=lambda copy: -copy.step)
 
-    def _is_abandoned(self, step: int, facts: ShardFacts) -> bool:
-        return self._rollbacks.abandoning(step, facts.get("timeline", 0)) is not None
+    def _is_of_run(self, step: int, facts: ShardFacts) -> bool:
+        """Return whether a copy is of this run of the script, and no rollback has abandoned it."""
+        run = facts.get("run")
+        is_abandoned = self._rollbacks.abandoning(step, facts.get("timeline", 0)) is not None
+        return (run["number"] if run else 1) == self._identity.run and not is_abandoned
 
     def _fetch(self, address: str, steps: range) -> Iterator[SavedState]:
         identity = self._identity
@@ -166,7 +182,7 @@ class MemoryFinder:
                 return
             facts = read_facts(data)
             copy = SavedState(facts["step"], "partner", data)
-            if not self._is_abandoned(copy.step, facts):
+            if self._is_of_run(copy.step, facts):
                 self.at_hand.append(copy)
                 yield copy
             steps = range(steps.start, min(copy.step, steps.stop - 1))

@@ -77,6 +77,7 @@ FAULTS = {
     "job+node": "the same, and one node loses its agent and its memory",
     "late": "the same, and the other agents are frozen until the restarted ranks wait for them",
     "restarted": "the same, but the other agents are down until then",
+    "moved": "all ranks are killed when one has copied its step, and each moves to another node",
     "corrupt": "all ranks are killed after an order not to trust their last state",
     "site": "all memory and the shared folder are lost; the archive is left",
 }
@@ -123,6 +124,7 @@ class Job:
         self.variables = {}
         self.attempt = 0
         self.ranks = []
+        self.nodes = list(range(WORLD))
 
     def start(self, pace, steps=None):
         self.attempt += 1
@@ -147,7 +149,7 @@ class Job:
         }
         self.ranks = []
         for rank in range(WORLD):
-            own = common | {"RANK": rank, "OUTRIDER_AGENT": self.cluster.socket(rank)}
+            own = common | {"RANK": rank, "OUTRIDER_AGENT": self.cluster.socket(self.nodes[rank])}
             variables = {key: str(value) for key, value in own.items()}
             given = (command, _setup_of(self.kind), variables, self.options, pace, self.log(rank))
             self.ranks.append(self.cluster.processes.Process(target=run_rank, args=given))
@@ -415,7 +417,7 @@ class Cluster:
             arrived = sum(sent in CopyArea.open(path).steps() for path in kept)
             return arrived == len(holders.copied) * (2 if send_every else 1)
 
-        job.until(lambda: not holders.copied or all_know_it(), "the partners")
+        job.until(lambda: not holders.homes or all_know_it(), "the key")
         send_every = job.variables.get("SEND_EVERY")
         sent = step - step % (send_every or 1)
         (job.folder / f"hold-{sent}").touch()
@@ -436,6 +438,12 @@ class Cluster:
     def _inject(self, job, fault, victim):
         if fault == "site":
             job.until(lambda: any(job.folder.glob("archive/*/*/MANIFEST.json")), "the archive")
+        if fault == "moved":
+            self.order(job, "copy", ranks=(victim,))
+            (copy,) = self.memory.glob(f"n{victim}/slots/{job.name}.*.copy")
+            last = len(job.lines(victim)) - 1
+            job.until(lambda: max(CopyArea.open(copy).steps()) >= last, "the copy")
+            job.nodes = [*job.nodes[1:], job.nodes[0]]
         if fault == "corrupt":
             self.order(job, "drop")
             job.until(lambda: not any(self.memory.glob(f"*/partner/{job.name}.*")), "the order")
