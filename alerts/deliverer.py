@@ -694,7 +694,8 @@ async def scheduler_reports(config: Config, ledger: Ledger) -> AsyncIterator[Non
     watched = [
         cluster for cluster in settings.kubernetes if cluster.watch_kueue and cluster.rank_map
     ]
-    work = [*readers(settings, send), *(KueueWatch(cluster, send).run() for cluster in watched)]
+    work = [*readers(settings, send)]
+    work += [KueueWatch(cluster, ledger, send).run() for cluster in watched]
     work += [SuspensionReporter(slurm, ledger, send).run() for slurm in settings.slurm]
     tasks = [asyncio.ensure_future(coroutine) for coroutine in work]
     try:

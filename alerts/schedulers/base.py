@@ -16,7 +16,7 @@ import msgspec
 from alerts.schedulers.spare_check import refuse_unfit_spares
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, Message, read_message
-from detectors.core.leader.scheduler_view import ScheduledJob
+from detectors.core.leader.scheduler_view import JobObject, ScheduledJob
 from detectors.ledger.protocol import OutboxRow
 from outrider.config.alerts import SpareCheck
 from outrider.errors import InputError
@@ -140,6 +140,19 @@ class JobReader(Protocol):
 
     async def job(self, name: str, launch: str) -> ScheduledJob | None:
         """Return the state of a submission; None: it is unknown, or of another scheduler."""
+        ...
+
+
+@runtime_checkable
+class JobLocator(Protocol):
+    """A scheduler whose jobs cannot be read by their id, but only by a name. This is optional."""
+
+    async def locate(self, name: str, launch: str, namespace: str) -> JobObject | None:
+        """Return the object of a submission; None: it was not found."""
+        ...
+
+    def remember(self, name: str, launch: str, found: JobObject) -> None:
+        """Note what `locate` has returned, perhaps in another process."""
         ...
 
 

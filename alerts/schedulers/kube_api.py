@@ -94,6 +94,14 @@ class KubeApi:
         chunks = [chunk async for chunk in self.list_chunks(path, **query)]
         return [item for items, _ in chunks for item in items], chunks[-1][1]
 
+    async def version(self, path: str) -> str:
+        """Return the resource version from which to watch a collection, without listing it."""
+        listing = Listing({"limit": "1"})
+        chunk = await self._request("GET", path, query=listing.query)
+        with _malformed_responses(path):
+            listing.read(chunk)
+        return listing.version
+
     async def change(
         self, path: str, make_patch: Callable[[JsonObject], JsonObject | None]
     ) -> JsonObject | None:

@@ -53,12 +53,16 @@ def _hides_launch(pod: JsonObject) -> bool:
     )
 
 
-def is_later_job(owners: Sequence[Owner], order: Data, *, has_pods: bool) -> bool:
-    """Return whether the owners, nearest first, are those of a job that the order cannot mean."""
+def is_later_job(owners: Sequence[Owner], order: Data, *, is_identified: bool) -> bool:
+    """Return whether the owners, nearest first, are those of a job that the order cannot mean.
+
+    Args:
+        is_identified: they were found through the submission's pods, now or before.
+    """
     if any(owner.uid == order.launch for owner in owners):
         return False
     top = owners[-1]
-    if not has_pods and is_uid(order.launch) and FENCE not in top.annotations:
+    if not is_identified and is_uid(order.launch) and FENCE not in top.annotations:
         return True
     created = top.body["metadata"].get("creationTimestamp")
     if not (created and isinstance(order, TimedOrder)):

@@ -19,6 +19,7 @@ from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
 from alerts.schedulers.ranks import make_map, safe_name
 from alerts.webhook_schema import Data
+from detectors.core.leader.scheduler_view import JobObject
 from outrider.protocol.wire import JsonObject
 
 FENCE: Final = "outrider.dev/fence"
@@ -26,6 +27,9 @@ INCIDENT: Final = "outrider.dev/incident"
 REASON: Final = "outrider.dev/reason"
 #: The newest attempt that was ended, by Outrider or by Kueue.
 ATTEMPT: Final = "outrider.dev/attempt"
+#: The attempt that the rank map gives to pods that were replaced singly. It begins only if none
+#: of the other launchers is left to continue theirs.
+REPLACED_ATTEMPT: Final = "outrider.dev/replaced-attempt"
 #: Longest chain of owners. Pod -> Job -> JobSet -> TrainJob -> Workload is four.
 OWNERS_MAX: Final = 5
 #: Longest name of an object: a DNS subdomain (RFC 1123).
@@ -84,11 +88,18 @@ class Owner:
     def group_kind(self) -> tuple[str, str]:
         return self.group, self.kind
 
+    @property
+    def api_version(self) -> str:
+        return f"{self.group}/{self.version}" if self.group else self.version
+
+    def job_object(self) -> JobObject:
+        """Return what it takes to read this object again."""
+        return JobObject(self.api_version, self.kind, self.namespace, self.name, self.uid)
+
     def reference(self) -> JsonObject:
         """Return an owner reference to this object."""
-        version = f"{self.group}/{self.version}" if self.group else self.version
         return {
-            "apiVersion": version,
+            "apiVersion": self.api_version,
             "kind": self.kind,
             "name": self.name,
             "uid": self.uid,
@@ -138,6 +149,15 @@ class Owners:
                 raise SchedulerError(reason, "not_supported", again=False) from None
             owners.append(Owner(group, version, reference["kind"], path, item))
         return owners
+
+    async def read(self, found: JobObject) -> Owner | None:
+        """Return the topmost owner of an object that was found before; None: that was deleted."""
+        reference = {"apiVersion": found.api_version, "kind": found.kind, "name": found.name}
+        references = [reference | {"controller": True}]
+        chain = await self.chain(
+            {"metadata": {"namespace": found.namespace, "ownerReferences": references}}
+        )
+        return chain[-1] if chain and chain[0].uid == found.uid else None
 
     async def preferred(self, group: str) -> str | None:
         """Return `group/version` as the server prefers it; None if it does not serve the group."""

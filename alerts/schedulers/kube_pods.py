@@ -2,19 +2,14 @@
 
 import asyncio
 import contextlib
-import itertools
-import json
-import math
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
-from alerts.schedulers.kube_identity import has_launch, is_uid
 from alerts.schedulers.kube_objects import Owner, Owners
-from alerts.schedulers.kube_owners import SUSPENDABLE, suspend_patch
+from alerts.schedulers.kube_owners import suspend_patch
 from alerts.schedulers.kube_states import (
     SUSPENDED,
     condition_text,
@@ -29,10 +24,6 @@ from outrider.units import rfc3339_text
 
 #: How long pods may take to end, seconds; then the call fails and the next attempt continues.
 POD_END_SECONDS: Final = 60.0
-#: Submissions whose owners are remembered.
-KNOWN_MAX: Final = 4096
-#: A name that no owner had is searched for again after this time, seconds.
-SEARCH_SECONDS: Final = 60.0
 #: By this finalizer a Job counts a pod that ends.
 _TRACKING: Final = "batch.kubernetes.io/job-tracking"
 #: Pauses between two lists of a job's pods grow from the first to the second, seconds.
@@ -50,10 +41,6 @@ class JobPods:
         self._api = api
         self._owners = owners
         self._label = label
-        #: Job and launch -> the topmost owner that was last found; None: there never was one.
-        self._known: dict[tuple[str, str], Owner | None] = {}
-        #: Those of them whose last search found nothing -> when that was.
-        self._missed_t: dict[tuple[str, str], float] = {}
 
     async def list_all(self, namespace: str, job: str) -> list[JsonObject]:
         """Return the pods of a job, also those that have ended."""
@@ -69,69 +56,6 @@ class JobPods:
                 raise
             return False
         return True
-
-    def is_outside(self, namespaces: Iterable[str], job: str, launch: str) -> bool:
-        """Return whether a submission was last found in another namespace."""
-        known = self._known.get((job, launch))
-        folders = (f"/namespaces/{name}/" for name in namespaces)
-        return known is not None and not any(folder in known.path for folder in folders)
-
-    async def find(
-        self, namespaces: Sequence[str], job: str, launch: str
-    ) -> tuple[Owner, list[JsonObject]] | None:
-        """Return the owner of a submission and its pods; None: there is no such owner."""
-        for namespace in namespaces:
-            pods = await self.list_all(namespace, job)
-            if is_uid(launch):
-                pods = [pod for pod in pods if has_launch(pod, launch)]
-            if pods and (chain := await self._owners.chain(pods[0])):
-                self.remember(job, launch, chain[-1])
-                return chain[-1], pods
-        owner = await self._read_again(self._known.get((job, launch)))
-        if owner is None and self._is_search_due(job, launch):
-            owner = await self._search(namespaces, job, launch)
-            self.remember(job, launch, owner or self._known.get((job, launch)))
-            if owner is None:
-                self._missed_t[job, launch] = time.monotonic()
-        return None if owner is None else (owner, [])
-
-    def _is_search_due(self, job: str, launch: str) -> bool:
-        """Return whether to search: once for a uid, while a name can pass to a new owner."""
-        if is_uid(launch):
-            return (job, launch) not in self._known
-        return time.monotonic() >= self._missed_t.get((job, launch), -math.inf) + SEARCH_SECONDS
-
-    def remember(self, job: str, launch: str, owner: Owner | None) -> None:
-        """Note the topmost owner of a submission."""
-        self._known[job, launch] = owner and replace(owner, body={"metadata": {"uid": owner.uid}})
-        self._missed_t.pop((job, launch), None)
-        if len(self._known) > KNOWN_MAX:
-            oldest = next(iter(self._known))
-            del self._known[oldest]
-            self._missed_t.pop(oldest, None)
-
-    def has_existed(self, job: str, launch: str) -> bool:
-        """Return whether a submission was found before: if it is not now, it has been deleted."""
-        return self._known.get((job, launch)) is not None
-
-    async def _read_again(self, owner: Owner | None) -> Owner | None:
-        with contextlib.suppress(Missing):
-            if owner is not None:
-                current = replace(owner, body=await self._api.get(owner.path))
-                return current if current.uid == owner.uid else None
-        return None
-
-    async def _search(self, namespaces: Iterable[str], job: str, launch: str) -> Owner | None:
-        """Find an owner without pods. The API cannot select by uid, so this lists all of a kind."""
-        for namespace, kind in itertools.product(namespaces, SUSPENDABLE):
-            for owner in await self.list_owners(kind, namespace):
-                if owner.uid == launch or (not is_uid(launch) and self._labels(owner, job)):
-                    return owner
-        return None
-
-    def _labels(self, owner: Owner, job: str) -> bool:
-        """Return whether an owner gives its pods the label of a job, at whatever depth."""
-        return json.dumps({self._label: job})[1:-1] in json.dumps(owner.body.get("spec"))
 
     async def end(self, pods: list[JsonObject], lost: set[str]) -> None:
         """End every pod that can be ended, then raise the first error."""
@@ -264,31 +188,6 @@ class JobPods:
             return {"metadata": {"labels": {SUSPENDED: None}}, "spec": suspend_patch(owner, False)}
 
         await self._api.change(owner.path, make_patch)
-
-    async def find_suspended(self, namespace: str, job: str) -> Owner | None:
-        """Return the job of this name that Outrider has suspended."""
-        for kind in SUSPENDABLE:
-            for owner in await self.list_owners(kind, namespace, f"{SUSPENDED}={job}"):
-                return owner
-        return None
-
-    async def list_owners(
-        self, group_kind: tuple[str, str], namespace: str, selector: str = ""
-    ) -> list[Owner]:
-        """Return the jobs of one of the `SUSPENDABLE` kinds; none if it is not installed."""
-        group, kind = group_kind
-        if (served := await self._owners.preferred(group)) is None:
-            return []
-        path = f"/apis/{served}/namespaces/{namespace}/{SUSPENDABLE[group_kind]}"
-        try:
-            items, _ = await self._api.list(path, labelSelector=selector)
-        except Missing:  # the group has other kinds only
-            return []
-        version = served.rpartition("/")[2]
-        return [
-            Owner(group, version, kind, f"{path}/{item['metadata']['name']}", item)
-            for item in items
-        ]
 
     async def watch_start(
         self, owner: Owner, workload: Owner | None, job: str, count: int, seconds: float

@@ -31,11 +31,13 @@ from alerts.schedulers.base import (
 from alerts.schedulers.drain_reason import reason_text
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
 from alerts.schedulers.kube_identity import are_of_another_launch, has_launch, is_later_job, is_uid
+from alerts.schedulers.kube_jobs import JobFinder
 from alerts.schedulers.kube_nodes import KubeNodes
 from alerts.schedulers.kube_objects import (
     ATTEMPT,
     FENCE,
     INCIDENT,
+    REPLACED_ATTEMPT,
     VOLCANO_JOB,
     Owner,
     Owners,
@@ -43,7 +45,7 @@ from alerts.schedulers.kube_objects import (
     read_number,
     write_map,
 )
-from alerts.schedulers.kube_owners import SUSPENDABLE, can_replace_pods, way_to_restart
+from alerts.schedulers.kube_owners import can_replace_pods, way_to_restart
 from alerts.schedulers.kube_pods import JobPods
 from alerts.schedulers.kube_states import (
     SUSPENDED,
@@ -53,10 +55,10 @@ from alerts.schedulers.kube_states import (
     scheduled_job,
     why_ended,
 )
-from alerts.schedulers.kueue import Kueue, workload_state
+from alerts.schedulers.kueue import Kueue
 from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
-from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerState
+from detectors.core.leader.scheduler_view import JobObject, ScheduledJob, SchedulerState
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
 from outrider.protocol.wire import JsonObject
@@ -95,8 +97,9 @@ class KubernetesScheduler(KubeNodes):
         self._target = target
         super().__init__(api or KubeApi(target), no_execute=target.no_execute)
         self._owners = Owners(self._api)
-        self._kueue = Kueue(self._api, self._owners, target.job_label)
+        self._kueue = Kueue(self._api, self._owners)
         self._job_pods = JobPods(self._api, self._owners, target.job_label)
+        self._jobs = JobFinder(self._api, self._owners, self._job_pods, target.job_label)
         #: The namespaces in which the last probe found the role, and its time.
         self._permitted: tuple[str, ...] = ()
         self._probed_t = -math.inf
@@ -116,19 +119,30 @@ class KubernetesScheduler(KubeNodes):
     async def _job_in(
         self, name: str, launch: str, namespaces: tuple[str, ...]
     ) -> ScheduledJob | None:
-        if self._job_pods.is_outside(namespaces, name, launch):
+        known = self._jobs.known(name, launch)
+        if known is not None and known.namespace not in namespaces:
             return ScheduledJob(state="unknown")
-        found = await self._job_pods.find(namespaces, name, launch)
-        if found is None and self._job_pods.has_existed(name, launch):
+        found = await self._jobs.find(namespaces, name, launch)
+        if found is None and self._jobs.known(name, launch) is not None:
             return ScheduledJob(state="cancelled")
-        if found is None:  # whether it was deleted depends on its namespace
-            return ScheduledJob(state="unknown", absent_from=namespaces) if is_uid(launch) else None
+        if found is None:
+            return ScheduledJob(state="unknown") if is_uid(launch) else None
         owner, pods = found
         job = scheduled_job(owner.body, pods)
         if job.state == "starting" and (why := await self._job_pods.why_not_created(owner, pods)):
             state: SchedulerState = "partial" if any(map(is_live, pods)) else "pending"
             return ScheduledJob(state=state, reason=why, is_blocked=True)
         return job
+
+    async def locate(self, name: str, launch: str, namespace: str) -> JobObject | None:
+        if namespace not in self._target.namespaces or not LABEL_VALUE.fullmatch(name):
+            return None
+        await self._jobs.find([namespace], name, launch)
+        return self._jobs.known(name, launch)
+
+    def remember(self, name: str, launch: str, found: JobObject) -> None:
+        if found.namespace in self._target.namespaces and not self._jobs.known(name, launch):
+            self._jobs.remember(name, launch, found)
 
     async def _where_permitted(self, read: Callable[[tuple[str, ...]], Awaitable[_T]]) -> _T:
         """Read the jobs' namespaces. One without Outrider's role, as a deleted one, is left out."""
@@ -212,10 +226,11 @@ class KubernetesScheduler(KubeNodes):
         if isinstance(found, Done):
             return found
         chain, workload = found
-        if is_later_job(chain, order, has_pods=bool(pods)):
-            return submitted_again
         owner = chain[-1]
-        self._job_pods.remember(job, order.launch or "", owner)
+        is_known = self._jobs.known(job, order.launch or "") == owner.job_object()
+        if is_later_job(chain, order, is_identified=bool(pods) or is_known):
+            return submitted_again
+        self._jobs.remember(job, order.launch or "", owner.job_object())
         if (ended := why_ended(owner.body)) is not None:
             return _ended(owner, *ended)
         if read_number(owner.annotations, REPLACED_FENCE, -1) > order.fence:
@@ -237,8 +252,15 @@ class KubernetesScheduler(KubeNodes):
         up_to = max(pod["metadata"]["creationTimestamp"] for pod in pods)
         if read_number(owner.annotations, REPLACED_FENCE, -1) == order.fence:
             up_to = owner.annotations[REPLACED_UP_TO]  # a new pod may have got the same node
-        marks = {REPLACED_FENCE: str(order.fence), REPLACED_UP_TO: up_to}
+        # If no launcher is left to count attempts, the next must not look like the job's first.
+        attempt = max(order.attempt or 1, read_number(owner.annotations, ATTEMPT, 0))
+        marks = {
+            REPLACED_FENCE: str(order.fence),
+            REPLACED_UP_TO: up_to,
+            REPLACED_ATTEMPT: str(attempt + 1),
+        }
         await self._api.patch(owner.path, {"metadata": {"annotations": marks}})
+        await self._write_map(owner, order, attempt)
         old = [
             pod
             for pod in pods
@@ -283,9 +305,7 @@ class KubernetesScheduler(KubeNodes):
         """End the pods of an attempt, and watch those of the next one start."""
         job = order_job(order)
         lost = await self.lost_nodes(order)
-        if self._target.rank_map:
-            data = map_data(job, ending.attempt + 1, order.fence, order)
-            await write_map(self._api, owner, job, data)
+        await self._write_map(owner, order, ending.attempt)
         old = [pod for pod in pods if pod["metadata"]["creationTimestamp"] <= ending.up_to]
         placement = "its pods restart on other nodes"
         left_to = None
@@ -309,6 +329,12 @@ class KubernetesScheduler(KubeNodes):
             note=f"{owner.kind} {owner.name}: attempt {ending.attempt} ended, {placement}",
             detail=ResultDetail(kind=owner.kind, pods=len(pods), kueue=workload is not None),
         )
+
+    async def _write_map(self, owner: Owner, order: Data, ended_attempt: int) -> None:
+        if self._target.rank_map:
+            job = order_job(order)
+            data = map_data(job, ended_attempt + 1, order.fence, order)
+            await write_map(self._api, owner, job, data)
 
     def _namespaces_of(self, order: Data) -> Sequence[str]:
         """Return where an order's job may be. An agent of an earlier release does not report it."""
@@ -390,48 +416,34 @@ class KubernetesScheduler(KubeNodes):
                 reason = f"the pods of {job} have no owner that would start them again"
                 raise SchedulerError(reason, "not_supported", again=False)
             return chain, await self._kueue.find_by_owner(chain)
-        found = [await self._kueue.find_by_job(name, job) for name in without_pods]
-        workloads = [owner for owner in found if owner is not None]
-        workloads = [
-            workload for workload in workloads if workload_state(workload.body).held
-        ] or workloads
-        if len(workloads) > 1:
-            raise _ambiguous(job, [workload.namespace for workload in workloads])
-        workload = next(iter(workloads), None)
-        chain = await self._owners.chain(workload.body) if workload is not None else []
-        return (chain, workload) if chain else await self._find_without_pods(order, without_pods)
+        return await self._find_without_pods(order, without_pods)
 
     async def _find_without_pods(
         self, order: Data, namespaces: list[str]
-    ) -> tuple[list[Owner], None] | Done:
-        """Find a job that an order before has suspended, or that has ended."""
+    ) -> tuple[list[Owner], Owner | None] | Done:
+        """Find a job that an order before or Kueue has suspended, or that has ended."""
         job = order_job(order)
-        found = [
-            one for name in namespaces if (one := await self._job_pods.find_suspended(name, job))
-        ]
-        if len(found) > 1:
-            raise _ambiguous(job, [owner.namespace for owner in found])
-        if found:
-            return found, None
+        launch = order.launch or ""
+        suspended = [one for name in namespaces if (one := await self._jobs.suspended(name, job))]
+        owners = suspended or await self._jobs.without_pods(namespaces, job, launch)
+        if len(owners) > 1:
+            raise _ambiguous(job, [owner.namespace for owner in owners])
+        if suspended or (owners and why_ended(owners[0].body) is not None):
+            return owners, None
+        if (workload := await self._kueue.find_by_owner(owners)) is not None:
+            return owners, workload
         placed = set(nodes_before(order))
+        has_successor = False
         for namespace in namespaces:
             pods = await self._job_pods.list_all(namespace, job)
+            is_own = [*self._namespaces_of(order)] == [namespace]
+            has_successor |= is_own and are_of_another_launch([*filter(is_live, pods)], launch)
             pod = next((pod for pod in pods if pod["spec"].get("nodeName") in placed), None)
             chain = await self._owners.chain(pod) if pod else []
             if chain and why_ended(chain[-1].body) is not None:
                 return chain, None
-        if is_uid(order.launch):
-            same = [
-                owner
-                for namespace in self._namespaces_of(order)
-                for kind in SUSPENDABLE
-                for owner in await self._job_pods.list_owners(kind, namespace)
-                if owner.uid == order.launch
-            ]
-            if not same:
-                return Done(status="job_over", note=f"{job} was deleted")
-            if why_ended(same[0].body) is not None:
-                return same, None
+        if is_uid(launch) and not owners and (has_successor or self._jobs.known(job, launch)):
+            return Done(status="job_over", note=f"{job} was deleted")
         reason = f"no pod has the label {self._target.job_label}={job} where the job ran"
         raise SchedulerError(reason, "no_such_job", again=True)
 

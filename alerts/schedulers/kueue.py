@@ -9,6 +9,7 @@ kueue.x-k8s.io/v1beta2 (conditions and reasons).
 
 import asyncio
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -27,6 +28,8 @@ HELD: Final = "outrider.dev/held"
 #: How long Kueue may take to free the quota after the pods ended, seconds; usually one or two.
 QUOTA_SECONDS: Final = 30.0
 POLL_SECONDS: Final = 0.2
+#: Jobs in one selector, which is part of a URL.
+UIDS_MAX: Final = 64
 
 #: Reasons of intended evictions -> reason of the `process_exit` signal, for the rules in
 #: `detectors.core.rules.jobs.exits`. Other reasons may be due to a fault: pods that did not become
@@ -117,10 +120,9 @@ def workload_owner(folder: str, item: JsonObject) -> Owner:
 class Kueue:
     """The Workloads of one cluster."""
 
-    def __init__(self, api: KubeApi, owners: Owners, label: str) -> None:
+    def __init__(self, api: KubeApi, owners: Owners) -> None:
         self._api = api
         self._owners = owners
-        self._label = label
 
     async def folder(self, namespace: str) -> str | None:
         """Return the path of a namespace's Workloads; None if Kueue is not installed."""
@@ -144,13 +146,13 @@ class Kueue:
             raise SchedulerError(reason, "busy", again=True)
         return None
 
-    async def find_by_job(self, namespace: str, job: str) -> Owner | None:
-        """Return the unfinished Workload of a job without pods: evicted, or held by Outrider."""
-        if (folder := await self.folder(namespace)) is not None:
-            for item in (await self._api.list(folder))[0]:
-                if job_name(item, self._label) == job and not workload_state(item).finished:
-                    return workload_owner(folder, item)
-        return None
+    async def of_jobs(self, folder: str, uids: Sequence[str]) -> list[JsonObject]:
+        """Return the Workloads of the jobs with these uids."""
+        items: list[JsonObject] = []
+        for first in range(0, len(uids), UIDS_MAX):
+            selector = f"{JOB_UID} in ({','.join(uids[first : first + UIDS_MAX])})"
+            items += (await self._api.list(folder, labelSelector=selector))[0]
+        return items
 
     async def deactivate(self, workload: Owner, fence: int) -> str | None:
         """Deactivate a Workload.

@@ -23,6 +23,7 @@ from alerts.schedulers.kube_api import Expired, KubeApi, Missing
 from alerts.schedulers.kube_objects import (
     ATTEMPT,
     FENCE,
+    REPLACED_ATTEMPT,
     Owner,
     Owners,
     map_data,
@@ -32,6 +33,8 @@ from alerts.schedulers.kube_objects import (
 )
 from alerts.schedulers.kueue import Kueue, WorkloadState, job_name, workload_owner, workload_state
 from alerts.schedulers.witness_client import Report
+from detectors.ledger.protocol import Ledger, LedgerError
+from detectors.ledger.views import read_leader_state
 from outrider.config.targets import KubernetesTarget
 from outrider.errors import InputError
 from outrider.protocol.wire import JsonObject, signal_id
@@ -43,7 +46,7 @@ REPORTED: Final = "outrider.dev/eviction-told"
 WATCH_SECONDS: Final = 300.0
 #: Wait after a failure, or while Kueue is not installed, seconds.
 RETRY_SECONDS: Final = 15.0
-#: Pause between a watch and the next list, seconds, in case the server ends each watch at once.
+#: Pause between a watch and the next, seconds, in case the server ends each watch at once.
 PAUSE_SECONDS: Final = 0.2
 
 log = structlog.get_logger()
@@ -53,15 +56,17 @@ class KueueWatch:
     """Watches the Workloads of one cluster.
 
     Args:
+        ledger: has the jobs whose Workloads may have changed while nothing watched them.
         report: called for each intended eviction, again until it returns True.
     """
 
-    def __init__(self, target: KubernetesTarget, report: Report) -> None:
+    def __init__(self, target: KubernetesTarget, ledger: Ledger, report: Report) -> None:
         self._target = target
+        self._ledger = ledger
         self._report = report
         self._api = KubeApi(target)
         self._owners = Owners(self._api)
-        self._kueue = Kueue(self._api, self._owners, target.job_label)
+        self._kueue = Kueue(self._api, self._owners)
 
     async def run(self) -> None:
         """Watch until cancelled."""
@@ -78,11 +83,11 @@ class KueueWatch:
             try:
                 folder = await self._kueue.folder(namespace)
                 if folder is not None:
-                    await self.once(folder, WATCH_SECONDS)
+                    await self.once(namespace, folder, WATCH_SECONDS)
                 await asyncio.sleep(RETRY_SECONDS if folder is None else PAUSE_SECONDS)
             except Expired:
                 await asyncio.sleep(PAUSE_SECONDS)
-            except (SchedulerError, InputError) as error:
+            except (SchedulerError, InputError, LedgerError) as error:
                 log.warning(
                     "kueue_watch", target=self._target.name, namespace=namespace, error=str(error)
                 )
@@ -91,16 +96,20 @@ class KueueWatch:
                 log.exception("kueue_watch_bug", target=self._target.name, namespace=namespace)
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def once(self, folder: str, seconds: float) -> None:
-        """Check all Workloads, then those that change within `seconds`.
+    async def once(self, namespace: str, folder: str, seconds: float) -> None:
+        """Check the Workloads of the site's jobs, then those that change within `seconds`.
 
         An invalid or unreadable Workload does not stop the check of the others.
 
         Raises:
-            Expired: the watch must begin again with a list.
+            Expired: the watch must begin again.
             SchedulerError: a Workload could not be handled now.
         """
-        items, version = await self._api.list(folder)
+        version = await self._api.version(folder)
+        council = read_leader_state((await self._ledger.leader_state()).council)
+        objects = filter(None, (record.object for record in council.jobs.values()))
+        uids = sorted({found.uid for found in objects if found.namespace == namespace})
+        items = await self._kueue.of_jobs(folder, uids)
         errors = [await self._check(folder, item) for item in items]
         for error in errors:
             if error is not None:
@@ -145,7 +154,10 @@ class KueueWatch:
 
         In this order, a repeat after a crash sends the same signal again.
         """
-        attempt = read_number(owner.annotations, ATTEMPT, 0) + 1
+        attempt = max(
+            read_number(owner.annotations, ATTEMPT, 0) + 1,
+            read_number(owner.annotations, REPLACED_ATTEMPT, 0),
+        )
         kind = f" ({state.preempted})" if state.preempted else ""
         signal = Signal(
             t=time.monotonic(),

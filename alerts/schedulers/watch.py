@@ -1,7 +1,7 @@
 """Poll a scheduler for the state of its nodes and of non-training jobs; store it in the ledger.
 
 The jobs' controller reads that (`detectors.core.leader.scheduler_view`). While all jobs train, the
-scheduler only gets a request for its nodes now and then.
+scheduler only gets a request for its nodes now and then, and is asked once where a new job is.
 """
 
 import asyncio
@@ -11,13 +11,20 @@ from typing import Final
 import msgspec
 import structlog
 
-from alerts.schedulers.base import JobReader, NodeState, Scheduler, SchedulerError, UnstartedWork
-from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
+from alerts.schedulers.base import (
+    JobLocator,
+    JobReader,
+    NodeState,
+    Scheduler,
+    SchedulerError,
+    UnstartedWork,
+)
+from detectors.core.leader.scheduler_view import JobObject, ScheduledJob, SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW, Control, Ledger, LedgerError
 from detectors.ledger.views import CouncilView, read_leader_state
 from outrider.errors import InputError
 from outrider.incidents import PROGRAM_FAILED, JobCondition, Lifecycle
-from outrider.job_keys import by_key, by_name, name_of
+from outrider.job_keys import by_key, by_name, id_of, name_of
 
 #: Interval of the questions about jobs, seconds.
 POLL_SECONDS: Final = 5.0
@@ -53,6 +60,8 @@ class SchedulerWatch:
         self._bound: dict[str, tuple[float, dict[str, bool]]] = {}
         #: The jobs for which the last question had an answer.
         self._answered: set[str] = set()
+        #: The jobs that were looked for, until the leader has their objects; None: not found.
+        self._located: dict[str, JobObject | None] = {}
         #: The last view in the ledger, and when it was written. One of another deliverer may be.
         self._written = (SchedulerView(), float("-inf"))
 
@@ -77,6 +86,7 @@ class SchedulerWatch:
         if any(now - self._nodes_t >= seconds for seconds in intervals):
             await self._read_nodes(now)
         nodes = self._nodes
+        objects = await self._locate_jobs(council)
         view = SchedulerView(
             drained={
                 name: node.reason for name, node in nodes.items() if node.drained and not node.ours
@@ -93,6 +103,7 @@ class SchedulerWatch:
             ),
             bound=await self._read_bound(council.recovery.confirmed_t, now),
             jobs=await self._read_jobs(council, now),
+            objects=objects,
         )
         if view != self._written[0] or now - self._written[1] >= KEPT_SECONDS / 3:
             body = msgspec.Raw(msgspec.json.encode(view))
@@ -130,6 +141,31 @@ class SchedulerWatch:
         except (SchedulerError, InputError) as error:
             log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
         return {node: jobs for node, (_, jobs) in known.items() if jobs}
+
+    async def _locate_jobs(self, council: CouncilView) -> dict[str, JobObject]:
+        """Return the objects of jobs that the leader lacks, and pass those on that it has."""
+        scheduler = self._scheduler
+        if not isinstance(scheduler, JobLocator):
+            return {}
+        new = []
+        for key, record in council.jobs.items():
+            if record.object is not None and key in council.conditions:
+                scheduler.remember(name_of(key), id_of(key), record.object)
+            elif record.object is None and record.namespace:
+                new.append(key)
+        located = self._located = {key: self._located[key] for key in new if key in self._located}
+        due = [key for key in new if key not in located]
+        due.sort(key=lambda key: not council.jobs[key].is_attached)
+        for key in due[:JOBS_MAX]:
+            namespace = council.jobs[key].namespace
+            try:
+                located[key] = await scheduler.locate(name_of(key), id_of(key), namespace)
+            except (SchedulerError, InputError) as error:
+                log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
+                if isinstance(error, InputError) or error.code in ("unreachable", "busy"):
+                    break
+                located[key] = None  # it must not hold up the others
+        return {key: found for key, found in located.items() if found is not None}
 
     async def _read_jobs(self, council: CouncilView, now: float) -> dict[str, ScheduledJob]:
         scheduler = self._scheduler

@@ -273,7 +273,7 @@ class Agent:
         #: Job -> its users, as the collectors have them.
         self._users: dict[str, list[int]] = {}
         self.launcher_keys = LauncherKeys(credential, members, clock.monotonic)
-        self._pods = PodJobLookup(credential.token, members)
+        self._pods = PodJobLookup(self.node, credential.token, members)
         self.ranks = RankManager(
             loop=self.loop,
             node=self.node,

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from detectors.core.leader.council_state import NewestRestart, NodeCheck
+from detectors.core.leader.scheduler_view import JobObject
 from outrider.catalogue import FAULTS
 from outrider.coverage import Coverage
 from outrider.incident_alerts import IncidentAlert
@@ -445,6 +446,9 @@ class _JobOutage(msgspec.Struct):
 
 
 class _JobRecord(msgspec.Struct):
+    is_attached: bool = False
+    namespace: str = ""
+    object: JobObject | None = None
     restart: NewestRestart | None = None
 
 

@@ -12,6 +12,7 @@ order.
 The waits for an order and for ranks to end last longer while a rank is writing a snapshot.
 """
 
+import dataclasses
 import math
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -49,6 +50,7 @@ from outrider.launcher.restart_budget import (
 )
 from outrider.launcher.restart_times import DowntimeClock
 from outrider.protocol.wire import Placement
+from outrider.rank_environment import first_attempt_in, start_of_attempt
 from outrider.recovery.failure_record import FailureRecord, NodeFailure
 from outrider.recovery.placement import place
 from outrider.snapshots.fixed_size import FixedSize
@@ -222,6 +224,9 @@ class Coordinator:
         cls, plan: JobPlan, node: str, layout: Layout, now: float, *, after_silence: bool = False
     ) -> "Coordinator":
         """Continue the coordination of a launcher that is gone or silent, from its last layout."""
+        if layout.attempt:  # this launcher may have joined with the number of the next start
+            first_attempt = first_attempt_in(start_of_attempt(layout.attempt))
+            plan = dataclasses.replace(plan, first_attempt=first_attempt)
         self = cls(plan, node, now)
         self.layout = replace(layout, coordinator=node)
         self._took_over = True

@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-#: `GET PATH?uid=A&uid=B` answers uid -> `PodJob`, without the pods that the witness may not list.
+#: `GET PATH?node=N&uid=A&uid=B` answers uid -> `PodJob`, for the pods that the witness may list.
 PATH: Final = "/v1/pod-jobs"
 #: Pods in one request.
 PODS_MAX: Final = 64

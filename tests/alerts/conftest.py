@@ -74,7 +74,7 @@ async def serve() -> AsyncIterator[Callable[..., object]]:
 async def start_kube(tmp_path: Path) -> AsyncIterator[Callable[..., object]]:
     """Start API servers with job j1 on n1, n2, n3, and a scheduler for each.
 
-    Fails if a request does not match the published APIs.
+    Fails if a request does not match the published APIs, or lists all jobs.
     """
     from kube_fake import (
         TOKEN,
@@ -104,5 +104,6 @@ async def start_kube(tmp_path: Path) -> AsyncIterator[Callable[..., object]]:
     yield make
     for close in opened:
         await close()
+    assert [path for kube in made for path in kube.full_lists] == []
     refused = [reason for kube in made for reason in kube.refused]
     assert not refused, f"bodies that do not fit the published APIs: {refused}"

@@ -7,6 +7,7 @@ by their published CRDs (`kube_crds`). An invalid body is answered with 422 and 
 
 import asyncio
 import json
+import re
 from typing import Any
 
 import kube_cluster
@@ -36,6 +37,8 @@ class Kube:
         self.version, self.clock = 100, 0
         self.requests: list[tuple[str, str, Any]] = []
         self.refused: list[str] = []
+        #: Requests for all jobs or Workloads of a namespace.
+        self.full_lists: list[str] = []
         #: Simulated faults: concurrent writes, answers to evictions, how watches end, lost nodes.
         self.conflicts = 0
         self.budget_refusals = 0
@@ -261,8 +264,13 @@ class Kube:
 
     def _page(self, items: list[dict[str, Any]], request: web.Request) -> web.Response:
         if selector := request.query.get("labelSelector"):
-            key, _, value = selector.partition("=")
-            items = [item for item in items if item["metadata"].get("labels", {}).get(key) == value]
+            key, *values = re.split(r"=| in \(|,", selector.removesuffix(")"))
+            labels = [item.get("metadata", {}).get("labels", {}) for item in items]
+            items = [
+                item for item, own in zip(items, labels, strict=True) if own.get(key) in values
+            ]
+        elif "/apis/" in request.path and request.query.get("limit") != "1":
+            self.full_lists.append(request.path)
         start, limit = (
             int(request.query.get("continue", "0")),
             min(int(request.query.get("limit", "500")), 2),

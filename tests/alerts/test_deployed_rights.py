@@ -38,7 +38,9 @@ def right(method: str, path: str) -> tuple[str, str, str] | None:
     return group or "", f"{resource}/{part}" if part else resource, verb
 
 
-async def use_all_operations(kind: str, queue: str, token: str) -> set[tuple[str, str, str]]:
+async def use_all_operations(
+    ledger, kind: str, queue: str, token: str
+) -> set[tuple[str, str, str]]:
     """Use every operation of the scheduler with one kind of job. Return the rights needed."""
     kube = Kube(kind, ["n1", "n2", "n9"], ["n1", "n2"], queue=queue)
     server = TestServer(kube.application())
@@ -76,9 +78,11 @@ async def use_all_operations(kind: str, queue: str, token: str) -> set[tuple[str
         assert left == lasting
         if kube.kueue is not None:
             kube.evict("Preempted")
-            watch = KueueWatch(target, tell)
+            watch = KueueWatch(target, ledger, tell)
             await watch._api.open()
-            await watch.once("/apis/kueue.x-k8s.io/v1beta2/namespaces/default/workloads", 1.0)
+            await watch.once(
+                "default", "/apis/kueue.x-k8s.io/v1beta2/namespaces/default/workloads", 1.0
+            )
             await watch._api.close()
             await scheduler.restart(order(5, 3))
         else:
@@ -94,6 +98,7 @@ async def use_all_operations(kind: str, queue: str, token: str) -> set[tuple[str
 
 
 async def test_kubernetes_role_grants_exactly_the_rights_needed(
+    leader,
     tmp_path: Path,
 ) -> None:
     token = tmp_path / "token"
@@ -103,9 +108,9 @@ async def test_kubernetes_role_grants_exactly_the_rights_needed(
     for kind in CHAINS:
         if kind != "Pod":
             needed |= await use_all_operations(
-                kind, "gpus" if kind != "VolcanoJob" else "", str(token)
+                leader.ledger, kind, "gpus" if kind != "VolcanoJob" else "", str(token)
             )
-            needed |= await use_all_operations(kind, "", str(token))
+            needed |= await use_all_operations(leader.ledger, kind, "", str(token))
     granted = set()
     for part in yaml.safe_load_all((ROOT / "deploy/kubernetes/rbac.yaml").read_text()):
         for rule in part.get("rules", ()):

@@ -272,7 +272,7 @@ async def test_a_namespace_without_the_role_hinders_no_job_of_another(start) -> 
     scheduler._api.list = list_or_refuse
     assert (await scheduler.job("j1", "")).state == "running"
     assert await scheduler.bound_jobs("n9") == {}
-    assert (await scheduler.job("gone", OLD_UID)).absent_from == (own,)
+    assert (await scheduler.job("gone", OLD_UID)).state == "unknown"
     await scheduler.quarantine(order(node="n2"))
     restart = msgspec.structs.replace(RESTART, namespace=own)
     assert (await scheduler.restart(restart)).status == "done"
@@ -356,30 +356,48 @@ def remove_pods(kube: Kube, names: list[str]) -> None:
         kube._remove(name)
 
 
-def lists_of_jobs(kube: Kube) -> int:
-    return sum(path.endswith("/default/jobs") for _, path, _ in kube.requests)
-
-
-async def test_questions_about_a_job_without_pods_list_all_jobs_once(start) -> None:
+async def test_a_job_without_pods_is_found_by_its_name(start) -> None:
     kube, scheduler = await start("Job")
     kube.top["spec"]["suspend"] = True
-    for _ in range(3):
-        assert (await scheduler.job("j1", "")).state == "suspended"
-    assert lists_of_jobs(kube) == 1
+    assert (await scheduler.job("j1", "")).state == "suspended"
 
 
-async def test_a_name_that_no_job_has_is_searched_for_at_intervals(start, monkeypatch) -> None:
-    monkeypatch.setattr("alerts.schedulers.kube_pods.SEARCH_SECONDS", 1e9)
+@pytest.mark.parametrize("kind", ["Job", "JobSet", "TrainJob"])
+async def test_the_next_deliverer_reads_a_job_of_another_name_that_has_no_pods(start, kind) -> None:
+    kube, first = await start(kind)
+    for pod in kube.pods.values():
+        pod["metadata"]["labels"] |= {"outrider.dev/job": "llm", "launch": OLD_UID}
+    found = await first.locate("llm", OLD_UID, "default")
+    assert (found.kind, found.name) == (kind, "j1")
+    kube.top["spec"]["suspend"] = True
+    second = KubernetesScheduler(first._target, first._api)
+    assert (await second.job("llm", OLD_UID)).state == "unknown"
+    second.remember("llm", OLD_UID, found)
+    assert (await second.job("llm", OLD_UID)).state == "suspended"
+    kube.top["metadata"]["uid"] = "submitted-again"
+    assert (await second.job("llm", OLD_UID)).state == "cancelled"
+
+
+async def test_a_pod_that_outlives_its_job_shows_that_it_was_deleted(start) -> None:
+    kube, scheduler = await start("Job")
+    for pod in kube.pods.values():
+        pod["metadata"]["ownerReferences"][0]["uid"] = OLD_UID
+    kube.owners.clear()
+    assert (await scheduler.job("j1", OLD_UID)).state == "cancelled"
+
+
+async def test_a_name_that_no_job_has_is_read_at_intervals(start, monkeypatch) -> None:
+    monkeypatch.setattr("alerts.schedulers.kube_jobs.MISSED_SECONDS", 1e9)
     kube, scheduler = await start("Job")
     kube.top["spec"]["suspend"] = True
     assert (await scheduler.job("j1", "")).state == "suspended"
     owners, kube.owners = kube.owners, {}
     for _ in range(3):
         assert (await scheduler.job("j1", "")).state == "cancelled"
-    assert lists_of_jobs(kube) == 2
+    assert sum(path.endswith("/jobsets/j1") for _, path, _ in kube.requests) == 1
     kube.owners = owners
     kube.top["metadata"]["uid"] = "submitted-again"
-    monkeypatch.setattr("alerts.schedulers.kube_pods.SEARCH_SECONDS", 0.0)
+    monkeypatch.setattr("alerts.schedulers.kube_jobs.MISSED_SECONDS", 0.0)
     assert (await scheduler.job("j1", "")).state == "suspended"
 
 
@@ -785,7 +803,16 @@ async def test_leaves_a_job_suspended_that_a_person_has_suspended(start) -> None
 @pytest.mark.parametrize("kind", ["Job", "JobSet"])
 async def test_an_order_for_a_deleted_job_ends(start, kind: str) -> None:
     kube, scheduler = await start(kind)
+    kube.top["metadata"]["uid"] = OLD_UID
+    assert await scheduler.locate("j1", OLD_UID, "default")
     kube.pods.clear()
     kube.owners.clear()
     gone = msgspec.structs.replace(RESTART, launch=OLD_UID)
     assert (await scheduler.restart(gone)).status == "job_over"
+
+
+async def test_a_job_that_was_never_found_is_not_taken_for_deleted(start) -> None:
+    _, scheduler = await start("Job")
+    unlabelled = msgspec.structs.replace(RESTART, job="llm", launch=OLD_UID)
+    with pytest.raises(SchedulerError, match="no pod has the label"):
+        await scheduler.restart(unlabelled)

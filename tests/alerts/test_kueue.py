@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any
 
+import msgspec
 import pytest
 from aiohttp import web
 from kube_fake import Kube
@@ -15,6 +16,7 @@ from alerts.schedulers.kube_api import Expired
 from alerts.schedulers.kueue import HELD, workload_state
 from alerts.schedulers.kueue_watch import KueueWatch
 from alerts.webhook_schema import Data
+from detectors.ledger.views import CouncilView
 from outrider.incidents import Replace
 from outrider.signals import Signal
 
@@ -154,13 +156,16 @@ class ReceivedSignals:
 
 
 @pytest.fixture
-async def watch(start) -> AsyncIterator[Callable]:
+async def watch(start, leader, monkeypatch) -> AsyncIterator[Callable]:
     opened = []
 
     async def make(kind: str = "JobSet") -> tuple[Kube, KueueWatch, ReceivedSignals]:
-        kube, target, _ = await start(kind)
+        kube, target, scheduler = await start(kind)
+        record = {"object": await scheduler.locate("j1", "", "default")}
+        council = msgspec.convert(msgspec.to_builtins({"jobs": {"j1": record}}), CouncilView)
+        monkeypatch.setattr("alerts.schedulers.kueue_watch.read_leader_state", lambda _: council)
         received = ReceivedSignals()
-        made = KueueWatch(target, received)
+        made = KueueWatch(target, leader.ledger, received)
         await made._api.open()
         opened.append(made._api.close)
         return kube, made, received
@@ -187,11 +192,11 @@ async def watch(start) -> AsyncIterator[Callable]:
 )
 async def test_reports_intended_eviction_once_and_others_never(watch, reason, word) -> None:
     kube, made, received = await watch()
-    await made.once(FOLDER, 1.0)
+    await made.once("default", FOLDER, 1.0)
     assert received.signals == [], "nothing happened"
     kube.evict(reason)
     for _ in range(3):
-        await made.once(FOLDER, 1.0)
+        await made.once("default", FOLDER, 1.0)
     assert [(signal.kind, signal.job, signal.data) for signal in received.signals] == (
         [("process_exit", "j1", {"reason": word})] if word else []
     )
@@ -200,14 +205,14 @@ async def test_reports_intended_eviction_once_and_others_never(watch, reason, wo
 async def test_numbers_next_attempt_after_eviction(watch, start) -> None:
     kube, made, received = await watch()
     kube.evict("Preempted")
-    await made.once(FOLDER, 1.0)
+    await made.once("default", FOLDER, 1.0)
     assert kube.maps["outrider-ranks-j1"]["data"]["OUTRIDER_ATTEMPT"] == "2"
     assert kube.top["metadata"]["annotations"]["outrider.dev/attempt"] == "1"
     kube.kueue.set("Requeued", True, "BackoffFinished")
     kube.run_kueue()
     assert kube.placed() == ["n1", "n2", "n3"]
     kube.evict("Preempted")
-    await made.once(FOLDER, 1.0)
+    await made.once("default", FOLDER, 1.0)
     assert kube.maps["outrider-ranks-j1"]["data"]["OUTRIDER_ATTEMPT"] == "3"
     numbers = [int(signal.id.rpartition("/")[2]) for signal in received.signals]
     assert numbers == sorted(set(numbers)), (
@@ -215,16 +220,24 @@ async def test_numbers_next_attempt_after_eviction(watch, start) -> None:
     )
 
 
+async def test_numbers_next_attempt_after_that_of_replaced_pods(watch) -> None:
+    kube, made, _ = await watch()
+    kube.top["metadata"].setdefault("annotations", {})["outrider.dev/replaced-attempt"] = "2"
+    kube.evict("Preempted")
+    await made.once("default", FOLDER, 1.0)
+    assert kube.maps["outrider-ranks-j1"]["data"]["OUTRIDER_ATTEMPT"] == "3"
+
+
 async def test_repeats_report_with_same_id_until_witnesses_answer(watch) -> None:
     kube, made, received = await watch()
     kube.evict("Preempted")
     received.reachable = False
     with pytest.raises(SchedulerError) as caught:
-        await made.once(FOLDER, 1.0)
+        await made.once("default", FOLDER, 1.0)
     assert caught.value.again
     assert kube.maps == {}, "nothing is numbered before it is received"
     received.reachable = True
-    await made.once(FOLDER, 1.0)
+    await made.once("default", FOLDER, 1.0)
     assert len(received.signals) == 1
 
 
@@ -233,7 +246,7 @@ async def test_skips_job_that_does_not_use_rank_map(watch) -> None:
     workload = json.loads(json.dumps(kube.kueue.workload).replace("outrider-ranks-j1", "elsewhere"))
     kube.kueue.workload.update(workload)
     kube.evict("Preempted")
-    await made.once(FOLDER, 1.0)
+    await made.once("default", FOLDER, 1.0)
     assert received.signals == []
 
 
@@ -242,7 +255,7 @@ async def test_does_not_report_own_deactivation(watch, start, monkeypatch) -> No
     kube.kueue.workload["metadata"].setdefault("annotations", {})[HELD] = "5"
     kube.evict("Deactivated")
     assert workload_state(kube.kueue.workload).evicted == "Deactivated"
-    await made.once(FOLDER, 1.0)
+    await made.once("default", FOLDER, 1.0)
     assert received.signals == []
 
 
@@ -251,11 +264,11 @@ async def test_restarts_broken_watch_without_missing_events(watch, ending: str) 
     kube, made, received = await watch()
     kube.watch_ends = [ending]
     try:
-        await made.once(FOLDER, 1.0)
+        await made.once("default", FOLDER, 1.0)
     except Expired:
         assert ending.startswith("410")
     kube.evict("Preempted")
-    await made.once(FOLDER, 1.0)
+    await made.once("default", FOLDER, 1.0)
     assert len(received.signals) == 1
 
 
@@ -286,7 +299,7 @@ async def test_invalid_workload_does_not_block_others(watch, strange: Callable[[
     strange(other)
     place = next(place for place in kube.owners if place[1].startswith("workloads/"))
     kube.owners = {(place[0], "workloads/a-strange-one"): other, **kube.owners}
-    await made.once(FOLDER, 1.0)
+    await made.once("default", FOLDER, 1.0)
     assert len(received.signals) == 1
 
 
@@ -297,7 +310,7 @@ async def test_watch_survives_invalid_answers(watch, monkeypatch) -> None:
         [KeyError("metadata"), TypeError("x"), SchedulerError("429", "busy", again=True, wait=40.0)]
     )
 
-    async def once(_: str, __: float) -> None:
+    async def once(*_: object) -> None:
         raise next(answers)
 
     async def sleep(seconds: float) -> None:
@@ -323,5 +336,5 @@ async def test_invalid_event_ends_watch_only(watch, monkeypatch, event: str) -> 
 
     monkeypatch.setattr(kube, "_watch", answer)
     kube.evict("Preempted")
-    await made.once(FOLDER, 1.0)
+    await made.once("default", FOLDER, 1.0)
     assert len(received.signals) == 1

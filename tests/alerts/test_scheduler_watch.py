@@ -1,10 +1,13 @@
 """The deliverer keeps what a scheduler says in the ledger, and asks only about jobs in doubt."""
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 from support.idle_program import machines, sleeping_job
 
 from alerts.schedulers import watch
+from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.schedulers.slurm_api import parse_node
 from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import SchedulerView
@@ -94,3 +97,29 @@ async def test_a_drained_node_is_asked_for_its_jobs_until_it_has_none(leader, co
         found = await reader._read_bound(council.recovery.confirmed_t, now)
         assert found == {"n1": {"team/llm": False}}
     assert asked == ["n1", "n2", "n1"]
+
+
+async def test_a_job_is_located_once_and_the_next_deliverer_has_that_from_the_leader(
+    leader, council, start_kube
+):
+    kube, target, scheduler = await start_kube("Job")
+    for pod in kube.pods.values():
+        pod["metadata"]["labels"]["outrider.dev/job"] = "llm"
+    records = {"llm": {"namespace": "default"}, "of-slurm@7": {}}
+    council.jobs = msgspec.convert({"jobs": records}, CouncilView).jobs
+    reader = watch.SchedulerWatch(leader.ledger, scheduler, 0.0)
+    await reader.once()
+    requests = len(kube.requests)
+    await reader.once()
+    assert len(kube.requests) == requests
+    (control,) = await leader.ledger.controls()
+    found = msgspec.json.decode(control.body, type=SchedulerView).objects
+    assert [(key, job.name) for key, job in found.items()] == [("llm", "j1")]
+
+    council.jobs["llm"].object = found["llm"]
+    council.conditions["llm"] = JobCondition(state=Lifecycle.STALLED)
+    kube.pods.clear()
+    kube.owners.clear()
+    successor = SimpleNamespace(adapter=lambda: KubernetesScheduler(target, scheduler._api))
+    view = await view_after_a_turn(leader, successor)
+    assert (view.jobs["llm"].state, view.objects) == ("cancelled", {})

@@ -10,13 +10,19 @@ from support.councils import state_of_version_4
 
 from detectors.core.leader.council import Council
 from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, SLOW_START_SECONDS
-from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
+from detectors.core.leader.scheduler_view import (
+    JobObject,
+    ScheduledJob,
+    SchedulerView,
+    SchedulerViews,
+)
 from detectors.core.leader.stored_state import encode_state
+from detectors.ledger.views import CouncilView
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import FaultRule, Policy, ScopeRule
 from outrider.incidents import Lifecycle, OperatorEvent, OutageChange, Vote
 from outrider.launcher.agent_link import exit_line
-from outrider.signals import JobOwner, Signal
+from outrider.signals import Signal
 
 
 def running(spares=2, **policy):
@@ -1091,17 +1097,15 @@ def test_an_operator_is_not_advised_to_order_a_restart_that_would_only_be_observ
     assert "with its scheduler" in condition(cluster).advice
 
 
-@pytest.mark.parametrize(("namespace", "is_over"), [("training", True), ("other", False)])
-def test_a_job_that_its_namespace_no_longer_has_is_over(namespace, is_over):
-    cluster = without_a_node()
-    job_state(cluster).owner = JobOwner(namespace=namespace)
-    job = ScheduledJob(
-        state="unknown", launch=cluster.launch, attempt=cluster.attempt, absent_from=("training",)
-    )
-    views = SchedulerViews([SchedulerView(jobs={"j1": job})])
-    cluster.out += cluster.council.observe(views, cluster.now)
-    cluster.run(2)
-    assert (condition(cluster).state is Lifecycle.FINISHED) == is_over
+def test_the_leader_stores_where_a_job_is_in_its_scheduler():
+    cluster = running()
+    found = JobObject("batch/v1", "Job", "training", "run-7", "u1")
+    key = job_state(cluster).key
+    views = SchedulerViews([SchedulerView(objects={key: found, "over": found})])
+    cluster.council.observe(views, cluster.now)
+    cluster.council.observe(SchedulerViews(), cluster.now)
+    stored = msgspec.json.decode(encode_state(cluster.council.state), type=CouncilView)
+    assert {job: record.object for job, record in stored.jobs.items()} == {key: found}
 
 
 def test_a_dead_job_whose_gpus_are_taken_is_kept_if_its_scheduler_reports_in_the_same_turn():

@@ -279,7 +279,7 @@ async def test_witnesses_learn_from_kubernetes_whose_a_pod_is(
         token = config.get(SecuritySection).agent_credential("gpu-7").token
         assert witness.node_keys.node_of(token) == "gpu-7"
         uid = upgraded.shell("kubectl get pod rank -o jsonpath={.metadata.uid}").strip()
-        lookup = PodJobLookup(token, config.get(WitnessSection).members)
+        lookup = PodJobLookup("gpu-7", token, config.get(WitnessSection).members)
         while not lookup.update([uid, "gone"]):
             await asyncio.sleep(0.05)
         assert lookup.jobs == {uid: PodJob(name="llm", namespace="default"), "gone": PodJob()}

@@ -1,5 +1,6 @@
 """The coordinator of a job's launchers, driven by simulated launchers: no process, no clock."""
 
+import dataclasses
 import random
 from dataclasses import dataclass, field
 
@@ -466,6 +467,18 @@ def test_second_launcher_of_a_node_and_other_jobs_are_refused() -> None:
         assert isinstance(answer, Refused)
         assert words in answer.reason
     assert job.running_on == ("n0", "n1")
+
+
+def test_a_launcher_with_the_number_of_the_next_start_continues_the_attempts() -> None:
+    job = SimulatedJob(nodes=2, spares=1)
+    job.wait(2)
+    job.launchers["n0"].alive = False
+    plan = dataclasses.replace(job.plan, first_attempt=1001)
+    job.coordinator = Coordinator.take_over(plan, "n1", job.layout, job.now)
+    for name in ("n1", "n2"):
+        job.introduce(job.launchers[name])
+    job.wait(module.TAKEOVER_SECONDS + 2)
+    assert (job.running_on, job.layout.attempt) == (("n2", "n1"), 2)
 
 
 @pytest.mark.parametrize("failure", ["coordinator's node", "nothing", "a rank too"])

@@ -19,9 +19,10 @@ _ANSWER_BYTES_MAX: Final = 1024 * PODS_MAX
 class PodJobLookup:
     """Keeps the answers. `update` never blocks; requests are made in a thread."""
 
-    def __init__(self, token: str, witnesses: tuple[Member, ...]) -> None:
+    def __init__(self, node: str, token: str, witnesses: tuple[Member, ...]) -> None:
         #: Uid of a pod -> its job, as of the last `update`.
         self.jobs: dict[str, PodJob] = {}
+        self._node = node
         self._token = token
         self._witnesses = witnesses
         self._answered: dict[str, PodJob] = {}
@@ -40,7 +41,7 @@ class PodJobLookup:
         return self.jobs != before
 
     def _ask(self, pods: list[str]) -> None:
-        path = f"{PATH}?{urlencode({'uid': pods}, doseq=True)}"
+        path = f"{PATH}?{urlencode({'node': self._node, 'uid': pods}, doseq=True)}"
         for witness in self._witnesses:
             with contextlib.suppress(*REQUEST_ERRORS):
                 trust = witness.trust(as_node=True)

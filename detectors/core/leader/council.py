@@ -117,6 +117,7 @@ class Council:
                 return self._command(event, now)
             case SchedulerViews():
                 self.nodes.table.schedulers = event
+                self._arrivals.note_objects(event.objects)
                 decisions = self.nodes.states.refresh(event.drained, now)
                 return decisions + self.nodes.follow_schedulers(now) + self._reconciler.settle(now)
 

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 from msgspec import Struct, field
 
 from detectors.core.leader.crash_loops import FailureCount
+from detectors.core.leader.scheduler_view import JobObject
 from outrider.incidents import ActionName, Incident, JobCondition, JobOutage, RepairTarget, Replace
 from outrider.node_conditions import NodeCondition
 from outrider.recovery.failure_record import FailureRecord
@@ -242,6 +243,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
         attempt, began_t: its newest attempt, and when that was first heard of.
         is_starting, is_inactive: of that attempt, at the controller's last look.
         is_attached: it has used the SDK or `outrider run`.
+        namespace, object: where it is in Kubernetes; None: no deliverer has found that yet.
         first_failures: which of its nodes failed first.
         newcomers: the nodes that have replaced others with its present attempt.
         restart_times, snapshot_times: of recent orders.
@@ -254,6 +256,8 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
     is_starting: bool = False
     is_inactive: bool = False
     is_attached: bool = False
+    namespace: str = ""
+    object: JobObject | None = None
     restart: NewestRestart | None = None
     failures: FailureCount = field(default_factory=FailureCount)
     first_failures: FailureRecord | None = None

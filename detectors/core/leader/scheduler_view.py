@@ -33,6 +33,16 @@ SchedulerState = Literal[
 ]
 
 
+class JobObject(msgspec.Struct, frozen=True, array_like=True):
+    """The object of a job in Kubernetes: the topmost owner of its pods."""
+
+    api_version: str
+    kind: str
+    namespace: str
+    name: str
+    uid: str
+
+
 class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
     """A job in its scheduler.
 
@@ -42,7 +52,6 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
         problem: why the scheduler cannot be asked now; the state is then its last answer.
         is_by_scheduler: it is held because it failed to start, and not by a person.
         is_blocked: it is pending for a reason that no free node would remove.
-        absent_from: the namespaces that have no job with this uid.
         start: how often the scheduler has started it; 0: it replaces launchers without counting.
     """
 
@@ -53,7 +62,6 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
     is_by_scheduler: bool = False
     is_blocked: bool = False
-    absent_from: tuple[str, ...] = ()
     start: int = 0
 
     @property
@@ -72,6 +80,7 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
         down: broken nodes that get no job there, for whatever reason.
         bound: node that Outrider has drained -> the jobs that still have pods there, as
             `namespace/name` -> whether those run.
+        objects: key of a job whose object the leader has not stored yet -> that object.
     """
 
     drained: dict[str, str] = {}
@@ -79,6 +88,7 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
     down: tuple[str, ...] = ()
     bound: dict[str, dict[str, bool]] = {}
     jobs: dict[str, ScheduledJob] = {}
+    objects: dict[str, JobObject] = {}
 
 
 class SchedulerViews:
@@ -89,6 +99,7 @@ class SchedulerViews:
         self.returned: dict[str, float] = {}
         self.down: set[str] = set()
         self.bound: dict[str, dict[str, bool]] = {}
+        self.objects: dict[str, JobObject] = {}
         self.has_scheduler = False
         self._jobs: dict[str, ScheduledJob] = {}
         for view in views:
@@ -96,6 +107,7 @@ class SchedulerViews:
             self.returned |= view.returned
             self.down.update(view.down)
             self.bound |= view.bound
+            self.objects |= view.objects
             self.has_scheduler = True
             for form, job in view.jobs.items():
                 key = from_short_form(form, job.launch)
@@ -106,7 +118,4 @@ class SchedulerViews:
     def job(self, state: JobState) -> ScheduledJob | None:
         """Return what its scheduler reports of a job's present attempt; None: nothing."""
         job = self._jobs.get(state.key)
-        if job is None or job.attempt != state.attempt:
-            return None
-        is_deleted = state.owner.namespace in job.absent_from
-        return msgspec.structs.replace(job, state="cancelled") if is_deleted else job
+        return job if job is not None and job.attempt == state.attempt else None

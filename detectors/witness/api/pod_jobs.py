@@ -1,8 +1,11 @@
 """Tell agents which job a pod belongs to. They have no right to read pods themselves."""
 
 import asyncio
+import math
+import re
 import time
 from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
@@ -15,43 +18,62 @@ from outrider.protocol.pod_jobs import PATH, PODS_MAX, PodJob
 from outrider.system import pod_api
 from outrider.system.kubernetes import Listing
 
-#: Least time between two lists of the pods, seconds. All nodes of a job ask at about the same time.
+#: Least time between two lists of a node's pods, seconds.
 LIST_SECONDS: Final = 2.0
+#: Lists that run at once. All nodes of a job ask at about the same time.
+LISTS_MAX: Final = 4
+#: Nodes whose pods are kept.
+NODES_MAX: Final = 16384
+#: Name of a node in Kubernetes: a DNS subdomain. Other text could change a selector.
+_NODE_NAME: Final = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 _JOBSET: Final = "jobset.sigs.k8s.io/jobset"
 
 
+@dataclass(slots=True)
+class _NodePods:
+    """The last list of one node's pods. `jobs`: by the uid of the pod."""
+
+    jobs: dict[str, PodJob] = field(default_factory=dict)
+    listed_t: float = -math.inf
+    listing: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
 class PodJobs:
-    """The pods of the namespaces in which Outrider restarts jobs. They are listed on demand."""
+    """The pods of the namespaces in which Outrider restarts jobs, listed for one node at a time."""
 
     def __init__(self, targets: tuple[KubernetesTarget, ...]) -> None:
         self._targets = targets
-        #: Uid of a pod -> its node and its job.
-        self._pods: dict[str, tuple[str, PodJob]] = {}
-        self._listed_t = float("-inf")
-        self._listing = asyncio.Lock()
+        self._nodes: dict[str, _NodePods] = {}
+        self._lists = asyncio.Semaphore(LISTS_MAX)
 
-    async def find(self, uids: Collection[str], node: str | None) -> dict[str, PodJob]:
-        """Return the jobs of those pods that are on `node`; None: on any. Raises OSError."""
+    async def find(self, uids: Collection[str], node: str) -> dict[str, PodJob]:
+        """Return the jobs of those pods that are on a node. Raises OSError."""
         asked_t = time.monotonic()
-        if self._targets and not self._pods.keys() >= set(uids):
-            async with self._listing:
-                if self._listed_t < asked_t:
-                    await asyncio.sleep(max(0.0, self._listed_t + LIST_SECONDS - time.monotonic()))
-                    began_t = time.monotonic()
-                    self._pods = await asyncio.to_thread(lambda: dict(self._list()))
-                    self._listed_t = began_t
-        found = {uid: self._pods[uid] for uid in uids if uid in self._pods}
-        return {uid: job for uid, (place, job) in found.items() if node in (None, place)}
+        pods = self._nodes.setdefault(node, _NodePods())
+        if len(self._nodes) > NODES_MAX:
+            del self._nodes[next(iter(self._nodes))]
+        if self._targets and not pods.jobs.keys() >= set(uids):
+            async with pods.listing:
+                if pods.listed_t < asked_t:
+                    await asyncio.sleep(max(0.0, pods.listed_t + LIST_SECONDS - time.monotonic()))
+                    async with self._lists:
+                        began_t = time.monotonic()
+                        pods.jobs = await asyncio.to_thread(lambda: dict(self._list(node)))
+                        pods.listed_t = began_t
+        return {uid: pods.jobs[uid] for uid in uids if uid in pods.jobs}
 
-    def _list(self) -> Iterator[tuple[str, tuple[str, PodJob]]]:
-        running = {"fieldSelector": "status.phase!=Succeeded,status.phase!=Failed"}
+    def _list(self, node: str) -> Iterator[tuple[str, PodJob]]:
+        # Version 0 is read from the server's cache, which has an index by node.
+        running = {
+            "fieldSelector": f"spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed",
+            "resourceVersion": "0",
+        }
         for target in self._targets:
             for namespace in target.namespaces:
                 path = f"/api/v1/namespaces/{namespace}/pods"
                 try:
                     for pod in pod_api.read_list(path, "`list` on pods", Listing(running)):
-                        job = job_of(pod["metadata"], target.job_label)
-                        yield pod["metadata"]["uid"], (pod["spec"].get("nodeName", ""), job)
+                        yield pod["metadata"]["uid"], job_of(pod["metadata"], target.job_label)
                 except InputError:
                     continue  # this witness runs outside the cluster, or lacks the right
 
@@ -75,8 +97,9 @@ def add_route(routes: HttpRoutes, targets: tuple[KubernetesTarget, ...]) -> None
         uids = request.query.getall("uid", [])
         if len(uids) > PODS_MAX:
             raise Refusal(400, "query", f"more than {PODS_MAX} pods")
+        node = routes.caller(request).node or request.query.get("node", "")
         try:
-            found = await pods.find(uids, routes.caller(request).node)
+            found = await pods.find(uids, node) if _NODE_NAME.fullmatch(node) else {}
         except OSError as error:
             raise Refusal(503, "kubernetes", f"pods cannot be listed: {error}") from None
         return web.Response(body=msgspec.json.encode(found), content_type="application/json")

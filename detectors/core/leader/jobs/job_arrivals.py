@@ -1,11 +1,14 @@
 """Follow the jobs that start, start again and end, by their descriptions and phases."""
 
+from collections.abc import Mapping
+
 from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import JobRecord
 from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.nodes.node_controller import NodeController
+from detectors.core.leader.scheduler_view import JobObject
 from outrider.incidents import Decision, State
 from outrider.job_keys import id_of, name_of
 from outrider.refusals import RefusalKind
@@ -95,6 +98,11 @@ class JobArrivals:
         )
         return schedulers.has_scheduler and bool(id_of(state.key)) and is_known and not is_observed
 
+    def note_objects(self, objects: Mapping[str, JobObject]) -> None:
+        """Keep where jobs are in their scheduler: only their pods show that, and those can end."""
+        for key in objects.keys() & self._known.jobs.keys():
+            self._known.jobs[key].object = objects[key]
+
     def note_phase(self, signal: Signal, payload: PhasePayload, now: float) -> None:
         """Note a rank's phase. It may be the first word of an attempt."""
         if (state := self._cluster.phase(signal, payload, now)) is None:
@@ -121,6 +129,7 @@ class JobArrivals:
     def _note_attempt(self, state: JobState) -> None:
         """Record when an attempt began, or take that from the leader before."""
         record = self._known.job(state.key)
+        record.namespace = state.owner.namespace or record.namespace
         record.is_attached |= state.reported or not state.is_adopted
         if state.attempt > record.attempt:
             record.attempt = state.attempt
