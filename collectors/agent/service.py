@@ -5,12 +5,8 @@ import json
 import socket
 import sys
 import traceback
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
-
-import msgspec
 
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.metrics import MetricFamily, MetricsExposition, metric_family
@@ -31,12 +27,12 @@ from collectors.agent.uplink.heartbeats import (
     heartbeat_addresses,
 )
 from collectors.agent.uplink.launcher_keys import LauncherKeys
+from collectors.agent.uplink.order_filter import OrderFilter
 from collectors.agent.uplink.outgoing import OutgoingSignals
 from collectors.agent.uplink.pod_jobs import PodJobLookup
 from collectors.agent.uplink.spool import CHECK_SECONDS, Spool
 from collectors.agent.uplink.transport import WitnessLink, all_read_summaries
 from collectors.runtime.discovery import DiscoveredCollectors, make_context
-from collectors.runtime.files import replace_file
 from collectors.runtime.memory import release_free_memory
 from collectors.runtime.types import FoundRank, RankUpdate
 from outrider import __version__
@@ -50,75 +46,15 @@ from outrider.job_keys import job_key
 from outrider.metrics import METRICS
 from outrider.protocol.credentials import AgentCredential
 from outrider.protocol.probes import Prober, address_family
-from outrider.protocol.wire import UNREADABLE, Order
+from outrider.protocol.wire import Order
 from outrider.signals import Signal
 
 if TYPE_CHECKING:
     from outrider.system.tls import ReloadingContext
 
-#: Executed orders and jobs remembered; a witness forgets its own orders long before.
-REMEMBERED_MAX = 1_000
 #: Where the agent listens if `[fleet]` gives no address for the node.
 LOOPBACK = "127.0.0.1"
 BUILD = {"version": __version__, "component": "agent"}
-
-
-class _StoredOrders(msgspec.Struct):
-    obeyed: list[str] = []
-    fences: dict[str, int] = {}
-
-
-class OrderFilter:
-    """Accepts each order once, and none with an outdated fence.
-
-    `repeated` and `stale` count dropped orders.
-
-    Args:
-        path: file that survives a restart of the agent; on a memory file system, so that writing
-            never blocks.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        try:
-            stored = msgspec.json.decode(path.read_bytes(), type=_StoredOrders)
-        except (OSError, *UNREADABLE):
-            stored = _StoredOrders()
-        self._executed = OrderedDict.fromkeys(stored.obeyed)
-        self._fences = OrderedDict(stored.fences)
-        self.repeated = 0
-        self.stale = 0
-        self.unsaved = 0
-
-    def accept(self, order: Order) -> bool:
-        """Return whether to execute the order now."""
-        if order.id in self._executed:
-            self.repeated += 1
-            return False
-        self._remember(self._executed, order.id, None)
-        job = job_key(order.job or "", order.launch)
-        # Only a later restart replaces a restart. A snapshot may overtake one that still waits.
-        series = (f"restart/{job}", job) if order.order == "restart" else (job,)
-        fresh = order.fence == 0 or order.fence >= self._fences.get(series[0], 0)
-        for key in series:
-            if order.fence > self._fences.get(key, 0):
-                self._remember(self._fences, key, order.fence)
-        self.stale += not fresh
-        stored = _StoredOrders(list(self._executed), dict(self._fences))
-        try:
-            replace_file(self._path, msgspec.json.encode(stored))
-        except OSError:
-            self.unsaved += 1  # at worst it is executed once more after a restart of the agent
-        return fresh
-
-    @staticmethod
-    def _remember(
-        table: "OrderedDict[str, None] | OrderedDict[str, int]", key: str, value: int | None
-    ) -> None:
-        table[key] = value  # type: ignore[assignment]
-        table.move_to_end(key)
-        while len(table) > REMEMBERED_MAX:
-            table.popitem(last=False)
 
 
 #: How often the process for copies is looked after, memory is freed, and files are saved.

@@ -10,6 +10,8 @@ DELIVERERS: Final = ("d1", "d2")
 SERVICES: Final = (*WITNESSES, *DELIVERERS)
 #: Nodes that a job trains on. On Slurm a job with launchers also takes a spare, if one is free.
 JOB_NODES: Final = 2
+#: The users who submit jobs, with their numbers.
+USER_IDS: Final = {"default": 1000, "other": 1001}
 
 
 class Kind(StrEnum):

@@ -274,7 +274,15 @@ def take_a_drained_node_for_broken(patch):
 
 
 def know_one_job_of_each_name(patch):
-    patch.setattr(ClusterState, "_has_gpus_of", lambda *_: True)
+    add = ClusterState._add
+
+    def replace_namesakes(self, state):
+        for other in list(self.named(state.name)):
+            self.replaced[other.key] = other.attempt
+            self._forget(other)
+        add(self, state)
+
+    patch.setattr(ClusterState, "_add", replace_namesakes)
 
 
 def ignore_a_lower_job_id(patch):

@@ -14,7 +14,7 @@ from collectors.agent.base.metrics import MetricsExposition, metric_family
 from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot
 from collectors.agent.jobs.ranks import ProgressReporter
 from collectors.agent.once import read_once
-from collectors.agent.service import OrderFilter
+from collectors.agent.uplink.order_filter import OrderFilter
 from collectors.runtime.call_status import ActiveCall, CallStatus, create_status_memory
 from collectors.runtime.discovery import DiscoveredCollectors
 from collectors.runtime.fork_server import start_fork_server

@@ -358,7 +358,7 @@ class LauncherModel(ProcessModel):
             "fence": start.fence,
             "spares": list(start.spares),
             "launcher": True,
-            "owner": self._group.job.training.owner(start.launch),
+            **self._group.job.training.ownership(start.launch),
             "requests_nodes": self._group.job.training.spec.requests_nodes,
             "batch_host": self.environment.batch_host,
             "slots": [[node, 0] for node in start.slots],

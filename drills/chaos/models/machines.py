@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from collectors.agent.uplink.order_filter import OrderFilter
 from drills.chaos.models.agents import EmulatedAgents
-from outrider.job_keys import job_key
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
 
@@ -106,8 +106,7 @@ class Machine:
         self.stop_order: Order | None = None
         self.stopped_t = 0.0
         self._agents = agents
-        self._executed: set[str] = set()
-        self._fences: dict[str, int] = {}
+        self._orders = OrderFilter(None)
 
     @property
     def has_power(self) -> bool:
@@ -143,12 +142,8 @@ class Machine:
 
     def execute(self, order: Order) -> None:
         """Execute an order once, unless its fence is outdated."""
-        job = job_key(order.job or "", order.launch)
-        series = (f"restart/{job}", job) if order.order == "restart" else (job,)
-        if order.id in self._executed or 0 < order.fence < self._fences.get(series[0], 0):
+        if not self._orders.accept(order):
             return
-        self._executed.add(order.id)
-        self._fences |= {key: max(self._fences.get(key, 0), order.fence) for key in series}
         if order.order == "stop" and order.job is None:
             self.stop_order = order
             self.stopped_t = time.monotonic()

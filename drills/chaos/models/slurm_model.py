@@ -26,7 +26,7 @@ from drills.chaos.models.scheduler_model import (
     Submission,
 )
 from drills.chaos.models.training import HEALTHY_UNTOUCHED
-from drills.chaos.story import ClusterSpec, Violation
+from drills.chaos.story import USER_IDS, ClusterSpec, Violation
 from outrider.config.targets import SlurmTarget
 from outrider.launcher.coordinator import NO_NODE
 
@@ -361,6 +361,7 @@ class SlurmModel:
         return SlurmJob(
             job_id=job.number,
             name=job.submission.spec.name,
+            user=USER_IDS[job.submission.spec.user],
             states=frozenset({"COMPLETING" if job.is_completing else job.state}),
             nodes=tuple(sorted(job.tasks)),
             restarts=job.restarts,

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from drills.chaos.models.machines import Flaw, Machine, ProcessModel, TaskEnvironment
-from drills.chaos.story import JobSpec, Violation
+from drills.chaos.story import USER_IDS, JobSpec, Violation
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
 
@@ -134,9 +134,11 @@ class TrainingModel:
         self.on_start(rank)
         return attempt
 
-    def owner(self, launch: str) -> dict[str, str]:
-        """Return whose job a submission is, as agents report it."""
-        return {"user" if launch.isdecimal() else "namespace": self.spec.user}
+    def ownership(self, launch: str) -> dict[str, object]:
+        """Return whose job a submission is, as agents report it. All pods run as one user."""
+        if launch.isdecimal():
+            return {"owner": {"user": self.spec.user}, "user": USER_IDS[self.spec.user]}
+        return {"owner": {"namespace": self.spec.user}, "user": USER_IDS["default"]}
 
     def live_ranks(self) -> list["RankModel"]:
         """Return its ranks that exist."""
@@ -347,7 +349,7 @@ class RankModel(ProcessModel):
             "members": [[self.index, 0]],
             "synchronous": False,
             "told_by": "rank",
-            "owner": self._training.owner(self.key.launch),
+            **self._training.ownership(self.key.launch),
         }
         job = self._training.spec.name
         attempt = self.key.attempt
