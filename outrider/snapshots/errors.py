@@ -12,7 +12,7 @@ class StaleFenceError(SnapshotError):
 
 
 class LeftOutError(SnapshotError):
-    """A rank has skipped a periodic snapshot because the step is unverified. Not a failure."""
+    """A snapshot is skipped, because its step is unverified or is saved already. Not a failure."""
 
 
 class NotFiniteError(SnapshotError):

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from outrider.snapshots import files, replicas
 from outrider.snapshots.digest import seal
-from outrider.snapshots.errors import SnapshotError, UnknownReplicaError
+from outrider.snapshots.errors import LeftOutError, SnapshotError, UnknownReplicaError
 from outrider.snapshots.fence import check_fence
 from outrider.snapshots.layout import (
     EXTENSION,
@@ -195,7 +195,8 @@ def try_complete(spec: SnapshotSpec, *, timed_out: bool) -> Path | None:
 
     Raises:
         StaleFenceError: a newer attempt has begun.
-        SnapshotError: the shards do not fit together, or a newer fence's MANIFEST exists.
+        SnapshotError: the shards do not fit together.
+        LeftOutError: the step has a snapshot of a newer fence.
         UnknownReplicaError: only the proof is missing that a missing slot has a replica; try again
             later.
     """
@@ -361,7 +362,10 @@ def _link(spec: SnapshotSpec, step: int, manifest: Manifest) -> Path:
         if existing == spec.fence:
             return path
         if existing is not None and existing > spec.fence:
-            raise SnapshotError(f"{path}: a snapshot of fence {existing} exists already")
+            why = f"a snapshot of fence {existing} exists already"
+            if (path.parent / INVALID_MARKER).exists():
+                raise SnapshotError(f"{path}: {why}")
+            raise LeftOutError(f"step {step}: {LEFT_OUT}{why}")  # an order has saved this step
         _move_aside(path, spec.fence)
         (path.parent / INVALID_MARKER).unlink(missing_ok=True)
     raise SnapshotError(f"{path}: could not be linked: it keeps changing")

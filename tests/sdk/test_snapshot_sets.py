@@ -15,7 +15,7 @@ from outrider.snapshots import (
     replicas,
 )
 from outrider.snapshots.digest import digest, seal, unseal
-from outrider.snapshots.errors import DifferentStateError, UnknownReplicaError
+from outrider.snapshots.errors import DifferentStateError, LeftOutError, UnknownReplicaError
 from outrider.snapshots.layout import MANIFEST, shard_name
 from outrider.snapshots.publish import SnapshotSpec, try_complete, write_shard
 from outrider.snapshots.restore import newest_step, usable_sets
@@ -349,9 +349,13 @@ def test_an_older_attempt_does_not_replace_a_newer_manifest(tmp_path, monkeypatc
     write(old, 0)
     write(new, 0)
     try_complete(new, timed_out=False)
-    with pytest.raises(SnapshotError, match="fence 9 exists already"):
+    with pytest.raises(LeftOutError, match="fence 9 exists already"):
         try_complete(old, timed_out=False)
     assert manifest(tmp_path)["fence"] == 9
+    mark_invalid(old.step_folder(20), "damaged")
+    with pytest.raises(SnapshotError, match="fence 9 exists already") as caught:
+        try_complete(old, timed_out=False)
+    assert not isinstance(caught.value, LeftOutError), "the step is not saved"
 
 
 def test_periodic_snapshots_of_one_fence_are_independent(tmp_path):

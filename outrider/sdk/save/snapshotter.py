@@ -371,10 +371,11 @@ class Snapshotter:
             if result.manifest is None:  # the agent then keeps the copies
                 self._notify("staged", request.label.step, cause=FINAL)
             return
-        if result.reason == "left_out":
-            info(f"periodic snapshot of {result.error}", always=self._context.is_first_writer())
-            return
         ordered = request.number > 0
+        if result.reason == "left_out" and not ordered:
+            is_first = self._context.is_first_writer()
+            info(f"{request.cause} snapshot of {result.error}", always=is_first)
+            return
         details: _Details = {
             "cause": request.cause,
             "incident": request.incident or None,

@@ -52,7 +52,7 @@ class WriteResult:
         reason: `fenced` (a newer attempt has replaced this one), `different_state` (the ranks do
             not hold the same state, so none can replace another), `unknown_replica` (it is not
             known whether they do), `not_finite` (a loss or a parameter is NaN or infinite),
-            `left_out` (another rank has not verified the step), or empty: storage or time.
+            `left_out` (the step is unverified, or saved already), or empty: storage or time.
         is_storage_error: this rank could not write, as opposed to having waited for others.
     """
 
