@@ -16,7 +16,7 @@ from detectors.ledger.views import DeliveryView, HistoryLine, IncidentView
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig
 from outrider.incident_alerts import IncidentAlert
-from outrider.incidents import FOLLOWED_UP
+from outrider.order_failures import OrderFailure, fails_as
 from outrider.outage_text import full_text, headline, idle_gpus, restart_advice
 from outrider.parsers.text.hostlist import compress
 from outrider.refusals import RefusalKind
@@ -45,17 +45,6 @@ _STEPS_BY_FAULT: Final = {
     "agent.lost": "start the agent on {node}; its log shows why it has ended",
     "monitor.witness_lost": "start {subject}; its log shows why it has ended",
 }
-
-#: Failures of an order that sending it again does not change.
-_NO_RETRY: Final = FOLLOWED_UP | {
-    "no_target",
-    "job_failed",
-    "job_over",
-    "foreign_job",
-    "not_supported",
-}
-
-_WAITS: Final = frozenset({"no_spare", "pending"})
 
 #: An action that was requested, in words.
 _ACTIONS: Final = {
@@ -326,8 +315,10 @@ def _outcome(deliveries: list[DeliveryView], reason_code: str | None) -> str:
     for row in deliveries:
         if row.state == "dead":
             error = f": {row.error}" if row.error else ""
-            if reason_code in _NO_RETRY:
-                return f"{'had to wait' if reason_code in _WAITS else 'not done'}{error}"
+            if fails_as(reason_code, OrderFailure.WAITS):
+                return f"had to wait{error}"
+            if fails_as(reason_code, OrderFailure.FOLLOWED_UP | OrderFailure.HOPELESS):
+                return f"not done{error}"
             return f"failed{error} (retry: `{outrider_command('outbox retry', row.id)}`)"
     return "done" if all(row.state == "done" for row in deliveries) else "in progress"
 

@@ -39,10 +39,6 @@ PROGRAM_FAILED = "program_failed"
 UNSEEN = "unseen"
 #: `ResultDetail.reason_code` of a restart for which the job's launchers have started no attempt.
 NO_START = "no_start"
-#: With these, an order has arrived and cannot be carried out. The controllers follow that up.
-FOLLOWED_UP = frozenset(
-    {NO_START, "no_spare", "pending", "suspended", "spare_unfit", "no_such_node"}
-)
 #: The fault of a job that is down while no other incident is open for it.
 OUTAGE_FAULT = "job.standing"
 #: Evidence layers in the order in which they are listed.

@@ -17,7 +17,8 @@ from msgspec import UNSET, UnsetType
 
 from detectors.ledger.views import IncidentView, read_view
 from outrider.errors import OutriderError
-from outrider.incidents import FOLLOWED_UP, ActionResult, ResultDetail, Vote, WitnessView
+from outrider.incidents import ActionResult, ResultDetail, Vote, WitnessView
+from outrider.order_failures import OrderFailure, fails_as
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
 
@@ -142,7 +143,8 @@ class OutboxRow(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_dead_letter(self) -> bool:
         """Whether it was given up, and only an operator would send it again."""
-        return self.state == "dead" and self.detail.reason_code not in FOLLOWED_UP
+        code = self.detail.reason_code
+        return self.state == "dead" and not fails_as(code, OrderFailure.FOLLOWED_UP)
 
     @property
     def awaits_effect(self) -> bool:

@@ -230,6 +230,49 @@ def test_what_happens_to_its_node_later_does_not_concern_a_failed_program(event)
     ] == ["job.rank_exit"]
 
 
+def restarted_without_steps(**again):
+    cluster = site()
+    start(cluster, "9", "n1", source="processes")
+    cluster.signal("xid", node="n1", gpu=0, value=79)
+    cluster.run(8)
+    [order] = [action for action in cluster.actions() if action.action == "restart"]
+    cluster.council.observe(
+        ActionResult(decision_id=order.decision_id, outcome="done"), cluster.now
+    )
+    data = {"launch": "9", "attempt": 2, "slots": [["n2", 0]]} | again
+    cluster.signal("job", job="train", value=data["attempt"], source="processes", data=data)
+    cluster.run(20)
+    assert [found.fault for found in cluster.council.store.open.values()] == ["gpu.fallen_off_bus"]
+    return cluster
+
+
+@pytest.mark.parametrize("again", [{}, {"attempt": 1, "epoch": 1}], ids=["next", "same number"])
+def test_the_incident_of_a_job_that_reports_no_steps_ends_when_it_keeps_running(again):
+    cluster = restarted_without_steps(**again)
+    cluster.run(60)
+    assert not cluster.council.store.open
+    assert list(cluster.council.state.node_faults) == ["n1"]
+
+
+def test_a_job_that_reports_no_steps_and_fails_again_does_not_count_as_back():
+    cluster = restarted_without_steps()
+    data = {"launch": "9", "attempt": 2}
+    cluster.signal("process_exit", job="train", rank=0, value=-9, source="agent", data=data)
+    cluster.run(45)
+    incidents = cluster.council.store.incidents.values()
+    assert not any("runs again" in found.explanation for found in incidents)
+
+
+def test_the_incident_of_a_released_node_ends_with_the_job_that_it_has_waited_for():
+    cluster = restarted_without_steps(attempt=1, epoch=1)
+    command(cluster, "release", "n1")
+    job = ScheduledJob(state="cancelled", launch="9", attempt=1)
+    send(cluster, "process_exit", "9", -15, rank=0, asked_to_stop=True)
+    cluster.council.observe(SchedulerViews([SchedulerView(jobs={"train": job})]), cluster.now)
+    cluster.run(5)
+    assert not cluster.council.store.open
+
+
 def test_the_spare_of_a_job_that_was_cancelled_meanwhile_is_free_again():
     cluster = site()
     start(cluster, "9", "n1")

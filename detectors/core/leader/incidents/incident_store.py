@@ -31,6 +31,7 @@ from outrider.incidents import (
     Vote,
     confirmation,
     nodes_to_remove,
+    not_released,
     open_incident,
     short_hash,
     vote_key,
@@ -396,7 +397,9 @@ class IncidentStore:
                 continue
             incident.jobs.pop(job, None)
             was_restarted = incident.restarted.pop(job, None) is not None
-            is_done = is_about_job(incident) or (was_restarted and successor is None)
+            is_released = bool(incident.nodes) and not not_released(incident, incident.nodes)
+            is_handled = (was_restarted or is_released) and successor is None
+            is_done = is_about_job(incident) or is_handled
             if is_done and not incident.jobs:
                 state = State.REFUTED if incident.state is State.SUSPECTED else State.RESOLVED
                 decisions += self.close(incident, state, reason, now)

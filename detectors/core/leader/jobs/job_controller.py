@@ -48,6 +48,7 @@ from outrider.incidents import (
 )
 from outrider.job_keys import name_of
 from outrider.node_conditions import Removal
+from outrider.order_failures import OrderFailure, fails_as
 from outrider.rank_environment import attempt_text
 from outrider.refusals import ActionRefusal, RefusalKind
 
@@ -56,6 +57,8 @@ from outrider.refusals import ActionRefusal, RefusalKind
 NOTICE_SECONDS: Final = 40.0
 #: The same for a job that has asked for restarts: its owner expects it to be running.
 WARNING_SECONDS: Final = 1800.0
+#: A job that reports no steps is back when its new ranks have run for this long, seconds.
+RUNNING_SECONDS: Final = 60.0
 
 
 class JobController:
@@ -289,7 +292,10 @@ class JobController:
         decisions: list[Decision] = []
         for incident in list(self._store.open.values()):
             if incident.state in CONFIRMED and self._trains_again(incident, view, now):
-                decisions += self._store.close(incident, State.RESOLVED, "the job steps again", now)
+                verb = "steps" if view.jobs.keys() & incident.jobs.keys() else "runs"
+                decisions += self._store.close(
+                    incident, State.RESOLVED, f"the job {verb} again", now
+                )
         return decisions
 
     def _trains_again(self, incident: Incident, view: WitnessView, now: float) -> bool:
@@ -315,9 +321,17 @@ class JobController:
         leaving = (node for node in on_gpus if self._nodes.of(node).removal not in final)
         exposed = {state.key for node in leaving for state in self._store.cluster.jobs_on(node)}
         return all(
-            _has_restarted(view, job, attempt) and job not in exposed
+            (_has_restarted(view, job, attempt) or self._runs_unseen(job, attempt, now))
+            and job not in exposed
             for job, attempt in incident.jobs.items()
         )
+
+    def _runs_unseen(self, job: str, attempt: int, now: float) -> bool:
+        """Return whether a job that reports no steps has kept running in a later attempt."""
+        state = self._store.cluster.jobs.get(job)
+        if state is None or state.attempt <= attempt or self._known.job(job).is_attached:
+            return False
+        return job not in self.conditions and now >= state.began_t + RUNNING_SECONDS
 
     # --- results ---
 
@@ -352,7 +366,7 @@ class JobController:
             restart.lacks_nodes |= code in ("no_spare", "no_target")
             if code == "pending":
                 self._follow_requeue(state, restart, incident, now)
-            elif code in ("not_supported", "foreign_job", "job_failed"):
+            elif fails_as(code, OrderFailure.FREES_SPARES):
                 self._free_spares(state.key, restart.moves)
         if "job_over" in (result.detail.result, code):  # it was cancelled, or its time was over
             is_meant = incident.jobs.get(state.key, 0) >= state.attempt

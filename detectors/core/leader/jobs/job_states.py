@@ -25,6 +25,7 @@ from outrider.incidents import (
     JobStop,
     Lifecycle,
 )
+from outrider.order_failures import OrderFailure, fails_as
 from outrider.outage_text import SUBMIT_AGAIN, restart_advice
 from outrider.parsers.text.hostlist import compress
 from outrider.rank_environment import start_of_attempt
@@ -56,11 +57,8 @@ LAUNCHER_SECONDS: Final = 30.0
 SELF_RECOVERY_SECONDS: Final = 60.0
 _UNBLOCK: Final = "remove that reason in its scheduler or wait for its end, and it starts by itself"
 PODS_STARTING: Final = "pods_starting"
-#: Why an order fails if it has to wait for a node, and why it would fail again.
-_WAITS: Final = frozenset({"no_spare", "pending", "suspended"})
-_HOPELESS: Final = frozenset({"no_target", "job_failed", "foreign_job", "not_supported"})
-#: Why an operator's restart would fail as the last order has.
-_OUT_OF_REACH: Final = frozenset({"no_such_job", "foreign_job", "not_supported"})
+#: After these, an order is not repeated as it is.
+_NOT_REPEATED: Final = OrderFailure.WAITS | OrderFailure.HOPELESS
 
 
 class ControllerStep(Enum):
@@ -194,7 +192,7 @@ class JobFacts:
         order = self.order
         if self.scheduler_state == "gone" or (order and order.error_code == "job_failed"):
             return SUBMIT_AGAIN
-        if order and order.error_code in _OUT_OF_REACH:
+        if order and fails_as(order.error_code, OrderFailure.OUT_OF_REACH):
             return (
                 "delete its pods"
                 if self.has_pods
@@ -361,7 +359,7 @@ def _scheduler_is_unreachable(facts: JobFacts) -> JobAssessment | None:
     is_recent = facts.now < order.decided_t + TEARDOWN_SECONDS  # its launchers may carry it out
     if (
         is_recent
-        or order.error_code in _WAITS | _HOPELESS
+        or fails_as(order.error_code, _NOT_REPEATED)
         or (facts.wanted and facts.wanted.differs)
     ):
         return None
@@ -428,7 +426,7 @@ def _needs_an_order(facts: JobFacts) -> JobAssessment | None:
 def is_repeat_due(facts: JobFacts) -> bool:
     """Return whether an order has had no effect for so long that it is given again."""
     order = facts.order
-    if order is None or order.error_code in _WAITS | _HOPELESS:
+    if order is None or fails_as(order.error_code, _NOT_REPEATED):
         return False
     if (
         facts.scheduler_state not in ("", "running", "failed")
