@@ -12,9 +12,12 @@
 # Two jobs of one name would share their snapshots: the second one waits for the first.
 #SBATCH --dependency=singleton
 
-# A requeued job counts its steps from 0 again, and an srun left over from the start before would end
-# the step with its number. So skip some numbers.
-for _ in $(seq $((SLURM_RESTART_COUNT % 4))); do srun --nodes=1 --ntasks=1 sh -c true; done
+# A requeued job may count its steps from 0 again, and an srun left over from the start before would
+# end the step with its number. So skip numbers until the next equals the restart count, modulo 4.
+for _ in $(seq $((SLURM_RESTART_COUNT ? 4 : 0))); do
+    step=$(srun --nodes=1 --ntasks=1 printenv SLURM_STEP_ID)
+    (((step + 1 - SLURM_RESTART_COUNT) % 4)) || break
+done
 # The tasks of a job array are jobs of their own, unless they run one at a time (--array=1-N%1) to
 # continue one run. Witnesses up to 0.3 need the suffix of the ID.
 export OUTRIDER_JOB=$SLURM_JOB_NAME${SLURM_ARRAY_TASK_ID:+-$SLURM_ARRAY_TASK_ID}
