@@ -181,9 +181,10 @@ class SchedulerWatch:
             and (key in down or condition.reason_code != PROGRAM_FAILED)
         ]
 
-        def urgency(item: tuple[str, JobCondition]) -> tuple[int, float]:
+        def urgency(item: tuple[str, JobCondition]) -> tuple[bool, int, float]:
             key, condition = item
-            return -down[key].gpus if key in down else 0, -condition.since
+            is_starting = condition.state is Lifecycle.STARTING
+            return is_starting, -down[key].gpus if key in down else 0, -condition.since
 
         found = {}
         problem = ""
@@ -201,7 +202,8 @@ class SchedulerWatch:
                 job = before.get(key)
                 if job is None or job.attempt != condition.attempt:
                     job = ScheduledJob(state="unknown")
-            if job is not None:
+            # Of a job that starts, its ranks show all but an end that takes them by surprise.
+            if job and (condition.state is not Lifecycle.STARTING or job.state == "failed"):
                 found[key] = msgspec.structs.replace(
                     job, launch=condition.launch, attempt=condition.attempt, problem=problem
                 )
@@ -210,7 +212,7 @@ class SchedulerWatch:
 
 def _needs_scheduler_state(condition: JobCondition, now: float, *, is_answered: bool) -> bool:
     """Return whether the scheduler's answer could change the state of a job."""
-    if condition.state is Lifecycle.FINISHED:
-        is_recent = now < condition.since + STOPPED_SECONDS
-        return condition.reason_code == "stopped" and (is_recent or not is_answered)
-    return condition.state is not Lifecycle.STARTING
+    if condition.state is not Lifecycle.FINISHED:
+        return True
+    is_recent = now < condition.since + STOPPED_SECONDS
+    return condition.reason_code == "stopped" and (is_recent or not is_answered)

@@ -1,6 +1,8 @@
 """The deliverer keeps what a scheduler says in the ledger, and asks only about jobs in doubt."""
 
+from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -123,3 +125,13 @@ async def test_a_job_is_located_once_and_the_next_deliverer_has_that_from_the_le
     successor = SimpleNamespace(adapter=lambda: KubernetesScheduler(target, scheduler._api))
     view = await view_after_a_turn(leader, successor)
     assert (view.jobs["llm"].state, view.objects) == ("cancelled", {})
+
+
+async def test_of_a_job_that_starts_only_a_failure_is_passed_on(leader, council, tmp_path):
+    slurm = SlurmModel(machines("n1"), tmp_path, print)
+    slurm.submit(sleeping_job("llm"))
+    council.conditions["llm@1"] = JobCondition(state=Lifecycle.STARTING, launch="1")
+    assert (await view_after_a_turn(leader, slurm)).jobs == {}
+    failed = replace(await slurm.job(1), states=frozenset({"FAILED"}))
+    slurm.job = AsyncMock(return_value=failed)
+    assert (await view_after_a_turn(leader, slurm)).jobs["llm"].state == "failed"

@@ -1097,6 +1097,20 @@ def test_an_operator_is_not_advised_to_order_a_restart_that_would_only_be_observ
     assert "with its scheduler" in condition(cluster).advice
 
 
+def test_launchers_that_are_killed_before_any_rank_reports_are_paged_as_down():
+    cluster = running()
+    cluster.stepping = False
+    cluster.attempt += 1
+    data = cluster.start() | {"slots": [[f"n{at}", 0] for at in range(1, 5)], "launcher": True}
+    cluster.signal("job", job="j1", value=cluster.attempt, source="launcher", data=data)
+    cluster.run(5)
+    assert condition(cluster).state is Lifecycle.STARTING
+    scheduler_says(cluster, "failed")
+    cluster.run(60)
+    assert condition(cluster).needs_person
+    assert [change.fault for change in cluster.changes("confirmed")] == ["job.standing"]
+
+
 def test_the_leader_stores_where_a_job_is_in_its_scheduler():
     cluster = running()
     found = JobObject("batch/v1", "Job", "training", "run-7", "u1")

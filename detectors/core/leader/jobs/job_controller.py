@@ -71,7 +71,7 @@ class JobController:
     def __init__(self, lifecycle: IncidentLifecycle, gate: OrderGate, nodes: NodeTable) -> None:
         store = self._store = lifecycle.store
         self.conditions = store.known.conditions
-        self.outages = Outages(lifecycle)
+        self.outages = Outages(lifecycle, nodes)
         self.needs = RestartNeeds(lifecycle, gate, nodes, self.outages)
         self.successors = Successors(store, nodes, self.outages)
         self.progress = AttemptProgress(store.known, lifecycle.quorum)

@@ -18,6 +18,7 @@ from detectors.core.leader.council_state import Outage
 from detectors.core.leader.incidents.causality import is_exit
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, VIEW_LAG_SECONDS
+from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.action_limits import mode_of
 from outrider.catalogue.faults import with_symptom
 from outrider.incidents import (
@@ -63,7 +64,8 @@ class Outages:
         jobs: by key.
     """
 
-    def __init__(self, lifecycle: IncidentLifecycle) -> None:
+    def __init__(self, lifecycle: IncidentLifecycle, nodes: NodeTable) -> None:
+        self._nodes = nodes
         self.jobs = lifecycle.store.known.outages
         self._lifecycle = lifecycle
         self._quorum = lifecycle.quorum
@@ -173,18 +175,30 @@ class Outages:
 
     def agreed_stop(self, state: JobState, now: float) -> JobStop | None:
         """Return why a job makes no progress, if most witnesses see a reason."""
-        return self._most_informative(self._stops(state, now))
+        return self._most_informative(self._stops(state, now)) or self._unseen_end(state, now)
 
     def _agreed_outage(
         self, state: JobState, is_outage: StopTest, now: float, since: float = float("-inf")
     ) -> JobStop | None:
         """Return how a job is down, if most witnesses agree in views that came after `since`."""
-        stop = self._most_informative(list(filter(is_outage, self._stops(state, now, since))))
+        stops = self._stops(state, now, since)
+        stop = self._most_informative(list(filter(is_outage, stops)))
+        if not stops:
+            return self._unseen_end(state, now)
         if stop is None or stop.kind != "quiet":
             return stop
         restart = self._known.job(state.key).restart_of(state.attempt)
         seconds = min(stop.seconds, now - restart.decided_t) if restart else stop.seconds
         return msgspec.structs.replace(stop, kind="hang", seconds=seconds)
+
+    def _unseen_end(self, state: JobState, now: float) -> JobStop | None:
+        """Return the stop of a job that has failed in its scheduler before any rank reported."""
+        job = self._nodes.schedulers.job(state)
+        if job is None or job.state != "failed" or state.reported or not state.job.launcher:
+            return None
+        return JobStop(
+            kind="dead", incarnation=state.incarnation, seconds=now - state.began_t, ranks_left=0
+        )
 
     def _most_informative(self, stops: list[JobStop]) -> JobStop | None:
         if len(stops) < self._quorum.needed:
