@@ -1,10 +1,11 @@
 """Frameworks and samplers: attaching changes no number, and a kill none without a word."""
 
 import functools
-import socket
 
 import pytest
 from support.forked_attempts import attempt
+
+from drills.harness.ports import free_port
 
 pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("ignore")]
 
@@ -137,9 +138,7 @@ def test_accelerate_continues_its_epoch_on_more_ranks(scripts, tmp_path):
 
     samples = []
     for number, (world, steps) in enumerate([(1, 2), (2, 99)], 1):
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+        group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
         train = functools.partial(scripts.train_on_ranks, steps=steps)
         ranks = [
             start(tmp_path, train, number, RANK=str(rank), WORLD_SIZE=str(world), **group)
@@ -156,9 +155,7 @@ def test_an_ordinary_job_of_a_framework_continues_on_fewer_ranks(scripts, tmp_pa
     from support.forked_attempts import start
 
     for number, world in enumerate((3, 2), 1):
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+        group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
         group |= {"WORLD_SIZE": str(world), "LOCAL_WORLD_SIZE": str(world)}
         job = {"framework": framework, "folder": tmp_path, "world": world, "steps": 3 * number}
         train = functools.partial(scripts.train_ordinary_job, **job)
