@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import json
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from typing import Final
 
 import aiohttp
@@ -80,7 +80,7 @@ class KubeApi:
 
     async def list_chunks(
         self, path: str, **query: str
-    ) -> AsyncIterator[tuple[list[JsonObject], str]]:
+    ) -> AsyncGenerator[tuple[list[JsonObject], str]]:
         """Yield the objects of each chunk of a list, with its resource version."""
         listing = Listing(query)
         while listing.query is not None:
@@ -96,11 +96,9 @@ class KubeApi:
 
     async def version(self, path: str) -> str:
         """Return the resource version from which to watch a collection, without listing it."""
-        listing = Listing({"limit": "1"})
-        chunk = await self._request("GET", path, query=listing.query)
-        with _malformed_responses(path):
-            listing.read(chunk)
-        return listing.version
+        async with contextlib.aclosing(self.list_chunks(path, limit="1")) as chunks:
+            _, version = await anext(chunks)
+        return version
 
     async def change(
         self, path: str, make_patch: Callable[[JsonObject], JsonObject | None]
