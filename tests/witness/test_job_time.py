@@ -86,6 +86,16 @@ async def test_only_new_steps_count_as_training(site):
     assert site.goodput() == pytest.approx(0.5)
 
 
+async def test_steps_that_are_reported_again_after_a_witness_restart_change_nothing(site):
+    site.wait(100)
+    site.train(0, 9)
+    await site.history.close()
+    site.start_witness()
+    for step in (7, 8, 9):
+        site.tell("step", step, step_s=10.0, age_s=10.0 * (9 - step))
+    assert (await site.seconds(), site.goodput()) == ({"start": 100, "train": 100}, 0.5)
+
+
 async def test_a_slow_pace_before_a_restart_is_not_taken_for_that_after_it(site):
     site.train(0, 14)
     for step in range(15, 30):

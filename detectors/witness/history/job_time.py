@@ -87,6 +87,10 @@ class Account(msgspec.Struct, kw_only=True):
             return None
         return UsageInterval(job=self.job, begin=self.until, end=self.seen, gpus=self.gpus, use=use)
 
+    def has_counted(self, launch: str, step: int, wall: float) -> bool:
+        """Return whether a step that was finished at `wall` is in the account already."""
+        return launch == self.launch and step <= self.best and wall <= self.until
+
     def usual_seconds(self) -> float | None:
         """Return the usual time from one step to the next."""
         return median(self.intervals) if self.intervals else None
@@ -109,6 +113,8 @@ class JobTime:
         self, job: str, now: JobNow, wall: float, step: int, step_seconds: float | None
     ) -> None:
         """Divide the time up to a step that was finished at `wall`."""
+        if (known := self.accounts.get(job)) and known.has_counted(now.launch, step, wall):
+            return  # agents repeat their recent reports for a witness that has started again
         account = self._account(job, now, wall - (step_seconds or 0.0))
         is_restarted = (now.launch, now.attempt) != (account.launch, account.attempt)
         starts_from_scratch = now.launch != account.launch and step <= 1 < account.best
