@@ -45,6 +45,9 @@ COPY_SECONDS: Final = 10.0
 PROBE_SECONDS: Final = 5.0
 #: How long agents are asked to drop copies, seconds.
 DROP_SECONDS: Final = 60.0
+#: How long an agent that was out of reach still learns that a job's copies may be corrupted. Until
+#: then it would hand them out. Seconds.
+DISCARD_SECONDS: Final = 86_400.0
 #: How long an agent that starts again still learns whether its node is broken, seconds.
 BROKEN_SECONDS: Final = 7 * 86_400.0
 
@@ -325,8 +328,8 @@ def action_orders(action: Action, jobs: dict[str, Job]) -> list[OrderTo]:
     """Return what agents must do for an action.
 
     A snapshot is published by all nodes of the job; a node in quarantine stops its ranks. Before
-    a restart from the last good snapshot, newer copies in memory are dropped; that order also lists
-    the steps to rerun.
+    a restart from the last good snapshot, newer copies in memory are dropped; a second such order
+    lists the steps to rerun.
     """
     if action.refused or action.dry_run:
         return []
@@ -337,13 +340,19 @@ def action_orders(action: Action, jobs: dict[str, Job]) -> list[OrderTo]:
         case RestartTarget() as restart if restart.resume.rule == "last_good":
             name = f"{action.decision_id}.drop"
             order = Order(number=0, id=name, order="drop", job=restart.job, attempt=restart.attempt)
+            discard = _to_nodes_of(job, order, DISCARD_SECONDS)
             if not restart.replay:
-                return _to_nodes_of(job, order, COPY_SECONDS)
+                return discard
             order = msgspec.structs.replace(
-                order, replay=restart.replay, launch=restart.launch, fence=action.fence
+                order,
+                id=f"{action.decision_id}.rerun",
+                replay=restart.replay,
+                launch=restart.launch,
+                fence=action.fence,
             )
             spares = sorted({item.to for item in restart.replace if item.to})
             return [
+                *discard,
                 *_to_nodes_of(job, order, DROP_SECONDS),
                 *(OrderTo(to=spare, order=order, keep_seconds=DROP_SECONDS) for spare in spares),
             ]

@@ -161,7 +161,8 @@ def test_the_next_leader_finishes_a_replay() -> None:
 def test_the_order_reaches_the_spare_and_no_webhook_and_the_verdict_is_counted() -> None:
     job = played(policy(), by_gpu=True)
     (restart,) = job.ordered("restart")
-    orders = action_orders(restart, {"j1": job.cluster.fleet.jobs[0]})
+    discard, *orders = action_orders(restart, {"j1": job.cluster.fleet.jobs[0]})
+    assert discard.order.replay is None and discard.keep_seconds > orders[0].keep_seconds
     assert [order.nodes or order.to for order in orders] == [("n1", "n2", "n3", "n4"), "n5"]
     assert {(order.order.replay.first, order.order.fence) for order in orders} == {
         (STEP, restart.fence)

@@ -7,6 +7,7 @@ import pytest
 from witness_doubles import FLEET, action_target, change, ledger_writes, record
 
 from detectors.witness import webhook_bodies
+from outrider.config.policy import Policy
 from outrider.incidents import Action, ActionName, NodeTarget, Replace
 from outrider.refusals import parse_refusal
 
@@ -138,3 +139,9 @@ def test_copies_in_memory_are_dropped_before_a_restart_from_the_last_good_snapsh
 
     assert orders("last_good") == {(node, "drop", 3) for node, _ in JOBS["j1"].slots}
     assert not orders("newest")
+
+
+def test_an_agent_that_was_away_gets_the_order_to_discard_as_long_as_it_keeps_copies():
+    action = an_action("restart", job="j1", attempt=3, resume={"rule": "last_good"})
+    (addressed,) = webhook_bodies.action_orders(action, JOBS)
+    assert addressed.keep_seconds >= Policy().wait_seconds + Policy().init_seconds
