@@ -1,14 +1,15 @@
 """Find the object of a job in Kubernetes, without a list of all jobs.
 
-The API cannot select by uid, or by the labels of a job's pods. So a job's topmost owner is noted
-while it has pods, and is read by its name later. Only a job that was found can count as deleted.
+The API cannot select jobs by uid, or by the labels of their pods. So a job's topmost owner is noted
+while it has pods, and is read by its name later. Events can be selected by their object's uid, and
+outlast it. Only a job that was found in one of these ways can count as deleted.
 """
 
 import contextlib
 import json
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from alerts.schedulers.kube_api import KubeApi, Missing
@@ -62,18 +63,19 @@ class JobFinder:
             if pods and (chain := await self._owners.chain(pods[0])):
                 self.remember(job, launch, chain[-1].job_object())
                 return chain[-1], pods
-            for pod in pods[:1]:
-                self._note_deleted_owner(job, launch, pod)
+            for pod in pods[:1]:  # it has outlived its owner
+                self._note(job, launch, namespace, pod["metadata"].get("ownerReferences") or ())
         owners = await self.without_pods(namespaces, job, launch)
         return (owners[0], []) if owners else None
 
-    def _note_deleted_owner(self, job: str, launch: str, pod: JsonObject) -> None:
-        """Remember a submission of which only a pod is left, so that it counts as deleted."""
-        metadata = pod["metadata"]
-        for owner in metadata.get("ownerReferences") or ():
-            if owner.get("uid") == launch:
-                place = (owner["apiVersion"], owner["kind"], metadata["namespace"])
-                self.remember(job, launch, JobObject(*place, owner["name"], launch))
+    def _note(
+        self, job: str, launch: str, namespace: str, references: Iterable[JsonObject]
+    ) -> None:
+        """Remember the object that one of these references names by a submission's uid."""
+        for found in references:
+            if found.get("uid") == launch:
+                place = (found["apiVersion"], found["kind"], namespace, found["name"])
+                self.remember(job, launch, JobObject(*place, launch))
 
     async def without_pods(self, namespaces: Sequence[str], job: str, launch: str) -> list[Owner]:
         """Return the known owner of a submission, or else those that are named like its job."""
@@ -84,6 +86,8 @@ class JobFinder:
         if time.monotonic() < self._missed_t.get((job, launch), -math.inf) + MISSED_SECONDS:
             return []
         named = [owner for name in namespaces if (owner := await self._named(name, job, launch))]
+        if not named and is_uid(launch):
+            named = await self._named_by_events(namespaces, job, launch)
         if len(named) == 1:
             self.remember(job, launch, named[0].job_object())
         elif not named:
@@ -98,10 +102,22 @@ class JobFinder:
             if (folder := await self._folder(group_kind, namespace)) is None:
                 continue
             with contextlib.suppress(Missing):
-                owner = _as_owner(group_kind, folder, await self._api.get(f"{folder}/{job}"))
+                item = await self._api.get(f"{folder}/{job}")
+                owner = Owner.in_folder(folder, group_kind[1], item)
                 if owner.uid == launch or (not is_uid(launch) and self._labels(owner, job)):
                     return [owner, *await self._owners.chain(owner.body)][-1]
         return None
+
+    async def _named_by_events(
+        self, namespaces: Sequence[str], job: str, launch: str
+    ) -> list[Owner]:
+        """Note the object that events name by a submission's uid; return it if it still exists."""
+        for namespace in namespaces:
+            events = await self._pods.events(namespace, f"involvedObject.uid={launch}")
+            self._note(job, launch, namespace, (event["involvedObject"] for event in events))
+            if (known := self.known(job, launch)) is not None:
+                return list(filter(None, [await self._owners.read(known)]))
+        return []
 
     def _labels(self, owner: Owner, job: str) -> bool:
         """Return whether an owner gives its pods the label of a job, at whatever depth."""
@@ -114,16 +130,10 @@ class JobFinder:
                 continue
             with contextlib.suppress(Missing):  # the group has other kinds only
                 for item in (await self._api.list(folder, labelSelector=f"{SUSPENDED}={job}"))[0]:
-                    return _as_owner(group_kind, folder, item)
+                    return Owner.in_folder(folder, group_kind[1], item)
         return None
 
     async def _folder(self, group_kind: tuple[str, str], namespace: str) -> str | None:
         """Return the path of a namespace's jobs of one kind; None: its group is not installed."""
         served = await self._owners.preferred(group_kind[0])
         return served and f"/apis/{served}/namespaces/{namespace}/{SUSPENDABLE[group_kind]}"
-
-
-def _as_owner(group_kind: tuple[str, str], folder: str, item: JsonObject) -> Owner:
-    group, kind = group_kind
-    version = folder.removeprefix(f"/apis/{group}/").partition("/")[0]
-    return Owner(group, version, kind, f"{folder}/{item['metadata']['name']}", item)

@@ -68,6 +68,12 @@ class Owner:
     path: str
     body: JsonObject = field(repr=False)
 
+    @classmethod
+    def in_folder(cls, folder: str, kind: str, item: JsonObject) -> "Owner":
+        """Return an object of the collection `/apis/GROUP/VERSION/..`."""
+        group, version = folder.split("/")[2:4]
+        return cls(group, version, kind, f"{folder}/{item['metadata']['name']}", item)
+
     @property
     def name(self) -> str:
         return str(self.body["metadata"]["name"])
@@ -107,6 +113,11 @@ class Owner:
         }
 
 
+def _controller_of(item: JsonObject) -> JsonObject | None:
+    references = item["metadata"].get("ownerReferences") or ()
+    return next((reference for reference in references if reference.get("controller")), None)
+
+
 class Owners:
     """Follows owner references, with paths from API discovery."""
 
@@ -119,15 +130,12 @@ class Owners:
 
     async def chain(self, item: JsonObject) -> list[Owner]:
         """Return the owners of `item`, nearest first; empty if there are none any more."""
-        namespace = item["metadata"]["namespace"]
+        return await self.chain_from(item["metadata"]["namespace"], _controller_of(item))
+
+    async def chain_from(self, namespace: str, reference: JsonObject | None) -> list[Owner]:
+        """Return the object that has a reference's kind and name, and then its owners."""
         owners: list[Owner] = []
-        for _ in range(OWNERS_MAX):
-            references = item["metadata"].get("ownerReferences") or ()
-            reference = next(
-                (reference for reference in references if reference.get("controller")), None
-            )
-            if reference is None:
-                break
+        while reference is not None and len(owners) < OWNERS_MAX:
             api_version = reference["apiVersion"]
             group, _, version = api_version.rpartition("/")
             if (group, reference["kind"]) == CRON_JOB:
@@ -148,15 +156,13 @@ class Owners:
                 )
                 raise SchedulerError(reason, "not_supported", again=False) from None
             owners.append(Owner(group, version, reference["kind"], path, item))
+            reference = _controller_of(item)
         return owners
 
     async def read(self, found: JobObject) -> Owner | None:
         """Return the topmost owner of an object that was found before; None: that was deleted."""
         reference = {"apiVersion": found.api_version, "kind": found.kind, "name": found.name}
-        references = [reference | {"controller": True}]
-        chain = await self.chain(
-            {"metadata": {"namespace": found.namespace, "ownerReferences": references}}
-        )
+        chain = await self.chain_from(found.namespace, reference)
         return chain[-1] if chain and chain[0].uid == found.uid else None
 
     async def preferred(self, group: str) -> str | None:

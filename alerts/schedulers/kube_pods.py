@@ -109,18 +109,20 @@ class JobPods:
         """Return the job of a pod as `namespace/name`."""
         return f"{pod['metadata']['namespace']}/{pod['metadata']['labels'][self._label]}"
 
+    async def events(self, namespace: str, selector: str) -> list[JsonObject]:
+        """Return the events with these fields; none if they cannot be read."""
+        path = f"/api/v1/namespaces/{namespace}/events"
+        try:
+            return (await self._api.list(path, fieldSelector=selector))[0]
+        except SchedulerError:
+            return []  # the role of an earlier chart may not list them
+
     async def why_not_created(self, owner: Owner, pods: list[JsonObject]) -> str:
         """Return why the API refuses a job's missing pods, as for a quota; empty: it does not.
 
         Only events of the Jobs show that. Their names begin with that of their topmost owner.
         """
-        try:
-            events, _ = await self._api.list(
-                f"/api/v1/namespaces/{owner.namespace}/events",
-                fieldSelector="involvedObject.kind=Job,reason=FailedCreate",
-            )
-        except SchedulerError:
-            return ""  # the role of an earlier chart may not list them
+        events = await self.events(owner.namespace, "involvedObject.kind=Job,reason=FailedCreate")
         created = (item["metadata"].get("creationTimestamp", "") for item in (owner.body, *pods))
         since = max(created)
         refusals = [
@@ -130,9 +132,8 @@ class JobPods:
             and (event.get("lastTimestamp") or "") >= since
         ]
         for event in sorted(refusals, key=lambda event: event["lastTimestamp"], reverse=True):
-            job = event["involvedObject"] | {"controller": True}
-            missing_pod = {"metadata": {"namespace": owner.namespace, "ownerReferences": [job]}}
-            if any(found.uid == owner.uid for found in await self._owners.chain(missing_pod)):
+            chain = await self._owners.chain_from(owner.namespace, event["involvedObject"])
+            if any(found.uid == owner.uid for found in chain):
                 return condition_text(event)
         return ""
 

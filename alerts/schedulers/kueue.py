@@ -111,12 +111,6 @@ def job_name(workload: JsonObject, label: str) -> str | None:
     return None
 
 
-def workload_owner(folder: str, item: JsonObject) -> Owner:
-    """Return a Workload from the list at `folder` as an `Owner`."""
-    version = folder.removeprefix("/apis/").split("/namespaces/")[0].rpartition("/")[2]
-    return Owner(GROUP, version, "Workload", f"{folder}/{item['metadata']['name']}", item)
-
-
 class Kueue:
     """The Workloads of one cluster."""
 
@@ -140,7 +134,7 @@ class Kueue:
                 references = item["metadata"].get("ownerReferences") or ()
                 uids = {reference.get("uid") for reference in references}
                 if owner.uid in uids and not workload_state(item).finished:
-                    return workload_owner(folder, item)
+                    return Owner.in_folder(folder, "Workload", item)
         if any(QUEUE in (owner.body["metadata"].get("labels") or {}) for owner in chain):
             reason = f"{chain[-1].name} waits for Kueue and has no Workload yet"
             raise SchedulerError(reason, "busy", again=True)

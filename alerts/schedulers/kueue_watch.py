@@ -31,7 +31,7 @@ from alerts.schedulers.kube_objects import (
     read_number,
     write_map,
 )
-from alerts.schedulers.kueue import Kueue, WorkloadState, job_name, workload_owner, workload_state
+from alerts.schedulers.kueue import Kueue, WorkloadState, job_name, workload_state
 from alerts.schedulers.witness_client import Report
 from detectors.ledger.protocol import Ledger, LedgerError
 from detectors.ledger.views import read_leader_state
@@ -140,7 +140,7 @@ class KueueWatch:
         chain = await self._owners.chain(item)
         if not chain or chain[-1].annotations.get(REPORTED) == state.evicted_at:
             return
-        workload = workload_owner(folder, item)
+        workload = Owner.in_folder(folder, "Workload", item)
         if map_name(job) not in json.dumps(item["spec"]):
             reason = f"its pods do not take OUTRIDER_ATTEMPT from {map_name(job)}"
             log.warning("kueue_eviction_not_reported", job=job, reason=reason)

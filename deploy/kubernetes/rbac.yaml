@@ -46,7 +46,7 @@ rules:
   - apiGroups: [""]
     resources: ["pods/status"]
     verbs: ["patch"]
-  # Only its events show why a Job cannot create pods, as for a quota.
+  # Only its events show why a Job cannot create pods, and which Job has had a uid.
   - apiGroups: [""]
     resources: ["events"]
     verbs: ["list"]

@@ -402,6 +402,28 @@ DEADLINE = {"backoffLimit": 0, "activeDeadlineSeconds": 3600}
 FAIL = {"action": "FailJob", "onExitCodes": {"operator": "NotIn", "values": [0]}}
 
 
+@pytest.mark.parametrize(
+    ("command", "state"),
+    [
+        ("kubectl delete job {}", "cancelled"),
+        ("""kubectl patch job {} -p '{{"spec": {{"suspend": true}}}}'""", "suspended"),
+    ],
+)
+async def test_a_job_whose_pods_no_deliverer_has_seen_is_found_by_its_events(job, command, state):
+    await job.submit(1, 1)
+    uid = (await job.pods())[0]["metadata"]["ownerReferences"][0]["uid"]
+    script = f"""until kubectl get events -o name | grep {job.name}[.]; do sleep 0.1; done
+        {command.format(job.name)}
+        kubectl delete pod -l outrider.dev/job={job.name} --force"""
+    await asyncio.to_thread(job.cluster.shell, script)
+    scheduler = KubernetesScheduler(job.cluster.target)
+    await scheduler.open()
+    try:
+        assert (await scheduler.job("another-name", uid)).state == state
+    finally:
+        await scheduler.close()
+
+
 async def test_a_quarantine_replaces_the_pod_that_a_lost_node_has_not_started(job: RunningJob):
     await job.submit(3, 2, backoffLimit=0)
     running = {pod["metadata"]["uid"] for pod in await job.pods()}
