@@ -828,7 +828,7 @@ class Coordinator:
 
     def _nodes_text(self, now: float) -> str:
         """Return how many of the needed nodes can run ranks, such as `3 of 4 nodes`."""
-        ready = set(self._usable(now)).difference(self.layout.placement.avoided)
+        ready = set(self._usable(now)).difference(self._avoided())
         if self.layout.slots:
             ready &= {*self.layout.slots, *self._spares(now)}
         needed = self._fixed_nodes() or len(self.layout.slots) or self.plan.nodes_max
@@ -902,15 +902,23 @@ class Coordinator:
         return place(
             layout.slots,
             self._spares(now),
-            unusable={*layout.placement.avoided, *(ranks.keys() - usable)},
+            unusable=self._avoided() | (ranks.keys() - usable),
             suspects=self._suspects(now),
             assigned=layout.placement.moves,
             fits=lambda node, spare: self.nodes[spare].join.ranks == ranks[node],
         )
 
+    def _avoided(self) -> set[str]:
+        """Return the nodes in service on which no rank may start."""
+        placement = self.layout.placement
+        return set(placement.avoided) - set(placement.unwanted).difference(self.layout.slots)
+
     def _suspects(self, now: float) -> set[str]:
+        placement = self.layout.placement
         last_choices = (name for name, node in self.nodes.items() if node.join.is_last_choice)
-        return self._record.suspects(now).union(self.layout.placement.suspects, last_choices)
+        return self._record.suspects(now).union(
+            placement.suspects, placement.unwanted, last_choices
+        )
 
     def _first_slots(
         self, usable: list[str], least: int, most: int, now: float

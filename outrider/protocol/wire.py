@@ -104,7 +104,8 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         attempt_fence: under which the attempt to end was started; 0: unknown. Pods that are all
             started again count their attempts from an earlier number, under a higher fence.
         unwanted: those of `suspects` that have not failed first: they are drained, maintained, or
-            broken and still in service.
+            broken and still in service. Also those of `avoided` that an operator has the ranks
+            leave: once they have left, such a node is the last choice.
         in_allocation: whether the launchers carry the order out; None from a site before 0.4.
         shrinks: no node is to be had, so the job continues with fewer at once.
         has_launchers: they outlive the nodes that the job leaves, and take in new ones. So a

@@ -98,6 +98,7 @@ FOUND_AMONG_OTHERS = {
     45439: "a job that Slurm had placed after a move was requeued a second time",
     45581: "a job that lost a node during a move gave its only spare to the healthy node",
     46003: "new pods counted attempts from 1, and so read no copies",
+    51093: "launchers without an order waited beside the node that an operator had had them leave",
     46015: "a replica that failed soon after its peer's node was lost did not save its copy",
     46596: "a node that had booted again counted as running its rank, so new pods were not seen",
     46741: "launchers were held back for good after the storage had recovered",

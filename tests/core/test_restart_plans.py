@@ -253,8 +253,15 @@ def test_a_move_by_an_operator_is_graceful_and_avoids_its_node_until_a_release()
         "job.planned_stop", reason_code="command", members=["n2", "n3"], released=["n3"]
     )
     assert site.plan(command).placement == Placement(
-        moves={"n2": "s1"}, avoided=("n2",), graceful=True, in_allocation=False, can_stay=True
+        moves={"n2": "s1"},
+        avoided=("n2",),
+        unwanted=("n2",),
+        graceful=True,
+        in_allocation=False,
+        can_stay=True,
     )
+    site.scheduler_reports(drained={"n2": "firmware"})
+    assert site.plan(command).placement.unwanted == (), "a drained node is not even the last choice"
     assert site.moves(incident(members=["n2"])) == {}
 
 

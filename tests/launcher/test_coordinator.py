@@ -673,6 +673,18 @@ def test_an_order_names_the_spare() -> None:
     assert job.running_on == ("n0", "n3"), "without a site, the last order still counts"
 
 
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_node_that_an_operator_had_the_job_leave_is_its_last_choice(is_drained) -> None:
+    job = SimulatedJob(nodes=2, spares=2)
+    placement = Placement(avoided=("n1",), unwanted=() if is_drained else ("n1",))
+    job.send("n0", RestartOrder(attempt=1, fence=9, without=("n1",), placement=placement))
+    for spare in ("n2", "n3"):
+        assert job.running_on == ("n0", spare)
+        job.kill(spare)
+        job.wait(3)
+    assert len(job.launchers["n1"].starts) == (1 if is_drained else 2)
+
+
 def test_an_order_for_an_earlier_start_with_the_same_attempt_is_ignored() -> None:
     job = SimulatedJob(nodes=2)
     job.send("n0", RestartOrder(attempt=1, fence=9, placement=Placement(attempt_fence=6)))

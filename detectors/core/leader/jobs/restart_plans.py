@@ -186,11 +186,12 @@ class RestartPlanner:
                 faulty | rerun_nodes | (self._known.recovery.quarantined.keys() & allocation)
             )
             only_suspects = has_launchers and unusable.isdisjoint(moves)
+            only_vacated = (vacated & unusable & allocation) - unfit - rows.keys()
             placement = Placement(
                 moves={node: spare for node, spare in moves.items() if spare},
                 avoided=tuple(sorted((unusable & allocation) - quarantined)),
                 suspects=tuple(sorted((suspects | unwanted) - quarantined)),
-                unwanted=tuple(sorted(unwanted - quarantined)),
+                unwanted=tuple(sorted((unwanted | only_vacated) - quarantined)),
                 in_allocation=in_allocation and not gives_up,
                 shrinks=shrinks,
                 has_launchers=has_launchers and (not gives_up or self._lacks_pods(state)),
