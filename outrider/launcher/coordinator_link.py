@@ -15,6 +15,7 @@ a message counts. A launcher that is alone does not listen.
 import asyncio
 import contextlib
 import itertools
+import math
 import resource
 import threading
 import time
@@ -26,7 +27,7 @@ import msgspec
 
 from outrider.launcher.awake_clock import AwakeClock
 from outrider.launcher.channel import AuthenticatedChannel
-from outrider.launcher.coordinator import Coordinator, Phase
+from outrider.launcher.coordinator import NO_NODE, Coordinator, Phase
 from outrider.launcher.handshake import (
     AuthenticationError,
     NoCommonSecretError,
@@ -78,6 +79,8 @@ SILENT_SECONDS: Final = 5.0
 FAULTY_SECONDS: Final = 2.0
 #: How long a launcher that lives is waited for to take over the coordination, seconds.
 TAKEOVER_SECONDS: Final = 10.0
+#: A requested spare that cannot take over ends after this time without a coordinator, seconds.
+ABANDONED_SECONDS: Final = 60.0
 CONNECT_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 0.2
 #: Time between two claims of a launcher that took over, seconds.
@@ -280,6 +283,7 @@ class CoordinatorLink:
         self._following: asyncio.Task[None] | None = None
         self.is_new = True
         self._last_received_t = 0.0  # last line of the coordinator
+        self._answered_t = math.inf  # the same without attempts to connect
         self.order: RestartOrder | None = None  # the site's newest
         self.over = False  # the job, or this launcher's part in it
 
@@ -676,6 +680,10 @@ class CoordinatorLink:
         seconds = self._options.plan.node_seconds
         met = await self._follow(target, seconds)
         while not self.over:
+            if self._is_abandoned():
+                self._log("the job that asked for this spare has ended, or cannot be reached")
+                self._handle(Finish(code=NO_NODE))
+                return
             if not met and not self._layout.members:
                 raise LauncherError(
                     f"no coordinator at {target[0]}:{target[1]}: is the first node's launcher "
@@ -699,6 +707,15 @@ class CoordinatorLink:
                     break
             else:
                 await asyncio.sleep(PING_SECONDS)  # this node is left out, and no other answers
+
+    def _is_abandoned(self) -> bool:
+        """Return whether this is a requested spare without ranks that no coordinator answers.
+
+        Its own allocation outlasts the job's, and would keep its node from other jobs or a repair.
+        """
+        is_idle = self._node in self._layout.without or self._node not in self._layout.slots
+        is_late = self._clock.now() > self._answered_t + ABANDONED_SECONDS
+        return bool(self._options.join) and is_idle and is_late
 
     def _take_over(self) -> None:
         self._log("this launcher coordinates the job now")
@@ -808,7 +825,7 @@ class CoordinatorLink:
             with contextlib.suppress(AuthenticationError):  # a changed line ends the connection
                 while line := await self._next_line(channel):
                     answered = True
-                    self._last_received_t = self._clock.now()
+                    self._last_received_t = self._answered_t = self._clock.now()
                     if line.strip():
                         self._handle(decode_to_launcher(line))
         except (OSError, TimeoutError, ValueError, *UNREADABLE):

@@ -25,6 +25,8 @@ PORT: Final = 29400
 
 Kind = Literal["script", "module", "command"]
 
+_OWNER_IN_SLURM: Final = ("SLURM_JOB_NAME", "SLURM_JOB_ACCOUNT", "SLURM_JOB_PARTITION")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LaunchOptions:
@@ -237,6 +239,8 @@ def spare_script(
         f"OUTRIDER_ATTEMPT={start_of_attempt(plan.first_attempt)}",
         f"OUTRIDER_SNAPSHOTS={options.snapshots}",
         f"{SECRET_VARIABLE}={(options.secret_file or AUTO) if has_secret else NONE}",
+        # The site selects a job's mode by these, and the spare's own allocation may have others.
+        *(f"{name}={os.environ[name]}" for name in _OWNER_IN_SLURM if name in os.environ),
     ]
     return (
         "#!/bin/sh\n"

@@ -260,9 +260,9 @@ def test_a_move_by_an_operator_is_graceful_and_avoids_its_node_until_a_release()
         in_allocation=False,
         can_stay=True,
     )
+    assert site.moves(incident(members=["n2"])) == {}
     site.scheduler_reports(drained={"n2": "firmware"})
     assert site.plan(command).placement.unwanted == (), "a drained node is not even the last choice"
-    assert site.moves(incident(members=["n2"])) == {}
 
 
 def test_launchers_get_what_they_cannot_learn_from_the_agents_of_quarantined_nodes():
