@@ -96,6 +96,35 @@ async def test_steps_that_are_reported_again_after_a_witness_restart_change_noth
     assert (await site.seconds(), site.goodput()) == ({"start": 100, "train": 100}, 0.5)
 
 
+async def test_goodput_does_not_dip_while_a_restarted_witness_waits_for_the_steps(site):
+    site.train(0, 9)
+    await site.history.close()
+    site.clock.advance(40)
+    site.start_witness()
+    assert site.goodput() == 1.0
+    site.wait(60)
+    assert site.goodput() == 0.5
+
+
+@pytest.mark.parametrize("event", ["the first is requeued", "the witness restarts"])
+async def test_jobs_of_one_name_that_train_side_by_side_keep_their_accounts(site, event):
+    site.wait(30)
+    site.start(1, "b")
+    for step in range(3):
+        site.wait(10)
+        for site.launch in "ab":
+            site.tell("step", step, step_s=10.0)
+    before = {job: (state.id, state.goodput) for job, state in site.history.job_states().items()}
+    assert before == {"j": ("a", 0.5), "j@b": ("b", 1.0)}
+    if event == "the witness restarts":
+        await site.history.close()
+        site.start_witness()
+        site.start(1, "a")
+    site.recent.pass_on_names({"j@a"})
+    after = {job: (state.id, state.goodput) for job, state in site.history.job_states().items()}
+    assert after == before
+
+
 async def test_a_slow_pace_before_a_restart_is_not_taken_for_that_after_it(site):
     site.train(0, 14)
     for step in range(15, 30):

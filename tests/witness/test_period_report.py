@@ -20,6 +20,7 @@ from detectors.witness.history.coverage_log import CoverageSpan, period_coverage
 from detectors.witness.history.job_time import UsageInterval
 from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.history.recorder import HistoryRecorder
+from detectors.witness.history.report import Period, site_report
 from detectors.witness.leading.ledger_writes import LedgerWrites
 from detectors.witness.service import OUTAGE_REFRESH_SECONDS
 from detectors.witness.status.metrics import Histograms, Metrics
@@ -155,6 +156,21 @@ async def test_sums_up_a_week(site):
     assert [entry["incident"] for entry in found["waiting"]] == ["second"]
     repaired = found["outages"][0]
     assert repaired["end"] - repaired["begin"] == pytest.approx(19.99 * HOUR)
+
+
+async def test_a_node_that_its_scheduler_has_returned_waits_for_no_repair(site):
+    await site.decide(0.5, action("release", "back", incident="second", node="n2"))
+    assert json.loads(await site.run(report, "--json"))["waiting"] == []
+
+
+async def test_a_fault_counts_for_the_one_of_two_jobs_of_a_name_that_it_has_hit(site):
+    site.spend("j1@2", 16, 10, "restart", 9.5, "train", 0)
+    record = site.records["second"]
+    details = msgspec.structs.replace(record.details, job_keys=["j1@2"])
+    records = [msgspec.structs.replace(record, details=details)]
+    period = Period(site="s", nodes=2, since=0, until=site.now, records=records)
+    found = site_report(period, await site.history.intervals(0), lambda _: None)
+    assert {job.name for job in found.jobs if job.interruptions} == {"j1@2"}
 
 
 async def test_a_period_cuts_spells_and_selects_incidents_and_audit(site):

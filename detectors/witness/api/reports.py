@@ -1,6 +1,7 @@
 """HTTP routes for reports on the site, a team's jobs or one node, and for their source data."""
 
 import asyncio
+from bisect import insort
 from datetime import datetime
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from detectors.witness.history.leader_history import GOODPUT_PATH, INTERVALS_PAT
 from detectors.witness.history.report import Period, SiteReport, node_report, site_report
 from outrider.config.security import SecuritySection
 from outrider.config.site import SiteSection
+from outrider.job_keys import name_of
 
 #: Incidents and releases that a report reads, newest first.
 ROWS_MAX: Final = 50_000
@@ -31,7 +33,8 @@ def add_routes(routes: HttpRoutes) -> None:
     lock = asyncio.Lock()
 
     def team_of(job: str) -> str | None:
-        own = (team.name for team in teams if JobScope((team,), routes.namespaces).has_job(job))
+        name = name_of(job)
+        own = (team.name for team in teams if JobScope((team,), routes.namespaces).has_job(name))
         return next(own, None)
 
     async def report(request: web.Request) -> web.Response:
@@ -41,9 +44,8 @@ def add_routes(routes: HttpRoutes) -> None:
             intervals, more = await routes.leader_history.intervals(period.since)
 
             def compute() -> SiteReport:
-                shown = {
-                    job for job in {interval.job for interval in intervals} if scope.has_job(job)
-                }
+                listed = {interval.job for interval in intervals}
+                shown = {job for job in listed if scope.has_job(name_of(job))}
                 return site_report(
                     period, [interval for interval in intervals if interval.job in shown], team_of
                 )
@@ -99,11 +101,12 @@ async def _read_period(
     releases: dict[str, list[float]] = {}
     for entry in reversed(await ledger.audit(ROWS_MAX, since=earliest, what="release")):
         releases.setdefault(str(_target(entry)), []).append(_wall(entry))
-    removals = [
-        (_wall(entry), str(_target(entry)["node"]), str(entry.incident))
-        for entry in reversed(await ledger.audit(ROWS_MAX, since=earliest, what="action"))
-        if entry.action in ("quarantine", "drain") and not entry.dry_run
-    ]
+    removals = []
+    for entry in reversed(await ledger.audit(ROWS_MAX, since=earliest, what="action")):
+        if entry.action in ("quarantine", "drain") and not entry.dry_run:
+            removals.append((_wall(entry), str(_target(entry)["node"]), str(entry.incident)))
+        elif entry.action == "release":  # also of a node that its scheduler has returned
+            insort(releases.setdefault(str(_target(entry)["node"]), []), _wall(entry))
     own = await asyncio.to_thread(
         list, (record for record in stored if scope.is_touched_by(record.json))
     )

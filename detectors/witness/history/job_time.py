@@ -10,6 +10,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from outrider.job_keys import name_of
+
 #: `start`: before the first step; `restart`: between two attempts; `redo`: steps that are repeated;
 #: `pause`: no steps within an attempt; `unknown`: the job has never reported a step.
 Use = Literal["train", "start", "restart", "redo", "pause", "unknown"]
@@ -95,9 +97,9 @@ class Account(msgspec.Struct, kw_only=True):
         """Return the usual time from one step to the next."""
         return median(self.intervals) if self.intervals else None
 
-    def goodput(self) -> float | None:
+    def goodput(self, *, with_gap: bool = True) -> float | None:
         """Return the share of its GPU time that was training; None: it reports no steps."""
-        gap = self.gap()
+        gap = self.gap() if with_gap else None
         counted = self.counted + (gap.gpus * (gap.end - gap.begin) if gap else 0.0)
         return self.trained / counted if self.step >= 0 and counted > 0 else None
 
@@ -113,7 +115,7 @@ class JobTime:
         self, job: str, now: JobNow, wall: float, step: int, step_seconds: float | None
     ) -> None:
         """Divide the time up to a step that was finished at `wall`."""
-        if (known := self.accounts.get(job)) and known.has_counted(now.launch, step, wall):
+        if job in self.accounts and self.accounts[job].has_counted(now.launch, step, wall):
             return  # agents repeat their recent reports for a witness that has started again
         account = self._account(job, now, wall - (step_seconds or 0.0))
         is_restarted = (now.launch, now.attempt) != (account.launch, account.attempt)
@@ -182,6 +184,14 @@ class JobTime:
             account.seen += seconds
             if account.released_at is not None:
                 account.released_at += seconds
+
+    def namesakes(self) -> set[str]:
+        """Return the jobs that are accounted by their keys, because another job has their name."""
+        return {
+            job
+            for job, account in self.accounts.items()
+            if (holder := self.accounts.get(name_of(job))) and holder.launch != account.launch
+        }
 
     def open_intervals(self) -> Iterable[UsageInterval]:
         """Yield copies of the intervals that may still grow."""

@@ -23,6 +23,8 @@ from outrider.system.clock import Clock
 
 ADVANCE_SECONDS: Final = 1.0
 WRITE_SECONDS: Final = 10.0
+#: How long after a witness's start a job's steps may still be on their way to it, seconds.
+CATCH_UP_SECONDS: Final = 60.0
 #: The time of day was set if it moves by this much more, or less, than time has passed.
 CLOCK_STEP_SECONDS: Final = 1.0
 #: Rows of each kind that wait for a disk that fails; older ones are dropped.
@@ -59,6 +61,7 @@ class HistoryRecorder:
         """Continue the accounts of the process before this one. Raises LaterFormatError."""
         if self.files is not None:
             self.time.accounts = {account.job: account for account in self.files.read_accounts()}
+            self._recent.listed_by_key = self.time.namesakes()
 
     def set_fleet(self, fleet: Fleet) -> None:
         """Keep the logs of other nodes from now on."""
@@ -78,10 +81,15 @@ class HistoryRecorder:
     def job_states(self) -> dict[str, JobStatus]:
         """Return the state of each listed job, with its age and goodput."""
         states = self._recent.job_states()
+        is_starting = self._clock.monotonic() < self._recent.started_t + CATCH_UP_SECONDS
         for job in states.keys() & self.time.accounts.keys():
             account = self.time.accounts[job]
+            # After this witness's start, agents take a while to report the steps that it missed.
+            has_gap = not is_starting or bool(self._recent.jobs[states[job].key].points)
             states[job] = msgspec.structs.replace(
-                states[job], began=round(account.began, 3), goodput=account.goodput()
+                states[job],
+                began=round(account.began, 3),
+                goodput=account.goodput(with_gap=has_gap),
             )
         return states
 

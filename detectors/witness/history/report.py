@@ -3,7 +3,7 @@
 import math
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from datetime import datetime
 from statistics import median
 from typing import Final
@@ -17,6 +17,7 @@ from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.status.alert_states import NOTIFY
 from outrider.coverage import Coverage
 from outrider.incidents import CONFIRMED, MACHINE_CULPRITS
+from outrider.job_keys import name_of
 
 #: How long before the last step an incident may have been opened that stopped the job, seconds.
 EARLY_SECONDS: Final = 2.0
@@ -309,13 +310,15 @@ def _with_faults(
     """
     ordered: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
     opened: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
+    listed = {interval.job for interval in intervals}
     for record in records:
         if "confirmed" not in record.times or record.details.merged_into:
             continue
-        for job in record.restarts if "restart" in record.times else ():
+        for job in _as_listed(record.restarts, record, listed) if "restart" in record.times else ():
             ordered[job].append((_wall(record, "restart"), record.fault))
         if record.response in NOTIFY:
-            for job in {record.subject.job or "", *(record.details.jobs or ())}:
+            names = {record.subject.job or "", *(record.details.jobs or ())}
+            for job in _as_listed(names, record, listed):
                 opened[job].append((_opened(record), record.fault))
     for times in (*ordered.values(), *opened.values()):
         times.sort()
@@ -325,6 +328,13 @@ def _with_faults(
             found = _first_in(ordered[interval.job], interval) if interval.use != "pause" else None
             last[interval.job] = found or _first_in(opened[interval.job], interval)
         yield interval, last.get(interval.job) if interval.use in OTHER_CAUSES else None
+
+
+def _as_listed(names: Collection[str], record: IncidentRecord, listed: Container[str]) -> set[str]:
+    """Return jobs of an incident as the intervals name them: by key where names have repeated."""
+    keys = [key for key in record.details.job_keys or () if name_of(key) in names]
+    without_id = set(names).difference(map(name_of, keys))
+    return without_id | {key if key in listed else name_of(key) for key in keys}
 
 
 def _first_in(times: list[tuple[float, str]], interval: UsageInterval) -> str | None:
