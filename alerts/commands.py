@@ -106,7 +106,7 @@ def outbox(
     else:
         print_rows(rows, filtered=state is not None or incident is not None)
         print_disabled_targets(disabled)
-    return int(any(row.state == "dead" for row in rows) or bool(disabled))
+    return int(any(row.is_dead_letter for row in rows) or bool(disabled))
 
 
 def _reject_ignored_options(context: click.Context) -> None:

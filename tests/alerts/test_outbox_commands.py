@@ -38,6 +38,7 @@ from outrider.config.alerts import AlertsConfig, Redaction
 from outrider.config.ledger import LedgerSection
 from outrider.config.targets import NotifyTarget
 from outrider.errors import InputError
+from outrider.incidents import ResultDetail
 from testbed.deliveries import SECRET, Leader, body, row
 from testbed.stored_incidents import encoded
 
@@ -361,7 +362,7 @@ def call(command: Any, *arguments: str) -> tuple[int, str]:
     return result.return_value, result.output
 
 
-def prepare(section: LedgerSection, incident: str = "i1") -> None:
+def prepare(section: LedgerSection, incident: str = "i1", reason_code: str | None = None) -> None:
     """Create a ledger with one dead letter, outside of an event loop: commands start their own."""
     import asyncio
 
@@ -370,11 +371,16 @@ def prepare(section: LedgerSection, incident: str = "i1") -> None:
         await ledger.open()
         leader = Leader(ledger)
         await leader.put(row("a", incident=incident), row("b", incident=incident))
-        await ledger.mark_dead("a", "422: no")
+        await ledger.mark_dead("a", "422: no", ResultDetail(reason_code=reason_code))
         await write(leader, picture(incident), line={"event": "confirmed", "text": "token=abc"})
         await ledger.close()
 
     asyncio.run(make())
+
+
+def test_an_order_that_only_had_to_wait_is_no_failure(site: Path, ledger_section) -> None:
+    prepare(ledger_section, reason_code="no_start")
+    assert call(commands.outbox, "--config", str(site))[0] == 0
 
 
 def test_lists_and_retries_dead_letters(site: Path, ledger_section: LedgerSection) -> None:
