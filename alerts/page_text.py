@@ -16,6 +16,7 @@ from detectors.ledger.views import DeliveryView, HistoryLine, IncidentView
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig
 from outrider.incident_alerts import IncidentAlert
+from outrider.node_conditions import batch_host_advice
 from outrider.order_failures import OrderFailure, fails_as
 from outrider.outage_text import full_text, headline, idle_gpus, restart_advice
 from outrider.parsers.text.hostlist import compress
@@ -25,6 +26,8 @@ from outrider.signals import Subject
 
 #: Pieces of evidence in a page; the console and the export have all of them.
 EVIDENCE_MAX: Final = 6
+#: Jobs that a page lists with their ids.
+JOBS_MAX: Final = 6
 #: States in which an incident has ended.
 ENDED: Final = ("resolved", "refuted")
 
@@ -120,6 +123,7 @@ def _page(
         _one_line(_still_out_of_service(incident)),
         _one_line(f"What happened: {incident.explanation or 'no explanation recorded'}"),
         _one_line(f"Culprit: {incident.culprit} ({subject}). Response: {incident.response}."),
+        "" if outages else _job_ids(incident),
         _evidence(incident),
         _votes(incident),
         _actions(incident),
@@ -255,6 +259,13 @@ def _names(incident: IncidentView) -> dict[str, str]:
     return {"job": job, "node": node}
 
 
+def _job_ids(incident: IncidentView) -> str:
+    """Return the jobs as `NAME@ID`, because other users' jobs may have the same names."""
+    keys = incident.details.job_keys or ()
+    more = f" and {len(keys) - JOBS_MAX} more" if len(keys) > JOBS_MAX else ""
+    return _one_line(f"Jobs: {', '.join(keys[:JOBS_MAX])}{more}") if keys else ""
+
+
 def _evidence(incident: IncidentView) -> str:
     pieces = [piece for piece in incident.evidence if piece.effect == "confirm"]
     lines = [f"  {piece.kind}: {piece.text}" for piece in pieces[:EVIDENCE_MAX]]
@@ -336,6 +347,8 @@ def _next_steps(incident: IncidentView, names: dict[str, str]) -> str:
     )
     if incident.out_of_service:
         step += f", then `{outrider_command('release', compress(incident.out_of_service))}`"
+    for node in filter(incident.batch_jobs.get, incident.out_of_service):
+        step = f"{batch_host_advice(node, incident.batch_jobs[node])}, {step}"
     newest = _newest_answers(incident)
     needs_approval = any(
         incident.state not in ENDED or line.target.node in incident.out_of_service

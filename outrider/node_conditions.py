@@ -1,11 +1,13 @@
 """A node's row in the node controller's table, and its words for pages, terminal and console."""
 
+import shlex
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
 import msgspec
 
+from outrider.job_keys import id_of, name_of
 from outrider.shell_commands import outrider_command
 
 #: Begins the reason of a node that someone else has taken out of service.
@@ -41,6 +43,7 @@ class NodeCondition(msgspec.Struct, frozen=True, omit_defaults=True):
         incident, repair, removal: of a broken node.
         is_host_down: nothing runs on it, not even a batch script.
         is_drained: its scheduler or an administrator has taken it out of service there.
+        batch_job: key of a job that would end with this broken node, which runs its batch script.
     """
 
     state: ServiceState
@@ -50,6 +53,7 @@ class NodeCondition(msgspec.Struct, frozen=True, omit_defaults=True):
     removal: Removal | None = None
     is_host_down: bool = False
     is_drained: bool = False
+    batch_job: str = ""
 
     @property
     def is_removed(self) -> bool:
@@ -62,11 +66,16 @@ IN_SERVICE: Final = NodeCondition(ServiceState.IN_SERVICE)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeChange:
-    """A node is broken by an `incident` from now on; None: it is no longer broken."""
+    """A node is broken by an `incident` from now on; None: it is no longer broken.
+
+    Attributes:
+        batch_job: as in `NodeCondition`.
+    """
 
     t: float
     node: str
     incident: str | None
+    batch_job: str = ""
 
 
 #: What an operator does for each repair.
@@ -95,6 +104,15 @@ def state_word(condition: NodeCondition) -> str:
     return condition.state.replace("_", " ") + (", host down" if condition.is_host_down else "")
 
 
+def batch_host_advice(node: str, job: str) -> str:
+    """Return what must come before the repair of a node that runs a job's batch script."""
+    requeue = shlex.join(["scontrol", "requeue", id_of(job) or "JOB_ID"])
+    return (
+        f"a reboot of {node} would kill job {name_of(job)}, whose batch script still runs there."
+        f" Wait for that job's end, or let it save and leave with `{requeue}`. After that"
+    )
+
+
 def node_advice(node: str, condition: NodeCondition) -> str:
     """Return what brings a broken node back into service; empty for any other."""
     if condition.state is not ServiceState.BROKEN:
@@ -102,6 +120,8 @@ def node_advice(node: str, condition: NodeCondition) -> str:
     show = outrider_command("incidents", condition.incident[:8])
     repair = REPAIRS.get(condition.repair, f"see `{show}`")
     advice = f"{repair}, then `{outrider_command('release', node)}`"
+    if condition.batch_job:
+        advice = f"{batch_host_advice(node, condition.batch_job)}, {advice}"
     if condition.removal not in _REMOVALS or condition.is_drained:
         return advice
     approve = outrider_command("approve", condition.incident[:8])

@@ -43,6 +43,15 @@ def test_title_and_body_begin_with_the_job_that_stands() -> None:
     assert second.startswith("What happened")
 
 
+def test_it_warns_of_a_reboot_that_would_kill_a_job_and_names_the_job_with_its_id() -> None:
+    broken = {"subject": {"node": "n1"}, "repair": "reboot_node", "out_of_service": ["n1"]}
+    lines = page(**broken, batch_jobs={"n1": "llm@7"}, extra={"job_keys": ["llm@7"]}).body
+    assert "\nJobs: llm@7\n" in lines
+    assert "Next: a reboot of n1 would kill job llm, " in lines
+    assert "`scontrol requeue 7`. After that, reboot n1" in lines
+    assert "Next: reboot n1" in page(**broken).body
+
+
 def test_it_is_a_new_critical_alert_also_for_a_fault_that_is_a_warning() -> None:
     before = page()
     after = page(standstills={"llm": STANDSTILL}, stood="limit")

@@ -7,6 +7,7 @@ import pytest
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import Action, OperatorEvent
+from outrider.node_conditions import NodeChange, node_advice
 from outrider.signals import Signal
 
 
@@ -42,6 +43,23 @@ def leave(cluster: Cluster) -> None:
     slots = [[node, 0] for node in ("n1", "n5", "n3", "n4")]
     cluster.signal("job", job="j1", value=2, data={"slots": slots})
     cluster.run(5)
+
+
+def test_a_node_that_runs_a_batch_script_is_neither_rebooted_nor_advised_to_be() -> None:
+    cluster = with_lost_gpu()
+    take_out(cluster)
+    for attempt, host in ((2, "n2"), (3, "n1")):
+        assert actions(cluster, "repair") == []
+        cluster.attempt = attempt
+        slots = [[node, 0] for node in ("n1", "n5", "n3", "n4")]
+        data = {"slots": slots, "launcher": True, "batch_host": host}
+        cluster.signal("job", job="j1", value=attempt, data=data)
+        cluster.run(30)
+        advice = node_advice("n2", cluster.council.nodes.table.of("n2"))
+        assert advice.startswith("a reboot of n2 would kill job j1") is (host == "n2")
+    changes = [change.batch_job for change in cluster.out if isinstance(change, NodeChange)]
+    assert changes == ["", "j1", ""]
+    assert len(actions(cluster, "repair")) == 1
 
 
 def test_a_node_is_repaired_once_after_its_job_has_left_also_by_the_next_leader() -> None:

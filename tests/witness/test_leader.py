@@ -295,6 +295,14 @@ async def test_witnesses_are_told_once_of_a_release_that_no_command_has_announce
     assert await notices() == first
 
 
+async def test_an_incident_records_whose_batch_script_its_broken_node_runs(office) -> None:
+    await office.turn(change(), QUARANTINE)
+    for job, recorded in (("j1@7", {"n2": "j1@7"}), ("", None)):
+        await office.turn(NodeChange(t=1.0, node="n2", incident="i1", batch_job=job))
+        record = json.loads(bytes((await office.ledger.incident("i1")).json))
+        assert (record["out_of_service"], record.get("batch_jobs")) == (["n2"], recorded)
+
+
 async def test_records_the_phases_of_a_restart_after_its_incident_ended(office: Office) -> None:
     await office.turn(change(), action("restart", "r", job="j1", attempt=1))
     await office.turn(change("resolved"))

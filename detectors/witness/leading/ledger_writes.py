@@ -443,9 +443,10 @@ class LedgerWrites:
         if (known := self.records.get(change.incident or "")) is not None:
             self._broken_by[node] = [known.incident]
             nodes = tuple(dict.fromkeys((*known.out_of_service, node)))
-            self._amend(
-                msgspec.structs.replace(known, out_of_service=nodes), "broken", {"reason": node}
-            )
+            hosts = known.batch_jobs | {node: change.batch_job}
+            jobs = {name: job for name, job in hosts.items() if job}
+            record = msgspec.structs.replace(known, out_of_service=nodes, batch_jobs=jobs)
+            self._amend(record, "broken", {"reason": node})
 
     def _mark_well(self, node: str, event: str, unless: str | None = None) -> None:
         for record in (

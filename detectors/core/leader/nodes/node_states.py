@@ -7,6 +7,7 @@ ordered, only a release ends it. Before that, evidence can end it too.
 from collections.abc import Iterable
 from typing import Final
 
+from detectors.core.cluster.state import ClusterState
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.incidents.quorum import VoteOutcome
 from detectors.core.leader.nodes.node_table import NodeTable
@@ -38,6 +39,12 @@ def broken_nodes(incident: Incident) -> list[str]:
     return still_faulty(incident) if incident.response == "restart" else []
 
 
+def batch_jobs(cluster: ClusterState) -> dict[str, str]:
+    """Return node -> a job that is not over, and whose batch script runs there."""
+    jobs = (job for job in cluster.jobs.values() if job.batch_host and not job.is_inactive)
+    return {job.batch_host: job.key for job in sorted(jobs, key=lambda job: job.key)}
+
+
 class NodeStateKeeper:
     """Writes the table."""
 
@@ -48,6 +55,9 @@ class NodeStateKeeper:
         self._votes = lifecycle.vote_table
         self._gate = gate
         self._table = table
+        self._cluster = lifecycle.store.cluster
+        #: Node -> the job whose batch script it runs, and when that was collected.
+        self._batch_jobs: tuple[dict[str, str], float | None] = ({}, None)
 
     def note_incident(self, incident: Incident, now: float) -> None:
         """Add the fault of a confirmed incident to its nodes."""
@@ -99,8 +109,13 @@ class NodeStateKeeper:
                     if is_suspect
                     else IN_SERVICE
                 )
-            if row.incident != self._table.of(node).incident:
-                changes.append(NodeChange(t=now, node=node, incident=row.incident or None))
+            before = self._table.of(node)
+            if (row.incident, row.batch_job) != (before.incident, before.batch_job):
+                changes.append(
+                    NodeChange(
+                        t=now, node=node, incident=row.incident or None, batch_job=row.batch_job
+                    )
+                )
             if row is IN_SERVICE:
                 self._known.nodes.pop(node, None)
             else:
@@ -150,6 +165,7 @@ class NodeStateKeeper:
             FAULTS[fault.fault].loses_host or fault.details.members for fault in faults
         )
         needs_part = any(fault.repair == "replace_part" for fault in faults)
+        is_host_down = has_lost_host and not self._quorum.majority_receives_heartbeats([node], now)
         return NodeCondition(
             ServiceState.BROKEN,
             reason=incident.fault if incident else "",
@@ -157,9 +173,17 @@ class NodeStateKeeper:
             repair="replace_part" if needs_part else incident.repair if incident else "",
             removal=self._removal(node, name),
             is_drained=node in self._table.schedulers.down,
-            is_host_down=has_lost_host
-            and not self._quorum.majority_receives_heartbeats([node], now),
+            is_host_down=is_host_down,
+            batch_job="" if is_host_down else self._batch_job(node, now),
         )
+
+    def _batch_job(self, node: str, now: float) -> str:
+        if self._batch_jobs[1] != now:  # once in a pass, however many nodes are broken
+            self._batch_jobs = batch_jobs(self._cluster), now
+        job = self._cluster.jobs.get(self._batch_jobs[0].get(node, ""))
+        scheduled = self._table.schedulers.job(job) if job else None
+        has_left = scheduled and (scheduled.has_ended or scheduled.state in ("pending", "held"))
+        return job.key if job and not has_left else ""
 
     def _removal(self, node: str, incident: str) -> Removal:
         answers = filter(

@@ -8,6 +8,7 @@ import msgspec
 
 from detectors.core.leader.council_state import WantedRepair
 from detectors.core.leader.incidents.incident_store import IncidentStore
+from detectors.core.leader.nodes.node_states import batch_jobs
 from detectors.core.leader.orders.action_limits import ActionLimiter
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
 from outrider.config.policy import Policy
@@ -32,8 +33,7 @@ def repair_for(node: str, incident: Incident, policy: Policy) -> WantedRepair | 
 def wanted_repairs(store: IncidentStore, limiter: ActionLimiter, now: float) -> list[WantedOrder]:
     """Return the repairs that can begin."""
     waiting = {node: repair for node, repair in store.known.repairs.items() if not repair.ordered}
-    jobs = store.cluster.jobs.values() if waiting else ()
-    batch_hosts = {job.batch_host for job in jobs if not job.is_inactive}
+    batch_hosts = batch_jobs(store.cluster) if waiting else {}
     orders = []
     for node, repair in waiting.items():
         if node in batch_hosts or store.cluster.jobs_on(node):
