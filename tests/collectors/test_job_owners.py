@@ -139,6 +139,16 @@ def test_a_spare_keeps_its_job_across_a_restart_of_the_agent(node: SharedNode) -
 
 @as_root
 @pytest.mark.real
+def test_a_launcher_leaves_its_name_to_other_users_jobs_with_other_ids(node: SharedNode) -> None:
+    node.launcher(OWNER, job="j", launch="1")
+    node.launcher(OWNER, job="j", secrets=True)
+    hello = {"hello": "rank", "job": "j", "slot": 0, "rank": 0}
+    assert "error" not in node.connect(OTHER).request(hello | {"launch": "2"})
+    assert "another user" in node.connect(OTHER).request(hello | {"launch": "1"})["error"]
+
+
+@as_root
+@pytest.mark.real
 def test_a_rank_without_launcher_and_sdk_makes_its_user_the_owner(node: SharedNode) -> None:
     node.rank(OWNER, "j")
     node.witness.first("job", job="j")

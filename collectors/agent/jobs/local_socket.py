@@ -330,7 +330,8 @@ class Connection:
             quarantined=server.is_quarantined,
             broken=server.is_broken,
         )
-        if hello.job:
+        # A request for secrets has no id, and would take the name from all other users' jobs.
+        if hello.job and (hello.launch or not hello.secrets):
             # Claim the job now, also on a spare. If another user has it, later lines are refused.
             with contextlib.suppress(ValueError):
                 self._check_job(hello.job, hello.launch)
