@@ -17,7 +17,7 @@ from outrider.launcher.coordinator import JobPlan
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
 from outrider.launcher.messages import Preflight
 from outrider.parsers.text.hostlist import expand
-from outrider.rank_environment import number_of, start_of_attempt
+from outrider.rank_environment import OWNER_VARIABLES, number_of, start_of_attempt
 from outrider.system.site_commands import scontrol
 
 #: Port at which the first launcher coordinates, as with torchrun.
@@ -25,7 +25,7 @@ PORT: Final = 29400
 
 Kind = Literal["script", "module", "command"]
 
-_OWNER_IN_SLURM: Final = ("SLURM_JOB_NAME", "SLURM_JOB_ACCOUNT", "SLURM_JOB_PARTITION")
+_OWNER_IN_SLURM: Final = [OWNER_VARIABLES[key][0] for key in ("job_name", "account", "partition")]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
