@@ -93,7 +93,6 @@ _VARIABLES = frozenset(
         "KUBERNETES_SERVICE_HOST",
         "JOB_COMPLETION_INDEX",
         "JOB_NAME",
-        "JOBSET_NAME",
         "JOBSET_RESTART_ATTEMPT",
     }
 )

@@ -37,6 +37,7 @@ OWNER_VARIABLES = {
     "partition": ("SLURM_JOB_PARTITION",),
     "namespace": ("POD_NAMESPACE",),
     "job_name": ("SLURM_JOB_NAME",),
+    "jobset": ("JOBSET_NAME",),
 }
 #: Longest value of such an attribute.
 OWNER_CHARS_MAX = 64

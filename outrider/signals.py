@@ -808,6 +808,8 @@ class JobOwner(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     namespace: _OwnerName = ""
     #: What its owner has called it in the scheduler.
     job_name: _OwnerName = ""
+    #: The JobSet that owns its pods.
+    jobset: _OwnerName = ""
 
 
 class JobPayload(Payload):

@@ -147,8 +147,10 @@ class JobReader(Protocol):
 class JobLocator(Protocol):
     """A scheduler whose jobs cannot be read by their id, but only by a name. This is optional."""
 
-    async def locate(self, name: str, launch: str, namespace: str) -> JobObject | None:
-        """Return the object of a submission; None: it was not found."""
+    async def locate(
+        self, name: str, launch: str, namespace: str, jobset: str = ""
+    ) -> JobObject | None:
+        """Return the object of a submission, which may be deleted; None: it was not found."""
         ...
 
     def remember(self, name: str, launch: str, found: JobObject) -> None:

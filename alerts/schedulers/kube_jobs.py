@@ -2,7 +2,8 @@
 
 The API cannot select jobs by uid, or by the labels of their pods. So a job's topmost owner is noted
 while it has pods, and is read by its name later. Events can be selected by their object's uid, and
-outlast it. Only a job that was found in one of these ways can count as deleted.
+outlast it. A JobSet may leave no events, but its ranks report its name. Only a job that was found
+in one of these ways can count as deleted.
 """
 
 import contextlib
@@ -14,7 +15,7 @@ from typing import Final
 
 from alerts.schedulers.kube_api import KubeApi, Missing
 from alerts.schedulers.kube_identity import has_launch, is_uid
-from alerts.schedulers.kube_objects import Owner, Owners
+from alerts.schedulers.kube_objects import JOBSET, Owner, Owners
 from alerts.schedulers.kube_owners import SUSPENDABLE
 from alerts.schedulers.kube_pods import JobPods
 from alerts.schedulers.kube_states import SUSPENDED
@@ -51,6 +52,18 @@ class JobFinder:
         self._known[job, launch] = found
         if len(self._known) > KNOWN_MAX:
             del self._known[next(iter(self._known))]
+
+    async def locate(self, namespace: str, job: str, launch: str, jobset: str) -> JobObject | None:
+        """Return the object of a submission, even if it was deleted before this first look.
+
+        Args:
+            jobset: the name of the JobSet whose uid is `launch`; empty: there is none.
+        """
+        await self.find([namespace], job, launch)
+        is_left_to_name = jobset and is_uid(launch) and self.known(job, launch) is None
+        if is_left_to_name and (served := await self._owners.preferred(JOBSET[0])):
+            self.remember(job, launch, JobObject(served, JOBSET[1], namespace, jobset, launch))
+        return self.known(job, launch)
 
     async def find(
         self, namespaces: Sequence[str], job: str, launch: str

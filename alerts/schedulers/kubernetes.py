@@ -134,11 +134,12 @@ class KubernetesScheduler(KubeNodes):
             return ScheduledJob(state=state, reason=why, is_blocked=True)
         return job
 
-    async def locate(self, name: str, launch: str, namespace: str) -> JobObject | None:
+    async def locate(
+        self, name: str, launch: str, namespace: str, jobset: str = ""
+    ) -> JobObject | None:
         if namespace not in self._target.namespaces or not LABEL_VALUE.fullmatch(name):
             return None
-        await self._jobs.find([namespace], name, launch)
-        return self._jobs.known(name, launch)
+        return await self._jobs.locate(namespace, name, launch, jobset)
 
     def remember(self, name: str, launch: str, found: JobObject) -> None:
         if found.namespace in self._target.namespaces and not self._jobs.known(name, launch):

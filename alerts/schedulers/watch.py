@@ -157,9 +157,9 @@ class SchedulerWatch:
         due = [key for key in new if key not in located]
         due.sort(key=lambda key: not council.jobs[key].is_attached)
         for key in due[:JOBS_MAX]:
-            namespace = council.jobs[key].namespace
+            place = council.jobs[key].namespace, council.jobs[key].jobset
             try:
-                located[key] = await scheduler.locate(name_of(key), id_of(key), namespace)
+                located[key] = await scheduler.locate(name_of(key), id_of(key), *place)
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
                 if isinstance(error, InputError) or error.code in ("unreachable", "busy"):

@@ -138,6 +138,7 @@ def with_pod_job(process: ProcessInfo, pods: Mapping[str, PodJob]) -> ProcessInf
         "OUTRIDER_JOB": job.name or job_name(own) or torchrun_name(own),
         "OUTRIDER_LAUNCH": job.launch,
         "POD_NAMESPACE": job.namespace,
+        "JOBSET_NAME": job.jobset,
     }
     return replace(process, environment=implied | own)
 

@@ -56,6 +56,9 @@ spec:
                         - name: OUTRIDER_LAUNCH
                           valueFrom:
                             fieldRef: { fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-uid']" }
+                        - name: JOBSET_NAME
+                          valueFrom:
+                            fieldRef: { fieldPath: "metadata.labels['jobset.sigs.k8s.io/jobset-name']" }
                         - name: OUTRIDER_ATTEMPT
                           valueFrom:
                             configMapKeyRef: { name: outrider-ranks-llm, key: OUTRIDER_ATTEMPT, optional: true }

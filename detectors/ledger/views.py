@@ -449,6 +449,7 @@ class _JobOutage(msgspec.Struct):
 class _JobRecord(msgspec.Struct):
     is_attached: bool = False
     namespace: str = ""
+    jobset: str = ""
     object: JobObject | None = None
     restart: NewestRestart | None = None
 

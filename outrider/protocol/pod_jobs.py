@@ -16,8 +16,10 @@ class PodJob(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         name: the value of the pod's job label, or else the name of its owner.
         launch: the uid of its JobSet, or else of its controller.
+        jobset: the name of its JobSet.
     """
 
     name: str = ""
     launch: str = ""
     namespace: str = ""
+    jobset: str = ""

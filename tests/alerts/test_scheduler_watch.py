@@ -127,6 +127,26 @@ async def test_a_job_is_located_once_and_the_next_deliverer_has_that_from_the_le
     assert (view.jobs["llm"].state, view.objects) == ("cancelled", {})
 
 
+@pytest.mark.parametrize(
+    ("jobset", "is_deleted", "state"),
+    [("j1", True, "cancelled"), ("j1", False, "suspended"), ("", True, "unknown")],
+)
+async def test_a_jobset_whose_pods_no_deliverer_has_seen_is_read_by_the_name_that_its_ranks_gave(
+    leader, council, start_kube, jobset, is_deleted, state
+):
+    kube, _, scheduler = await start_kube("JobSet")
+    uid = kube.top["metadata"]["uid"] = "0b1e0b1e-0000-4000-8000-000000000001"
+    kube.top["spec"]["suspend"] = True
+    kube.pods.clear()
+    if is_deleted:
+        kube.owners.clear()
+    records = {f"llm@{uid}": {"namespace": "default", "jobset": jobset}}
+    council.jobs = msgspec.convert({"jobs": records}, CouncilView).jobs
+    council.conditions[f"llm@{uid}"] = JobCondition(state=Lifecycle.STALLED, launch=uid)
+    view = await view_after_a_turn(leader, SimpleNamespace(adapter=lambda: scheduler))
+    assert view.jobs["llm"].state == state
+
+
 async def test_of_a_job_that_starts_only_a_failure_is_passed_on(leader, council, tmp_path):
     slurm = SlurmModel(machines("n1"), tmp_path, print)
     slurm.submit(sleeping_job("llm"))

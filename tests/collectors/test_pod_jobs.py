@@ -5,6 +5,7 @@ import pytest
 from collectors.runtime.process_tree import ProcessInfo, identify_rank, with_pod_job
 from detectors.witness.api.pod_jobs import job_of
 from outrider.protocol.pod_jobs import PodJob
+from outrider.rank_environment import owner_of
 
 POD = {
     "KUBERNETES_SERVICE_HOST": "api",
@@ -45,4 +46,7 @@ def test_a_rank_has_the_job_of_its_pod_once_that_is_known(pods, variables, key):
 )
 def test_a_pods_job_is_its_topmost_owner(metadata, name, launch):
     found = job_of(metadata | {"namespace": "research"}, "outrider.dev/job")
-    assert found == PodJob(name=name, launch=launch, namespace="research")
+    jobset = "set" if "labels" in metadata else ""
+    assert found == PodJob(name=name, launch=launch, namespace="research", jobset=jobset)
+    process = with_pod_job(ProcessInfo(10, 1, 5, "python", POD, pod="u"), {"u": found})
+    assert owner_of(process.environment).get("jobset", "") == jobset

@@ -243,7 +243,8 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
         attempt, began_t: its newest attempt, and when that was first heard of.
         is_starting, is_inactive: of that attempt, at the controller's last look.
         is_attached: it has used the SDK or `outrider run`.
-        namespace, object: where it is in Kubernetes; None: no deliverer has found that yet.
+        namespace, jobset: where it is in Kubernetes, as its ranks report it.
+        object: the owner of its pods; None: no deliverer has found that yet.
         first_failures: which of its nodes failed first.
         newcomers: the nodes that have replaced others with its present attempt.
         restart_times, snapshot_times: of recent orders.
@@ -257,6 +258,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
     is_inactive: bool = False
     is_attached: bool = False
     namespace: str = ""
+    jobset: str = ""
     object: JobObject | None = None
     restart: NewestRestart | None = None
     failures: FailureCount = field(default_factory=FailureCount)

@@ -84,9 +84,10 @@ def job_of(metadata: dict[str, Any], label: str) -> PodJob:
     references = metadata.get("ownerReferences") or ()
     owner: dict[str, str] = next((found for found in references if found.get("controller")), {})
     name, launch = owner.get("name", ""), owner.get("uid", "")
-    if f"{_JOBSET}-name" in labels:  # it may have several Jobs, and makes new ones at a restart
-        name, launch = labels[f"{_JOBSET}-name"], labels.get(f"{_JOBSET}-uid", "")
-    return PodJob(name=labels.get(label) or name, launch=launch, namespace=metadata["namespace"])
+    if jobset := labels.get(f"{_JOBSET}-name", ""):  # it makes new Jobs at a restart
+        name, launch = jobset, labels.get(f"{_JOBSET}-uid", "")
+    name = labels.get(label) or name
+    return PodJob(name=name, launch=launch, namespace=metadata["namespace"], jobset=jobset)
 
 
 def add_route(routes: HttpRoutes, targets: tuple[KubernetesTarget, ...]) -> None:

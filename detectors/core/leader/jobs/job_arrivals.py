@@ -130,6 +130,7 @@ class JobArrivals:
         """Record when an attempt began, or take that from the leader before."""
         record = self._known.job(state.key)
         record.namespace = state.owner.namespace or record.namespace
+        record.jobset = state.owner.jobset or record.jobset
         record.is_attached |= state.reported or not state.is_adopted
         if state.attempt > record.attempt:
             record.attempt = state.attempt
