@@ -43,8 +43,7 @@ def recorded_seconds(folder: Path) -> tuple[float, float]:
 def history_seconds(folder: Path) -> tuple[float, float]:
     """Return the same from a witness's history."""
     files = HistoryFiles(folder)
-    time = JobTime()
-    time.accounts = {account.job: account for account in files.read_accounts()}
+    time = JobTime(files.read_accounts())
     # In the order of writing, not of their dates: a campaign sets the witnesses' clock.
     spells = list(
         {spell.begin: spell for spell in (*files.intervals(0), *time.open_intervals())}.values()

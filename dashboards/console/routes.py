@@ -298,7 +298,7 @@ def _add_jobs_and_nodes(routes: HttpRoutes) -> None:
 
     async def intervals(request: web.Request) -> web.StreamResponse:
         since = number(request, "since", 0, 0, WALL_MAX)
-        found, _ = await routes.leader_history.intervals(since, asked_job(request).job)
+        found, _ = await routes.leader_history.intervals(since, asked_job(request).key)
         return answer(found[-INTERVALS_MAX:])
 
     async def job(request: web.Request) -> web.StreamResponse:

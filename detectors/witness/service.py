@@ -520,7 +520,8 @@ class Witness:
         if now >= self._down_jobs_due:
             council = read_leader_state((await self.ledger.leader_state()).council)
             self._down_jobs = self.history.down_jobs = council.awaited(now)
-            self.recent_state.pass_on_names(council.finished_jobs())
+            self.history.finished_jobs = council.finished_jobs()
+            self.recent_state.pass_on_names(self.history.finished_jobs)
             self._down_jobs_due = now + OUTAGE_REFRESH_SECONDS
             self.history.coverage.add(self.coverage.summary(council), self.clock.wall())
         for job in self.recent_state.pop_ended(self._down_jobs):

@@ -82,10 +82,9 @@ async def test_the_past_gives_the_report_something_to_show(fleet: DemoFleet) -> 
 def test_the_first_live_steps_continue_the_past_without_a_gap(fleet: DemoFleet) -> None:
     files = HistoryFiles(Path(fleet.config.get(WitnessSection).state_dir) / "w1" / "history")
     end = max(interval.end for interval in files.intervals(0))
-    job_time = JobTime()
-    job_time.accounts = {account.job: account for account in files.read_accounts()}
+    job_time = JobTime(files.read_accounts())
     for job in fleet.jobs.values():
-        now = JobNow(launch="", attempt=job.attempt, gpus=len(job.nodes) * demo.GPUS)
+        now = JobNow(attempt=job.attempt, gpus=len(job.nodes) * demo.GPUS)
         for steps in (1, 2, 3):
             wall = end + 30 + steps * job.step_seconds
             job_time.add_step(job.name, now, wall, job.step + steps, job.step_seconds)

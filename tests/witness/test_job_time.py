@@ -1,5 +1,6 @@
 """How a job's time is divided, from the signals that a witness gets, and over its restarts."""
 
+import json
 from collections import Counter
 
 import pytest
@@ -7,6 +8,7 @@ from witness_doubles import FLEET
 
 from detectors.witness.history import node_log
 from detectors.witness.history.recorder import HistoryRecorder
+from detectors.witness.history.report import Period, site_report
 from detectors.witness.status.recent_state import RecentState
 from outrider.fleet import Fleet
 from outrider.formats import LaterFormatError
@@ -20,15 +22,18 @@ class Site:
     def __init__(self, folder):
         self.folder = folder
         self.clock = ManualClock(100.0)
-        self.attempt, self.launch = 1, "a"
+        self.attempt, self.launch, self.user = 1, "a", "ann"
         self.start_witness()
 
-    def start_witness(self):
+    def start_witness(self, *launches):
         self.recent = RecentState(Fleet(nodes=FLEET.nodes), self.clock)
         self.history = HistoryRecorder(self.recent, self.clock, self.folder, days=3)
         self.history.recall()
         self.history.advance()  # before it has heard of the job
-        self.start(self.attempt, self.launch)
+        for launch in launches or [self.launch]:
+            self.launch = launch
+            self.describe()
+        self.history.advance()
 
     def tell(self, kind, value, rank=0, **data):
         data |= {"attempt": self.attempt, "launch": self.launch}
@@ -36,8 +41,11 @@ class Site:
 
     def start(self, attempt, launch="a"):
         self.attempt, self.launch = attempt, launch
-        self.tell("job", attempt, slots=[["n1", 0], ["n2", 0]])
+        self.describe()
         self.history.advance()
+
+    def describe(self):
+        self.tell("job", self.attempt, slots=[["n1", 0], ["n2", 0]], owner={"user": self.user})
 
     def wait(self, seconds):
         for _ in range(seconds):
@@ -63,6 +71,9 @@ class Site:
 
     def goodput(self):
         return self.history.job_states()["j"].goodput
+
+    def goodputs(self):
+        return {state.id: state.goodput for state in self.history.job_states().values()}
 
 
 @pytest.fixture
@@ -114,15 +125,63 @@ async def test_jobs_of_one_name_that_train_side_by_side_keep_their_accounts(site
         site.wait(10)
         for site.launch in "ab":
             site.tell("step", step, step_s=10.0)
-    before = {job: (state.id, state.goodput) for job, state in site.history.job_states().items()}
-    assert before == {"j": ("a", 0.5), "j@b": ("b", 1.0)}
+    assert site.goodputs() == {"a": 0.5, "b": 1.0}
     if event == "the witness restarts":
         await site.history.close()
+        site.start_witness("b", "a")
+    else:
+        site.history.finished_jobs = {"j@a"}
+        site.recent.pass_on_names({"j@a"})
+        site.history.advance()
+    assert site.goodputs() == {"a": 0.5, "b": 1.0}
+    for launch, uses in (("a", ["start", "train"]), ("b", ["train"])):
+        assert [part.use for part in await site.history.intervals(0, f"j@{launch}")] == uses
+
+
+@pytest.mark.parametrize("is_end_missed", [False, True])
+@pytest.mark.parametrize(
+    ("user", "seconds", "rows"),
+    [
+        ("ann", {"train": 120, "restart": 20, "redo": 20}, ["j"]),
+        ("bob", {"train": 140, "start": 20}, ["ann/j", "bob/j"]),
+    ],
+)
+async def test_only_its_owners_next_job_continues_the_account_of_one_that_has_stopped(
+    site, user, seconds, rows, is_end_missed
+):
+    site.train(0, 9)
+    if is_end_missed:
+        await site.history.close()
         site.start_witness()
-        site.start(1, "a")
-    site.recent.pass_on_names({"j@a"})
-    after = {job: (state.id, state.goodput) for job, state in site.history.job_states().items()}
-    assert after == before
+        site.history.finished_jobs = {"j@a"}
+    else:
+        site.end(1)
+    site.user = user
+    site.start(1, "b")
+    site.wait(20)
+    site.train(8, 11)
+    found = await site.seconds()
+    assert {use: found[use] for use in found if use != "pause"} == seconds
+    period = Period(site="s", nodes=2, since=0, until=site.clock.wall(), records=[])
+    report = site_report(period, await site.history.intervals(0), lambda _: None)
+    assert [row.name for row in report.jobs] == rows
+
+
+async def test_a_history_of_format_1_is_continued(site):
+    now = site.clock.wall()
+    site.folder.mkdir()
+    (site.folder / "FORMAT").write_text("1\n")
+    spell = {"type": "job", "job": "j", "begin": now - 100, "end": now, "gpus": 2, "use": "train"}
+    account = {"job": "j", "began": now - 100, "until": now, "seen": now, "gpus": 2, "launch": "a"}
+    account |= {"attempt": 1, "step": 9, "best": 9, "spell": spell, "trained": 200, "counted": 200}
+    (site.folder / "accounts.json").write_text(json.dumps([account]))
+    site.start_witness()
+    site.start(2)
+    site.train(8, 10)
+    await site.history.write()
+    assert (site.folder / "FORMAT").read_text() == "2\n"
+    assert await site.seconds() == {"train": 110, "redo": 20}
+    assert await site.history.intervals(0, "j@a") == await site.history.intervals(0)
 
 
 async def test_a_slow_pace_before_a_restart_is_not_taken_for_that_after_it(site):
@@ -229,7 +288,7 @@ async def test_rows_wait_for_a_disk_that_fails(site):
 
 def test_files_of_a_later_release_are_refused(site):
     site.folder.mkdir()
-    (site.folder / "FORMAT").write_text("2\n")
+    (site.folder / "FORMAT").write_text("3\n")
     with pytest.raises(LaterFormatError):
         site.start_witness()
 

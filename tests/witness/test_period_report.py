@@ -66,11 +66,13 @@ viewer_token_file = "team"
 """)
         return read_config(self.folder / "site.toml")
 
-    def spend(self, job, gpus, *parts):
+    def spend(self, job, gpus, *parts, **whose):
         """Add spells from hours ago and uses in turn, ending with hours ago."""
         walls = [self.now - ago * HOUR for ago in parts[::2]]
         for at, use in enumerate(parts[1::2]):
-            spell = UsageInterval(job=job, begin=walls[at], end=walls[at + 1], gpus=gpus, use=use)
+            spell = UsageInterval(
+                job=job, begin=walls[at], end=walls[at + 1], gpus=gpus, use=use, **whose
+            )
             self.history.time.closed.append(spell)
 
     async def decide(self, ago, *events):
@@ -163,14 +165,17 @@ async def test_a_node_that_its_scheduler_has_returned_waits_for_no_repair(site):
     assert json.loads(await site.run(report, "--json"))["waiting"] == []
 
 
-async def test_a_fault_counts_for_the_one_of_two_jobs_of_a_name_that_it_has_hit(site):
-    site.spend("j1@2", 16, 10, "restart", 9.5, "train", 0)
+@pytest.mark.parametrize(("keys", "hit"), [(["j1@2"], {"b/j1"}), (None, {"a/j1", "b/j1"})])
+async def test_a_fault_counts_for_the_one_of_two_jobs_of_a_name_that_it_has_hit(site, keys, hit):
+    site.history.time.closed.clear()
+    for owner, launch in (("a", "1"), ("b", "2")):
+        site.spend("j1", 16, 10, "restart", 9.5, "train", 0, owner=owner, run=launch, id=launch)
     record = site.records["second"]
-    details = msgspec.structs.replace(record.details, job_keys=["j1@2"])
+    details = msgspec.structs.replace(record.details, job_keys=keys)
     records = [msgspec.structs.replace(record, details=details)]
     period = Period(site="s", nodes=2, since=0, until=site.now, records=records)
     found = site_report(period, await site.history.intervals(0), lambda _: None)
-    assert {job.name for job in found.jobs if job.interruptions} == {"j1@2"}
+    assert {job.name for job in found.jobs if job.interruptions} == hit
 
 
 async def test_a_period_cuts_spells_and_selects_incidents_and_audit(site):

@@ -2,7 +2,8 @@
 
 `jobs-DAY.jsonl` has the job time intervals that ended on a day (UTC), `nodes-DAY.jsonl` the entries
 of nodes, `coverage-DAY.jsonl` the spans of coverage, and `accounts.json` the time that is not
-divided yet. `FORMAT` has the number of this format.
+divided yet. `FORMAT` has the number of this format. In format 1, intervals and accounts have only
+the name of their job.
 """
 
 import contextlib
@@ -20,7 +21,7 @@ from outrider.formats import check_format
 from outrider.protocol.wire import UNREADABLE
 from outrider.system.atomic_files import replace_file
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 Row = TypeVar("Row", UsageInterval, NodeLogEntry, CoverageSpan)
 
 
@@ -29,6 +30,7 @@ class HistoryFiles:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self._has_format = False
 
     def read_accounts(self) -> list[Account]:
         """Return the accounts as last written. Raises LaterFormatError."""
@@ -49,8 +51,9 @@ class HistoryFiles:
     ) -> None:
         """Append rows, then replace the accounts; a crash between the two repeats rows."""
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        if not (self.folder / "FORMAT").exists():
+        if not (self._has_format and (self.folder / "FORMAT").exists()):
             replace_file(self.folder / "FORMAT", b"%d\n" % FORMAT)
+            self._has_format = True
         rows: dict[str, list[bytes]] = {}
         for interval in intervals:
             rows.setdefault(f"jobs-{_day(interval.end)}", []).append(msgspec.json.encode(interval))

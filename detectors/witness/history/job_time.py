@@ -4,13 +4,13 @@ Only steps that the job had not finished before count as training. The work is c
 step of a job, whatever its number of ranks. Times are seconds since 1970.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from statistics import median
 from typing import Final, Literal
 
 import msgspec
 
-from outrider.job_keys import name_of
+from outrider.job_keys import id_of, job_key, name_of
 
 #: `start`: before the first step; `restart`: between two attempts; `redo`: steps that are repeated;
 #: `pause`: no steps within an attempt; `unknown`: the job has never reported a step.
@@ -30,30 +30,45 @@ FORGET_SECONDS: Final = 86_400.0
 RELEASED_MAX: Final = 1_000
 
 
-class UsageInterval(msgspec.Struct, kw_only=True, tag="job"):
-    """A time in which a job used its GPUs in one way."""
+class UsageInterval(msgspec.Struct, kw_only=True, omit_defaults=True, tag="job"):
+    """A time in which a job used its GPUs in one way.
+
+    Attributes:
+        job, owner, run: as in its `Account`. Format 1 has only the first.
+        id: of the job that had made the newest step when this time began.
+    """
 
     job: str
     begin: float
     end: float
     gpus: int
     use: Use
+    owner: str = ""
+    run: str = ""
+    id: str = ""
 
 
 class JobNow(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known of a job at one moment. `holds`: running or stalled; `finished`: ended well."""
+    """What is known of a job at one moment.
 
-    launch: str
+    Attributes:
+        runs: none of its ranks has stopped; `holds`: it runs or is down; `finished`: it ended well.
+    """
+
     attempt: int
     gpus: int
+    owner: str = ""
+    runs: bool = True
     holds: bool = True
     finished: bool = False
 
 
 class Account(msgspec.Struct, kw_only=True):
-    """The time of one run of a job.
+    """The time of one run of a job. It passes to the owner's next job of that name.
 
     Attributes:
+        job: the name; `key`: of the job that has it now; `run`: the id of the first one.
+        owner: the namespace or user; empty: unknown.
         until: up to when its time is divided; `seen`: when it was last known to hold its GPUs.
         launch, attempt, step: of the newest step; -1: there was none. `best`: the highest step.
         is_restarted: a later attempt has begun since.
@@ -64,6 +79,9 @@ class Account(msgspec.Struct, kw_only=True):
     """
 
     job: str
+    key: str = ""
+    owner: str = ""
+    run: str = ""
     began: float
     until: float
     seen: float
@@ -81,13 +99,29 @@ class Account(msgspec.Struct, kw_only=True):
     trained: float = 0.0
     counted: float = 0.0
 
+    def __post_init__(self) -> None:
+        self.key = self.key or job_key(self.job, self.launch)  # format 1 has none
+
+    def interval(self, use: Use, begin: float, end: float) -> UsageInterval:
+        """Return an interval of this account."""
+        return UsageInterval(
+            job=self.job,
+            begin=begin,
+            end=end,
+            gpus=self.gpus,
+            use=use,
+            owner=self.owner,
+            run=self.run,
+            id=self.launch,
+        )
+
     def gap(self) -> UsageInterval | None:
         """Return the time since the last step, if that is more than a step takes."""
         use: Use = "unknown" if self.step < 0 else "restart" if self.is_restarted else "pause"
         seconds = self.seen - self.until
         if seconds <= 0 or (use == "pause" and not _is_pause(seconds, self.usual_seconds())):
             return None
-        return UsageInterval(job=self.job, begin=self.until, end=self.seen, gpus=self.gpus, use=use)
+        return self.interval(use, self.until, self.seen)
 
     def has_counted(self, launch: str, step: int, wall: float) -> bool:
         """Return whether a step that was finished at `wall` is in the account already."""
@@ -105,21 +139,22 @@ class Account(msgspec.Struct, kw_only=True):
 
 
 class JobTime:
-    """The accounts of all jobs. `closed`: intervals that are over, until the caller takes them."""
+    """The accounts of all jobs, by their keys. `closed`: intervals that are over, until taken."""
 
-    def __init__(self) -> None:
-        self.accounts: dict[str, Account] = {}
+    def __init__(self, accounts: Iterable[Account] = ()) -> None:
+        self.accounts = {account.key: account for account in accounts}
         self.closed: list[UsageInterval] = []
 
     def add_step(
         self, job: str, now: JobNow, wall: float, step: int, step_seconds: float | None
     ) -> None:
         """Divide the time up to a step that was finished at `wall`."""
-        if job in self.accounts and self.accounts[job].has_counted(now.launch, step, wall):
+        launch = id_of(job)
+        if job in self.accounts and self.accounts[job].has_counted(launch, step, wall):
             return  # agents repeat their recent reports for a witness that has started again
         account = self._account(job, now, wall - (step_seconds or 0.0))
-        is_restarted = (now.launch, now.attempt) != (account.launch, account.attempt)
-        starts_from_scratch = now.launch != account.launch and step <= 1 < account.best
+        is_restarted = (launch, now.attempt) != (account.launch, account.attempt)
+        starts_from_scratch = launch != account.launch and step <= 1 < account.best
         if starts_from_scratch or (step < account.step and not is_restarted):
             account.step = account.best = -1
             account.began = account.until
@@ -147,20 +182,42 @@ class JobTime:
             account.intervals = [*account.intervals[1 - INTERVALS_MAX :], seconds / steps]
         self._add(account, lost, wall - min(work, seconds))
         account.gpus = now.gpus
+        account.launch, account.attempt, account.is_restarted = launch, now.attempt, False
         self._add(account, "train" if step > account.best else "redo", wall)
-        account.launch, account.attempt, account.is_restarted = now.launch, now.attempt, False
         account.step = step
         account.best = max(account.best, step)
         account.seen = max(account.seen, wall)
 
+    def has_steps(self, job: str) -> bool:
+        """Return whether a job has an account with steps, its own or those of one before it."""
+        return job in self.accounts and self.accounts[job].step >= 0
+
+    def pass_on(self, jobs: Mapping[str, JobNow]) -> None:
+        """Give the account of each run that has stopped to a job that has begun since."""
+        stopped = {
+            (account.job, account.owner): account
+            for key, account in self.accounts.items()
+            if account.step >= 0 and not account.is_finished
+            if key not in jobs or not (jobs[key].runs or jobs[key].finished)
+        }
+        for key, now in jobs.items():
+            if not now.runs or self.has_steps(key):
+                continue
+            own = self.accounts.get(key)
+            run = (name_of(key), now.owner if (name_of(key), now.owner) in stopped else "")
+            if run in stopped and (own is None or stopped[run].until <= own.began):
+                account = self.accounts[key] = self.accounts.pop(stopped.pop(run).key)
+                account.key = key
+
     def advance(self, jobs: Mapping[str, JobNow], wall: float) -> None:
         """Note which jobs hold GPUs, and close the accounts of the others."""
+        self.pass_on(jobs)
         for job, now in jobs.items():
-            if now.holds:
+            if now.holds and (now.runs or job in self.accounts):
                 account = self._account(job, now, wall)
                 account.seen = max(account.seen, wall)
                 account.gpus = now.gpus
-                start = (now.launch, now.attempt)
+                start = (id_of(job), now.attempt)
                 account.is_restarted = start != (account.launch, account.attempt)
         for job, account in list(self.accounts.items()):
             has_finished = job in jobs and jobs[job].finished
@@ -185,13 +242,19 @@ class JobTime:
             if account.released_at is not None:
                 account.released_at += seconds
 
-    def namesakes(self) -> set[str]:
-        """Return the jobs that are accounted by their keys, because another job has their name."""
-        return {
-            job
-            for job, account in self.accounts.items()
-            if (holder := self.accounts.get(name_of(job))) and holder.launch != account.launch
-        }
+    def past_of(self, job: str) -> Callable[[UsageInterval], bool]:
+        """Return a test for the intervals of a job's run, and of its owner's runs before that."""
+        name, own = name_of(job), self.accounts.get(job)
+        accounts = self.accounts.values()
+        beside = {other.run for other in accounts if other.job == name and not other.is_released}
+
+        def is_past(interval: UsageInterval) -> bool:
+            if own is None or interval.run == own.run:
+                return interval.job == name
+            is_earlier = interval.end <= own.began and interval.run not in beside
+            return interval.job == name and interval.owner in ("", own.owner) and is_earlier
+
+        return is_past
 
     def open_intervals(self) -> Iterable[UsageInterval]:
         """Yield copies of the intervals that may still grow."""
@@ -204,17 +267,20 @@ class JobTime:
         account = self.accounts.get(job)
         if account is None or account.is_finished:
             account = self.accounts[job] = Account(
-                job=job,
+                job=name_of(job),
+                key=job,
+                run=id_of(job),
                 began=wall,
                 until=wall,
                 seen=wall,
                 gpus=now.gpus,
-                launch=now.launch,
+                launch=id_of(job),
                 attempt=now.attempt,
             )
         elif account.is_released:
             account.is_released = False
             account.until = account.seen = max(account.until, wall)
+        account.owner = now.owner or account.owner
         return account
 
     def _release(self, account: Account) -> None:
@@ -234,15 +300,14 @@ class JobTime:
         account.counted += account.gpus * (end - begin) * (use != "unknown")
         account.trained += account.gpus * (end - begin) * (use == "train")
         interval = account.spell
-        is_same = interval is not None and (interval.use, interval.gpus) == (use, account.gpus)
+        kind = (use, account.gpus, account.launch)
+        is_same = interval is not None and (interval.use, interval.gpus, interval.id) == kind
         if interval is not None and is_same and end - interval.begin <= INTERVAL_SECONDS_MAX:
             interval.end = end
             return
         if interval is not None:
             self.closed.append(interval)
-        account.spell = UsageInterval(
-            job=account.job, begin=begin, end=end, gpus=account.gpus, use=use
-        )
+        account.spell = account.interval(use, begin, end)
 
 
 def _is_pause(seconds: float, usual_seconds: float | None) -> bool:

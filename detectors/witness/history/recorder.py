@@ -17,7 +17,7 @@ from detectors.witness.history.job_time import JobNow, JobTime, UsageInterval
 from detectors.witness.history.node_log import NodeLog, NodeLogEntry
 from detectors.witness.status.recent_state import JobHistory, RecentState, StepPoint
 from outrider.fleet import Fleet
-from outrider.job_keys import id_of
+from outrider.job_keys import name_of
 from outrider.signals import Signal
 from outrider.system.clock import Clock
 
@@ -39,6 +39,7 @@ class HistoryRecorder:
 
     Attributes:
         down_jobs: the jobs that are down; their GPUs count as held.
+        finished_jobs: those that are over, even if this witness has missed their end.
         error: why the last write failed; empty: it did not.
     """
 
@@ -48,6 +49,7 @@ class HistoryRecorder:
         self.time = JobTime()
         self.coverage = CoverageLog()
         self.down_jobs: Container[str] = ()
+        self.finished_jobs: Container[str] = ()
         self.error = ""
         self.files = HistoryFiles(folder) if folder else None
         self._log = NodeLog(frozenset(node.node for node in recent.fleet.nodes))
@@ -60,8 +62,7 @@ class HistoryRecorder:
     def recall(self) -> None:
         """Continue the accounts of the process before this one. Raises LaterFormatError."""
         if self.files is not None:
-            self.time.accounts = {account.job: account for account in self.files.read_accounts()}
-            self._recent.listed_by_key = self.time.namesakes()
+            self.time = JobTime(self.files.read_accounts())
 
     def set_fleet(self, fleet: Fleet) -> None:
         """Keep the logs of other nodes from now on."""
@@ -75,35 +76,40 @@ class HistoryRecorder:
     def advance(self) -> None:
         """Bring the accounts up to now."""
         self._follow_clock()
-        jobs = {history.job: self._job_now(history) for history in self._recent.listed()}
-        self.time.advance(jobs, self._clock.wall())
+        self.time.advance(self._jobs_now(), self._clock.wall())
 
     def job_states(self) -> dict[str, JobStatus]:
         """Return the state of each listed job, with its age and goodput."""
         states = self._recent.job_states()
         is_starting = self._clock.monotonic() < self._recent.started_t + CATCH_UP_SECONDS
-        for job in states.keys() & self.time.accounts.keys():
-            account = self.time.accounts[job]
+        for job, state in states.items():
+            if (account := self.time.accounts.get(state.key)) is None:
+                continue
             # After this witness's start, agents take a while to report the steps that it missed.
-            has_gap = not is_starting or bool(self._recent.jobs[states[job].key].points)
+            has_gap = not is_starting or bool(self._recent.jobs[state.key].points)
             states[job] = msgspec.structs.replace(
-                states[job],
+                state,
                 began=round(account.began, 3),
                 goodput=account.goodput(with_gap=has_gap),
             )
         return states
 
     async def intervals(self, since: float, job: str = "") -> list[UsageInterval]:
-        """Return the intervals that end after a time, by their beginning; of all jobs, or one."""
+        """Return the intervals that end after a time, by their beginning.
+
+        Args:
+            job: the key of the job whose run and earlier runs are wanted; empty: all.
+        """
         self.advance()
+        is_past = self.time.past_of(job)
         unwritten = [*self.time.closed, *self.time.open_intervals()]
-        written = self.files.intervals(since, job) if self.files else ()
+        written = self.files.intervals(since, name_of(job)) if self.files else ()
 
         def merge() -> list[UsageInterval]:
             once = {
-                (interval.begin, interval.job): interval
+                (interval.begin, interval.job, interval.run): interval
                 for interval in (*written, *unwritten)
-                if interval.end > since and job in ("", interval.job)
+                if interval.end > since and (not job or is_past(interval))
             }
             return [once[key] for key in sorted(once)]
 
@@ -161,20 +167,26 @@ class HistoryRecorder:
     def _on_step(self, history: JobHistory, point: StepPoint) -> None:
         if history.slots:
             self._follow_clock()
+            if not self.time.has_steps(history.key):
+                self.time.pass_on(self._jobs_now())
             now = self._job_now(history)
-            self.time.add_step(history.job, now, point.wall, point.step, point.step_s)
+            self.time.add_step(history.key, now, point.wall, point.step, point.step_s)
 
     def _follow_clock(self) -> None:
         before, self._offset = self._offset, self._clock.wall() - self._clock.monotonic()
         if abs(self._offset - before) >= CLOCK_STEP_SECONDS:
             self.time.shift(self._offset - before)
 
+    def _jobs_now(self) -> dict[str, JobNow]:
+        return {history.key: self._job_now(history) for history in self._recent.listed()}
+
     def _job_now(self, history: JobHistory) -> JobNow:
         state = history.state
         return JobNow(
-            launch=id_of(history.key),
             attempt=history.attempt,
             gpus=len(history.slots),
+            owner=history.owner.namespace or history.owner.user or str(history.user or ""),
+            runs=state == "running" and not history.exits and history.key not in self.finished_jobs,
             holds=state == "running" or (state != "ended" and history.key in self.down_jobs),
             finished=state == "ended",
         )

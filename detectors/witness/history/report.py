@@ -3,7 +3,7 @@
 import math
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from statistics import median
 from typing import Final
@@ -17,7 +17,7 @@ from detectors.witness.history.node_log import NodeLogEntry
 from detectors.witness.status.alert_states import NOTIFY
 from outrider.coverage import Coverage
 from outrider.incidents import CONFIRMED, MACHINE_CULPRITS
-from outrider.job_keys import name_of
+from outrider.job_keys import id_of, name_of
 
 #: How long before the last step an incident may have been opened that stopped the job, seconds.
 EARLY_SECONDS: Final = 2.0
@@ -31,6 +31,8 @@ OTHER_CAUSES: Final = {
     "redo": "restart without an incident",
     "pause": "no steps: evaluation, checkpoint or unexplained",
 }
+#: Name and id of a job -> when faults have hit it, and their classes, in order.
+_FaultTimes = defaultdict[tuple[str, str | None], list[tuple[float, str]]]
 
 
 class Share(msgspec.Struct, kw_only=True):
@@ -199,11 +201,16 @@ def site_report(
     teams: dict[str, Share] = {}
     causes: dict[str, LostTimeCause] = {}
     chart = _Chart(period.until if first is None else first, period.until)
+    owners = {(interval.job, interval.owner) for interval in intervals if interval.owner}
+    owners_of = Counter(job for job, _ in owners)
     for interval, fault in _with_faults(intervals, period.records):
-        if interval.job not in jobs:
-            jobs[interval.job] = Share(name=interval.job, team=team_of(interval.job))
-        shares = [total, jobs[interval.job]]
-        if (team := jobs[interval.job].team) is not None:
+        row = interval.job
+        if interval.owner and owners_of[row] > 1:
+            row = f"{interval.owner}/{row}"
+        if row not in jobs:
+            jobs[row] = Share(name=row, team=team_of(interval.job))
+        shares = [total, jobs[row]]
+        if (team := jobs[row].team) is not None:
             shares.append(teams.setdefault(team, Share(name=team)))
         begin, end = max(interval.begin, period.since), min(interval.end, period.until)
         hours = (end - begin) / 3600
@@ -308,37 +315,48 @@ def _with_faults(
     That is the first whose restart was ordered during the interval, or else the first serious one
     that was opened in it. Repeated steps have the fault of the stop before them.
     """
-    ordered: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
-    opened: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
-    listed = {interval.job for interval in intervals}
+    ordered: _FaultTimes = defaultdict(list)
+    opened: _FaultTimes = defaultdict(list)
     for record in records:
         if "confirmed" not in record.times or record.details.merged_into:
             continue
-        for job in _as_listed(record.restarts, record, listed) if "restart" in record.times else ():
+        for job in _meant(record.restarts, record) if "restart" in record.times else ():
             ordered[job].append((_wall(record, "restart"), record.fault))
         if record.response in NOTIFY:
-            names = {record.subject.job or "", *(record.details.jobs or ())}
-            for job in _as_listed(names, record, listed):
+            for job in _meant({record.subject.job or "", *(record.details.jobs or ())}, record):
                 opened[job].append((_opened(record), record.fault))
     for times in (*ordered.values(), *opened.values()):
         times.sort()
-    last: dict[str, str | None] = {}
+    last: dict[tuple[str, str], str | None] = {}
     for interval in intervals:
+        run = (interval.job, interval.run)
         if interval.use in ("restart", "pause", "start"):
-            found = _first_in(ordered[interval.job], interval) if interval.use != "pause" else None
-            last[interval.job] = found or _first_in(opened[interval.job], interval)
-        yield interval, last.get(interval.job) if interval.use in OTHER_CAUSES else None
+            found = _first_in(ordered, interval) if interval.use != "pause" else None
+            last[run] = found or _first_in(opened, interval)
+        yield interval, last.get(run) if interval.use in OTHER_CAUSES else None
 
 
-def _as_listed(names: Collection[str], record: IncidentRecord, listed: Container[str]) -> set[str]:
-    """Return jobs of an incident as the intervals name them: by key where names have repeated."""
-    keys = [key for key in record.details.job_keys or () if name_of(key) in names]
-    without_id = set(names).difference(map(name_of, keys))
-    return without_id | {key if key in listed else name_of(key) for key in keys}
+def _meant(names: Collection[str], record: IncidentRecord) -> set[tuple[str, str | None]]:
+    """Return the name and id of jobs of an incident, and each name with None for any id."""
+    keys = [key for key in record.details.job_keys or () if {key, name_of(key)} & {*names}]
+    without_id = set(names).difference(keys, map(name_of, keys))
+    return {
+        *((name_of(key), id_of(key)) for key in keys),
+        *((name, "") for name in without_id),
+        *((name, None) for name in (*without_id, *map(name_of, keys))),
+    }
 
 
-def _first_in(times: list[tuple[float, str]], interval: UsageInterval) -> str | None:
-    """Return the first fault during an interval, or else the last just before it."""
+def _first_in(faults: _FaultTimes, interval: UsageInterval) -> str | None:
+    """Return the first fault during an interval, or else the last just before it.
+
+    An interval or an incident without an id, as earlier releases wrote them, matches by its name.
+    """
+    ids = (interval.id, "") if interval.id else (None,)
+    return next(filter(None, (_first_of(faults[interval.job, id_], interval) for id_ in ids)), None)
+
+
+def _first_of(times: list[tuple[float, str]], interval: UsageInterval) -> str | None:
     at = bisect_left(times, (interval.begin,))
     if at < len(times) and times[at][0] <= interval.end:
         return times[at][1]

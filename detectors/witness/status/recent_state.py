@@ -166,10 +166,6 @@ class JobHistory:
             and self.work.ends_with(steps.step)
         )
 
-    def has_trained_beside(self, other: "JobHistory") -> bool:
-        """Return whether it has finished a step since another job's first."""
-        return bool(self.points and other.points) and self.points[-1].wall > other.points[0].wall
-
     def running_nodes(self) -> set[str]:
         """Return the nodes of ranks that did not end."""
         return {node for rank, (node, _) in enumerate(self.slots) if rank not in self.exits}
@@ -198,7 +194,6 @@ class RecentState:
         heard: node -> time of its newest heartbeat, on the clock of `now`.
         agentless: the nodes that are watched through Prometheus, with what it measures of them.
         jobs: histories by key, the job heard last at the end.
-        listed_by_key: jobs that were listed so before this witness started, and stay so.
         started_t: since when this witness listens.
         on_step: called once for each finished step of a job.
     """
@@ -214,7 +209,6 @@ class RecentState:
         self.jobs: OrderedDict[str, JobHistory] = OrderedDict()
         for job in fleet.jobs:
             self.jobs[job.key] = JobHistory(job.key, job.job, job.attempt, job.slots)
-        self.listed_by_key: Container[str] = ()
         self.on_step: Callable[[JobHistory, StepPoint], None] = lambda history, point: None
         self._clock = clock
         #: Dropped for want of room: jobs for `pop_ended`, and when a running one was last.
@@ -345,17 +339,12 @@ class RecentState:
     def pass_on_names(self, finished: Container[str]) -> None:
         """List another job by the name of one that its controller has as finished.
 
-        A witness that has started since did not see it end, and takes it for running. Jobs that
-        have trained side by side keep their names, under which their time is accounted.
+        A witness that has started since did not see it end, and takes it for running.
         """
         histories = [history for history in self.jobs.values() if history.slots]
-        others = {
-            name_of(job.key): job
-            for job in histories
-            if job.key not in finished and job.key not in self.listed_by_key
-        }
+        others = {name_of(job.key): job for job in histories if job.key not in finished}
         for history in (history for history in histories if history.key in finished):
-            if (heir := others.get(history.job)) and not history.has_trained_beside(heir):
+            if heir := others.get(history.job):
                 heir.job, history.job = history.job, history.key
 
     def drop(self, key: str) -> None:
@@ -521,8 +510,6 @@ class RecentState:
         """List a new job by its name if that is free, and continue the charts of its run."""
         name = name_of(history.key)
         before, self._dropped = self._dropped, None
-        if history.key in self.listed_by_key:
-            return
         holder = self.find(name)
         if holder is not None and holder.slots:
             has_stopped = bool(holder.exits) or holder.state != "running"
