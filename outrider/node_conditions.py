@@ -1,6 +1,7 @@
 """A node's row in the node controller's table, and its words for pages, terminal and console."""
 
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
@@ -43,7 +44,7 @@ class NodeCondition(msgspec.Struct, frozen=True, omit_defaults=True):
         incident, repair, removal: of a broken node.
         is_host_down: nothing runs on it, not even a batch script.
         is_drained: its scheduler or an administrator has taken it out of service there.
-        batch_job: key of a job that would end with this broken node, which runs its batch script.
+        batch_jobs: keys of the jobs whose batch scripts run on this broken node, and end with it.
     """
 
     state: ServiceState
@@ -53,7 +54,7 @@ class NodeCondition(msgspec.Struct, frozen=True, omit_defaults=True):
     removal: Removal | None = None
     is_host_down: bool = False
     is_drained: bool = False
-    batch_job: str = ""
+    batch_jobs: tuple[str, ...] = ()
 
     @property
     def is_removed(self) -> bool:
@@ -69,13 +70,13 @@ class NodeChange:
     """A node is broken by an `incident` from now on; None: it is no longer broken.
 
     Attributes:
-        batch_job: as in `NodeCondition`.
+        batch_jobs: as in `NodeCondition`.
     """
 
     t: float
     node: str
     incident: str | None
-    batch_job: str = ""
+    batch_jobs: tuple[str, ...] = ()
 
 
 #: What an operator does for each repair.
@@ -104,11 +105,17 @@ def state_word(condition: NodeCondition) -> str:
     return condition.state.replace("_", " ") + (", host down" if condition.is_host_down else "")
 
 
-def batch_host_advice(node: str, job: str) -> str:
-    """Return what must come before the repair of a node that runs a job's batch script."""
-    requeue = shlex.join(["scontrol", "requeue", id_of(job) or "JOB_ID"])
+def batch_host_advice(node: str, jobs: Sequence[str]) -> str:
+    """Return what must come before the repair of a node that runs the batch scripts of jobs."""
+    requeue = shlex.join(["scontrol", "requeue", ",".join(id_of(job) or "JOB_ID" for job in jobs)])
+    names = ", ".join(map(name_of, jobs))
+    if len(jobs) > 1:
+        return (
+            f"a reboot of {node} would kill the jobs {names}, whose batch scripts still run there."
+            f" Wait for their end, or let them save and leave with `{requeue}`. After that"
+        )
     return (
-        f"a reboot of {node} would kill job {name_of(job)}, whose batch script still runs there."
+        f"a reboot of {node} would kill job {names}, whose batch script still runs there."
         f" Wait for that job's end, or let it save and leave with `{requeue}`. After that"
     )
 
@@ -120,8 +127,8 @@ def node_advice(node: str, condition: NodeCondition) -> str:
     show = outrider_command("incidents", condition.incident[:8])
     repair = REPAIRS.get(condition.repair, f"see `{show}`")
     advice = f"{repair}, then `{outrider_command('release', node)}`"
-    if condition.batch_job:
-        advice = f"{batch_host_advice(node, condition.batch_job)}, {advice}"
+    if condition.batch_jobs:
+        advice = f"{batch_host_advice(node, condition.batch_jobs)}, {advice}"
     if condition.removal not in _REMOVALS or condition.is_drained:
         return advice
     approve = outrider_command("approve", condition.incident[:8])

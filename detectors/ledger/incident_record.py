@@ -58,7 +58,7 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         standstills: job that is down -> since when, why, and what helps.
         stood: `reason_code` of the outage of which operators were notified last.
         out_of_service: the nodes that are broken by it, in any mode. Its alert lasts as long.
-        batch_jobs: such a node -> the key of the job whose batch script it runs.
+        batch_jobs: such a node -> the keys of the jobs whose batch scripts it runs.
         alerts: also those that have ended; None: it has had none, or a release up to 0.3 wrote it.
         detection, recovery: seconds by part.
         restart_phases: job -> where the time of its restart went, if `outrider run` has made it.
@@ -87,7 +87,7 @@ class IncidentRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     standstills: dict[str, JobOutage] = {}
     stood: str | None = None
     out_of_service: tuple[str, ...] = ()
-    batch_jobs: dict[str, str] = {}
+    batch_jobs: dict[str, tuple[str, ...]] = {}
     alerts: tuple[IncidentAlert, ...] | None = None
     detection: dict[str, float] | None = None
     recovery: dict[str, float] | None = None

@@ -143,7 +143,7 @@ class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details":
     standstills: dict[str, JobOutage] = {}
     stood: str | None = None
     out_of_service: tuple[str, ...] = ()
-    batch_jobs: dict[str, str] = {}
+    batch_jobs: dict[str, tuple[str, ...]] = {}
     alerts: tuple[IncidentAlert, ...] | None = None
     acknowledged: str | None = None
     false_alarm: str | None = None

@@ -45,7 +45,7 @@ def test_title_and_body_begin_with_the_job_that_stands() -> None:
 
 def test_it_warns_of_a_reboot_that_would_kill_a_job_and_names_the_job_with_its_id() -> None:
     broken = {"subject": {"node": "n1"}, "repair": "reboot_node", "out_of_service": ["n1"]}
-    lines = page(**broken, batch_jobs={"n1": "llm@7"}, extra={"job_keys": ["llm@7"]}).body
+    lines = page(**broken, batch_jobs={"n1": ["llm@7"]}, extra={"job_keys": ["llm@7"]}).body
     assert "\nJobs: llm@7\n" in lines
     assert "Next: a reboot of n1 would kill job llm, " in lines
     assert "`scontrol requeue 7`. After that, reboot n1" in lines

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import Action, OperatorEvent
@@ -57,8 +58,26 @@ def test_a_node_that_runs_a_batch_script_is_neither_rebooted_nor_advised_to_be()
         cluster.run(30)
         advice = node_advice("n2", cluster.council.nodes.table.of("n2"))
         assert advice.startswith("a reboot of n2 would kill job j1") is (host == "n2")
-    changes = [change.batch_job for change in cluster.out if isinstance(change, NodeChange)]
-    assert changes == ["", "j1", ""]
+    changes = [change.batch_jobs for change in cluster.out if isinstance(change, NodeChange)]
+    assert changes == [(), ("j1",), ()]
+    assert len(actions(cluster, "repair")) == 1
+
+
+def test_advice_and_repair_wait_for_each_batch_script_that_the_scheduler_still_runs() -> None:
+    cluster = with_lost_gpu()
+    data = {"slots": [["n5", 1]], "launcher": True, "batch_host": "n2"}
+    for launch in ("7", "8"):
+        cluster.signal("job", job=f"job{launch}", value=1, data=data | {"launch": launch})
+    take_out(cluster)
+    leave(cluster)
+    requeued = {}
+    for launch, command in (("8", "requeue 7,8`"), ("7", "requeue 7`")):
+        assert command in node_advice("n2", cluster.council.nodes.table.of("n2"))
+        assert actions(cluster, "repair") == []
+        requeued[f"job{launch}"] = ScheduledJob(state="pending", launch=launch, attempt=1)
+        cluster.council.observe(SchedulerViews([SchedulerView(jobs=requeued)]), cluster.now)
+        cluster.run(5)
+    assert "requeue" not in node_advice("n2", cluster.council.nodes.table.of("n2"))
     assert len(actions(cluster, "repair")) == 1
 
 

@@ -297,8 +297,8 @@ async def test_witnesses_are_told_once_of_a_release_that_no_command_has_announce
 
 async def test_an_incident_records_whose_batch_script_its_broken_node_runs(office) -> None:
     await office.turn(change(), QUARANTINE)
-    for job, recorded in (("j1@7", {"n2": "j1@7"}), ("", None)):
-        await office.turn(NodeChange(t=1.0, node="n2", incident="i1", batch_job=job))
+    for jobs, recorded in ((("j1@7",), {"n2": ["j1@7"]}), ((), None)):
+        await office.turn(NodeChange(t=1.0, node="n2", incident="i1", batch_jobs=jobs))
         record = json.loads(bytes((await office.ledger.incident("i1")).json))
         assert (record["out_of_service"], record.get("batch_jobs")) == (["n2"], recorded)
 

@@ -443,8 +443,8 @@ class LedgerWrites:
         if (known := self.records.get(change.incident or "")) is not None:
             self._broken_by[node] = [known.incident]
             nodes = tuple(dict.fromkeys((*known.out_of_service, node)))
-            hosts = known.batch_jobs | {node: change.batch_job}
-            jobs = {name: job for name, job in hosts.items() if job}
+            hosts = known.batch_jobs | {node: change.batch_jobs}
+            jobs = {name: keys for name, keys in hosts.items() if keys}
             record = msgspec.structs.replace(known, out_of_service=nodes, batch_jobs=jobs)
             self._amend(record, "broken", {"reason": node})
 

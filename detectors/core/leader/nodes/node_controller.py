@@ -175,7 +175,7 @@ class NodeController:
 
     def wanted_repairs(self, now: float) -> list[WantedOrder]:
         """Return the repairs that can begin."""
-        return wanted_repairs(self._store, self._gate.limiter, now)
+        return wanted_repairs(self._store, self.table.schedulers, self._gate.limiter, now)
 
     def wanted_releases(self, now: float) -> Iterator[WantedOrder]:
         """Yield the releases that the scheduler has to be told of."""

@@ -12,6 +12,7 @@ from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.incidents.quorum import VoteOutcome
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
+from detectors.core.leader.scheduler_view import SchedulerViews
 from outrider.catalogue import FAULTS
 from outrider.incidents import OPEN, Decision, Incident, not_released, still_faulty
 from outrider.node_conditions import (
@@ -39,10 +40,15 @@ def broken_nodes(incident: Incident) -> list[str]:
     return still_faulty(incident) if incident.response == "restart" else []
 
 
-def batch_jobs(cluster: ClusterState) -> dict[str, str]:
-    """Return node -> a job that is not over, and whose batch script runs there."""
-    jobs = (job for job in cluster.jobs.values() if job.batch_host and not job.is_inactive)
-    return {job.batch_host: job.key for job in sorted(jobs, key=lambda job: job.key)}
+def batch_jobs(cluster: ClusterState, schedulers: SchedulerViews) -> dict[str, list[str]]:
+    """Return node -> the jobs whose batch scripts run there."""
+    found: dict[str, list[str]] = {}
+    for job in cluster.jobs.values():
+        if job.batch_host and not job.is_inactive:
+            scheduled = schedulers.job(job)
+            if not (scheduled and (scheduled.has_ended or scheduled.state in ("pending", "held"))):
+                found.setdefault(job.batch_host, []).append(job.key)
+    return found
 
 
 class NodeStateKeeper:
@@ -56,8 +62,8 @@ class NodeStateKeeper:
         self._gate = gate
         self._table = table
         self._cluster = lifecycle.store.cluster
-        #: Node -> the job whose batch script it runs, and when that was collected.
-        self._batch_jobs: tuple[dict[str, str], float | None] = ({}, None)
+        #: Node -> the jobs whose batch scripts it runs, and when that was collected.
+        self._batch_jobs: tuple[dict[str, list[str]], float | None] = ({}, None)
 
     def note_incident(self, incident: Incident, now: float) -> None:
         """Add the fault of a confirmed incident to its nodes."""
@@ -110,10 +116,10 @@ class NodeStateKeeper:
                     else IN_SERVICE
                 )
             before = self._table.of(node)
-            if (row.incident, row.batch_job) != (before.incident, before.batch_job):
+            if (row.incident, row.batch_jobs) != (before.incident, before.batch_jobs):
                 changes.append(
                     NodeChange(
-                        t=now, node=node, incident=row.incident or None, batch_job=row.batch_job
+                        t=now, node=node, incident=row.incident or None, batch_jobs=row.batch_jobs
                     )
                 )
             if row is IN_SERVICE:
@@ -174,16 +180,13 @@ class NodeStateKeeper:
             removal=self._removal(node, name),
             is_drained=node in self._table.schedulers.down,
             is_host_down=is_host_down,
-            batch_job="" if is_host_down else self._batch_job(node, now),
+            batch_jobs=() if is_host_down else self._batch_jobs_on(node, now),
         )
 
-    def _batch_job(self, node: str, now: float) -> str:
+    def _batch_jobs_on(self, node: str, now: float) -> tuple[str, ...]:
         if self._batch_jobs[1] != now:  # once in a pass, however many nodes are broken
-            self._batch_jobs = batch_jobs(self._cluster), now
-        job = self._cluster.jobs.get(self._batch_jobs[0].get(node, ""))
-        scheduled = self._table.schedulers.job(job) if job else None
-        has_left = scheduled and (scheduled.has_ended or scheduled.state in ("pending", "held"))
-        return job.key if job and not has_left else ""
+            self._batch_jobs = batch_jobs(self._cluster, self._table.schedulers), now
+        return tuple(sorted(self._batch_jobs[0].get(node, ())))
 
     def _removal(self, node: str, incident: str) -> Removal:
         answers = filter(

@@ -11,6 +11,7 @@ from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.nodes.node_states import batch_jobs
 from detectors.core.leader.orders.action_limits import ActionLimiter
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
+from detectors.core.leader.scheduler_view import SchedulerViews
 from outrider.config.policy import Policy
 from outrider.incidents import Incident, RepairTarget, with_job_name
 from outrider.refusals import ActionRefusal, RefusalKind
@@ -30,10 +31,12 @@ def repair_for(node: str, incident: Incident, policy: Policy) -> WantedRepair | 
     return WantedRepair(incident=incident.id, fault=incident.fault, target=target)
 
 
-def wanted_repairs(store: IncidentStore, limiter: ActionLimiter, now: float) -> list[WantedOrder]:
+def wanted_repairs(
+    store: IncidentStore, schedulers: SchedulerViews, limiter: ActionLimiter, now: float
+) -> list[WantedOrder]:
     """Return the repairs that can begin."""
     waiting = {node: repair for node, repair in store.known.repairs.items() if not repair.ordered}
-    batch_hosts = batch_jobs(store.cluster) if waiting else {}
+    batch_hosts = batch_jobs(store.cluster, schedulers) if waiting else {}
     orders = []
     for node, repair in waiting.items():
         if node in batch_hosts or store.cluster.jobs_on(node):
