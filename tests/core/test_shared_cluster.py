@@ -86,6 +86,23 @@ def test_a_program_is_restarted_after_its_own_error_only_if_that_was_asked_for(
     assert cluster.council.state.recovery.guard.removal_times == []
 
 
+@pytest.mark.parametrize(
+    ("code", "host", "repair", "ending"),
+    [
+        (1, "n2", "fix_app", "ended with code 1"),
+        (-9, "n1", "investigate", "the scheduler or the kernel may have sent"),
+        (-9, "n2", "investigate", "if the job's batch host, n2, goes down"),
+    ],
+)
+def test_a_rank_that_was_killed_sends_nobody_to_look_for_a_bug(code, host, repair, ending):
+    cluster = site()
+    start(cluster, "9", "n1", launcher=True, batch_host=host)
+    send(cluster, "process_exit", "9", code, rank=0)
+    cluster.run(5)
+    (incident,) = cluster.council.open.values()
+    assert (incident.repair, incident.explanation.endswith(ending)) == (repair, True)
+
+
 def test_the_owner_of_a_failed_program_is_told_once_and_nothing_stays():
     cluster = site()
     start(cluster, "9", "n1", source="processes")

@@ -271,8 +271,8 @@ _ORDER: Final = JobAssessment(
 _PROGRAM_FAILED: Final = JobAssessment(
     Lifecycle.FAILED,
     PROGRAM_FAILED,
-    "Its program has failed, and Outrider does not start it again",
-    "fix the program and submit it again",
+    "Its program has failed or was killed, and Outrider does not start it again",
+    "remove the cause that its log or incident shows, and submit it again",
 )
 
 

@@ -62,6 +62,7 @@ PLANNED = frozenset(
 #: SIGINT; as shells write them too.
 VICTIM_CODES = frozenset({-6, 134, -15, 143, -2, 130})
 TERMINATED = frozenset({-15, 143, -2, 130})
+KILLED_CODES = frozenset({-9, 137})
 #: How long a victim's exit waits for its cause; longer while a node of the job is silent, for at
 #: most its hard limit.
 SHORT_SECONDS, CAUSE_SECONDS = 10.0, 40.0
@@ -430,6 +431,9 @@ class ExitRule(Rule):
         elif exception := self._errors.exception_of(state, rank):
             text = f"{text}: {exception.text}"
             more = (*more, exception)
+        elif is_unexplained and code in KILLED_CODES:
+            text += _who_kills(state)
+            repair = "investigate"
         if (key_subject := state.exit_keys.assign(rank, fault, response)) is None:
             return
         text += early_ends(state, rank)
@@ -501,6 +505,14 @@ def _outcome(state: JobState) -> StopKind:
 def _evidence(now: float, job: str, rank: int | None, text: str) -> Evidence:
     subject = Subject(job=job) if rank is None else Subject(job=job, rank=rank)
     return confirmation(now, "process_exit", subject, text)
+
+
+def _who_kills(state: JobState) -> str:
+    """Return where to look after a SIGKILL. Nothing records its sender."""
+    text = ", which a person, the scheduler or the kernel may have sent"
+    if not state.batch_host or state.batch_host in state.node_ranks:
+        return text
+    return f"{text}; Slurm sends it if the job's batch host, {state.batch_host}, goes down"
 
 
 def _exit_text(code: int) -> str:
