@@ -175,6 +175,7 @@ class Resumer:
         self._context.notify(
             "restored",
             saved.step,
+            root=str(identity.root),
             source=saved.source,
             fence=on_disk and on_disk.fence,
             cause=on_disk and on_disk.manifest["cause"],

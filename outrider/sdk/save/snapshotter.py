@@ -393,7 +393,7 @@ class Snapshotter:
             commit: dict[str, Any] = {"manifest": str(result.manifest), **details}
             if request.spec.timeline:
                 commit["timeline"] = request.spec.timeline
-            self._notify("committed", step, **commit)
+            self._notify("committed", step, root=str(self._identity.root), **commit)
             size = f"{request.label.length / 1e6:.1f} MB of this rank in {result.seconds:.2f} s"
             info(f"snapshot of step {step} committed ({request.cause}): {size}")
             # After a fault, or on an order, a lost rank would not upload its shard.

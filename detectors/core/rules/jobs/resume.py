@@ -129,6 +129,10 @@ class _History:
 
     run: str
     incarnation: str = ""
+    #: The folder of its snapshots; None: none was restored or committed; empty: it is not reported.
+    root: str | None = None
+    #: The job's first step was the run's first.
+    is_from_scratch: bool = False
     committed: dict[int, _Commit] = field(default_factory=dict)
     reports: deque[_Report] = field(default_factory=lambda: deque(maxlen=REPORTS_MAX))
     restored: int | None = None
@@ -161,6 +165,9 @@ class ResumeRule:
         if (history := self._histories.get(state.key)) is None:
             history = self._begin_history(state)
         step = int(signal.value) if isinstance(signal.value, NUMBER) else -1
+        is_of_folder = payload.state in ("committed", "restored")
+        if is_of_folder and (history.root is None or (not history.root and "root" in signal.data)):
+            history = self._follow_earlier_job(state, history, payload, now)
         if payload.state in ("begin", "staged", "committed") and payload.cause not in RESCUES:
             state.moved_t = now
         match payload.state:
@@ -208,15 +215,28 @@ class ResumeRule:
                 pass
 
     def _begin_history(self, state: JobState) -> _History:
-        """Continue the history of the run's last job, unless that is still running."""
-        history = _History(state.run, state.incarnation)
+        history = self._histories[state.key] = _History(state.run, state.incarnation)
+        return history
+
+    def _follow_earlier_job(
+        self, state: JobState, own: _History, payload: SnapshotPayload, now: float
+    ) -> _History:
+        """Return the history of a job, whose first snapshot or restore has named its folder.
+
+        It continues that of the owner's last job with this name and folder, unless that still runs.
+        """
+        own.root = str(payload.contents.get("root", ""))
         for key, known in reversed(self._histories.items()):
             job = self.cluster.jobs.get(key)
-            if known.run == state.run and (job is None or job.outcome is not None):
-                history = self._histories.pop(key)
+            has_stopped = job is not state and (job is None or job.outcome is not None)
+            if has_stopped and (known.run, known.root) == (own.run, own.root):
+                del self._histories[key]
+                if payload.state == "restored" and not own.committed:
+                    own = self._histories[state.key] = known
+                elif own.is_from_scratch:
+                    self._suspect_start_from_scratch(state, known, 0, now)
                 break
-        self._histories[state.key] = history
-        return history
+        return own
 
     def forget(self, job: str) -> None:
         """Forget a job that is over, unless the next one of its run may resume from it."""
@@ -252,6 +272,7 @@ class ResumeRule:
         if history.incarnation != state.incarnation:
             self._new_attempt(state, history)
         if step <= 1:
+            history.is_from_scratch = True
             self._suspect_start_from_scratch(state, history, step, now)
         history.last = step
         if history.before is not None:
