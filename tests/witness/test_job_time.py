@@ -210,6 +210,14 @@ async def test_a_failed_job_loses_time_while_it_stands(site, stands, lost):
     assert await site.seconds() == {"train": 100, **lost}
 
 
+async def test_a_job_that_has_failed_for_good_loses_no_time_while_its_owner_is_warned(site):
+    site.train(0, 9)
+    site.end(1)
+    site.history.down_jobs = site.history.finished_jobs = {"j@a"}
+    site.wait(600)
+    assert await site.seconds() == {"train": 100}
+
+
 async def test_a_job_without_steps_has_no_goodput(site):
     site.wait(300)
     assert (await site.seconds(), site.goodput()) == ({"unknown": 300}, None)

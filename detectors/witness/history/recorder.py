@@ -181,12 +181,13 @@ class HistoryRecorder:
         return {history.key: self._job_now(history) for history in self._recent.listed()}
 
     def _job_now(self, history: JobHistory) -> JobNow:
-        state = history.state
+        state, is_over = history.state, history.key in self.finished_jobs
+        is_down = state != "ended" and history.key in self.down_jobs
         return JobNow(
             attempt=history.attempt,
             gpus=len(history.slots),
             owner=history.owner.namespace or history.owner.user or str(history.user or ""),
-            runs=state == "running" and not history.exits and history.key not in self.finished_jobs,
-            holds=state == "running" or (state != "ended" and history.key in self.down_jobs),
+            runs=state == "running" and not history.exits and not is_over,
+            holds=(state == "running" or is_down) and not is_over,
             finished=state == "ended",
         )
