@@ -49,6 +49,8 @@ EVIDENCE_MAX = 40
 WITHOUT_EFFECT = ("page", "release")
 #: Culprits that are a part of a machine: the whole machine is drained or quarantined.
 MACHINE_CULPRITS = frozenset({"gpu", "node", "nic", "link"})
+#: Exit codes after a SIGKILL; also as shells write it.
+KILLED_CODES = frozenset({-9, 137})
 
 
 class Verdict(StrEnum):

@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from detectors.core.leader.orders.pages import ANSWER_SECONDS, Mute
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
@@ -101,6 +102,48 @@ def test_a_rank_that_was_killed_sends_nobody_to_look_for_a_bug(code, host, repai
     cluster.run(5)
     (incident,) = cluster.council.open.values()
     assert (incident.repair, incident.explanation.endswith(ending)) == (repair, True)
+
+
+@pytest.mark.parametrize("source", ["agent", "processes"])
+@pytest.mark.parametrize(
+    ("answer", "is_told"), [("cancelled", False), ("failed", True), (None, True)]
+)
+def test_nobody_is_told_of_a_sigkill_before_the_scheduler_had_time_to_explain_it(
+    source, answer, is_told
+):
+    cluster = site()
+    cluster.council.observe(SchedulerViews([SchedulerView()]), cluster.now)
+    start(cluster, "9", "n1", source=source)
+    send(cluster, "process_exit", "9", -9, rank=0)
+    cluster.run(5)
+    (name,) = cluster.council.open
+    assert cluster.council.muted_by(name, cluster.now) is Mute.HELD
+    assert "page" not in [action.action for action in cluster.actions()]
+    jobs = {"train": ScheduledJob(state=answer, launch="9", attempt=1)} if answer else {}
+    cluster.council.observe(SchedulerViews([SchedulerView(jobs=jobs)]), cluster.now)
+    cluster.run(2 if answer else ANSWER_SECONDS)
+    assert (name in cluster.council.open) is is_told
+    assert not is_told or cluster.council.muted_by(name, cluster.now) is None
+    has_page = "page" in [action.action for action in cluster.actions()]
+    assert has_page is (is_told and source == "processes")
+
+
+@pytest.mark.parametrize("root", ["/first", "/second"])
+@pytest.mark.parametrize("restored", [None, 10])
+def test_a_job_is_compared_with_an_earlier_one_only_if_it_has_the_same_snapshots(root, restored):
+    cluster = site()
+    start(cluster, "8", "n1")
+    send(cluster, "step", "8", 100, rank=0, loss=1.0)
+    send(cluster, "snapshot", "8", 100, rank=0, state="committed", root="/first")
+    send(cluster, "process_exit", "8", -15, rank=0, reason="cancelled")
+    start(cluster, "9", "n2")
+    if restored:
+        send(cluster, "snapshot", "9", restored, rank=0, state="restored", root=root)
+    send(cluster, "step", "9", restored or 0, rank=0, loss=1.0)
+    send(cluster, "snapshot", "9", 20, rank=0, state="committed", root=root)
+    cluster.run(3)
+    faults = {incident.fault for incident in cluster.council.open.values()}
+    assert ("job.resume_mismatch" in faults) is (root == "/first")
 
 
 def test_the_owner_of_a_failed_program_is_told_once_and_nothing_stays():

@@ -108,7 +108,7 @@ class FakeCouncil:
     def next_deadline(self) -> float | None:
         return None
 
-    def muted_by(self, incident):
+    def muted_by(self, incident, now):
         return None
 
     def note_outlived(self, now: float) -> None:

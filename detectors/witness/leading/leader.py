@@ -121,7 +121,7 @@ class CouncilLike(Protocol):
 
     def note_outlived(self, now: float) -> None: ...
 
-    def muted_by(self, incident: str) -> Mute | None: ...
+    def muted_by(self, incident: str, now: float) -> Mute | None: ...
 
 
 class EventFilter:
@@ -626,7 +626,7 @@ class Leader:
             writes.add_command(command.event)
         for decision in this_round.decisions:
             writes.add_decision(decision)
-        writes.notify(council.state.conditions, council.muted_by)
+        writes.notify(council.state.conditions, lambda name: council.muted_by(name, writes.now))
         commit = Commit(
             term=self.term,
             fence_before=self._state.fence,

@@ -5,12 +5,17 @@ Of every other confirmed incident, operators get a notice
 """
 
 from enum import Enum, auto
+from typing import Final
 
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.orders.action_limits import ActionLimiter, mode_of
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
-from outrider.incidents import OPEN, Incident, PageTarget, with_job_name
+from detectors.core.leader.scheduler_view import SchedulerViews
+from outrider.incidents import KILLED_CODES, OPEN, Incident, PageTarget, with_job_name
 from outrider.refusals import OBSERVED
+
+#: How long operators are not notified of a SIGKILL while the job's scheduler is asked, seconds.
+ANSWER_SECONDS: Final = 15.0
 
 
 class Mute(Enum):
@@ -18,10 +23,29 @@ class Mute(Enum):
 
     #: Only Prometheus's rules report it.
     OBSERVED = auto()
-    #: A pause or a maintenance holds it back, unless a job is down.
+    #: A pause, a maintenance or a question to the scheduler holds it back, unless a job is down.
     HELD = auto()
     #: The same, and an alert that it has already is ended.
     SILENCED = auto()
+
+
+def may_be_cancellation(
+    incident: Incident, store: IncidentStore, schedulers: SchedulerViews, now: float
+) -> bool:
+    """Return whether a job's scheduler has yet to say if it has sent a rank's SIGKILL.
+
+    It kills a job that has not ended in time after a cancellation or at its time limit. Only
+    launchers are sure to see the SIGTERM before that.
+    """
+    if incident.fault != "job.rank_exit" or incident.details.exit_code not in KILLED_CODES:
+        return False
+    state = store.cluster.jobs.get(incident.subject.job or "")
+    if state is None or state.job.launcher or state.attempt != incident.jobs.get(state.key):
+        return False
+    scheduled = schedulers.job(state)
+    is_open = scheduled is None or scheduled.state in ("ending", "cancelled")
+    is_asked = schedulers.has_scheduler and bool(state.launch)
+    return is_asked and is_open and now < incident.opened_t + ANSWER_SECONDS
 
 
 def wanted_page(incident: Incident, store: IncidentStore) -> list[WantedOrder]:

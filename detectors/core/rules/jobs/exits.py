@@ -27,6 +27,7 @@ from detectors.core.rules.network.port_links import PEER_ERROR_SECONDS
 from outrider.catalogue import FAULTS
 from outrider.catalogue.message_book import MessageBook
 from outrider.incidents import (
+    KILLED_CODES,
     MACHINE_CULPRITS,
     Evidence,
     StopKind,
@@ -62,7 +63,6 @@ PLANNED = frozenset(
 #: SIGINT; as shells write them too.
 VICTIM_CODES = frozenset({-6, 134, -15, 143, -2, 130})
 TERMINATED = frozenset({-15, 143, -2, 130})
-KILLED_CODES = frozenset({-9, 137})
 #: How long a victim's exit waits for its cause; longer while a node of the job is silent, for at
 #: most its hard limit.
 SHORT_SECONDS, CAUSE_SECONDS = 10.0, 40.0
