@@ -213,9 +213,10 @@ async def test_a_failed_job_loses_time_while_it_stands(site, stands, lost):
 async def test_a_job_that_has_failed_for_good_loses_no_time_while_its_owner_is_warned(site):
     site.train(0, 9)
     site.end(1)
+    site.wait(4)
     site.history.down_jobs = site.history.finished_jobs = {"j@a"}
     site.wait(600)
-    assert await site.seconds() == {"train": 100}
+    assert await site.seconds() == {"train": 100, "restart": 5}
 
 
 async def test_a_job_without_steps_has_no_goodput(site):

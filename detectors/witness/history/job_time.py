@@ -53,6 +53,7 @@ class JobNow(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         runs: none of its ranks has stopped; `holds`: it runs or is down; `finished`: it ended well.
+        has_failed: a fault has ended it, and it is not started again.
     """
 
     attempt: int
@@ -61,6 +62,7 @@ class JobNow(msgspec.Struct, frozen=True, kw_only=True):
     runs: bool = True
     holds: bool = True
     finished: bool = False
+    has_failed: bool = False
 
 
 class Account(msgspec.Struct, kw_only=True):
@@ -224,6 +226,9 @@ class JobTime:
             if has_finished or wall - account.seen > RELEASE_SECONDS:
                 self._release(account)
                 account.is_finished |= has_finished
+            elif job in jobs and jobs[job].has_failed and not account.is_released:
+                account.seen, account.is_restarted = wall, True  # a stop, however short
+                self._release(account)
             if wall - account.seen > FORGET_SECONDS:
                 del self.accounts[job]
         released = [job for job, account in self.accounts.items() if account.is_released]

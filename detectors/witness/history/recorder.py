@@ -190,4 +190,5 @@ class HistoryRecorder:
             runs=state == "running" and not history.exits and not is_over,
             holds=(state == "running" or is_down) and not is_over,
             finished=state == "ended",
+            has_failed=is_down and is_over,
         )
