@@ -117,6 +117,20 @@ def boot_id() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
 
 
+def _use_write_ahead_log(database: sqlite3.Connection) -> None:
+    """Set the journal mode. For this change, SQLite itself does not wait for another writer."""
+    until = time.monotonic() + database.execute("PRAGMA busy_timeout").fetchone()[0] / 1000
+    while True:
+        try:
+            database.execute("PRAGMA journal_mode=WAL")
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or time.monotonic() >= until:
+                raise
+            time.sleep(0.01)
+        else:
+            return
+
+
 def prepare(database: sqlite3.Connection) -> float:
     """Create the tables if needed, and adjust stored times after a reboot.
 
@@ -126,7 +140,7 @@ def prepare(database: sqlite3.Connection) -> float:
     Raises:
         sqlite3.DatabaseError: the file is not a ledger, or one of another version.
     """
-    database.execute("PRAGMA journal_mode=WAL")
+    _use_write_ahead_log(database)
     database.execute("BEGIN IMMEDIATE")
     try:
         for statement in SCHEMA.split(";"):
