@@ -1,12 +1,10 @@
 """A site of the last release is upgraded under a running job, as `docs/how-to/upgrade.md` says."""
 
 import asyncio
-import io
 import os
 import signal
 import subprocess
 import sys
-import tarfile
 import tomllib
 from pathlib import Path
 
@@ -38,8 +36,8 @@ def released(tmp_path):
         pytest.skip("the checkout has no history")
     archive = subprocess.run(["git", "archive", commit], cwd=root, capture_output=True, check=True)
     folder = tmp_path / "released"
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(folder, filter="data")
+    folder.mkdir()
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     # Until the next release raises it, both have the same version.
     source = (folder / "outrider/__init__.py").read_text()
     assert f'__version__ = "{version}"' in source, f"{commit} is not release {version}"
