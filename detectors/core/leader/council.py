@@ -22,7 +22,7 @@ from detectors.core.leader.node_checks import NodeChecks
 from detectors.core.leader.nodes.node_controller import NodeController
 from detectors.core.leader.operator_commands import OperatorCommands
 from detectors.core.leader.orders.gate import OrderGate
-from detectors.core.leader.orders.pages import Mute, may_be_cancellation, muted_by
+from detectors.core.leader.orders.pages import Mute, muted_by
 from detectors.core.leader.reconciler import Reconciler
 from detectors.core.leader.scheduler_view import SchedulerViews
 from outrider.config.policy import Policy
@@ -169,8 +169,7 @@ class Council:
         """Return what keeps an incident from operators now; None: nothing does."""
         if (found := self.incidents.get(incident)) is None:
             return None
-        is_held = may_be_cancellation(found, self.store, self.nodes.table.schedulers, now)
-        return muted_by(found, self.store, self.gate.limiter) or (Mute.HELD if is_held else None)
+        return muted_by(found, self.store, self.gate.limiter, self.nodes.table.schedulers, now)
 
     def skip_idle_time(self, seconds: float) -> None:
         """Count all votes and views as renewed for so long, for a replay that skips that time."""

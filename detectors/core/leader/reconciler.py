@@ -20,7 +20,7 @@ from detectors.core.leader.jobs.restart_needs import calls_for_restart
 from detectors.core.leader.nodes.node_controller import NodeController
 from detectors.core.leader.nodes.node_states import broken_nodes
 from detectors.core.leader.orders.gate import OrderGate
-from detectors.core.leader.orders.pages import may_be_cancellation, wanted_page
+from detectors.core.leader.orders.pages import wanted_page
 from detectors.core.leader.orders.requests import WantedOrder
 from outrider.incidents import CONFIRMED, Decision, Incident, State
 
@@ -105,9 +105,8 @@ class Reconciler:
         wanted = self._nodes.wanted_orders(incident, now) + self._jobs.orders.wanted(incident, now)
         if is_announced:
             self._known.orders_of(incident.id).is_page_due = self._needs_page(incident, wanted)
-        if not may_be_cancellation(incident, self._store, self._nodes.table.schedulers, now):
-            wanted += wanted_page(incident, self._store)
-        if actions := self._submit(wanted, now):
+        page = wanted_page(incident, self._store, self._nodes.table.schedulers, now)
+        if actions := self._submit(wanted + page, now):
             decisions += actions + self._refresh_nodes(incident, now)
         if incident.state in CONFIRMED:
             decisions += self._jobs.follow_incident(incident, now)

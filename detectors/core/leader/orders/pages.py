@@ -29,7 +29,7 @@ class Mute(Enum):
     SILENCED = auto()
 
 
-def may_be_cancellation(
+def _may_be_cancellation(
     incident: Incident, store: IncidentStore, schedulers: SchedulerViews, now: float
 ) -> bool:
     """Return whether a job's scheduler has yet to say if it has sent a rank's SIGKILL.
@@ -48,16 +48,26 @@ def may_be_cancellation(
     return is_asked and is_open and now < incident.opened_t + ANSWER_SECONDS
 
 
-def wanted_page(incident: Incident, store: IncidentStore) -> list[WantedOrder]:
+def wanted_page(
+    incident: Incident, store: IncidentStore, schedulers: SchedulerViews, now: float
+) -> list[WantedOrder]:
     """Return the page that is due for an incident, if any."""
     orders = store.known.recovery.requests.get(incident.id)
     if orders is None or not orders.is_page_due or incident.state not in OPEN:
+        return []
+    if _may_be_cancellation(incident, store, schedulers, now):
         return []
     target = PageTarget(fault=incident.fault, subject=with_job_name(incident.subject))
     return [WantedOrder(_request(incident, store), target, incident.explanation)]
 
 
-def muted_by(incident: Incident, store: IncidentStore, limiter: ActionLimiter) -> Mute | None:
+def muted_by(
+    incident: Incident,
+    store: IncidentStore,
+    limiter: ActionLimiter,
+    schedulers: SchedulerViews,
+    now: float,
+) -> Mute | None:
     """Return what keeps an incident from operators now; None: nothing does."""
     if limiter.silences(incident.fault, incident.nodes):
         return Mute.SILENCED
@@ -66,7 +76,8 @@ def muted_by(incident: Incident, store: IncidentStore, limiter: ActionLimiter) -
     is_page_due = orders is not None and orders.is_page_due and incident.state in OPEN
     if refusal is OBSERVED and not (is_page_due and limiter.guard.paused):
         return Mute.OBSERVED
-    return Mute.HELD if refusal is not None or is_page_due else None
+    is_held = refusal is not None or is_page_due
+    return Mute.HELD if is_held or _may_be_cancellation(incident, store, schedulers, now) else None
 
 
 def _request(incident: Incident, store: IncidentStore) -> OrderRequest:
