@@ -52,6 +52,7 @@ from detectors.inspect.train_log.trouble import (
     is_failed_save,
     is_trouble,
 )
+from outrider.incidents import KILLED_CODES
 
 _HARD_NETWORK: Final = frozenset({"ib_completion", "peer_closed", "peer_reset", "gloo_closed"})
 _STORE_LOST: Final = ("store_lost", "store_unreachable", "init_store_error")
@@ -315,7 +316,9 @@ def _find_fatal_cause(
     if hang is not None and not (broken and hang.fault == "job.hang" and hang.subject.rank is None):
         return hang
     # The launcher names the process to which the others lost their connection.
-    signalled = [event for event in causes if exit_code(event) in (-9, 137) or has_crashed(event)]
+    signalled = [
+        event for event in causes if exit_code(event) in KILLED_CODES or has_crashed(event)
+    ]
     if transport is not None and transport.fault == "job.rank_exit" and signalled and not sure:
         return cause_finding(first_cause(signalled), episode, log, context)
     if transport is not None and (broken or not sure):

@@ -17,6 +17,7 @@ from detectors.inspect.train_log.causes import (
     outcome_finding,
 )
 from detectors.inspect.train_log.records import ErrorEpisode, LogRecord, TrainingLog
+from outrider.incidents import KILLED_CODES
 from outrider.parsers.training.trailing_errors import (
     LINES_AFTER_MAX,
     entry_of_trailing_error,
@@ -121,7 +122,7 @@ def find_planned_stop(
         (event for event in plans if event.details.kind in _UNREQUESTED_CANCELLATIONS), None
     )
     if unasked and not (strong and is_before(strong[0], unasked)):
-        if any(exit_code(event) not in (-9, 137) for event in causes):
+        if any(exit_code(event) not in KILLED_CODES for event in causes):
             return None
         lines = [event.evidence() for event in (unasked, *trouble[:3])]
         name = _UNREQUESTED_CANCELLATIONS[unasked.details.kind or ""]
@@ -199,7 +200,7 @@ def _after_the_end(
         and event.kind != "segfault"
         and not _TEARDOWN_PATTERN.search(event.record.text)
     ]
-    was_killed = any(exit_code(event) in (-9, 137) for event in causes)
+    was_killed = any(exit_code(event) in KILLED_CODES for event in causes)
     if (
         own or was_killed or any(event.kind == "watchdog_timeout" for event in trouble)
     ) and log.success is None:
