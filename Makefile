@@ -16,15 +16,23 @@ SEED ?= 7
 # compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: drill test test-cuda test-megatron test-pure test-core test-core-live test-core-recorded record mutants check docs sbom bench sim grafana chart tools env env-dev env-cuda env-megatron requirements clean
+.PHONY: drill test test-slow test-all test-cuda test-megatron test-pure test-core test-core-live test-core-recorded record mutants check docs sbom bench sim grafana chart tools env env-dev env-cuda env-megatron requirements clean
 
 drill: env
 	$(BIN)/outrider drill --fault $(FAULTS) --seed $(SEED)
 
-# Three workers and a spare one for two cores: many tests wait. Tests stay together by file, in the
-# order of tests/conftest.py.
+# Three workers for two cores, because many tests wait. tests/support/suites.py forms the groups.
+PYTEST_WORKERS = $(BIN)/python -m pytest -n 3 --dist loadgroup --no-loadscope-reorder
 test: env-dev
-	$(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder
+	$(PYTEST_WORKERS) --suite quick
+
+# The other tests of this environment, with this commit's sample of each matrix.
+test-slow: env-dev
+	$(PYTEST_WORKERS) --suite slow
+
+test-all: env-dev
+	$(PYTEST_WORKERS)
+	$(MAKE) test-cuda test-megatron
 
 test-pure: env-dev
 	$(BIN)/python -m pytest -m "not real" -n 2

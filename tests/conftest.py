@@ -1,4 +1,4 @@
-"""Shared by all tests: settings of hypothesis, the skips that are expected, an etcd and images."""
+"""Shared by all tests: settings, an etcd and images."""
 
 import contextlib
 import gc
@@ -17,6 +17,8 @@ from hypothesis import HealthCheck, settings
 from drills.harness.etcd import EtcdCluster
 from drills.harness.processes import ChildProcesses, answers
 
+pytest_plugins = ["pytester", "support.suites"]
+
 # How fast examples run depends on the machine, not on the code. A run has the same examples as the
 # one before, so that a failure comes from a change; HYPOTHESIS_PROFILE=explore tries new ones.
 ANY_SPEED = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
@@ -30,55 +32,6 @@ os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 # Services log plain tracebacks. structlog's default draws each with its variables, for seconds.
 structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
 
-#: What a container may be denied, and no package can give. Any other skip is a missing program.
-EXPECTED_SKIPS = {
-    "the kernel has no Landlock",
-    "no mount namespaces",
-    "no right to make a namespace",
-    "no right to make network interfaces",
-    "users may not make namespaces here",
-    "journald does not run here",
-    "the checkout has no history",
-    "the exit code of a reaped process needs Linux 6.15",
-}
-
-
-#: Files that start a whole site and judge what it does in real time. They run one after another:
-#: side by side they would starve each other's witnesses, and they share ports and names of nodes.
-SITES = {
-    "test_any_launcher.py",
-    "test_campaign.py",
-    "test_console_site_real.py",
-    "test_drill_real.py",
-    "test_fault_to_repair_real.py",
-    "test_grafana_demo.py",
-    "test_grafana_live.py",
-    "test_install_guide.py",
-    "test_job_under_the_agent.py",
-    "test_large_job.py",
-    "test_nan_loss.py",
-    "test_ordinary_week_real.py",
-    "test_pods_real.py",
-    "test_tutorials.py",
-    "test_upgrade_real.py",
-}
-#: Folders whose files with real processes take minutes each.
-SLOW_FOLDERS = ("integrations", "job", "sdk", "docs", "deploy")
-#: Where tests only compute. A site takes most of the processor, which they do not mind.
-PATIENT_FOLDERS = ("core", "simulate", "replay", "inspect", "parsers")
-PATIENT_FILES = {"test_change_of_leader.py"}
-#: Files that load the same frameworks into their worker, which takes a quarter of a minute.
-TRAINERS = {"test_resume_anywhere.py", "test_same_numbers.py"}
-#: On two cores, a fourth worker for tests of any kind would starve those that run in real time. So
-#: it is a spare: after the sites it runs patient files, on the processor time that others leave.
-SPARE = "gw3"
-
-
-def is_patient(file: Path) -> bool:
-    folders = {file.parent.name, file.parent.parent.name}
-    in_folder = not folders.isdisjoint(PATIENT_FOLDERS) and not file.name.endswith("_real.py")
-    return in_folder or file.name in PATIENT_FILES
-
 
 def read_certificates_on_demand() -> None:
     """Let the tests' processes find the system's certificates in their folder, not in its bundle.
@@ -90,10 +43,8 @@ def read_certificates_on_demand() -> None:
         os.environ[variable] = os.devnull
 
 
-def pytest_configure(config):
+def pytest_configure():
     read_certificates_on_demand()
-    if hasattr(config, "workerinput") and config.workerinput["workerid"] == SPARE:
-        os.nice(5)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -107,85 +58,6 @@ def pytest_collection():
         gc.freeze()
         gc.enable()
         gc.set_threshold(10_000)  # frameworks are imported later, and simulations make many objects
-
-
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items):
-    """Run slow and patient files beside the sites; quick ones keep all workers busy to the end."""
-    real = {item.path for item in items if item.get_closest_marker("real")}
-    places = {name: place for place, name in enumerate(SLOW_FOLDERS)}
-
-    def order(item):
-        folder, is_real = item.path.parent.name, item.path in real
-        place = places.get(folder, len(places)) if is_real else len(places)
-        return item.path.name not in SITES, place, not is_patient(item.path), not is_real, item.path
-
-    items.sort(key=order)
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config, log):
-    """Give each file to one worker, and all of `SITES` to the same, and so `TRAINERS`."""
-    from xdist.scheduler import LoadFileScheduling
-
-    class Scheduling(LoadFileScheduling):
-        def _split_scope(self, nodeid):
-            file = super()._split_scope(nodeid)
-            name = Path(file).name
-            return "sites" if name in SITES else "trainers" if name in TRAINERS else file
-
-        def mark_test_complete(self, node, *arguments):
-            super().mark_test_complete(node, *arguments)
-            for spare in filter(self._is_spare, self.nodes):
-                if spare in self.registered_collections:
-                    self._reschedule(spare)
-
-        def _is_spare(self, node):
-            return node.gateway.id == SPARE and len(self.nodes) > 1
-
-        def _sites_are_left(self):
-            works = (self.workqueue, *self.assigned_work.values())
-            return not all(all(work.get("sites", {}).values()) for work in works)
-
-        def _assign_work_unit(self, node):
-            spare = self._is_spare(node)
-            if not self._sites_are_left():
-                fitting = (file for file in self.workqueue if is_patient(Path(file)) == spare)
-                if scope := next(fitting, None):
-                    self.workqueue.move_to_end(scope, last=False)
-                elif spare:
-                    node.shutdown()
-                    return
-            elif spare:
-                return
-            super()._assign_work_unit(node)
-
-    return Scheduling(config, log) if config.getoption("dist") == "loadfile" else None
-
-
-def pytest_addoption(parser):
-    parser.addoption(
-        "--strict-skips", action="store_true", help="fail a test that skips unexpectedly"
-    )
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item):
-    return _refuse_unexpected_skip((yield), item.config)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report(collector):
-    return _refuse_unexpected_skip((yield), collector.config)
-
-
-def _refuse_unexpected_skip(report, config):
-    if report.skipped and config.getoption("strict_skips") and not hasattr(report, "wasxfail"):
-        reason = report.longrepr[2].removeprefix("Skipped: ")
-        if reason not in EXPECTED_SKIPS:
-            report.outcome = "failed"
-            report.longrepr = f"unexpected skip: {reason}"
-    return report
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -22,7 +22,7 @@ from outrider.config.site import read_config
 from outrider.config.witness import WitnessSection
 from outrider.signals import Signal
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 
 
 def spans_of(body: bytes) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from support.slurm_site import SlurmSite
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 CONFIRM_SECONDS = 2.0
 #: A week's faults within minutes would reach the limits on actions.
 POLICY = """

@@ -21,7 +21,7 @@ from outrider.config.witness import WitnessSection
 from outrider.protocol.wire import SENT_HEADER, signal_id
 from outrider.signals import Signal, encode_batch
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 pytest.importorskip("selenium", reason="selenium is not installed")
 from console_browser import User  # noqa: E402  # it imports selenium
 

@@ -22,6 +22,8 @@ from outrider.config.site import read_config
 
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.site,
+    pytest.mark.slow,
     pytest.mark.skipif(bool(missing_tools()), reason="Prometheus is not installed"),
 ]
 SHIPPED = Path(__file__).parents[2] / "deploy" / "prometheus" / "prometheus.yml"

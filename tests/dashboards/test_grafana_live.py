@@ -31,6 +31,8 @@ from live_cluster import FAULT, Live, live
 MISSING = [*missing_tools(), *(tool for tool in ("cc", "env") if shutil.which(tool) is None)]
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.site,
+    pytest.mark.slow,
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)}"),
 ]
 PICTURES = Path(__file__).parents[2] / "out" / "screenshots"

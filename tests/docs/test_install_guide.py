@@ -15,7 +15,12 @@ import pytest
 
 from tests.support.launchers import plain_environment
 
-pytestmark = [pytest.mark.real, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.site,
+    pytest.mark.slow,
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
+]
 
 ROOT = Path(__file__).parents[2]
 GUIDE = ROOT / "docs/how-to/install.md"

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 DOCS = Path(__file__).parents[2] / "docs"
 ISOLATED = ("unshare", "--net", "--mount", "--uts", "--pid", "--mount-proc", "--kill-child")
 NEXT_BLOCK = "=== next block"

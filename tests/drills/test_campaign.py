@@ -185,6 +185,8 @@ def assert_all_end(text: str) -> None:
 
 
 @pytest.mark.real
+@pytest.mark.site
+@pytest.mark.slow
 def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
     tmp_path: Path,
 ) -> None:

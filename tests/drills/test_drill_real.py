@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 OUTRIDER = [sys.executable, "-m", "outrider.cli.shell", "drill"]
 
 

@@ -5,7 +5,7 @@ import pytest
 from testbed.large_job.scenario import LargeJob
 from testbed.large_job.site import LargeSite
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 
 #: Figure -> the most that it may be for each node. One list of all ranks or nodes for each node
 #: would be several times as much with 150 nodes. Both sizes are compared with these bounds, not

@@ -13,6 +13,8 @@ from testbed.pods.needs import missing_on_machine
 MISSING = missing_on_machine()
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.site,
+    pytest.mark.slow,
     pytest.mark.skipif(bool(MISSING), reason=f"needs {', '.join(MISSING)}"),
 ]
 #: Fault -> its incident. The job never gives its nodes back: only a broken node's pod is replaced.

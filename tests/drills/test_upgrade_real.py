@@ -20,7 +20,7 @@ from drills.harness.training.records import newest_step, read_run
 from drills.harness.training.site import NODES, WITNESSES, Site
 from outrider import __version__
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 SERVICES = (*(f"witness:{name}" for name in WITNESSES), "deliverer")
 
 

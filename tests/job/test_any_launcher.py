@@ -13,7 +13,7 @@ from drills.harness.processes import send_signal
 from drills.harness.settings import free_members, make_secrets, watch_settings
 from drills.harness.site_processes import SiteProcesses
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 WORLD = 4
 #: A rank: attaches, steps, and records its identity. Only its environment matters here, so it is
 #: spared the seconds that torch takes to load.

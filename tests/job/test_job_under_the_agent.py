@@ -14,7 +14,7 @@ from agent_site import Site
 
 from outrider.snapshots.restore import usable_sets
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 
 
 @pytest.fixture
