@@ -9,10 +9,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from drills.harness.etcd import EtcdCluster
 from drills.harness.processes import ChildProcesses, answers
@@ -25,6 +27,9 @@ ANY_SPEED = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 settings.register_profile("outrider", derandomize=True, **ANY_SPEED)
 settings.register_profile("explore", **ANY_SPEED)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "outrider"))
+if settings.default.derandomize:
+    # Hypothesis would draw on the constants of all modules that earlier tests have imported.
+    patch.object(providers, "is_local_module_file", lambda _: False).start()
 
 # Idle threads of torch would spin for milliseconds after each operation, on cores that others need.
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")

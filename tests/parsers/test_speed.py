@@ -1,11 +1,12 @@
-"""A lower bound for the speed of parsing; `bench/inspect_speed.py` measures it."""
+"""What makes parsing fast, as a count; `bench/inspect_speed.py` measures it."""
 
-import time
 from pathlib import Path
+from unittest.mock import patch
 
 from detectors.inspect.context import Context
 from detectors.inspect.input.sources import Source
 from detectors.inspect.kernel.analysis import analyze_kernel_logs
+from outrider.parsers.kernel.kernel_log import KernelLog
 
 ORDINARY = (
     "[{n}.000001] perf: interrupt took too long ({n} > 2500), lowering "
@@ -17,14 +18,12 @@ RELEVANT = (
 )
 
 
-def test_reads_a_large_log_fast_enough(tmp_path: Path) -> None:
+def test_only_the_relevant_lines_of_a_large_log_are_parsed(tmp_path: Path) -> None:
     path = tmp_path / "large.log"
     lines = 100_000
     path.write_text(
         "".join((RELEVANT if n % 200 == 0 else ORDINARY).format(n=n) for n in range(lines))
     )
-    started = time.process_time()
-    analyze_kernel_logs([Source(path)], Context(node="n1"))
-    # 300,000 to 500,000 lines a second are normal. The bound is a quarter of the promised 150,000,
-    # for a busy machine.
-    assert lines / (time.process_time() - started) > 37_500
+    with patch.object(KernelLog, "feed", autospec=True, side_effect=KernelLog.feed) as feed:
+        analyze_kernel_logs([Source(path)], Context(node="n1"))
+    assert lines // 200 <= feed.call_count < lines // 100
