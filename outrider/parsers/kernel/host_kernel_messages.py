@@ -426,13 +426,15 @@ def read_failed_probe(text: str) -> Signal | None:
 
 
 _PCI: Final = r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]"
+#: Only at the start of a word: a search would try a long one again from each of its letters.
+_DRIVER: Final = r"(?<![\w-])(?P<driver>[\w-]+)"
 _AER: Final = re.compile(
-    rf"(?:(?P<driver>[\w-]+) )?(?P<port>{_PCI}): (?:AER|PCIe Bus Error): .*?"
+    rf"(?:{_DRIVER} )?(?P<port>{_PCI}): (?:AER|PCIe Bus Error): .*?"
     rf"(?P<severity>Correct(?:ed|able)|Uncorrect(?:ed|able))(?: (?P<fatal>\((?:Non-)?Fatal\)))?"
     rf"(?: error(?: message)? received)?(?:(?: from|:) (?P<device>{_PCI}))?(?:[ ,:]|$)"
 )
 _BUS_ERROR: Final = re.compile(
-    rf"(?:(?P<driver>[\w-]+) )?(?P<device>{_PCI}): PCIe Bus Error: "
+    rf"(?:{_DRIVER} )?(?P<device>{_PCI}): PCIe Bus Error: "
     rf"severity=(?P<severity>Correct(?:ed|able)|Uncorrect(?:ed|able)) ?"
     rf"(?P<fatal>\(Fatal\)|\(Non-Fatal\))?"
 )
@@ -440,11 +442,11 @@ _BUS_ERROR: Final = re.compile(
 _NO_DEVICE: Final = "0000:00:00.0"
 #: The driver of a device below a port with an error cannot bring the device back.
 _NOT_RECOVERED: Final = re.compile(
-    rf"(?P<driver>[\w-]+) (?P<device>{_PCI}): "
+    rf"{_DRIVER} (?P<device>{_PCI}): "
     rf"(?:AER: can't recover|device has no AER-aware driver|can't recover \()"
 )
 _DPC: Final = re.compile(
-    rf"(?:(?P<driver>[\w-]+) )?(?P<device>{_PCI})(?::pcie\d+)?: (?:DPC: containment event"
+    rf"(?:{_DRIVER} )?(?P<device>{_PCI})(?::pcie\d+)?: (?:DPC: containment event"
     r"|Unable to change power state from \w+ to D0, device inaccessible"
     rf"|(?:pciehp: )?[Ss]lot\(\S+\): (?:Link Down|Card not present))"
 )
