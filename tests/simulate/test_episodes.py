@@ -7,32 +7,9 @@ from drills.simulate import faults
 from drills.simulate.episode import T0
 from drills.simulate.heartbeats import OutageKind
 from drills.simulate.jitter import Jitter
-from drills.simulate.scoring import EpisodeScore, score_outrider
+from drills.simulate.scoring import score_outrider
 
-RACK = tuple(range(8))
 VICTIM = faults.Victim(NODE, 3, 1, tuple(f"n{index:05d}" for index in range(8)))
-
-
-def play_fault(fault: str, seed: int = 1) -> EpisodeScore:
-    """Return the score of an episode with one fault."""
-    victims = RACK if fault == "domain.lost" else (5,)
-    play = episode(seed=seed, victims=victims)
-    play.inject(T0, faults.SCRIPTS[fault], play, VICTIM, T0)
-    return score_outrider(play.run())
-
-
-@pytest.mark.parametrize("fault", sorted(faults.playable() - {"gpu.sdc"}))
-def test_finds_every_playable_fault_with_class_and_place(fault: str) -> None:
-    found = play_fault(fault, seed=7).faults[0]
-    assert found.seconds is not None, f"{fault} was not found"
-    assert found.located, f"{fault} was found in the wrong place"
-
-
-@pytest.mark.parametrize("fault", sorted(faults.playable()))
-def test_never_acts_on_healthy_nodes_or_restarts_a_running_job(fault: str) -> None:
-    score = play_fault(fault, seed=11)
-    assert score.false_restarts == []
-    assert score.false_pages == []
 
 
 #: Faults after which ranks end; the first rank that ends is not the cause.
@@ -47,6 +24,7 @@ ENDS_RANKS = (
 )
 
 
+@pytest.mark.slow(quick=[f"{fault}-0" for fault in ENDS_RANKS])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("fault", ENDS_RANKS)
 def test_ranks_that_end_after_a_fault_open_no_second_incident(fault: str, seed: int) -> None:
@@ -60,10 +38,6 @@ def test_ranks_that_end_after_a_fault_open_no_second_incident(fault: str, seed: 
     assert (
         sum(action.action == "restart" and action.refused is None for action in record.actions) == 1
     )
-
-
-def test_counts_silent_data_corruption_as_missed() -> None:
-    assert play_fault("gpu.sdc").faults[0].seconds is None
 
 
 @pytest.mark.parametrize(

@@ -49,6 +49,7 @@ def test_the_detector_names_the_rank_that_stopped(kind: HangKind, ahead: bool) -
     assert right >= 0.97 * hangs
 
 
+@pytest.mark.slow(quick=["rack cut off, job steps"])
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=[scenario.name for scenario in SCENARIOS])
 def test_a_partition_or_stall_of_the_monitoring_restarts_no_job(scenario: Scenario) -> None:
     result = run_scenario(scenario)

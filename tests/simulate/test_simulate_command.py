@@ -59,6 +59,7 @@ def test_the_result_depends_on_the_seed_only() -> None:
     assert first == again != other
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_the_result_does_not_depend_on_hash_order() -> None:
     code = "import sys; from outrider.cli.shell import main; main(sys.argv[1:])"
@@ -86,6 +87,7 @@ def test_plays_a_single_episode_again() -> None:
     assert any(line.get("event") == "confirmed" for line in lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["agent", "node", "host"])
 def test_pauses_up_to_8_seconds_never_cause_a_restart(kind: str) -> None:
     result = json.loads(
@@ -99,6 +101,7 @@ def test_pauses_up_to_8_seconds_never_cause_a_restart(kind: str) -> None:
     assert result["baselines"]["phi_accrual_akka"]["false_restarts"] == pytest.approx(37, abs=2)
 
 
+@pytest.mark.slow
 def test_a_policy_file_changes_the_limits(tmp_path: Path) -> None:
     file = tmp_path / "policy.toml"
     file.write_text("[policy]\nhard_limit_seconds = 6.0\n")
@@ -143,6 +146,7 @@ def test_a_crash_of_the_detector_names_seed_and_episode(monkeypatch: pytest.Monk
         run(SMALL)
 
 
+@pytest.mark.slow
 def test_prints_tables_and_assumptions_and_writes_a_picture(tmp_path: Path) -> None:
     picture = tmp_path / "run.svg"
     text = run(f"{SMALL} --plot {picture}")
