@@ -52,6 +52,7 @@ def test_the_names_can_be_imported_and_warn_their_user(module):
     assert done.returncode == 0 and b"is deprecated: use " in done.stderr
 
 
+@pytest.mark.slow
 def test_a_moved_module_is_the_same_under_both_names():
     """In another process: once imported here, an old name would not warn in later tests."""
     program = (

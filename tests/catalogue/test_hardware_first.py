@@ -34,6 +34,7 @@ def first_fault(*lines: str, steps=("step 1 loss 2.0", "step 2 loss 1.9")) -> st
     return json.loads(done.stdout.partition("\n")[0])["fault"]
 
 
+@pytest.mark.slow(quick=["cuda_memory_error"])
 @pytest.mark.parametrize("name", ERRORS)
 def test_error_inside_another_message_keeps_its_entry(name: str) -> None:
     form, words = ERRORS[name]
@@ -43,6 +44,7 @@ def test_error_inside_another_message_keeps_its_entry(name: str) -> None:
         assert found and found.message.name == name, entry.name
 
 
+@pytest.mark.slow(quick=[ERRORS["cuda_memory_error"][1]])
 @pytest.mark.parametrize("line", [*(words for _, words in ERRORS.values()), RETRIES_EXCEEDED])
 def test_error_in_a_running_job_comes_before_later_messages(line: str) -> None:
     fault = first_fault(line)

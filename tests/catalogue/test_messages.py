@@ -52,6 +52,7 @@ def test_entry_is_complete_and_matches_its_examples_alone(entry: KnownMessage) -
         assert entry_of(text, entry) is not entry, text
 
 
+@pytest.mark.slow
 def test_order_of_the_files_decides_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     entries = {
         log: tuple(sorted(MESSAGES.of(log), key=lambda entry: entry.file, reverse=True))

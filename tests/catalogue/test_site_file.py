@@ -1,11 +1,10 @@
 """Every command with `--config` checks the whole file and applies its overrides."""
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from support.in_process import outrider
 
 TRACE = [
     {
@@ -33,15 +32,6 @@ COMMANDS = {
     "simulate": ["simulate", "--nodes", "8", "--days", "0.01", "--mix", "none"],
     "topology": ["topology"],
 }
-
-
-def outrider(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "outrider.cli.shell", *arguments],
-        capture_output=True,
-        text=True,
-        timeout=120,
-    )
 
 
 @pytest.fixture

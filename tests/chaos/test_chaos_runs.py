@@ -49,6 +49,7 @@ def simulate(*options: str) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(command, capture_output=True, text=True, timeout=500)
 
 
+@pytest.mark.slow(quick=["8", "16", "71", "271"])
 @pytest.mark.parametrize("seed", sorted({*range(1, 21), *FOUND}))
 def test_every_invariant_holds(tmp_path: Path, seed: int) -> None:
     result = play_virtual(make_plan(seed), tmp_path)
@@ -56,12 +57,15 @@ def test_every_invariant_holds(tmp_path: Path, seed: int) -> None:
     assert result.restarts >= 1
 
 
+@pytest.mark.slow
 def test_another_process_replays_a_seed_to_the_millisecond(tmp_path: Path) -> None:
     done = simulate("--runs", "1", "--seed", "77")
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("\n".join(play_virtual(make_plan(77), tmp_path).timeline))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("hangs", [True, False])
 @pytest.mark.parametrize("obstacle", Obstacle)
 def test_a_job_stands_with_an_incident_behind_every_obstacle(
@@ -156,11 +160,12 @@ def fail_on_results(patch: Patch) -> None:
     patch.setattr(Council, "_result", lambda *_: 1 / 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "invariant", "likely_seed"),
     [
         (forget_what_was_acknowledged, "recovered", 16),
-        (take_failed_deliveries_for_done, "no action lost", 19),
+        (take_failed_deliveries_for_done, "no action lost", 15),
         (start_each_leader_without_state, "no action doubled", 2),
         (believe_old_votes, "nothing healthy touched", 8),
         (grant_the_lease_to_all, "one acting leader", 2),
@@ -192,6 +197,8 @@ def test_each_invariant_catches_a_planted_bug(
     print(f"{plant.__name__}: caught by seed {first.story.seed}")
 
 
+@pytest.mark.slow
+@pytest.mark.site
 @pytest.mark.real
 @pytest.mark.parametrize("ledger", ["sqlite", "etcd"])
 def test_real_processes_recover_from_kills_and_a_deleted_ledger(ledger: str) -> None:

@@ -67,7 +67,7 @@ class RealSlurm:
         pass
 
 
-@pytest.fixture(params=["model", pytest.param("real", marks=pytest.mark.real)])
+@pytest.fixture(params=["model", pytest.param("real", marks=[pytest.mark.real, pytest.mark.slow])])
 def slurm(request, tmp_path, monkeypatch):
     if request.param == "model":
         yield ModelledSlurm(tmp_path)

@@ -119,18 +119,21 @@ FOUND_AMONG_OTHERS = {
 }
 
 
+@pytest.mark.slow(quick=["44", "272"])
 @pytest.mark.parametrize("seed", FOUND)
 def test_every_invariant_holds_on_a_cluster_of_its_own(tmp_path, seed):
     result = play_virtual(make_own_week(seed), tmp_path)
     assert result.violations == [], "\n".join([FOUND[seed], *result.timeline])
 
 
+@pytest.mark.slow(quick=["40023", "46833"])
 @pytest.mark.parametrize("seed", FOUND_AMONG_OTHERS)
 def test_every_invariant_holds_among_other_users(tmp_path, seed):
     result = play_virtual(make_week(seed), tmp_path)
     assert result.violations == [], "\n".join([FOUND_AMONG_OTHERS[seed], *result.timeline])
 
 
+@pytest.mark.slow
 def test_another_process_plays_the_same_week(tmp_path):
     options = ["simulate", "--chaos", "--weeks", "--runs", "1", "--seed", "3"]
     command = [sys.executable, "-m", "outrider.cli.shell", *options]
@@ -197,6 +200,7 @@ PUT_BACK = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("plant", "invariant", "seed"), PUT_BACK)
 def test_a_fault_that_is_put_back_is_found(tmp_path, monkeypatch, plant, invariant, seed):
     assert not play_virtual(make_own_week(seed), tmp_path).violations
@@ -342,6 +346,7 @@ PUT_BACK_AMONG_OTHERS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("plant", "invariant", "seed"), PUT_BACK_AMONG_OTHERS)
 def test_a_fault_on_a_shared_cluster_is_found(tmp_path, monkeypatch, plant, invariant, seed):
     assert not play_virtual(make_week(seed), tmp_path).violations

@@ -155,6 +155,7 @@ def test_the_search_finds_a_command_that_is_built_by_hand(source: str) -> None:
     assert list(built_by_hand(source))
 
 
+@pytest.mark.slow
 def test_no_command_is_built_without_the_functions_that_quote() -> None:
     packages = ("alerts", "collectors", "dashboards", "detectors", "drills", "outrider")
     found = [

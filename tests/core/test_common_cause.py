@@ -5,7 +5,6 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from reference_blame import ReferenceBlame
-from support.examples import examples
 
 from detectors.core.cluster.topology import Topology
 from detectors.core.rules.analysis.common_cause import common_causes, most_reported
@@ -172,7 +171,7 @@ def sites(draw: st.DrawFn) -> Fleet:
 
 
 @given(fleet=sites(), data=st.data())
-@settings(max_examples=examples(150), deadline=None)
+@settings(max_examples=150, deadline=None)
 def test_blame_agrees_with_the_reference_implementation(fleet: Fleet, data: st.DataObject) -> None:
     reference, topology = ReferenceBlame(fleet), Topology(fleet)
     parts = [part for part in reference.graph if part[0] in ("node", "port")]

@@ -24,6 +24,9 @@ def forgotten_incident(fault):
     return cluster
 
 
+@pytest.mark.slow(
+    quick=["node.lost", "job.hang", "gpu.thermal", "monitor.witness_lost", "storage.hang"]
+)
 @pytest.mark.parametrize("fault", sorted(FAULTS.keys() - {"job.standing"}))
 def test_an_incident_ends_as_declared(fault):
     ends = set(FAULTS[fault].ends)

@@ -12,7 +12,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.councils import successor_of
-from support.examples import examples
 
 from detectors.core.leader.council import Council
 from detectors.core.leader.stored_state import encode_state
@@ -24,7 +23,7 @@ from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, Decision, IncidentChange, Vote, WitnessView
 from outrider.signals import Signal
 
-EXAMPLES = examples(int(os.environ.get("HYPOTHESIS_EXAMPLES", "40")))
+EXAMPLES = int(os.environ.get("HYPOTHESIS_EXAMPLES", "40"))
 checked = settings(
     max_examples=EXAMPLES, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -146,6 +145,7 @@ noise = st.one_of(
 )
 
 
+@pytest.mark.slow
 @checked
 @given(st.lists(lost_beats, max_size=4))
 def test_lost_heartbeats_cause_no_action_while_the_job_makes_steps(
@@ -156,6 +156,7 @@ def test_lost_heartbeats_cause_no_action_while_the_job_makes_steps(
     assert not TAKES_OUT & {line["action"] for line in lines if line["event"] == "action"}
 
 
+@pytest.mark.slow
 @checked
 @given(short_freeze, st.lists(noise, max_size=3))
 def test_freeze_of_a_host_up_to_20_s_causes_no_action(
@@ -166,6 +167,7 @@ def test_freeze_of_a_host_up_to_20_s_causes_no_action(
     assert not TAKES_OUT & {line["action"] for line in lines if line["event"] == "action"}
 
 
+@pytest.mark.slow
 @checked
 @given(
     st.sampled_from(WITNESSES),
@@ -185,6 +187,7 @@ def test_one_witness_alone_cannot_confirm_a_node(
     assert not TAKES_OUT & {line["action"] for line in lines if line["event"] == "action"}
 
 
+@pytest.mark.slow
 @checked
 @given(
     st.sampled_from(NODES[:5]),
@@ -234,6 +237,7 @@ def test_lost_node_is_confirmed_within_the_bound(
         )
 
 
+@pytest.mark.slow
 @checked
 @given(
     st.lists(st.sampled_from(NODES), min_size=5, max_size=7, unique=True), times, st.floats(0, 0.5)
@@ -251,6 +255,7 @@ def test_mass_failure_brake_stops_all_quarantines(
     assert any(line["fault"] == "monitor.blind" and line["event"] == "confirmed" for line in lines)
 
 
+@pytest.mark.slow
 @checked
 @given(st.sampled_from(NODES[:5]), times, st.integers(2, 5))
 def test_sign_of_life_never_raises_the_response(node: str, t: float, repeats: int) -> None:
@@ -279,6 +284,7 @@ def test_sign_of_life_never_raises_the_response(node: str, t: float, repeats: in
         assert height(alive, until) <= height(bare, until)
 
 
+@pytest.mark.slow
 @checked
 @given(st.sampled_from(NODES), times, st.floats(1, 40))
 def test_node_in_maintenance_is_ignored_until_its_end(node: str, t: float, after: float) -> None:
@@ -425,6 +431,7 @@ def test_new_leader_continues_with_the_state_of_the_old_one() -> None:
     assert successor.state.recovery.fence == replay.council.state.recovery.fence > 0
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_decisions_do_not_depend_on_the_hash_seed(tmp_path: Path) -> None:
     signals = [

@@ -10,10 +10,10 @@ import os
 from collections import Counter
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from support.examples import examples
 
 from detectors.core.leader.council import Council
 from detectors.core.rules.hosts.silent_nodes import SilenceRule
@@ -24,7 +24,7 @@ from outrider.fleet import Fleet, Node
 from outrider.incidents import Action, IncidentChange, Vote, WitnessView
 from outrider.signals import Signal
 
-EXAMPLES = examples(int(os.environ.get("HYPOTHESIS_EXAMPLES", "40")))
+EXAMPLES = int(os.environ.get("HYPOTHESIS_EXAMPLES", "40"))
 MEMBERS = [f"n{index}" for index in range(1, 6)]
 TAKES_OUT = {"quarantine", "drain", "restart"}
 SILENT = {"node.lost", "node.hung"}
@@ -196,6 +196,7 @@ def of_nodes(decisions: list[Any]) -> list[tuple[str, str, float]]:
     return [(change.fault, str(change.subject.node), change.t) for change in reported]
 
 
+@pytest.mark.slow
 @checked
 @given(
     st.dictionaries(st.sampled_from(MEMBERS), st.floats(-1e6, 1e6), max_size=5),
@@ -245,6 +246,7 @@ def test_i4_clocks_of_other_machines_do_not_matter(
     assert play(steps, rates) == play({}, {})
 
 
+@pytest.mark.slow
 @checked
 @given(
     st.lists(st.sampled_from(range(5)), min_size=1, max_size=2, unique=True),
@@ -346,6 +348,7 @@ def test_i7_delayed_votes_do_not_change_the_verdict(data: st.DataObject, death: 
     assert confirmed == ([("node.lost", "n1")] if death else [])
 
 
+@pytest.mark.slow
 @checked
 @given(
     st.sampled_from(MEMBERS),

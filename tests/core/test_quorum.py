@@ -4,7 +4,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from support.examples import examples
 from support.votes import make_vote
 
 from detectors.core.leader.incidents import quorum as quorum_module
@@ -100,7 +99,7 @@ opinions = st.tuples(
 view_reports = st.tuples(st.sampled_from(NAMES), st.booleans(), st.floats(0, 20))
 
 
-@settings(max_examples=examples(400), deadline=None)
+@settings(max_examples=400, deadline=None)
 @given(
     st.integers(1, 5),
     st.booleans(),
@@ -126,7 +125,7 @@ def test_quorum_agrees_with_the_reference_implementation(
     assert quorum.tally(ballot, now).outcome is reference(size, ballot, views, now)
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=200, deadline=None)
 @given(st.sampled_from([3, 5]), st.integers(0, 2), st.booleans())
 def test_a_minority_confirms_nothing(size: int, count: int, silence: bool) -> None:
     quorum, ballot = Quorum(NAMES[:size]), Ballot("node.lost|node=n1|b", 0.0)
@@ -158,7 +157,7 @@ def test_witness_without_views_is_lost_only_if_the_others_send_them() -> None:
     assert lost["w3"] is not None and lost["w3"][0] == "monitor.witness_lost" and lost["w1"] is None
 
 
-@settings(max_examples=examples(200), deadline=None)
+@settings(max_examples=200, deadline=None)
 @given(
     st.sampled_from([3, 5]),
     st.lists(st.sampled_from(["watch", "page", "restart"]), min_size=5, max_size=5),

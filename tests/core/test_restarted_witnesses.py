@@ -3,7 +3,6 @@
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.examples import examples
 
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import Policy
@@ -29,7 +28,7 @@ def run_with_restarts(cluster: Cluster, restarts: Restarts, fault_t: float, unti
     cluster.run(fault_t + until - cluster.now)
 
 
-@settings(max_examples=examples(40))
+@settings(max_examples=40)
 @given(restarts=RESTARTS, has_job=st.booleans())
 def test_a_lost_node_is_confirmed(restarts: Restarts, has_job: bool) -> None:
     cluster = Cluster()
@@ -46,7 +45,8 @@ def test_a_lost_node_is_confirmed(restarts: Restarts, has_job: bool) -> None:
     assert {change.subject.node for change in cluster.changes("confirmed")} == {node}
 
 
-@settings(max_examples=examples(40))
+@pytest.mark.slow
+@settings(max_examples=40)
 @given(restarts=RESTARTS, back=st.floats(12.0, 60.0).map(round))
 def test_a_lost_domain_is_over_when_its_nodes_return(restarts: Restarts, back: int) -> None:
     fleet = small_fleet(nodes=16, spares=8, rack=lambda index: f"r{index // 4}")
@@ -66,7 +66,7 @@ def test_a_lost_domain_is_over_when_its_nodes_return(restarts: Restarts, back: i
     assert (last.fault, last.subject.node) == ("node.lost", "n14"), "the next fault is seen"
 
 
-@settings(max_examples=examples(40))
+@settings(max_examples=40)
 @given(restarts=RESTARTS, rank=st.integers(0, 3))
 def test_a_killed_rank_is_confirmed(restarts: Restarts, rank: int) -> None:
     cluster = Cluster()
@@ -77,7 +77,7 @@ def test_a_killed_rank_is_confirmed(restarts: Restarts, rank: int) -> None:
     assert cluster.confirmed() == ["job.rank_exit"]
 
 
-@settings(max_examples=examples(40))
+@settings(max_examples=40)
 @given(restarts=RESTARTS)
 def test_a_hang_is_noticed_and_over_when_the_job_steps(restarts: Restarts) -> None:
     cluster = Cluster()

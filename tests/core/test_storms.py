@@ -26,6 +26,7 @@ def cost(name, nodes):
     return lines, site.vote_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STORMS)
 def test_ten_times_the_nodes_cost_about_ten_times_as_much(name):
     for small, large in zip(cost(name, 10), cost(name, 100), strict=True):
@@ -51,6 +52,7 @@ def test_a_file_server_that_hangs_for_all_nodes_is_one_incident_until_it_answers
     assert site.open_incidents == 0
 
 
+@pytest.mark.slow
 def test_a_fault_of_every_node_orders_few_snapshots_and_one_before_each_restart():
     site = StormSite(100)
     site.play(STORMS["NVLinks fail"])

@@ -3,7 +3,6 @@
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.examples import examples
 
 from alerts.webhook_schema import read_message
 from detectors.witness.webhook_bodies import action_row
@@ -20,7 +19,7 @@ def is_restarted(cluster: Cluster, launch: str) -> bool:
     )
 
 
-@settings(max_examples=examples(40))
+@settings(max_examples=40)
 @given(
     starts=st.lists(st.integers(1, 7), min_size=2, max_size=4),
     rank=st.integers(0, 3),

@@ -1,8 +1,8 @@
 """A node that repeatedly falls silent is reported as unstable once, and no action is taken."""
 
+import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
-from support.examples import examples
 
 from detectors.core.cluster.state import ClusterState
 from detectors.core.rules.base import RuleContext
@@ -57,6 +57,7 @@ def test_node_without_further_silences_is_stable_again() -> None:
     assert [event for event, _ in unstable(cluster)] == ["suspected", "refuted"]
 
 
+@pytest.mark.slow
 def test_pages_once_for_a_node_that_is_unstable_for_half_an_hour() -> None:
     cluster = Cluster(step_s=30.0)
     cluster.run(10)
@@ -108,7 +109,7 @@ def test_unstable_node_can_still_be_lost() -> None:
 gaps = st.lists(st.tuples(st.floats(4.0, 40.0), st.floats(1.0, 7200.0)), min_size=1, max_size=40)
 
 
-@settings(max_examples=examples(200), deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(gaps)
 @example([(4.0, 1670.0), (40.0, 1.0), (29.0, 1.0), (29.0, 1.0), (29.0, 120.0), (4.0, 5.0)])
 def test_each_series_of_silences_is_reported_once_and_ends_after_a_calm(

@@ -58,6 +58,7 @@ PROGRAMS = (
 )
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.slow,
     pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {PROGRAMS}"),
 ]
 ROOT = Path(__file__).parents[2]

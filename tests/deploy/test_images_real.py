@@ -21,6 +21,7 @@ from testbed.pods.images import PARTS, archives
 
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.slow,
     pytest.mark.skipif(
         not shutil.which("buildah") or os.geteuid(), reason="needs buildah and root"
     ),

@@ -65,6 +65,7 @@ def python(project: Path, path: str, *words: str) -> subprocess.CompletedProcess
 
 
 @pytest.mark.real
+@pytest.mark.slow
 def test_the_wheel_has_namespace_packages_lower_bounds_and_all_extras(installed: Path) -> None:
     assert {path.name for path in installed.glob("*/") if "." not in path.name} == {
         "outrider",
@@ -86,6 +87,7 @@ def test_the_wheel_has_namespace_packages_lower_bounds_and_all_extras(installed:
 
 
 @pytest.mark.real
+@pytest.mark.slow
 def test_a_project_and_outrider_each_find_their_own_modules(installed: Path, project: Path) -> None:
     path = f".:{project}:{installed}"
     found = f"found {{'project'}} {path}"
@@ -98,6 +100,7 @@ def test_a_project_and_outrider_each_find_their_own_modules(installed: Path, pro
 
 
 @pytest.mark.real
+@pytest.mark.slow
 def test_the_campaign_in_pods_asks_for_a_clone(installed: Path, tmp_path: Path) -> None:
     (tmp_path / "testbed.py").touch()  # hides the clone's, which an editable installation finds
     drill = ("drill", "--campaign", "1", "--scheduler", "kubernetes", "--out", "out")

@@ -31,6 +31,7 @@ ssh() {
 """
 
 
+@pytest.mark.slow
 def test_each_command_succeeds(tmp_path: Path) -> None:
     if subprocess.run(["unshare", "--net", "--mount", "true"], check=False).returncode:
         pytest.skip("no right to make a namespace")

@@ -50,6 +50,7 @@ def test_both_pages_show_the_same_script():
     assert example("README.md") == example("docs/sdk.md")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [["--watch"], []], ids=["watched", "launcher alone"])
 def test_it_resumes_at_its_last_step_with_the_same_losses(tmp_path, without_outrider, options):
     pid = "import os\nopen('pid', 'w').write(str(os.getpid()))\n"

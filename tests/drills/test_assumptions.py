@@ -18,6 +18,7 @@ from drills.job.findings import ASSUMPTIONS, read_finding
 pytestmark = pytest.mark.real
 
 
+@pytest.mark.slow
 def test_every_probe_runs_on_the_simulated_device_and_no_line_claims_a_gpu(tmp_path: Path) -> None:
     found = asyncio.run(check_assumptions("simulated", tmp_path, print))
     assert [result.name for result in found] == list(ASSUMPTIONS)
@@ -33,6 +34,7 @@ def test_a_probe_without_a_result_does_not_pass(tmp_path: Path) -> None:
     assert found.line().startswith("unknown: the last step can be copied")
 
 
+@pytest.mark.slow
 def test_without_gpus_one_line_says_so_and_nothing_is_written(tmp_path: Path) -> None:
     words = ["drill", "--device", "cuda", "--out", str(tmp_path / "out")]
     done = subprocess.run(

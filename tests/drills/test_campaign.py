@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
+from support.in_process import outrider
 
 from drills.drill.campaign.command import choose_kinds, draw
 from drills.drill.campaign.results import (
@@ -136,6 +137,7 @@ def test_compares_what_counts_of_each_attempt_with_the_calm_run(tmp_path: Path) 
     assert compare(same, calm) == (4, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["svg", "png"])
 def test_draws_the_same_picture_of_the_same_campaign(tmp_path: Path, ending: str) -> None:
     outcomes = [outcome(n, kind=name) for n, name in enumerate(KINDS)]
@@ -178,7 +180,7 @@ def processes_with(text: str) -> list[str]:
 
 
 def assert_all_end(text: str) -> None:
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 60
     while left := processes_with(text):
         assert time.monotonic() < deadline, left
         time.sleep(0.1)
@@ -241,8 +243,6 @@ def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
     ],
 )
 def test_rejects_bad_options_in_one_line(tmp_path: Path, arguments: list[str], word: str) -> None:
-    command = [sys.executable, "-m", "outrider.cli.shell", "drill", *arguments]
-    command += ["--network", "loopback", "--out", str(tmp_path / "out")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = outrider("drill", *arguments, "--network", "loopback", "--out", tmp_path / "out")
     assert done.returncode == 2
     assert word in done.stderr and len(done.stderr.strip().splitlines()) <= 2

@@ -94,6 +94,7 @@ def test_the_first_live_steps_continue_the_past_without_a_gap(fleet: DemoFleet) 
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", EXPECTED)
 def test_faults_are_found_by_the_real_rules(fleet: DemoFleet, fault: str) -> None:
     section = fleet.config.get(FleetSection)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
+pytestmark = pytest.mark.real
 OUTRIDER = [sys.executable, "-m", "outrider.cli.shell", "drill"]
 
 
@@ -43,6 +43,8 @@ def credentials_in(folder: Path) -> list[Path]:
     return [*folder.rglob("*secret*"), *logs]
 
 
+@pytest.mark.site
+@pytest.mark.slow
 def test_recovers_from_a_killed_rank_with_identical_training(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     done = drill("--fault", "kill", "--json", "--out", str(tmp_path / "drill"))
@@ -68,6 +70,8 @@ def test_recovers_from_a_killed_rank_with_identical_training(tmp_path: Path) -> 
     assert processes_in(tmp_path) == []
 
 
+@pytest.mark.site
+@pytest.mark.slow
 def test_an_interrupted_drill_leaves_no_process(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     child = subprocess.Popen(
@@ -89,6 +93,7 @@ def test_an_interrupted_drill_leaves_no_process(tmp_path: Path) -> None:
     assert processes_in(tmp_path) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "word"),
     [
@@ -104,6 +109,7 @@ def test_rejects_bad_options_in_one_line(arguments: list[str], word: str) -> Non
     assert word in done.stderr and len(done.stderr.strip().splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_does_not_empty_a_folder_of_other_files(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("mine")
     done = drill("--out", str(tmp_path))
@@ -111,6 +117,7 @@ def test_does_not_empty_a_folder_of_other_files(tmp_path: Path) -> None:
     assert (tmp_path / "thesis.txt").read_text() == "mine"
 
 
+@pytest.mark.slow
 def test_reports_missing_torch_in_one_line(tmp_path: Path) -> None:
     (tmp_path / "torch.py").write_text("raise ImportError('No module named torch')\n")
     done = drill("--out", str(tmp_path / "drill"), env=os.environ | {"PYTHONPATH": str(tmp_path)})

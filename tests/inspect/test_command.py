@@ -5,8 +5,8 @@ import gzip
 import json
 import lzma
 import random
+import shutil
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
+from support.in_process import outrider
 
 from detectors.inspect.command import inspect
 from detectors.inspect.input import sources
@@ -37,18 +38,11 @@ def call(*arguments: str | Path, stdin: bytes | None = None) -> Result:
 
 
 def run(*arguments: str | Path, stdin: bytes | None = None) -> tuple[int, list[dict], str]:
-    """Return exit status, findings and standard error of the command, run by a shell."""
-    command = [
-        sys.executable,
-        "-m",
-        "outrider.cli.shell",
-        "inspect",
-        *(str(argument) for argument in arguments),
-    ]
-    done = subprocess.run(command, input=stdin, capture_output=True, timeout=60)
-    lines = done.stdout.decode().splitlines()
+    """Return exit status, findings and standard error of the command."""
+    done = outrider("inspect", *arguments, stdin=stdin)
+    lines = done.stdout.splitlines()
     found = [json.loads(line) for line in lines] if "--json" in arguments else []
-    return done.returncode, found, done.stderr.decode()
+    return done.returncode, found, done.stderr
 
 
 @pytest.fixture
@@ -147,10 +141,12 @@ def test_names_what_reads_zstd_if_nothing_can(
 
 
 def pack_zstd(content: bytes) -> bytes:
-    command = ["zstd", "-qc"]
-    return subprocess.run(command, input=content, capture_output=True, timeout=30).stdout
+    if shutil.which("zstd") is None:
+        pytest.skip("zstd is not installed")
+    return subprocess.check_output(["zstd", "-qc"], input=content)
 
 
+@pytest.mark.slow(quick=["gzip"])
 @pytest.mark.parametrize(
     "pack", [gzip.compress, lzma.compress, pack_zstd], ids=["gzip", "xz", "zstd"]
 )

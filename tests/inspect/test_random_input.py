@@ -13,7 +13,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from inspect_cases import findings_of
-from support.examples import examples
 
 from detectors.inspect.context import make_context
 from detectors.inspect.findings import Finding
@@ -98,7 +97,8 @@ def check(found: list[Finding]) -> None:
         assert len(shown["evidence"]) <= 20
 
 
-@settings(max_examples=examples(120), deadline=None)
+@pytest.mark.slow
+@settings(max_examples=120, deadline=None)
 @given(
     st.lists(st.sampled_from(LOG_LINES) | st.text(max_size=60), max_size=40),
     st.sampled_from(CONTEXTS),
@@ -107,7 +107,7 @@ def test_analyzes_log_lines_in_any_order(lines: list[str], context: dict[str, An
     check(analyzed("\n".join(lines) + "\n", context, "train_log"))
 
 
-@settings(max_examples=examples(80), deadline=None)
+@settings(max_examples=80, deadline=None)
 @given(
     st.lists(st.sampled_from(DUMP_LINES) | st.text(max_size=60), max_size=60),
     st.sampled_from(CONTEXTS),
@@ -121,12 +121,13 @@ def test_analyzes_or_refuses_stack_lines_in_any_order(
         assert "\n" not in str(error)
 
 
-@settings(max_examples=examples(80), deadline=None)
+@settings(max_examples=80, deadline=None)
 @given(st.lists(st.sampled_from(RECORDS), min_size=1, max_size=12), st.sampled_from(CONTEXTS))
 def test_analyzes_any_mixture_of_flight_records(lines: list[str], context: dict[str, Any]) -> None:
     check(analyzed("\n".join(lines) + "\n", context, "dump"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "known", "rules"),
     [
@@ -139,7 +140,7 @@ def test_analyzes_any_mixture_of_flight_records(lines: list[str], context: dict[
 def test_analyzes_or_refuses_damaged_lines(
     kind: str, known: list[str], rules: list[re.Pattern[str]]
 ) -> None:
-    @settings(max_examples=examples(100), deadline=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=100, deadline=None, suppress_health_check=list(HealthCheck))
     @given(st.lists(changed(known, rules), min_size=1, max_size=8), st.sampled_from(CONTEXTS))
     def run(lines: list[str], context: dict[str, Any]) -> None:
         with suppress(InputError):

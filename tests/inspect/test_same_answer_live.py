@@ -396,6 +396,7 @@ FIXTURES = [
 ]
 
 
+@pytest.mark.slow(quick=[f"{read.__name__}-{name}" for read, name in FIXTURES[::10]])
 @pytest.mark.parametrize(("read", "name"), FIXTURES)
 def test_live_witnesses_give_the_answer_of_inspect(
     read: Callable[[str, Path], Inspected], name: str, tmp_path: Path

@@ -54,6 +54,7 @@ def replayed(head, policy, signals):
     return list(Replay(fleet, policy).run(lines))
 
 
+@pytest.mark.slow(quick=["0"])
 @pytest.mark.parametrize("seed", range(3))
 def test_skipping_changes_no_decision(seed, monkeypatch):
     trace = scenario(seed, 6000)
@@ -62,6 +63,7 @@ def test_skipping_changes_no_decision(seed, monkeypatch):
     assert skipping == replayed(*trace) != []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 2])
 def test_years_cost_less_than_six_hours_of_sweeps(seed, monkeypatch):
     sweeps = []

@@ -211,6 +211,7 @@ def test_victims_of_a_dead_rank_join_its_incident() -> None:
     assert (incident["fault"], incident["subject"]["rank"]) == ("job.rank_exit", 2)
 
 
+@pytest.mark.slow
 def test_evaluation_hangs_only_without_progress() -> None:
     phases = [{"t": 41, "kind": "phase", "job": "j1", "value": "eval"}]
     moving = [

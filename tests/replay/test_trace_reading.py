@@ -8,7 +8,6 @@ import pytest
 from click.testing import CliRunner
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from support.examples import examples
 from traces import header, run
 
 from detectors.core.witness.engine import Engine
@@ -209,7 +208,8 @@ strange = st.builds(
 )
 
 
-@settings(max_examples=examples(150), deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@pytest.mark.slow
+@settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(strange, max_size=12))
 def test_arbitrary_signals_cause_no_crash(signals: list[Signal]) -> None:
     fleet = read_header(json.dumps(header(step_s=None)).encode(), "a")

@@ -173,6 +173,7 @@ def test_a_gpu_that_does_not_start_its_batch_is_blamed(tmp_path: Path) -> None:
     assert verdicts(tmp_path, [stage.dump() for stage in stages]) == [(2, True)] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timing", [False, True])
 def test_inspect_names_no_other_rank_of_a_simulated_pipeline(tmp_path: Path, timing: bool) -> None:
     rng = random.Random(1)

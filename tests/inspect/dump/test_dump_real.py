@@ -49,6 +49,7 @@ for child in children:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.skipif(find_spec("torch") is None, reason="torch is not installed")
 def test_flight_records_of_real_pytorch_name_the_late_rank(tmp_path: Path) -> None:

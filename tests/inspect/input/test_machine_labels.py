@@ -69,7 +69,14 @@ def test_labels_tell_machines_apart_in_a_jobs_log(label: str) -> None:
 
 @pytest.mark.parametrize(
     ("head", "line"),
-    [("", TIME + XID), (JOB, TIME + XID), (JOB, XID), (JOB * 2000, TIME + XID)],
+    [
+        ("", TIME + XID),
+        (JOB, TIME + XID),
+        (JOB, XID),
+        pytest.param(
+            JOB * 2000, TIME + XID, marks=[pytest.mark.slow, pytest.mark.sampled(count=2)]
+        ),
+    ],
     ids=["kernel", "job", "bare", "long"],
 )
 @pytest.mark.parametrize(

@@ -79,6 +79,7 @@ def dmesg(name: str) -> str:
     return in_kernel_form(LOGS[name], KERNEL_FORMS["dmesg"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", AROUND_LINES)
 def test_text_around_the_lines_changes_no_finding(form: str) -> None:
     for name in LOGS:
@@ -98,6 +99,7 @@ NEEDS_TIMES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", KERNEL_FORMS)
 def test_each_form_of_a_kernel_log_gives_the_same_findings(form: str) -> None:
     for name, text in LOGS.items():

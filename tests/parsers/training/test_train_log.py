@@ -422,6 +422,7 @@ def test_parses_damaged_lines_without_an_exception(line: str, at: int, text: str
     parse_line(line[:at] + text + line[at + cut :])
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("fill", ["1 ", "rank 1 ", "loss ", "[", "a.b:", "PG ID 1 "])
 def test_lines_that_invite_backtracking_do_not_hold_up_the_next(fill: str) -> None:
