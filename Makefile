@@ -16,26 +16,32 @@ SEED ?= 7
 # compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: drill test test-slow test-all test-cuda test-megatron test-pure test-core test-core-live test-core-recorded record mutants check docs sbom bench sim grafana chart tools env env-dev env-cuda env-megatron requirements clean
+.PHONY: drill test test-slow test-all test-core test-pods test-cuda test-megatron record mutants check docs sbom bench sim grafana chart tools env env-dev env-cuda env-megatron requirements clean
 
 drill: env
 	$(BIN)/outrider drill --fault $(FAULTS) --seed $(SEED)
 
 # Three workers for two cores, because many tests wait. tests/support/suites.py forms the groups.
-PYTEST_WORKERS = $(BIN)/python -m pytest -n 3 --dist loadgroup --no-loadscope-reorder
+PODS := tests/drills/test_pods_real.py
+PYTEST_WORKERS = $(BIN)/python -m pytest -n 3 --dist loadgroup --no-loadscope-reorder --ignore=$(PODS)
 test: env-dev
 	$(PYTEST_WORKERS) --suite quick
 
-# The other tests of this environment, with this commit's sample of each matrix.
+# The detection rules alone, live and in `inspect`: for while you edit them.
+test-core: env-dev
+	$(PYTEST_WORKERS) --suite quick tests/core tests/replay tests/inspect
+
+# What `make test` leaves out, with this commit's sample of each matrix.
 test-slow: env-dev
 	$(PYTEST_WORKERS) --suite slow
 
 test-all: env-dev
 	$(PYTEST_WORKERS)
-	$(MAKE) test-cuda test-megatron
+	$(MAKE) -j 1 test-pods test-cuda test-megatron
 
-test-pure: env-dev
-	$(BIN)/python -m pytest -m "not real" -n 2
+# Seven kubelets and a job would starve beside other tests.
+test-pods: env-dev
+	$(BIN)/python -m pytest $(PODS)
 
 # The CUDA build of torch over a stub of the CUDA runtime and NCCL. It needs g++ and uses no GPU.
 CUDA_STUB := $(CUDA_VENV)/stub/libcuda.so.1
@@ -72,18 +78,6 @@ $(MEGATRON_ENV)/.installed: requirements/megatron.txt requirements/drills.txt re
 	  $(shell grep -E '^(hypothesis|pytest|pytest-asyncio|pytest-timeout|pyyaml)==' requirements/dev.txt)
 	$(MEGATRON_ENV)/bin/pip install --disable-pip-version-check -q --no-deps -e .
 	@touch $@
-
-# The detection rules alone, live and in `inspect`, with few random examples: for while you edit them.
-# Left out: the command line, wrapped logs, and the comparison of live witnesses with `inspect`.
-# Two halves of the same length side by side: workers of one run would each import everything.
-NOT_CORE := test_command input/test_wrapped_kernel_logs test_same_answer_live test_short_excerpts
-CORE_TESTS = OUTRIDER_TEST_EXAMPLES=few $(BIN)/python -m pytest -m "not real" -p no:cacheprovider
-test-core: env-dev
-	@$(MAKE) --no-print-directory --output-sync --keep-going -j 2 test-core-live test-core-recorded
-test-core-live:
-	$(CORE_TESTS) tests/core
-test-core-recorded:
-	$(CORE_TESTS) tests/replay tests/inspect $(NOT_CORE:%=--ignore=tests/inspect/%.py)
 
 # Rewrite tests/recorded after an intended change of the core's decisions.
 record: env-dev
