@@ -1,13 +1,18 @@
 """Writing shards and linking the MANIFEST: which step is committed, from which shards, by whom."""
 
+import contextlib
+import json
 import os
+import random
 import tempfile
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from test_snapshot_sets import BODY, WORLD, commit, entry, manifest, spec, write
 
 from outrider.snapshots import SnapshotError, StaleFenceError, publish, raise_fence, replicas
+from outrider.snapshots.digest import unseal
 from outrider.snapshots.errors import DifferentStateError, UnknownReplicaError
 from outrider.snapshots.layout import INVALID_MARKER, MANIFEST, shard_name, step_name
 from outrider.snapshots.publish import (
@@ -218,11 +223,69 @@ def test_a_commit_may_be_tried_again_if_any_of_its_steps_only_lacks_a_proof(tmp_
         try_complete(to, timed_out=True)
 
 
-def test_a_replica_is_not_proved_by_a_record_from_before_the_last_comparison(tmp_path):
-    to = spec(tmp_path, expected=[0])
-    write(to, 0)
-    with pytest.raises(UnknownReplicaError):
-        try_complete(replace(to, recorded_at=10), timed_out=True)
+@pytest.mark.parametrize("is_final", [False, True])
+@pytest.mark.parametrize("seed", range(30))
+def test_a_shard_serves_only_proved_replicas_in_whatever_order_records_and_shards_come(
+    tmp_path, seed, is_final
+):
+    """All ranks were equal at step 0. Some have diverged by step 10, and some are lost."""
+    chance = random.Random(seed)
+    states = chance.choices("ab", k=WORLD)
+    survivors = chance.sample(range(WORLD), chance.randint(1, WORLD - 1))
+    expected = {*survivors, *chance.sample(range(WORLD), chance.randrange(2))}
+    to = replace(spec(tmp_path, expected=expected), recorded_at=10, is_final=is_final)
+    arrivals = [partial(write, to, slot) for slot in survivors]
+    for slot, state in enumerate(states):
+        arrivals.append(partial(replicas.record, to.folder, slot, replicas.StateRecord(10, state)))
+    chance.shuffle(arrivals)
+    attempt = SnapshotCommit(to)
+    patience = chance.randrange(len(arrivals))
+    for number, arrive in enumerate(arrivals):
+        arrive()
+        with contextlib.suppress(UnknownReplicaError, DifferentStateError):
+            if attempt.try_complete(timed_out=number >= patience):
+                break
+    else:
+        assert {states[slot] for slot in survivors} != set(states), "each state has a shard"
+        return
+    written = {slot for slot in survivors if has_written(to, slot, 20)}
+    assert written == expected or number >= patience
+    # The ranks of a run that ends add their shards later, if they turn out to differ.
+    may_guess = is_final and written == expected and number >= patience
+    for slot, owner in enumerate(owners(tmp_path)):
+        assert owner == slot if slot in written else owner in written
+        if owner != slot:
+            is_known = all(10 in replicas.records(to.folder, each) for each in (slot, owner))
+            assert states[slot] == states[owner] if is_known else may_guess
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_what_other_timelines_and_older_fences_have_left_changes_no_commit(tmp_path, seed):
+    chance = random.Random(seed)
+    timeline = chance.randrange(3)
+    held = chance.choice(["aaaa", "abab"])
+    steps = {slot: chance.choice([19, 20]) for slot in chance.sample(range(WORLD), 3)}
+
+    def outcome(to):
+        for slot, step in steps.items():
+            write(to, slot, step)
+        written = [has_written(to, slot, 20) for slot in range(WORLD)]
+        try:
+            path = try_complete(to, timed_out=True)
+        except SnapshotError as error:
+            return written, str(error)
+        return written, path.parent.name, json.loads(unseal(path.read_bytes())[0])["shards"]
+
+    alone, to = (replace(spec(tmp_path / name, held=held), timeline=timeline) for name in "ab")
+    for step in chance.sample(range(17, 29), chance.randint(1, 10)):
+        other = chance.choice([each for each in range(3) if each != timeline])
+        left = replace(to, timeline=other, fence=chance.choice([6, 7]), step=step)
+        if step < 23 and chance.randrange(2):
+            left = replace(left, timeline=timeline, fence=6)
+        write(left, chance.randrange(WORLD), step, b"abandoned")
+        with contextlib.suppress(SnapshotError):
+            try_complete(left, timed_out=chance.random() < 0.5)
+    assert outcome(to) == outcome(alone)
 
 
 def test_the_records_in_an_entry_count_before_those_in_the_folder(tmp_path):

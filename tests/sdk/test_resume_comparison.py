@@ -1,13 +1,15 @@
 """How `outrider check-resume` judges traces."""
 
+import random
+
 import pytest
 
 from outrider.check_resume.baseline import Baseline
-from outrider.check_resume.comparison import align, conclude, judge
+from outrider.check_resume.comparison import KillOutcome, align, conclude, judge
 from outrider.check_resume.kills import Kill, choose_kills
 from outrider.check_resume.report import as_text
 from outrider.check_resume.traces import CommandStart
-from outrider.protocol.resume_trace import RecordedValue, TraceEvent, ValueKind
+from outrider.protocol.resume_trace import MODEL, RecordedValue, TraceEvent, ValueKind
 
 KILL = Kill("within an epoch", 3)
 
@@ -120,3 +122,121 @@ def test_a_schedule_that_starts_over_is_named_before_the_loss(resumed, named):
 def test_a_resume_that_times_out_has_no_verdict():
     text = report(start(), start(), start(), CommandStart({}, has_timed_out=True))
     assert text.startswith("CANNOT TELL: the resumed command finished no step")
+
+
+class RandomCheck:
+    """The traces of a check that passes: two undisturbed runs, and the resumes of some kills."""
+
+    def __init__(self, seed):
+        self.chance = chance = random.Random(seed)
+        self.ranks = range(chance.randint(1, 3))
+        self.length = chance.randint(6, 9)
+        self.attached = [TraceEvent("attached")] * chance.randrange(2)
+        self.weights = ValueKind.PART if self.attached else ValueKind.PARAMETER
+        others = [kind for kind in ValueKind if kind not in (ValueKind.PART, ValueKind.PARAMETER)]
+        self.kinds = {self.weights, ValueKind.BATCH, *chance.sample(others, chance.randrange(6))}
+        self.first, self.second = self.start(0), self.start(0)
+        steps = chance.sample(range(1, self.length - 2), chance.randint(1, 3))
+        self.resumes = {step: self.start(step + 1) for step in steps}
+
+    def start(self, first):
+        def event(rank, number):
+            text = f"{rank}.{number}1"
+            values = {kind.name.lower(): RecordedValue(kind, MODEL, text) for kind in self.kinds}
+            return TraceEvent("step", number, values)
+
+        numbers = range(first, self.length)
+        traces = {rank: [event(rank, number) for number in numbers] for rank in self.ranks}
+        return CommandStart({rank: self.attached + traces[rank] for rank in self.ranks}, status=0)
+
+    def values(self, *starts):
+        """Return the values of each step and rank, for a test to change them."""
+        steps = (start.events("step", rank) for start in starts for rank in start.traces)
+        return [event.values for events in steps for event in events]
+
+    def outcome(self):
+        baseline = Baseline(self.first)
+        baseline.add(self.second)
+        outcomes = [KillOutcome(Kill("in an evaluation", None), "not reached")]
+        for step, resumed in self.resumes.items():
+            outcomes.append(judge(baseline, Kill("within an epoch", step), self.first, resumed))
+        self.chance.shuffle(outcomes)
+        return conclude(baseline, outcomes).outcome
+
+
+def no_kill_is_reached(check):
+    check.resumes.clear()
+
+
+def one_side_lacks_the_weights(check):
+    for values in check.values(*check.chance.choice([[check.first], check.resumes.values()])):
+        del values[check.weights.name.lower()]
+
+
+def resumes_record_nothing(check):
+    for values in check.values(*check.resumes.values()):
+        values.clear()
+
+
+def resumes_have_the_weights_as_something_else(check):
+    name = check.weights.name.lower()
+    other, kind = check.chance.choice([("renamed", check.weights), (name, ValueKind.BUFFER)])
+    for values in check.values(*check.resumes.values()):
+        values[other] = values.pop(name)._replace(kind=kind)
+
+
+def weights_are_recorded_in_other_steps(check):
+    name = check.weights.name.lower()
+    for parity, starts in enumerate([[check.first], check.resumes.values()]):
+        for trace in (trace for start in starts for trace in start.traces.values()):
+            for event in trace:
+                if event.kind == "step" and event.step % 2 == parity:
+                    del event.values[name]
+
+
+def noise_leaves_no_batch_to_compare(check):
+    name = check.weights.name.lower()
+    for values in check.values(check.second):
+        values[name] = values[name]._replace(text="noise")
+    for values in check.values(*check.resumes.values()):
+        del values["batch"]
+
+
+def one_resume_is_cut_short(check):
+    step, resumed = check.chance.choice(list(check.resumes.items()))
+    lost = check.chance.randint(1, len(resumed.steps()))
+    end = check.chance.choice([{}, {"status": 1}, {"status": None, "has_timed_out": True}])
+    traces = {rank: trace[:-lost] for rank, trace in resumed.traces.items()}
+    check.resumes[step] = resumed._replace(traces=traces, **end)
+
+
+def one_resume_starts_from_scratch(check):
+    check.resumes[check.chance.choice(list(check.resumes))] = check.start(0)
+
+
+def one_value_of_one_rank_differs_once(check):
+    values = check.chance.choice(check.values(*check.resumes.values()))
+    name = check.chance.choice(sorted(values.keys() - {"variable"}))
+    values[name] = values[name]._replace(text="9.9")
+
+
+@pytest.mark.parametrize(
+    "flaw",
+    [
+        no_kill_is_reached,
+        one_side_lacks_the_weights,
+        resumes_record_nothing,
+        resumes_have_the_weights_as_something_else,
+        weights_are_recorded_in_other_steps,
+        noise_leaves_no_batch_to_compare,
+        one_resume_is_cut_short,
+        one_resume_starts_from_scratch,
+        one_value_of_one_rank_differs_once,
+    ],
+)
+def test_a_check_is_exact_only_if_it_has_compared_the_state_and_found_it_equal(flaw):
+    for seed in range(40):
+        check = RandomCheck(f"{flaw.__name__} {seed}")
+        assert check.outcome() == "exact", seed
+        flaw(check)
+        assert check.outcome() != "exact", seed
