@@ -1,14 +1,16 @@
 """Small tools of the simulated device's tests."""
 
+import contextlib
 import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from typing import Any
 
 from drills.accelerator.runtime import HostWait
+from outrider.sdk.watch.failures import StallDetector
 
 DEVICE = "simulated"
 
@@ -31,6 +33,14 @@ def eventually(condition: Callable[[], object]) -> None:
     """Wait for another thread. The test's process is ended if that takes for ever."""
     while not condition():
         time.sleep(0.001)
+
+
+@contextlib.contextmanager
+def any_pause_is_a_stall(run: Any) -> Iterator[None]:
+    """Let a run's side thread find a stall at its next check."""
+    patient, run._side._stall = run._side._stall, StallDetector(0, 0)
+    yield
+    run._side._stall = patient
 
 
 def log_lines() -> list[str]:

@@ -32,9 +32,7 @@ def hang_collectives() -> None:
 class CountingJob:
     """One rank whose weights are the number of its last step. They are copied, not computed."""
 
-    def __init__(
-        self, folder: Path, *, each_step: bool = False, stall_seconds: float = 3600.0
-    ) -> None:
+    def __init__(self, folder: Path, *, each_step: bool = False) -> None:
         os.environ["OUTRIDER_LOCAL_DIR"] = str(folder)
         self.model = torch.nn.Linear(256, 256, bias=False).to(KIND)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.0)
@@ -45,7 +43,7 @@ class CountingJob:
             model=self.model,
             optimizer=self.optimizer,
             place=RankIdentity(job="j", root=folder, copies=str(area) if each_step else ""),
-            plan=RunOptions(limits=Limits(stall_seconds=stall_seconds)),
+            plan=RunOptions(limits=Limits(stall_seconds=3600)),
         )
         self._count = 0
 

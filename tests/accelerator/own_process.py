@@ -113,7 +113,9 @@ def _serve() -> None:
 
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    os.fsync = lambda _: None  # tests kill processes, not the machine
     preload()
+    sys.modules["torch"].default_generator.manual_seed(0)
     if not stub_control.IS_LOADED:
         backend.install()
     with contextlib.suppress(EOFError):

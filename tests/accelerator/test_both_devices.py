@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from device_steps import eventually
+from device_steps import any_pause_is_a_stall, eventually
 from either_device import KIND, CountingJob, Hold, fail, hang_collectives, join_group
 
 from outrider.sdk.save.copier import UnverifiedStepError
@@ -122,23 +122,19 @@ def test_a_query_of_another_thread_spoils_a_capture() -> None:
     assert errors
 
 
-def test_a_rank_that_outlives_an_abort_after_three_seconds_saves_the_step_before(
+def test_a_rank_that_outlives_an_abort_after_a_stall_saves_the_step_before(
     tmp_path: Path,
 ) -> None:
     join_group()
-    job = CountingJob(tmp_path, stall_seconds=2.0)
+    job = CountingJob(tmp_path)
     for _ in range(5):
         job.step()
     torch.accelerator.synchronize()
-    # A busy machine may have made a stall of the first steps.
-    while job.run.copier.last_step < job.run.finished:
-        job.step()
-        torch.accelerator.synchronize()
     last = job.run.finished
     hang_collectives()
     job.step()
-    time.sleep(3.0)
-    eventually(lambda: job.run._side._stall_copied_step == last and job.run.copier.newest(last))
+    with any_pause_is_a_stall(job.run):
+        eventually(lambda: job.run._side._stall_copied_step == last and job.run.copier.newest(last))
     dist.group.WORLD.abort()
     assert job.model.weight.cpu().unique().item() == last + 1, "the queued optimizer has run"
     eventually(lambda: job.run._progress.completed == last + 1)

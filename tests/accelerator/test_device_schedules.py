@@ -77,6 +77,7 @@ def train(device: str, schedule: Schedule | None = None) -> tuple[list[float], l
     ]
 
 
+@pytest.mark.slow(quick=["2"])
 @pytest.mark.parametrize("ahead", range(4))
 def test_a_transformer_with_adamw_gets_the_bits_of_the_cpu_without_a_wait(ahead: int) -> None:
     losses, weights = train("cpu")

@@ -213,6 +213,7 @@ def test_wrong_arguments_raise_at_the_launch_and_do_no_harm() -> None:
     assert (x + torch.tensor(1.0)).tolist() == [1, 1]
 
 
+@pytest.mark.slow
 def test_a_program_ends_cleanly_with_work_in_its_queues() -> None:
     program = (
         "import torch; from drills.accelerator import backend, control; backend.install();"

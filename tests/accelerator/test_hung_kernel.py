@@ -86,6 +86,7 @@ def last_devices(group) -> LastDevices | None:
     return positions.last(WORLD)
 
 
+@pytest.mark.slow(quick=["ddp"])
 @pytest.mark.parametrize("style", ["ddp", "fsdp2", "fsdp2-tp", "pipeline"])
 def test_the_device_is_named_in_any_part_of_a_step(tmp_path: Path, style: str) -> None:
     def main(rank: int) -> None:

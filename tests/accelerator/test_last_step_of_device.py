@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
-from device_steps import DEVICE, causes, eventually, in_thread, log_lines
+from device_steps import DEVICE, any_pause_is_a_stall, causes, eventually, in_thread, log_lines
 
 import outrider
 from drills.accelerator import BACKEND, control
@@ -31,9 +31,7 @@ pytestmark = pytest.mark.real
 class Job:
     """One rank with collectives, batch statistics, a scheduler and counts of steps on the host."""
 
-    def __init__(
-        self, folder: Path, stall_seconds: float = 3600.0, save_every=None, **options
-    ) -> None:
+    def __init__(self, folder: Path, save_every=None, **options) -> None:
         if not dist.is_initialized():
             dist.init_process_group(BACKEND, store=dist.HashStore(), rank=0, world_size=1)
         control.limit_launch_queue(10**6)
@@ -49,9 +47,7 @@ class Job:
             optimizer=self.optimizer,
             scheduler=self.scheduler,
             place=RankIdentity(job="j", root=folder),
-            plan=RunOptions(
-                save_every_steps=save_every, limits=Limits(stall_seconds=stall_seconds)
-            ),
+            plan=RunOptions(save_every_steps=save_every, limits=Limits(stall_seconds=3600)),
         )
         self.run.restore()
 
@@ -106,6 +102,7 @@ def undisturbed(folder: Path, steps: int):
     return states
 
 
+@pytest.mark.slow(quick=["2"])
 @pytest.mark.parametrize("ahead", [0, 1, 2, 3])
 def test_the_step_before_a_hang_is_copied_wherever_the_host_is(tmp_path: Path, ahead: int) -> None:
     expected = undisturbed(tmp_path, 4)[3]
@@ -128,11 +125,13 @@ def test_no_schedule_of_host_device_copier_abort_and_kill_leaves_a_wrong_copy(tm
     assert all(counts[name] >= 5 for name in ("copies behind the host", "aborts", "kills", "hangs"))
 
 
+@pytest.mark.slow
 def test_the_schedules_find_a_step_that_is_trusted_wrongly(tmp_path: Path) -> None:
     DeviceSteps.trusts = lambda *_: True
     assert play_seeds(range(20), tmp_path)[1]
 
 
+@pytest.mark.slow(quick=["3"])
 @pytest.mark.parametrize("ahead", [1, 3])
 def test_a_hang_costs_no_copy_of_an_earlier_step_and_no_wait(tmp_path: Path, ahead: int) -> None:
     expected = undisturbed(tmp_path, 9)
@@ -148,6 +147,7 @@ def test_a_hang_costs_no_copy_of_an_earlier_step_and_no_wait(tmp_path: Path, ahe
     assert causes(waits) == {}
 
 
+@pytest.mark.slow
 def test_each_step_is_copied_when_a_device_catches_up(tmp_path: Path) -> None:
     expected = undisturbed(tmp_path, 12)
     job = Job(tmp_path)
@@ -163,6 +163,7 @@ def test_each_step_is_copied_when_a_device_catches_up(tmp_path: Path) -> None:
         assert job.halves() == expected[step - 1 : step + 1]
 
 
+@pytest.mark.slow
 def test_a_host_whose_device_has_overtaken_a_copy_waits_for_the_next(tmp_path: Path) -> None:
     expected = undisturbed(tmp_path, 14)
     job = Job(tmp_path)
@@ -218,6 +219,7 @@ def test_a_copy_on_order_also_serves_as_the_copy_of_its_step(tmp_path: Path) -> 
     assert job.run.copier.newest().step == 0
 
 
+@pytest.mark.slow
 def test_the_step_before_is_copied_while_a_periodic_snapshot_waits_for_a_hang(tmp_path) -> None:
     expected = undisturbed(tmp_path, 6)
     job = Job(tmp_path, save_every=6)
@@ -256,18 +258,19 @@ def test_a_step_that_the_watchdog_has_let_end_without_a_stall_is_not_copied(tmp_
     assert job.halves() == expected[1:]
 
 
+@pytest.mark.slow(quick=["1"])
 @pytest.mark.parametrize("ahead", [1, 3])
 def test_a_step_that_an_abort_has_let_end_is_not_copied(tmp_path: Path, ahead: int) -> None:
-    job = Job(tmp_path, stall_seconds=0.2)
+    job = Job(tmp_path)
     for _ in range(6):
         job.step()
     torch.accelerator.synchronize()
     dist.group.WORLD.communicator.is_cut = True
     for _ in range(ahead):
         job.step()
-    eventually(
-        lambda: job.run.copier.newest(5) and not job.run._parts.training.device_steps.trusts(6)
-    )
+    steps = job.run._parts.training.device_steps
+    with any_pause_is_a_stall(job.run):
+        eventually(lambda: job.run.copier.newest(5) and not steps.trusts(6))
     dist.group.WORLD.abort()
     torch.accelerator.synchronize()
     with pytest.raises(SnapshotError, match="ended after a stall"):

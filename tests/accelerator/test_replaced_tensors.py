@@ -104,6 +104,7 @@ def test_counts_that_were_replaced_earlier_are_copied_as_of_the_devices_step(kin
     assert (label.step, [moments["step"].item() for moments in state.values()]) == (4, [5, 5])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("free_bytes", [1e6, 1e12])
 def test_a_pause_pins_one_copy_and_only_if_it_fits(tmp_path: Path, free_bytes: float) -> None:
     launcher_area.free_bytes = lambda: free_bytes

@@ -85,6 +85,7 @@ def test_steps_and_phases_appear_when_the_device_comes_to_them(tmp_path: Path) -
     shown(run, 1)
     with control.Hold():
         script.steps(run, 3)
+        run.copier.patience_seconds = lambda: 0.0  # for the copy before an evaluation
         run.phase("eval")
         cell = shown(run, 1)
         assert (cell.step, cell.open, cell.phase) == (1, 2, "train")
