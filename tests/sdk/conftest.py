@@ -2,6 +2,8 @@
 
 import importlib.util
 import logging
+import os
+import sys
 
 import pytest
 
@@ -9,7 +11,9 @@ from outrider.sdk import log
 
 NEED_TORCH = [
     "test_check_resume.py",
+    "test_corrupted_snapshots.py",
     "test_deliberate_changes.py",
+    "test_export.py",
     "test_memory_for_copies.py",
     "test_world_size_change.py",
     "test_inner_state.py",
@@ -36,3 +40,11 @@ def sdk_log(caplog):
     log._logged.clear()
     caplog.set_level(logging.WARNING, "outrider")
     return lambda: [record.getMessage() for record in caplog.records]
+
+
+@pytest.fixture(autouse=True)
+def _same_start_and_no_syncs(monkeypatch):
+    """Seed torch's initial weights, and spare the disk: tests kill processes, not the machine."""
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)
+    monkeypatch.setattr(os, "fsync", lambda _: None)

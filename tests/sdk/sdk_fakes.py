@@ -44,7 +44,7 @@ class FakeAgent:
     def stop(self) -> None:
         self._stop.set()
         if self._thread is not None:
-            self._thread.join(5)
+            self._thread.join()
 
     def page(self, slot: int) -> progress_page.ProgressReader:
         return progress_page.ProgressReader(progress_page.open_progress_page(self._newest(slot)[0]))
@@ -139,7 +139,7 @@ def other_ranks_hold_the_same(job_folder: Path, *slots: int) -> None:
         (job_folder / f"replicas/slot-{slot:05d}.json").symlink_to("slot-00000.json")
 
 
-def until(condition: Callable[[], Any], seconds: float = 40.0) -> Any:
+def until(condition: Callable[[], Any], seconds: float = 120.0) -> Any:
     """Wait until another thread or process fulfils a condition; return its value."""
     deadline = time.monotonic() + seconds
     while not (value := condition()):

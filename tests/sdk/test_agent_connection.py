@@ -47,4 +47,4 @@ def test_sends_nothing_to_an_agent_of_another_user(shared: Path, owner: int, tru
             assert bool(caller.recv(100)) is trusted
         if not trusted:
             with pytest.raises(OSError, match="belongs to user"):
-                asyncio.run(asyncio.wait_for(AgentLink(path, print, print)._follow(), 30))
+                asyncio.run(asyncio.wait_for(AgentLink(path, print, print)._follow(), 120))

@@ -1,6 +1,6 @@
 """`outrider check-resume` on scripts with and without faults.
 
-Most tests fork the script from this process, which has torch loaded. One runs a real command.
+Most tests fork the script from this process, which has torch loaded. Two run a real command.
 """
 
 import copy
@@ -101,6 +101,7 @@ def test_a_script_that_resumes_exactly_passes_and_leaves_no_file(tmp_path, monke
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "place", "step", "part", "cause"),
     [
@@ -119,6 +120,7 @@ def test_a_fault_is_reported_with_its_step_part_and_cause(fault, place, step, pa
     assert part in difference["parts"] and cause in " ".join(named), difference
 
 
+@pytest.mark.slow
 def test_with_noisy_kernels_the_restored_state_is_still_compared_exactly():
     Path("logs").mkdir()  # a script with the SDK may write there
     report, kills = check("noise", place=WITHIN)
@@ -161,6 +163,7 @@ def test_own_checkpoints_pass_beside_those_of_the_user(tmp_path):
     assert [path.read_text() for path in (tmp_path / "runs/a").iterdir()] == ["real"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "place", "detail"),
     [
@@ -174,6 +177,7 @@ def test_a_fault_in_own_checkpoints_is_named(words, place, detail):
     assert check_own(*words.split(), place=place)["difference"]["detail"].startswith(detail)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("container", [dict, set, lambda steps: {"losses": tuple(steps)}])
 def test_an_optimizers_lost_history_is_found_before_it_has_an_effect(container):
     def train_with_history(folder):
@@ -297,6 +301,8 @@ def test_a_frameworks_new_log_folder_is_no_difference():
 
 
 SCRIPT = """
+import gc
+gc.disable()  # it only slows the imports
 import torch, outrider
 torch.manual_seed(int(open("../seed").read()))
 model = torch.nn.Linear(2, 1)
@@ -312,14 +318,17 @@ while True:
 """
 
 
-def test_a_wrapper_that_starts_the_launcher_for_the_real_job_is_kept_from_its_folder(tmp_path):
+@pytest.mark.slow(quick=["python"])
+@pytest.mark.parametrize("starter", ["python", "launcher"])
+def test_a_wrapper_that_starts_the_real_job_is_kept_from_its_folder(tmp_path, starter):
     (tmp_path / "seed").write_text("1")
     (tmp_path / "project").mkdir()
     (tmp_path / "project/train.py").write_text(SCRIPT)
     shell = [sys.executable, "-m", "outrider.cli.shell"]
     wrapper = ["env", "OUTRIDER_JOB=llm", f"OUTRIDER_SNAPSHOTS={tmp_path}/real"]
+    wrapper += [*shell, "run"] if starter == "launcher" else [sys.executable]
     done = subprocess.run(
-        [*shell, "check-resume", "--steps", "6", "--", *wrapper, *shell, "run", "train.py"],
+        [*shell, "check-resume", "--steps", "6", "--", *wrapper, "train.py"],
         cwd=tmp_path / "project",
         capture_output=True,
         text=True,

@@ -63,6 +63,7 @@ def evaluates(period, draw=lambda: torch.rand(1)):
     return loop
 
 
+@pytest.mark.slow(quick=["loop-5-False"])
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("loop", "step", "is_exact"),

@@ -46,6 +46,7 @@ def rates(kind, steps, new_rate=None, **options):
     return train
 
 
+@pytest.mark.slow(quick=["from the base rate"])
 @pytest.mark.parametrize("kind", SCHEDULERS)
 def test_lr_scale_lasts_under_any_scheduler_and_is_not_applied_twice(tmp_path, kind):
     _, plain, _ = attempt(tmp_path / "plain", rates(kind, 9))
@@ -55,6 +56,7 @@ def test_lr_scale_lasts_under_any_scheduler_and_is_not_applied_twice(tmp_path, k
     assert found == pytest.approx(plain[:3] + [rate / 10 for rate in plain[3:]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_rate", [None, 0.001])
 def test_a_rate_that_is_set_under_a_scheduler_gets_the_way_to_do_it(tmp_path, new_rate):
     attempt(tmp_path, rates("from the base rate", 3))
@@ -91,6 +93,7 @@ def shuffled(size, workers):
     )
 
 
+@pytest.mark.slow(quick=["before0-after0"])
 @pytest.mark.parametrize(
     ("before", "after"), [((2, 0), (2, 2)), ((2, 2), (2, 0)), ((2, 2), (2, 1)), ((2, 1), (4, 1))]
 )
@@ -110,6 +113,7 @@ class Stream(torch.utils.data.IterableDataset):
         return iter(torch.arange(12))
 
 
+@pytest.mark.slow
 def test_other_workers_for_a_stream_are_refused_with_the_way_out(tmp_path):
     attempt(tmp_path, batches(lambda: StatefulDataLoader(Stream(), 2), 2))
     changed = batches(lambda: StatefulDataLoader(Stream(), 2, num_workers=1))
@@ -146,6 +150,7 @@ class OwnLoader:
         self._is_loaded = True
 
 
+@pytest.mark.slow(quick=["3-True"])
 @pytest.mark.parametrize("wraps_around", [False, True])
 @pytest.mark.parametrize("steps", [2, 3, 4])
 def test_a_loader_of_another_library_trains_each_epoch_once(tmp_path, wraps_around, steps):
@@ -169,6 +174,7 @@ def test_a_loader_that_claims_another_class_leaves_that_class_alone(tmp_path):
     assert attempt(tmp_path, train)[:2] == (0, [3])
 
 
+@pytest.mark.slow
 def test_the_shuffle_buffer_of_a_stream_is_named(tmp_path):
     datasets = pytest.importorskip("datasets")
     stream = datasets.Dataset.from_dict({"n": range(12)}).to_iterable_dataset()

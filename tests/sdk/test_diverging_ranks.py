@@ -1,11 +1,11 @@
 """Ranks that differ in few values, or only from a late step on, are not taken for replicas."""
 
 import os
-import time
 
 import pytest
 import torch
 import torch.distributed as dist
+from sdk_fakes import until
 from support.forked_attempts import start
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -83,6 +83,7 @@ def restored(folder, kind="extra", world=2):
     return [found for (found,) in records(job(folder, 2, train, world))]
 
 
+@pytest.mark.slow(quick=["extra"])
 @pytest.mark.parametrize(
     "kind", ["extra", "buffer", "ignored", "frozen", "trained", "ignored parameter", "moment"]
 )
@@ -101,11 +102,6 @@ def test_a_table_that_differs_in_one_value_stays_with_its_rank(tmp_path, kind):
     assert status == 1 and "differs between the ranks" in lines[-1]
 
 
-def until(condition):
-    while not condition():
-        time.sleep(0.01)
-
-
 def diverge_after_last_comparison(folder, **options):
     """Train six steps; in the last, all ranks but 0 change their tables in the same way."""
     run, step, table = attach(folder, 1, **options)
@@ -117,6 +113,7 @@ def diverge_after_last_comparison(folder, **options):
     return run
 
 
+@pytest.mark.slow(quick=["late0"])
 @pytest.mark.parametrize("late", [(), (0,), (1, 2)])
 def test_the_last_snapshot_has_the_state_of_ranks_that_have_just_diverged(tmp_path, late):
     def train(_):
@@ -131,6 +128,7 @@ def test_the_last_snapshot_has_the_state_of_ranks_that_have_just_diverged(tmp_pa
     assert restored(tmp_path, world=3) == [[6, []], [6, [7]], [6, [7]]]
 
 
+@pytest.mark.slow
 def test_a_periodic_snapshot_has_the_state_of_ranks_that_have_just_diverged(tmp_path):
     def train(_):
         diverge_after_last_comparison(tmp_path, save_every_steps=6)
@@ -141,6 +139,7 @@ def test_a_periodic_snapshot_has_the_state_of_ranks_that_have_just_diverged(tmp_
     assert restored(tmp_path, world=3) == [[6, []], [6, [7]], [6, [7]]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("world", "said"), [(2, "the resume is not exact"), (1, "RestoreError")])
 def test_a_small_value_that_was_lost_with_its_node_is_named(tmp_path, world, said):
     def train(_):
@@ -159,6 +158,7 @@ def test_a_small_value_that_was_lost_with_its_node_is_named(tmp_path, world, sai
     assert said in line and "best" not in line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "is_accepted"), [("module.1.running_mean", True), ("rewards.running_mean", False)]
 )
@@ -176,6 +176,7 @@ def test_only_the_models_own_batch_statistics_may_differ_in_an_average(tmp_path,
     assert status == 0 if is_accepted else "average) differs" in lines[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has_sampler", "said"), [(True, "at the same place"), (False, "repeats some samples")]
 )

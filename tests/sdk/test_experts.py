@@ -66,6 +66,7 @@ def train_router(folder, add, number=1):
     return found
 
 
+@pytest.mark.slow(quick=["converts a buffer"])
 @pytest.mark.parametrize(
     "add",
     [lambda _: {}, lambda router: {"old name": router.balance.detach(), "nothing": None}],
@@ -129,6 +130,7 @@ class Experts(torch.nn.Linear):
         return rows * combined
 
 
+@pytest.mark.slow(quick=["function"])
 @pytest.mark.parametrize("kind", EXCHANGES)
 def test_compute_time_leaves_out_the_all_to_all_and_the_experts(tmp_path, kind):
     def train(rank, record):

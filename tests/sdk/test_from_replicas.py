@@ -68,6 +68,7 @@ def job(folder, number, layout, *, fails=False, lost=()):
     return [records for _, records, _ in results]
 
 
+@pytest.mark.slow(quick=["ddp-lost0"])
 @pytest.mark.real
 @pytest.mark.parametrize(("layout", "lost"), [("ddp", (0, 1, 3)), ("hsdp", (0, 3))])
 def test_no_step_is_lost_and_the_weights_are_those_of_an_undisturbed_run(tmp_path, layout, lost):
@@ -80,6 +81,7 @@ def test_no_step_is_lost_and_the_weights_are_those_of_an_undisturbed_run(tmp_pat
     assert [records[1] for records in resumed] == [records[1] for records in undisturbed]
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_state_whose_replicas_are_all_lost_is_taken_from_no_other(tmp_path):
     job(tmp_path, 1, "hsdp", fails=True)

@@ -4,7 +4,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 
 import pytest
 
@@ -58,19 +57,15 @@ def _writer(root, fence, step, freeze_at="-"):
 
 def _run(root, fence, step):
     with _writer(root, fence, step) as process:
-        return process.wait(20)
+        return process.wait(120)
 
 
 def _until_stopped(process):
-    deadline = time.monotonic() + 20
-    while True:
-        pid, status = os.waitpid(process.pid, os.WUNTRACED | os.WNOHANG)
-        if pid and os.WIFSTOPPED(status):
-            return
-        assert time.monotonic() < deadline, "the writer never reached the point where it freezes"
-        time.sleep(0.005)
+    status = os.waitpid(process.pid, os.WUNTRACED)[1]
+    assert os.WIFSTOPPED(status), "the writer never reached the point where it freezes"
 
 
+@pytest.mark.slow(quick=["manifest"])
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("freeze_at", "code"),
@@ -86,10 +81,10 @@ def test_a_writer_resumed_in_the_next_attempt_changes_nothing(tmp_path, freeze_a
         raise_fence(tmp_path, "j", 2)
         assert newest_step(tmp_path, "j") == 10
         os.kill(frozen.pid, signal.SIGCONT)
-        assert frozen.wait(20) == code
+        assert frozen.wait(120) == code
     finally:
         frozen.kill()
-        frozen.wait(20)
+        frozen.wait(120)
         frozen.stdout.close()
     assert newest_step(tmp_path, "j") == 10, "a snapshot linked by the old attempt is not trusted"
     assert _run(tmp_path, 2, 20) == 0, "the new attempt must be able to save step 20 as well"
@@ -107,14 +102,15 @@ def test_a_resumed_writer_does_not_replace_the_new_attempts_manifest(tmp_path):
         assert _run(tmp_path, 2, 20) == 0
         before = (tmp_path / "j/step-00000020/MANIFEST.json").read_bytes()
         os.kill(frozen.pid, signal.SIGCONT)
-        assert frozen.wait(20) == 3
+        assert frozen.wait(120) == 3
     finally:
         frozen.kill()
-        frozen.wait(20)
+        frozen.wait(120)
         frozen.stdout.close()
     assert (tmp_path / "j/step-00000020/MANIFEST.json").read_bytes() == before
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("freeze_at", [".safetensors", "MANIFEST.json"])
 def test_a_killed_writer_leaves_no_partial_snapshot(tmp_path, freeze_at):
@@ -122,7 +118,7 @@ def test_a_killed_writer_leaves_no_partial_snapshot(tmp_path, freeze_at):
     frozen = _writer(tmp_path, 1, 20, freeze_at)
     _until_stopped(frozen)
     frozen.kill()
-    frozen.wait(20)
+    frozen.wait(120)
     frozen.stdout.close()
     assert newest_step(tmp_path, "j") == 10
     assert _run(tmp_path, 1, 20) == 0

@@ -186,6 +186,7 @@ class Lazy(torch.nn.Linear):
         return super().forward(x - self.offset)
 
 
+@pytest.mark.slow(quick=["clone"])
 @pytest.mark.parametrize("make", [torch.ones_like, torch.clone])
 def test_a_tensor_from_the_first_step_is_named_if_a_restart_makes_another(tmp_path, make):
     def loop(attach, _, learn, pause):
@@ -344,6 +345,7 @@ def large_average(attach, _, learn, pause):
             average.weight.mul_(0.9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draws", [False, True])
 def test_more_steps_after_a_finished_run_warn_only_if_its_last_code_drew_numbers(tmp_path, draws):
     def training(steps):
@@ -368,6 +370,7 @@ def test_more_steps_after_a_finished_run_warn_only_if_its_last_code_drew_numbers
     assert (first + rest != whole) == any("exact only if" in line for line in lines) == draws
 
 
+@pytest.mark.slow(quick=["rate_from_step"])
 @pytest.mark.parametrize(
     "loop", [rate_from_step, logs_after_its_step, scheduler_at_its_step, large_average]
 )
@@ -375,6 +378,7 @@ def test_an_exact_resume_logs_no_warning(tmp_path, loop):
     assert resumed(tmp_path, loop) == (True, [])
 
 
+@pytest.mark.slow(quick=["scheduler", "ahead"])
 @pytest.mark.parametrize(
     ("loop", "words"),
     [
@@ -392,6 +396,8 @@ def test_a_resume_that_differs_says_why(tmp_path, loop, words):
     assert not is_exact and words in line
 
 
+@pytest.mark.xdist_group("frameworks")
+@pytest.mark.slow
 @pytest.mark.parametrize("epochs", ["run.epochs", "from zero", "from the sampler"])
 def test_a_loader_in_fabrics_wrapper_continues(tmp_path, epochs):
     from lightning.fabric.wrappers import _FabricDataLoader

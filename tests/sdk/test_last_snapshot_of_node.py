@@ -104,11 +104,14 @@ def save_and_restore(folder, *, differ, early=()):
     return counts
 
 
+@pytest.mark.slow(quick=["shards"])
 @pytest.mark.parametrize("differ", [True, False], ids=["shards", "replicas"])
 def test_ranks_that_end_together_write_one_file_of_each_kind(tmp_path, differ):
     assert save_and_restore(tmp_path, differ=differ) == [1, 1, 1]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("early", [(0,), (2,), (1, 2)], ids=str)
 @pytest.mark.parametrize("differ", [True, False], ids=["shards", "replicas"])
 def test_late_ranks_wait_for_no_rank_that_has_ended(tmp_path, differ, early):

@@ -198,6 +198,7 @@ def use(monkeypatch):
     return use
 
 
+@pytest.mark.slow(quick=["own", "no workers, shuffled", "no workers, buffer"])
 @pytest.mark.parametrize(("data", "options", "step", "is_exact"), CASES)
 def test_random_numbers_of_the_data(tmp_path, use, data, options, step, is_exact):
     is_same, lines = resume(tmp_path, loops.by_run, use(data, **options), step)
@@ -205,6 +206,8 @@ def test_random_numbers_of_the_data(tmp_path, use, data, options, step, is_exact
     assert all("random numbers" in line for line in lines)
 
 
+@pytest.mark.xdist_group("frameworks")
+@pytest.mark.slow
 @pytest.mark.parametrize("batched", [False, True])
 def test_rows_that_a_mapped_stream_skips(tmp_path, use, batched):
     datasets = pytest.importorskip("datasets")
@@ -223,6 +226,7 @@ def seed_worker(_):
     random.seed(7)
 
 
+@pytest.mark.slow
 def test_the_scripts_own_worker_init_fn_runs_and_stays(tmp_path, use):
     def loop(s):
         loops.by_run(s)
@@ -235,12 +239,14 @@ def test_the_scripts_own_worker_init_fn_runs_and_stays(tmp_path, use):
     assert resume(tmp_path, loop, loader, 5) == (True, [])
 
 
+@pytest.mark.slow
 def test_batches_out_of_order_are_a_condition(tmp_path, use):
     loader = use(Samples(), num_workers=1, in_order=False)
     _, lines = run_job(tmp_path / "job", loops.by_run, loader, fault=("in a step", 5))
     assert any("in_order=False" in line for line in lines), lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_stream_without_a_state_resumes_twice_in_one_pass(tmp_path, use, workers):
     loader = use(Stream(shuffled), num_workers=workers)
@@ -311,6 +317,9 @@ def epochs_of_a_generator(s):
         s.step(batch)
 
 
+@pytest.mark.slow(
+    quick=["logs_the_index-6-None", "scales_by_the_epoch-6-begins again with epoch 1"]
+)
 @pytest.mark.parametrize(
     ("loop", "step", "condition"),
     [

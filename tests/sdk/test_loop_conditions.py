@@ -85,6 +85,7 @@ def evaluates_once(s):
     getattr(s.run, "close", int)()
 
 
+@pytest.mark.slow(quick=["zips_two_loaders-fault0-`second`", "counts_for_its_rate-fault3-`done`"])
 @pytest.mark.parametrize(
     ("loop", "fault", "named"),
     [

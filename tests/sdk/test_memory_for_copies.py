@@ -111,6 +111,7 @@ def training(free_mb, then=lambda run, step: None, **options):
     return train
 
 
+@pytest.mark.slow(quick=["25-1"])
 @pytest.mark.parametrize(("free_mb", "copies"), [(10, 0), (25, 1), (50, 2)])
 def test_copies_at_pauses_take_as_many_halves_as_fit(tmp_path, free_mb, copies):
     def pause(run, step):

@@ -99,6 +99,7 @@ def wrapped_training(folder, wrappers, number, steps):
     return records[0]
 
 
+@pytest.mark.slow(quick=["ddp"])
 @pytest.mark.parametrize("wrappers", ["compile", "ddp", "fsdp2 checkpoint compile"])
 def test_an_export_loads_strictly_into_the_unwrapped_model(tmp_path, wrappers):
     safetensors = pytest.importorskip("safetensors.torch")
@@ -118,6 +119,7 @@ def test_an_export_loads_strictly_into_the_unwrapped_model(tmp_path, wrappers):
     }
 
 
+@pytest.mark.slow(quick=["hooks"])
 @pytest.mark.parametrize("wrappers", ["hooks", "fsdp2 hooks checkpoint", "fsdp2 override compile"])
 def test_an_export_has_the_names_that_the_models_state_dict_gives(tmp_path, wrappers):
     safetensors = pytest.importorskip("safetensors.torch")
@@ -134,6 +136,7 @@ def test_an_export_has_the_names_that_the_models_state_dict_gives(tmp_path, wrap
     assert wrapped_training(tmp_path, wrappers, 2, 2) == trained
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hook", ["computing", "collective"])
 def test_an_export_warns_if_the_names_cannot_be_known(tmp_path, hook):
     wrapped_training(tmp_path, f"fsdp2 {hook}", 1, 2)
@@ -162,6 +165,7 @@ def test_an_export_of_an_earlier_release_has_no_prefixes_of_wrappers():
     assert _exported_names([saved], {}) == {"layers.0.weight": saved}
 
 
+@pytest.mark.slow
 def test_a_snapshot_is_restored_into_other_wrappers_of_blocks(tmp_path):
     trained = wrapped_training(tmp_path, "fsdp2 checkpoint", 1, 2)
     assert wrapped_training(tmp_path, "fsdp2 compile", 2, 2) == trained
@@ -209,6 +213,7 @@ def test_a_restore_brings_back_the_saved_types(tmp_path):
     assert status == 1 and "was torch.bfloat16, and is torch.float16" in lines[-1]
 
 
+@pytest.mark.slow(quick=["2"])
 @pytest.mark.parametrize("world", [2, 3])
 def test_all_ranks_raise_if_one_has_loaded_other_values(tmp_path, world):
     def job(number, world):

@@ -1,12 +1,12 @@
 """Loop shapes and samplers: attaching changes no number, and a kill none without a word."""
 
+import functools
 import itertools
 import warnings
 
 import pytest
 import torch
 import training_loops as loops
-from support.examples import ALL
 from support.forked_attempts import attempt
 from training_loops import LOADERS, Script, run_job
 
@@ -30,8 +30,12 @@ LOOPS = [
     loops.next_or_new_pass,
     loops.prefetches,
 ]
-#: Moment -> next steps. An epoch has 4 steps.
-FAULTS = {"in a step": (3, 6, 8), "between steps": (6, 8), "between epochs": (4,)}
+#: (moment, next step). An epoch has 4 steps.
+FAULTS = [
+    *[("in a step", step) for step in (3, 6, 8)],
+    *[("between steps", step) for step in (6, 8)],
+    ("between epochs", 4),
+]
 NO_EPOCHS = (
     loops.evaluates_within,
     loops.seeds_each_epoch,
@@ -41,23 +45,14 @@ NO_EPOCHS = (
 )
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _first_uses():
-    """Train once here, so that torch sets up its operators before the forks, and not in each."""
+@functools.cache
+def undisturbed(loop, loader):
+    """Return the losses without Outrider. That also sets up torch's operators for all forks."""
+    records = []
     with warnings.catch_warnings(action="ignore"):
-        for loader in LOADERS.keys() - {"worker"}:
-            loops.by_run(Script(loader, attached=False, fault=None, log=lambda _: None))
-
-
-def faults_of(loop, loader):
-    """Return a fault at each kind of moment. The steps take turns: each loop and loader has all."""
-    turn = LOOPS.index(loop) + list(LOADERS).index(loader)
-    every_step = ALL or loop is loops.by_sampler  # which has one loader
-    return [
-        (moment, step)
-        for moment, steps in FAULTS.items()
-        for step in (steps if every_step else [steps[turn % len(steps)]])
-    ]
+        loop(Script(loader, attached=False, fault=None, log=records.append))
+    assert len(records) == loops.STEPS
+    return [list(record["losses"]) for record in records]
 
 
 def why_not_exact(loop, loader, fault):
@@ -72,36 +67,63 @@ def why_not_exact(loop, loader, fault):
     return None
 
 
+def loaders_of(loop):
+    return ["distributed"] if loop is loops.by_sampler else LOADERS
+
+
+@pytest.mark.slow(quick=["by_run-shuffled"])
+@pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("loop", "loader"),
-    [
-        pytest.param(loop, loader, id=f"{loop.__name__}-{loader}")
-        for loop in LOOPS
-        for loader in LOADERS
-        if loop is not loops.by_sampler or loader == "distributed"
-    ],
+    ("loop", "loader"), [(loop, loader) for loop in LOOPS for loader in loaders_of(loop)]
 )
 def test_losses_are_those_of_the_script_without_outrider(tmp_path, loop, loader):
-    expected, _ = run_job(tmp_path / "plain", loop, loader, attached=False)
-    assert len(expected) == loops.STEPS
-    assert run_job(tmp_path / "attached", loop, loader) == (expected, [])
-    wrong = {}
-    for number, fault in enumerate(faults_of(loop, loader)):
-        if fault[0] == "between epochs" and loop in NO_EPOCHS:
-            continue
-        losses, lines = run_job(tmp_path / str(number), loop, loader, fault=fault)
-        excuse = why_not_exact(loop, loader, fault)
-        if excuse is None and losses != expected:
-            wrong[fault] = (len(losses), [a == b for a, b in zip(losses, expected, strict=False)])
-        elif excuse is not None and not any(excuse in line for line in lines):
-            wrong[fault] = lines
-        elif loop is not loops.from_zero and len(losses) != loops.STEPS:
-            wrong[fault] = len(losses)
-        elif excuse is None and any("is not exact" in line for line in lines):
-            wrong[fault] = lines
-    assert not wrong
+    expected = undisturbed(loop, loader)
+    assert run_job(tmp_path / "job", loop, loader) == (expected, [])
 
 
+# The quick cases have each loop, each loader, each fault and each excuse.
+@pytest.mark.slow(
+    quick=[
+        "by_run-worker-between epochs-4",
+        "by_division-weighted-between steps-8",
+        "by_sampler-distributed-in a step-8",
+        "from_zero-shuffled-in a step-6",
+        "by_steps-buckets-between steps-8",
+        "evaluates_within-eager-between steps-6",
+        "seeds_each_epoch-shuffled-in a step-8",
+        "halves_the_rate-in order-in a step-6",
+        "peeks-own generator-in a step-6",
+        "accumulates_inside-stream-in a step-3",
+        "fetches_ahead_inside-weighted-between steps-8",
+        "next_or_new_pass-distributed-in a step-8",
+        "prefetches-shuffled-in a step-3",
+    ]
+)
+@pytest.mark.sampled(count=24)
+@pytest.mark.parametrize(
+    ("loop", "loader", "moment", "step"),
+    [
+        (loop, loader, moment, step)
+        for loop in LOOPS
+        for loader in loaders_of(loop)
+        for moment, step in FAULTS
+        if moment != "between epochs" or loop not in NO_EPOCHS
+    ],
+)
+def test_a_kill_changes_no_loss_without_a_word(tmp_path, loop, loader, moment, step):
+    fault = (moment, step)
+    expected = undisturbed(loop, loader)
+    losses, lines = run_job(tmp_path / "job", loop, loader, fault=fault)
+    if excuse := why_not_exact(loop, loader, fault):
+        assert any(excuse in line for line in lines), lines
+    else:
+        assert losses == expected, lines
+        assert not any("is not exact" in line for line in lines), lines
+    assert loop is loops.from_zero or len(losses) == loops.STEPS
+
+
+@pytest.mark.slow(quick=["{}-fault0"])
+@pytest.mark.sampled
 @pytest.mark.parametrize("fault", [("in a step", 6), ("in a step", 8), ("between epochs", 4)])
 @pytest.mark.parametrize("options", [{}, {"seed": 4}, {"reseed": False}], ids=str)
 def test_the_documented_loop_resumes_without_a_doubt(tmp_path, fault, options):
@@ -111,6 +133,7 @@ def test_the_documented_loop_resumes_without_a_doubt(tmp_path, fault, options):
     assert lines == [f"outrider: restored step {fault[1] - 1} from memory"]
 
 
+@pytest.mark.slow(quick=["6"])
 @pytest.mark.parametrize("step", [6, 8])
 def test_says_that_the_script_counts_its_epochs_from_zero_again(tmp_path, step):
     def loop(script):
@@ -121,6 +144,7 @@ def test_says_that_the_script_counts_its_epochs_from_zero_again(tmp_path, step):
     assert any(said in line for line in lines), lines
 
 
+@pytest.mark.slow
 def test_says_that_the_head_of_an_epoch_has_changed_the_rate_again(tmp_path):
     def loop(s):
         loops.halves_the_rate(s, range(s.run.next_step // loops.BATCHES, loops.EPOCHS))
@@ -129,6 +153,7 @@ def test_says_that_the_head_of_an_epoch_has_changed_the_rate_again(tmp_path):
     assert any("not exact: the script has changed the optimizer's" in line for line in lines), lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("releases", [lambda epoch: epoch == 1, lambda epoch: epoch >= 1])
 def test_says_that_a_layer_is_frozen_again(tmp_path, releases):
     def loop(s):
@@ -153,6 +178,7 @@ def _start(folder, loop, number=1, **environment):
     return attempt(folder, train, number, **environment)
 
 
+@pytest.mark.slow(quick=["within an epoch"])
 @pytest.mark.parametrize("last_step", [5, 7], ids=["within an epoch", "at its end"])
 def test_a_run_that_stopped_early_is_not_trained_further_by_a_restart(tmp_path, last_step):
     def loop(s, stop_at=last_step):
@@ -170,6 +196,7 @@ def test_a_run_that_stopped_early_is_not_trained_further_by_a_restart(tmp_path, 
     assert [record["step"] for record in steps] == list(range(last_step + 1, loops.STEPS))
 
 
+@pytest.mark.slow
 def test_an_error_after_the_empty_rest_of_an_epoch_is_explained(tmp_path):
     def loop(s):
         with s.run:

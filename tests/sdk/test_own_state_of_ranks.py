@@ -3,12 +3,13 @@
 import json
 import os
 import time
+from dataclasses import replace
 
 import numpy
 import pytest
 import torch
 import torch.distributed as dist
-from support.forked_attempts import start
+from support.forked_attempts import PATIENT, start
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -16,6 +17,7 @@ from torch.utils.data import WeightedRandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import outrider
+from outrider.snapshots import work_lease
 from outrider.snapshots.export import export_safetensors
 from outrider.snapshots.fixed_size import read_fixed_size
 from outrider.snapshots.restore import usable_sets
@@ -129,6 +131,7 @@ def records(results):
     return [found for _, found, _ in results]
 
 
+@pytest.mark.slow(quick=["counter-2-1-tokens) differs"])
 @pytest.mark.parametrize(
     ("kind", "old", "new", "named"),
     [
@@ -158,6 +161,7 @@ def test_another_number_of_ranks_is_refused_and_the_launchers_know(tmp_path, kin
     assert read_fixed_size(folder).world == old
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "argument"), [("generator", "extra"), ("files", "data")])
 def test_the_way_that_a_refusal_names_leads_on(tmp_path, kind, argument):
     records(job(tmp_path, 1, kind, 2, 2))
@@ -166,16 +170,21 @@ def test_the_way_that_a_refusal_names_leads_on(tmp_path, kind, argument):
     records(job(tmp_path, 3, kind, 1, 6))
 
 
+@pytest.mark.slow
 def test_statistics_seeds_and_common_objects_do_not_fix_the_size(tmp_path):
     for number, world in enumerate((2, 3, 1), 1):
         records(job(tmp_path, number, "ordinary", world, 2 * number))
         assert read_fixed_size(tmp_path / "snapshots/job") is None
 
 
+@pytest.mark.slow(quick=["files-3-1"])
 @pytest.mark.parametrize(("kind", "world", "whole"), [("files", 3, 1), ("hsdp", 4, 2)])
-def test_replicas_with_files_of_their_own_write_their_model_once(tmp_path, kind, world, whole):
+def test_replicas_with_files_of_their_own_write_their_model_once(
+    tmp_path, monkeypatch, kind, world, whole
+):
+    monkeypatch.setattr(work_lease, "STALE_SECONDS", 600.0)  # or a slow writer is replaced
     expected = records(job(tmp_path / "undisturbed", 1, kind, world, 4))
-    records(job(tmp_path, 1, kind, world, 2))
+    records(job(tmp_path, 1, kind, world, 2, limits=replace(PATIENT, patience_seconds=60)))
     (snapshot,) = usable_sets(tmp_path / "snapshots", "job").sets
     shards = snapshot.manifest["shards"]
     assert sum("base" not in shard for shard in shards) == whole
@@ -191,6 +200,7 @@ def test_replicas_with_files_of_their_own_write_their_model_once(tmp_path, kind,
     assert shards[base]["file"] in why_invalid(snapshot, [slot])
 
 
+@pytest.mark.slow
 def test_deltas_are_restored_from_the_archive(tmp_path):
     expected = records(job(tmp_path / "undisturbed", 1, "files", 2, 4))
     archive = {"OUTRIDER_ARCHIVE": str(tmp_path / "archive")}

@@ -60,6 +60,7 @@ def test_going_back_further_than_any_snapshot_raises(tmp_path, place):
     assert said(lines, "RestoreError", "up_to=2", "the oldest is of step")
 
 
+@pytest.mark.slow(quick=["14"])
 @pytest.mark.parametrize("steps", [14, 16])
 def test_training_after_going_back_abandons_the_later_snapshots(tmp_path, steps):
     archive = {"OUTRIDER_ARCHIVE": f"file://{tmp_path}/archive"}
@@ -75,6 +76,7 @@ def test_training_after_going_back_abandons_the_later_snapshots(tmp_path, steps)
     assert attempt(tmp_path, training(0), **archive)[1][0] == last
 
 
+@pytest.mark.slow
 def test_a_finished_run_that_goes_back_trains_its_epochs_again(tmp_path):
     def train(record, restore):
         model = torch.nn.Linear(1, 1)
@@ -93,12 +95,14 @@ def test_a_finished_run_that_goes_back_trains_its_epochs_again(tmp_path):
     assert attempt(tmp_path, lambda record: train(record, up_to(1)))[1] == [[2], [3]]
 
 
+@pytest.mark.slow
 def test_looking_at_an_earlier_state_abandons_nothing(tmp_path):
     attempt(tmp_path, training(16, keep=9))
     assert attempt(tmp_path, training(0, restore=up_to(7)))[1][0][0] == 7
     assert attempt(tmp_path, training(0))[1][0][0] == 15
 
 
+@pytest.mark.slow(quick=["GS://bucket"])
 @pytest.mark.parametrize(
     "url", ["s3://me:MADEUP@bucket/runs", "GS://bucket", "file:///runs", "simplecache::s3://bucket"]
 )
@@ -118,6 +122,7 @@ def test_a_url_is_no_folder_for_snapshots(tmp_path, monkeypatch, url):
     assert not list(tmp_path.glob("*:*"))
 
 
+@pytest.mark.slow(quick=["False"])
 @pytest.mark.parametrize("archived_at_first", [True, False])
 def test_the_archive_gets_the_last_step(tmp_path, archived_at_first):
     archive = {"OUTRIDER_ARCHIVE": f"file://{tmp_path}/archive"}
@@ -129,6 +134,7 @@ def test_the_archive_gets_the_last_step(tmp_path, archived_at_first):
     assert found[0] == last and not said(lines, "lost")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("states", ["equal", "different"])
 def test_two_ranks_archive_their_last_step_and_refuse_together_to_go_too_far(tmp_path, states):
     def job(number, steps, **options):
@@ -199,6 +205,7 @@ def test_plain_values_in_extra_come_back_in_the_scripts_own_objects(tmp_path):
     assert attempt(tmp_path, train)[:2] == (0, [[2.0, "xxxx", [0, 1, 2, 3], 4.0]])
 
 
+@pytest.mark.slow(quick=["text-`extra` "])
 @pytest.mark.parametrize(
     ("extra", "named"),
     [
@@ -223,6 +230,7 @@ def test_a_state_dict_that_fails_does_not_end_the_script(tmp_path):
     assert status == 0 and said(lines, "`extra` (main)", "made up")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("umask", [0o077, 0o002])
 def test_files_follow_the_umask_and_hold_no_argument(tmp_path, umask):
     def train(record):

@@ -68,6 +68,7 @@ def test_a_running_job_keeps_the_chosen_snapshot_until_it_is_restarted(tmp_path)
     assert (tmp_path / "snapshots/job/step-00000027/MANIFEST.json").exists()
 
 
+@pytest.mark.slow
 def test_each_rollback_trains_the_same_steps_anew_and_changes_no_earlier_file(tmp_path):
     start(tmp_path, 1, 12)
     record = tmp_path / "snapshots/job/ROLLBACK.json"
@@ -79,6 +80,7 @@ def test_each_rollback_trains_the_same_steps_anew_and_changes_no_earlier_file(tm
         assert record.read_bytes() == written
 
 
+@pytest.mark.slow
 def test_later_runs_start_again_once_even_if_they_began_after_the_order(tmp_path):
     def phases(record, gradient, between=lambda: None):
         model = torch.nn.Linear(1, 1, bias=False)
@@ -103,6 +105,7 @@ def test_later_runs_start_again_once_even_if_they_began_after_the_order(tmp_path
     assert attempt(tmp_path, lambda record: phases(record, 1.0))[1] == [[7, 4004.0], [7, 4012.0]]
 
 
+@pytest.mark.slow(quick=["resume"])
 @pytest.mark.parametrize("method", ["resume", "continue_from"])
 def test_an_abandoned_checkpoint_of_the_script_is_refused_and_a_new_one_is_not(tmp_path, method):
     def with_own(steps_done):
@@ -132,6 +135,7 @@ def test_the_archive_has_the_rollback_of_a_job_that_never_runs_again(tmp_path, m
     assert roll_back(tmp_path, 3) == 2
 
 
+@pytest.mark.slow
 def test_the_archive_remembers_a_rollback_when_the_shared_folder_is_lost(tmp_path):
     def restored(record):
         model = torch.nn.Linear(1, 1, bias=False)
@@ -165,6 +169,7 @@ def test_a_request_that_cannot_be_read_is_not_ignored(tmp_path, text, why):
     assert status == 1 and f"ROLLBACK.json: {why}" in lines[-1]
 
 
+@pytest.mark.slow
 def test_a_job_whose_rollback_has_lost_its_snapshot_continues_from_a_later_one(tmp_path):
     start(tmp_path, 1, 12)
     assert roll_back(tmp_path, 3) == 0

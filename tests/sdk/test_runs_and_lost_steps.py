@@ -5,13 +5,13 @@ import json
 import os
 import shutil
 import signal
-import time
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
+from sdk_fakes import until
 from support.forked_attempts import attempt, kill_after_copy, start
 
 import outrider
@@ -82,6 +82,7 @@ def test_a_finished_run_repeats_no_step_and_can_be_extended(tmp_path):
     assert attempt(tmp_path, training(15))[1] == whole[10:]
 
 
+@pytest.mark.slow(quick=["True"])
 @pytest.mark.parametrize("close", [True, False])
 def test_folds_of_one_script_are_runs_of_their_own(tmp_path, close):
     def folds(kill_at=None):
@@ -119,8 +120,7 @@ def test_a_start_that_goes_back_says_how_far_and_why(tmp_path, options, expected
 def test_on_another_node_the_lost_steps_are_a_lower_bound(tmp_path):
     def slowly(record):
         training(1, close=False)(record)
-        while not (tmp_path / "snapshots/job/RUN.json").exists():
-            time.sleep(0.01)
+        until((tmp_path / "snapshots/job/RUN.json").exists)
 
     attempt(tmp_path, slowly)
     lines = attempt(tmp_path, training(), OUTRIDER_LOCAL_DIR=str(tmp_path / "other"))[2]
@@ -139,6 +139,7 @@ def test_a_job_without_an_interval_gets_periodic_snapshots(tmp_path, monkeypatch
     assert newest_step(tmp_path / "snapshots", "job") is not None
 
 
+@pytest.mark.slow(quick=["default-then0"])
 @pytest.mark.parametrize(
     ("stored", "then"), [("default", {"seed": 0}), ("not-reseeded", {"reseed": False})]
 )
@@ -151,6 +152,15 @@ def test_a_snapshot_of_format_1_resumes_as_it_was_written(tmp_path, stored, then
     assert [loss for _, loss in rest] == pytest.approx([loss for _, loss in whole[4:]], rel=1e-4)
 
 
+def kill_when_all_are_here(run, folder, victim):
+    """Kill a rank in step 7, when the last collective and the last comparison are over for all."""
+    until(lambda: run._parts.saving.holders.found.step == 3)
+    (folder / f"here-{run.place.rank}").touch()
+    if run.place.rank == victim:
+        until(lambda: len(list(folder.glob("here-*"))) == run.place.world)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
 def ranks(
     folder, number, *, seeds, kill_at=None, attached=True, local=None, optimizers=1, buckets="fixed"
 ):
@@ -159,7 +169,7 @@ def ranks(
     def train(record):
         rank = int(os.environ["RANK"])
         store = f"file://{folder}/store-{number}"
-        dist.init_process_group("gloo", store, timedelta(seconds=30), 3, rank)
+        dist.init_process_group("gloo", store, timedelta(seconds=120), 3, rank)
         torch.manual_seed(0)
         parts = [torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(4, 1)) for _ in range(2)]
         models = [
@@ -177,9 +187,8 @@ def ranks(
         while run.next_step < 12:
             with run.step():
                 for model, optimizer in zip(models, steppers, strict=True):
-                    if (run.next_step, rank) == (kill_at, 1) and model is models[-1]:
-                        time.sleep(0.5)
-                        os.kill(os.getpid(), signal.SIGKILL)
+                    if run.next_step == kill_at and model is models[-1]:
+                        kill_when_all_are_here(run, folder, 1)
                     batch = torch.randn(2, 4)
                     loss = model(batch).square().mean()
                     optimizer.zero_grad()
@@ -203,6 +212,8 @@ def ranks(
     return [wait() for wait in waits]
 
 
+@pytest.mark.slow(quick=["moved-1"])
+@pytest.mark.sampled
 @pytest.mark.parametrize("optimizers", [1, 2])
 @pytest.mark.parametrize("after", [None, ("new", "new", "new")], ids=["same node", "moved"])
 def test_a_killed_rank_gets_its_own_random_state_back(tmp_path, after, optimizers):
@@ -216,6 +227,7 @@ def test_a_killed_rank_gets_its_own_random_state_back(tmp_path, after, optimizer
     assert not said(rest[0][2], "not exact")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("buckets", ["fixed", "settled", "regrouped"])
 def test_ddp_that_regroups_its_gradients_after_a_restart_is_said(tmp_path, buckets):
     options = {"seeds": (1, 2, 3), "buckets": buckets}
@@ -227,6 +239,7 @@ def test_ddp_that_regroups_its_gradients_after_a_restart_is_said(tmp_path, bucke
     assert is_said or rest[0][1] == whole[0][1][7:]
 
 
+@pytest.mark.slow(quick=["None"])
 @pytest.mark.parametrize("attached_as", ["scheduler", "extra", None])
 def test_a_scheduler_that_was_not_attached_is_said(tmp_path, attached_as):
     def train(record, steps):
@@ -245,21 +258,21 @@ def test_a_scheduler_that_was_not_attached_is_said(tmp_path, attached_as):
     assert any("pass it as `scheduler=`" in line for line in lines) == (attached_as is None)
 
 
+@pytest.mark.slow
 def test_rank_0_says_that_it_takes_a_replicas_batch_statistics(tmp_path):
     def train(record):
         rank = int(os.environ["RANK"])
         number = int(os.environ["OUTRIDER_ATTEMPT"])
         store = f"file://{tmp_path}/store-{number}"
-        dist.init_process_group("gloo", store, timedelta(seconds=30), 2, rank)
+        dist.init_process_group("gloo", store, timedelta(seconds=120), 2, rank)
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.BatchNorm1d(2))
         optimizer = torch.optim.SGD(model.parameters())
         run = outrider.attach(model=model, optimizer=optimizer)
         run.restore()
         while run.next_step < 12:
             with run.step():
-                if (number, run.next_step, rank) == (1, 7, 0):
-                    time.sleep(0.5)
-                    os.kill(os.getpid(), signal.SIGKILL)
+                if (number, run.next_step) == (1, 7):
+                    kill_when_all_are_here(run, tmp_path, 0)
                 model(torch.randn(4, 2) + rank).square().mean().backward()
                 optimizer.step()
         run.close()
@@ -271,6 +284,7 @@ def test_rank_0_says_that_it_takes_a_replicas_batch_statistics(tmp_path):
     assert said(lines[0], "batch statistics: rank 0 takes those of rank 1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_large", [True, False])
 def test_an_average_that_may_change_between_steps_is_said(tmp_path, is_large):
     extra = {"ema": torch.nn.Linear(4, 1) if is_large else torch.optim.SGD([torch.ones(1)])}
@@ -279,6 +293,7 @@ def test_an_average_that_may_change_between_steps_is_said(tmp_path, is_large):
     assert any("`extra` (ema) changes only inside" in line for line in lines) == is_large
 
 
+@pytest.mark.slow(quick=["own seeds"])
 @pytest.mark.parametrize("seeds", [(1, 2, 3), (1, 1, 1)], ids=["own seeds", "one seed"])
 def test_a_lost_node_costs_no_step_and_its_random_state_is_said_to_be_gone(tmp_path, seeds):
     ranks(tmp_path, 1, seeds=seeds, kill_at=7, local=("a", "b", "c"))
@@ -362,6 +377,7 @@ def on_full_disk(full_from, *, has_room_for_records=False):
     return train
 
 
+@pytest.mark.slow(quick=["False"])
 @pytest.mark.parametrize("has_room_for_records", [False, True])
 def test_steps_that_a_closed_run_could_not_write_are_counted_and_trained_again(
     tmp_path, has_room_for_records

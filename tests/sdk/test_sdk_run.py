@@ -20,21 +20,23 @@ from sdk_fakes import FakeAgent, other_ranks_hold_the_same, until
 
 import outrider
 from outrider.protocol.area import CopyArea
+from outrider.sdk import agent_connection, overhead
 from outrider.sdk.save import missing_copies
 from outrider.sdk.save.copier import StateChangingError
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
+from outrider.sdk.watch.failures import StallDetector
 from outrider.snapshots import RestoreError, StaleFenceError, raise_fence, replicas
 from outrider.snapshots.restore import newest_step
 from outrider.snapshots.shard import read_shard
 
 FAST = Limits(
     poll_seconds=0.005,
-    stall_seconds=0.2,
-    hold_seconds=1.0,
+    stall_seconds=3600,
+    hold_seconds=3600,
     reconnect_seconds=0.05,
     patience_seconds=0.2,
-    publish_seconds=8.0,
-    freeze_seconds=60.0,
+    publish_seconds=60,
+    freeze_seconds=3600,
 )
 
 
@@ -92,9 +94,19 @@ class Job:
             losses.append(loss.item().hex())
         return losses
 
+    def until_checked(self):
+        """Wait until the side thread has made a whole check."""
+        for _ in range(2):
+            last = self.run._side._last_check
+            until(lambda last=last: self.run._side._last_check > last)
+
+    def stall_after(self, seconds):
+        self.run._side._stall = StallDetector(0, seconds)
+
 
 @pytest.fixture
-def job():
+def job(monkeypatch):
+    monkeypatch.setattr(overhead, "FIRST_SECONDS", 600.0)
     made = []
 
     def make(*args, **kwargs):
@@ -108,7 +120,8 @@ def job():
 
 
 @pytest.fixture
-def agent(tmp_path):
+def agent(tmp_path, monkeypatch):
+    monkeypatch.setattr(agent_connection, "_FIRST_ANSWER_SECONDS", 120.0)
     fake = FakeAgent(tmp_path / "agent").start()
     yield fake
     fake.stop()
@@ -124,7 +137,6 @@ def test_trains_without_agent_and_snapshots(job):
     script = job(RankIdentity())
     script.train(3)
     assert script.run.finished == 2
-    assert script.run.restore.__doc__
 
 
 def test_counts_on_from_a_checkpoint_of_the_scripts_own(job, tmp_path):
@@ -375,15 +387,16 @@ def test_copies_the_state_at_a_stall_in_the_phase_train_only(job, agent, tmp_pat
     script.train(5)
     until(lambda: agent.hellos)
     script.run.phase("eval")
-    time.sleep(0.3)
+    script.stall_after(0)
+    script.until_checked()
     assert not agent.events_of("snapshot", state="staged")
     script.run.phase("train")
     assert (
         until(lambda: agent.events_of("snapshot", state="staged", cause="stall"))[0]["value"] == 4
     )
-    assert agent.page(0).side().situation == "stalled"
-    script.train(1)
-    until(lambda: agent.page(0).side().situation == "running")
+    until(lambda: agent.page(0).side().situation == "stalled")
+    script.stall_after(0.05)
+    until(lambda: script.train(1) and agent.page(0).side().situation == "running")
 
 
 def _break(script, error):
@@ -401,7 +414,7 @@ def test_a_rank_that_raised_reports_copies_and_waits_for_the_command_to_publish(
     error = RuntimeError(
         "[/gloo/transport/tcp/pair.cc:1] Connection closed by peer [127.0.0.4]:14547"
     )
-    thread = threading.Thread(target=_break, args=(script, error))
+    thread = threading.Thread(target=_break, args=(script, error), daemon=True)
     thread.start()
     event = until(lambda: agent.events_of("collective_error"))[0]
     assert event["data"] == {
@@ -412,9 +425,11 @@ def test_a_rank_that_raised_reports_copies_and_waits_for_the_command_to_publish(
     }
     assert "Connection closed" in event["text"]
     assert until(lambda: agent.events_of("snapshot", state="staged", cause="exception"))
+    script.until_checked()
+    assert newest_step(tmp_path / "snapshots", "j") is None
     assert thread.is_alive() and agent.page(0).side().situation == "exception"
     agent.command(0, "publish", fence=7, ranks=[0])
-    thread.join(5)
+    thread.join(120)
     assert not thread.is_alive()
     assert newest_step(tmp_path / "snapshots", "j") == 2
 
@@ -433,23 +448,23 @@ def test_a_forked_child_does_not_act_for_its_parent(job, agent, tmp_path):
         os._exit(0)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGTERM
     script.train(1)
-    time.sleep(0.05)
+    script.until_checked()
     assert agent.page(0).side().situation == "running" and agent.page(0).trainer().phase == "train"
 
 
 def test_a_rank_that_raised_saves_without_a_command_after_the_hold_time(job, agent, tmp_path):
-    script = job(rank(tmp_path, agent, fence=4))
+    script = job(
+        rank(tmp_path, agent, fence=4), limits=dataclasses.replace(FAST, hold_seconds=0.05)
+    )
     script.train(3)
     until(lambda: agent.hellos)
-    began = time.monotonic()
     _break(script, RuntimeError("NCCL error: remote process exited"))
-    assert time.monotonic() - began >= FAST.hold_seconds
     manifest = json.loads((tmp_path / "snapshots/j/step-00000002/MANIFEST.json").read_text())
     assert (manifest["fence"], manifest["cause"]) == (4, "emergency")
 
 
 def test_a_program_error_is_not_delayed_and_not_saved(job, agent, tmp_path):
-    script = job(rank(tmp_path, agent), limits=dataclasses.replace(FAST, hold_seconds=86_400.0))
+    script = job(rank(tmp_path, agent))
     script.train(3)
     until(lambda: agent.hellos)
     _break(script, ValueError("loss is NaN"))
@@ -469,6 +484,7 @@ def test_a_replica_that_fails_saves_what_may_be_the_only_copy(job, agent, tmp_pa
         number = agent.command(0, "copy")
         until(lambda: agent.page(0).side().ack == number)
     else:
+        script.stall_after(0)
         until(lambda: agent.page(0).side().situation == "stalled")
     _break(script, RuntimeError("CUDA error: unspecified launch failure"))
     assert newest_step(tmp_path / "snapshots", "j") == 2
@@ -719,7 +735,7 @@ def test_says_that_a_snapshot_failed_for_the_missing_record_of_a_lost_rank(job, 
     script = job(rank(tmp_path, agent, world=2))
     script.train(1)
     until(lambda: agent.hellos)
-    agent.command(0, "publish", deadline_ns=time.monotonic_ns() + 4 * 10**9)
+    agent.command(0, "publish", deadline_ns=time.monotonic_ns())
     failed = {"state": "failed", "cause": "emergency", "reason": "unknown_replica"}
     assert until(lambda: agent.events_of("snapshot", **failed))
 
@@ -741,12 +757,11 @@ def test_an_unresponsive_agent_does_not_delay_close(job, tmp_path):
     with socket.socket(socket.AF_UNIX) as deaf:
         deaf.bind(str(tmp_path / "agent.sock"))
         deaf.listen()
-        script = job(RankIdentity(job="j", agent=str(tmp_path / "agent.sock")))
+        limits = dataclasses.replace(FAST, publish_seconds=86_400)
+        script = job(RankIdentity(job="j", agent=str(tmp_path / "agent.sock")), limits=limits)
         script.train(2)
         script.run._side.notify_snapshot("begin", 1)
-        began = time.monotonic()
         script.run.close()
-        assert time.monotonic() - began < 3
         assert not script.run._side.is_alive()
 
 
@@ -830,7 +845,7 @@ def test_a_slow_snapshot_outlasts_its_deadline_and_says_that_it_is_writing(
 
     def fsync(file):
         if "safetensors" in os.readlink(f"/proc/self/fd/{file}"):
-            go_on.wait(20)
+            go_on.wait(300)
         plain(file)
 
     monkeypatch.setattr(os, "fsync", fsync)

@@ -176,8 +176,12 @@ def test_the_record_of_each_step_is_reported_as_overhead(tmp_path, monkeypatch):
 
 
 def test_a_step_carries_the_overhead_and_what_a_fault_would_cost(tmp_path, monkeypatch):
+    def python_seconds(_):
+        # The copier reads this clock too, and would be charged for a jump during a copy.
+        return side_thread_seconds if threading.current_thread().name == "outrider-side" else 0.0
+
     monkeypatch.setattr(overhead, "FIRST_SECONDS", 600.0)
-    monkeypatch.setattr(overhead, "python_seconds", lambda _: side_thread_seconds)
+    monkeypatch.setattr(overhead, "python_seconds", python_seconds)
     monkeypatch.setenv("OUTRIDER_LOCAL_DIR", str(tmp_path))
     side_thread_seconds = 0.0
     model = torch.nn.Linear(2, 2)

@@ -101,6 +101,7 @@ CHANGING = {
 }
 
 
+@pytest.mark.slow(quick=["module", "Average"])
 @pytest.mark.parametrize("kind", CHANGING)
 def test_an_object_that_changes_is_named_once_unless_it_is_attached(tmp_path, kind):
     status, _, lines = attempt(tmp_path / "a", training(*CHANGING[kind]))
@@ -110,6 +111,7 @@ def test_an_object_that_changes_is_named_once_unless_it_is_attached(tmp_path, ki
     assert not named(attempt(tmp_path / "b", training(*CHANGING[kind], attached=True))[2])
 
 
+@pytest.mark.slow(quick=["numpy"])
 @pytest.mark.parametrize("kind", GENERATORS)
 def test_a_generator_is_named_and_resumes_once_it_is_attached_as_advised(tmp_path, kind):
     new, draw = GENERATORS[kind]
@@ -127,6 +129,7 @@ def reseeded(generator, model):
     return GENERATORS["torch" if isinstance(generator, torch.Generator) else "python"][1](generator)
 
 
+@pytest.mark.slow(quick=["aliases", "sum of losses"])
 @pytest.mark.parametrize(
     ("make", "use"),
     [

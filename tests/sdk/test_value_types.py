@@ -253,6 +253,7 @@ def averaged_training(rank, world, store, steps):
     return train
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_sharded_averages_come_back_as_dtensors_on_any_number_of_ranks(tmp_path):
     last = None

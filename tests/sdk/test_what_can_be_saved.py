@@ -1,6 +1,7 @@
 """Which jobs `attach` saves, and which it only watches; it never raises and never disturbs them."""
 
 import contextlib
+import dataclasses
 import math
 import random
 import signal
@@ -20,11 +21,13 @@ from outrider.snapshots.restore import newest_step
 
 FAST = Limits(
     poll_seconds=0.005,
-    stall_seconds=0.2,
+    stall_seconds=3600,
     hold_seconds=1.0,
     patience_seconds=0.2,
-    publish_seconds=2.0,
+    publish_seconds=60,
 )
+#: The tests start one rank only, so `close` would wait in vain for the others.
+WITHOUT_PEERS = dataclasses.replace(FAST, publish_seconds=0.2)
 
 
 class Wrapper:
@@ -86,7 +89,7 @@ def attach(tmp_path):
         options = RunOptions(
             save_every_steps=given.pop("save_every_steps", 2),
             shards=given.pop("shards", 1),
-            limits=FAST,
+            limits=FAST if identity.world == 1 else WITHOUT_PEERS,
         )
         runs.append(outrider.attach(place=identity, plan=options, **given))
         return runs[-1]
@@ -241,6 +244,7 @@ def test_only_watches_a_layer_whose_extra_state_is_filled_by_its_first_pass(atta
     assert "_extra_state is computed" in run.not_saved
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method`:DeprecationWarning")
 def test_a_compiled_optimizer_does_not_trace_the_sdk(attach):
     from torch._dynamo.convert_frame import ConvertFrame
@@ -539,8 +543,8 @@ def test_never_saves_a_step_with_a_loss_that_is_not_finite(attach, agent, sdk_lo
         train(run, model, optimizer, steps=2, loss=bad)
         until(lambda: not run.writer.busy())
     assert newest_step(tmp_path, "j") == 1
-    assert [line for line in sdk_log() if "older snapshots are kept" in line]
-    assert agent.events_of("snapshot", state="failed", reason="not_finite")
+    until(lambda: [line for line in sdk_log() if "older snapshots are kept" in line])
+    until(lambda: agent.events_of("snapshot", state="failed", reason="not_finite"))
 
 
 def test_never_saves_the_same_parameters_and_moments_again(attach, sdk_log, tmp_path):
@@ -559,6 +563,7 @@ def test_never_saves_the_same_parameters_and_moments_again(attach, sdk_log, tmp_
     until(lambda: [line for line in sdk_log() if "no parameter has changed since step 0" in line])
 
 
+@pytest.mark.slow(quick=["nan-kind0", "inf-kind1"])
 @pytest.mark.parametrize("kind", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
 def test_never_saves_parameters_that_are_not_finite(attach, tmp_path, kind, bad):

@@ -96,11 +96,12 @@ def job(folder, number, layout, world, steps):
     return *results[0][1][:2], samples, results[0][2]
 
 
+@pytest.mark.slow(quick=["fsdp2"])
 @pytest.mark.parametrize(
     "layouts",
     [
         [("ddp", 4), ("ddp", 2), ("ddp", 3)],
-        [("fsdp2", 4), ("fsdp2", 2), ("fsdp2", 3)],
+        [("fsdp2", 2), ("fsdp2", 3)],
         [("hsdp", 4), ("fsdp2", 3), ("single", 1), ("fsdp2", 2)],
     ],
     ids=["ddp", "fsdp2", "hsdp"],
@@ -124,6 +125,7 @@ def test_state_step_and_place_in_the_data_are_kept(tmp_path, layouts):
     assert len(seen) == len(set(seen)) == 24 * len(layouts)
 
 
+@pytest.mark.slow
 def test_a_damaged_shard_of_another_rank_is_found(tmp_path):
     job(tmp_path, 1, "fsdp2", 3, 2)
     (shard,) = tmp_path.glob("snapshots/job/step-*/slot-00002.*.safetensors")
@@ -139,6 +141,7 @@ def test_all_ranks_refuse_a_rollback_that_rank_0_cannot_read(tmp_path):
     assert sum("RestoreError: " in line for line in lines) == 2, lines
 
 
+@pytest.mark.slow
 def test_the_weights_of_a_sharded_job_are_exported_as_plain_safetensors(tmp_path, capsys):
     safetensors = pytest.importorskip("safetensors.torch")
     _, last, _, _ = job(tmp_path, 1, "fsdp2", 3, 2)

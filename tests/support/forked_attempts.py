@@ -1,5 +1,6 @@
 """Run one attempt of a training in a forked process, which a test may kill for real."""
 
+import functools
 import gc
 import json
 import logging
@@ -16,7 +17,13 @@ import torch
 import torch._dynamo  # the first optimizer imports it; not once for each fork
 
 from outrider.protocol.launcher_notes import COPIES_VARIABLE
-from outrider.sdk import attaching, log
+from outrider.sdk import attaching, log, overhead
+from outrider.sdk.settings import Limits, RunOptions
+
+#: Ends an attempt that hangs.
+HANG_SECONDS = 500
+#: A busy machine does not make the SDK give up a snapshot.
+PATIENT = Limits(publish_seconds=60)
 
 with torch.autograd.profiler.record_function("imports at its first use"):
     pass
@@ -43,7 +50,7 @@ def fork(child):
     return pids[0]
 
 
-def start(folder: Path, train, number=1, copies="", arguments=(), **variables):
+def start(folder: Path, train, number=1, copies="", arguments=(), limits=PATIENT, **variables):
     """Start `train(record)`; return a function that waits for it.
 
     That returns the exit status, the recorded values, and the SDK's lines with any traceback.
@@ -62,10 +69,12 @@ def start(folder: Path, train, number=1, copies="", arguments=(), **variables):
 
     def child():
         try:
-            signal.alarm(120)
+            signal.alarm(HANG_SECONDS)
             signal.set_wakeup_fd(-1)
             torch.set_num_threads(1)
             attaching.runs.clear()
+            attaching.RunOptions = functools.partial(RunOptions, limits=limits)
+            overhead.FIRST_SECONDS = HANG_SECONDS  # each step is copied, however long that takes
             log._logged.clear()
             logging.getLogger("outrider").handlers = [Lines(logging.WARNING)]
             logging.getLogger("outrider").setLevel(logging.WARNING)

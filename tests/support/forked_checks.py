@@ -74,6 +74,7 @@ def forked_check(script, *arguments, place=None):
     with (
         patch.object(starts, "subprocess", Popen=popen),
         patch.object(starts, "_require_probe"),  # a fork has torch before it has the probe
+        patch.object(starts, "_POLL_SECONDS", 0.01),
         patch.object(command, "choose_kills", choose_kills),
         contextlib.redirect_stdout(io.StringIO()) as output,
     ):

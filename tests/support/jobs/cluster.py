@@ -470,12 +470,12 @@ class Cluster:
             self.witness.first("process_exit", SECONDS, job=job.name, rank=victim)
         if some_survive:
             others = tuple(rank for rank in range(WORLD) if rank not in victims)
-            self.order(job, "publish", ranks=others, fence=15, deadline_s=30.0)
+            self.order(job, "publish", ranks=others, fence=15, deadline_s=60.0)
             until(
                 lambda: any(
                     snapshot.fence == 15 for snapshot in usable_sets(job.root, job.name).sets
                 ),
-                30,
+                60,
             )
             job.kill()
 
