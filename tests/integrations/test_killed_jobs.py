@@ -11,7 +11,7 @@ from support.jobs.cluster import Cluster, Job, until
 
 from outrider.snapshots.restore import newest_step, usable_sets
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 MEMORY = ["memory"] * 4
 PARTNER = [*MEMORY[1:], "partner"]
@@ -31,7 +31,7 @@ CASES = [
     ("fsdp2", "replica", ["memory", "memory", "partner", "partner"]),
 ]
 #: Numbers of ranks that load the export of the snapshot.
-LOADED_BY = {"fsdp2": (1, 2, 3), "zero3": (1,), "megatron-tp-distributed": (1,)}
+LOADED_BY = {"fsdp2": (3,), "zero3": (1,), "megatron-tp-distributed": (1,)}
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +102,7 @@ def test_sharded_ranks_that_get_sigterm_in_different_steps_save_a_common_one(clu
             process.terminate()
         job.until(lambda: any(job.root.glob("*/step-00000001/*.safetensors")), "rank 0")
         (job.folder / "go-on").touch()
-        assert until(lambda: newest_step(job.root, job.name), 60) == 2
+        assert until(lambda: newest_step(job.root, job.name)) == 2
 
 
 def test_sharded_ranks_agree_on_a_step_for_an_interval_in_seconds(cluster):

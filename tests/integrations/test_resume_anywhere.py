@@ -9,7 +9,11 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("ignore")]
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.filterwarnings("ignore"),
+    pytest.mark.xdist_group("frameworks"),
+]
 
 
 class CrashError(Exception):
@@ -38,8 +42,26 @@ def start(tmp_path, monkeypatch):
         return result, trained
 
     monkeypatch.setenv("OUTRIDER_JOB", "j")
+    monkeypatch.setattr("outrider.sdk.overhead.FIRST_SECONDS", 600.0)
+    monkeypatch.setattr("outrider.sdk.agent_connection._FIRST_ANSWER_SECONDS", 120.0)
     monkeypatch.setattr("outrider.sdk.log._logged", set())
     return attempt
+
+
+UNDISTURBED = {}
+
+
+@pytest.fixture
+def undisturbed(start):
+    """Return a function that gives the result and the steps of a job without a crash."""
+
+    def run_once(train, **options):
+        key = (train, *options.items())
+        if key not in UNDISTURBED:
+            UNDISTURBED[key] = start(train, "whole", **options)
+        return UNDISTURBED[key]
+
+    return run_once
 
 
 def network():
@@ -101,17 +123,19 @@ def with_transformers(folder, between_steps, batch=2, callbacks=(), collator=Non
     }
 
 
-def test_transformers(start, tmp_path, caplog):
-    expected, steps = start(with_transformers, "whole")
-    for done in steps[:-1]:
-        start(with_transformers, done, done)
-        if done == 6:  # killed while it wrote a checkpoint of its own
-            (tmp_path / "6/checkpoint-6").mkdir()
-        found, rest = start(with_transformers, done)
-        assert (rest, found) == (steps[done:], expected), done
+@pytest.mark.slow(quick=["6"])
+@pytest.mark.parametrize("done", range(1, 9))
+def test_transformers(start, undisturbed, tmp_path, caplog, done):
+    expected, steps = undisturbed(with_transformers)
+    assert steps == list(range(1, 10))
+    start(with_transformers, done, done)
+    if done == 6:  # killed while it wrote a checkpoint of its own
+        (tmp_path / "6/checkpoint-6").mkdir()
+    assert start(with_transformers, done) == (expected, steps[done:])
     assert "the resume is" not in caplog.text
 
 
+@pytest.mark.slow
 def test_transformers_names_a_collator_that_draws_random_numbers(start, caplog):
     import torch
 
@@ -124,6 +148,7 @@ def test_transformers_names_a_collator_that_draws_random_numbers(start, caplog):
     assert "exact only if the data set and its collator" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_rollback_abandons_the_trainers_own_checkpoints(start, tmp_path, monkeypatch):
     from transformers import trainer_utils
 
@@ -245,6 +270,9 @@ def with_lightning(folder, between_steps, accumulate, interval, loader, callback
     return [parameter.tolist() for parameter in layers.parameters()], trainer.global_step
 
 
+@pytest.mark.slow(quick=["1-epoch-shuffled-5", "2-step-distributed-8"])
+@pytest.mark.sampled
+@pytest.mark.parametrize("done", range(4, 11))
 @pytest.mark.parametrize(
     ("accumulate", "interval", "loader"),
     [
@@ -255,19 +283,16 @@ def with_lightning(folder, between_steps, accumulate, interval, loader, callback
         (1, "step", "global generator"),
     ],
 )
-def test_lightning(start, caplog, accumulate, interval, loader):
+def test_lightning(start, undisturbed, caplog, accumulate, interval, loader, done):
     options = {"accumulate": accumulate, "interval": interval, "loader": loader}
-    expected, steps = start(with_lightning, "whole", **options)
-    wrong = {}
-    for done in steps[3:10]:
-        start(with_lightning, done, done, **options)
-        found, rest = start(with_lightning, done, **options)
-        if found != expected or rest != steps[done - done % 5 % accumulate :]:
-            wrong[done] = rest
-    assert not wrong, str(wrong)
+    expected, steps = undisturbed(with_lightning, **options)
+    start(with_lightning, done, done, **options)
+    rest = steps[done - done % 5 % accumulate :]
+    assert start(with_lightning, done, **options) == (expected, rest)
     assert "the resume is" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("done", [2, 3])
 def test_lightning_names_a_checkpoint_only_if_it_was_due_after_the_saved_step(start, caplog, done):
     from lightning.pytorch.callbacks import ModelCheckpoint
@@ -335,6 +360,7 @@ def test_transformers_refuses_the_checkpoints_of_another_job(start, tmp_path, ca
     assert f"continues from {tmp_path}/folder/checkpoint-4" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second", "variable"),
     [("llm-1", "llm-2", "SLURM_ARRAY_TASK_ID"), ("llm7b-1", "llm7b-2", "SLURM_JOB_ID")],
@@ -354,6 +380,7 @@ def test_transformers_continues_the_checkpoint_of_the_submission_before(
     assert start(with_transformers, "folder", 5)[1] == [5]
 
 
+@pytest.mark.slow
 def test_transformers_neither_evaluates_nor_saves_where_a_callback_calls_it_off(start):
     import transformers
 
@@ -429,6 +456,7 @@ def test_lightning_calls_no_save_hook_unless_it_is_asked_to_and_says_so(start, c
     assert "call_save_hooks=[Module]" in caplog.text and "Export" not in caplog.text
 
 
+@pytest.mark.slow
 def test_lightning_restores_a_saved_hook_state_once_and_never_a_stale_one(start):
     calls = []
     for name in ("once", "twice"):
@@ -449,6 +477,7 @@ def test_lightning_refuses_a_checkpoint_that_a_rollback_has_abandoned(start, tmp
         start(with_save_hooks, "job", calls=[], checkpoint=tmp_path / "job/last.ckpt")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["the scheduler names the job", "the checkpoint names no job"])
 def test_transformers_names_a_checkpoint_that_may_be_another_jobs(
     start, tmp_path, caplog, monkeypatch, why
@@ -510,18 +539,19 @@ def test_lightning_saves_the_step_before_a_stop_moves_the_model(start, tmp_path,
     assert newest_step(tmp_path / "job/snapshots", "j") == 4
 
 
-def test_transformers_continues_from_the_agents_copy(start, tmp_path, monkeypatch):
+@pytest.mark.slow
+def test_transformers_continues_from_the_agents_copy(start, undisturbed, tmp_path, monkeypatch):
     from outrider.sdk import attaching
     from tests.sdk.sdk_fakes import FakeAgent, until
 
     def copied(folder, between_steps):
         def after_copy(done):
-            until(lambda: attaching.runs[-1].copier.newest(done - 1), 60)
+            until(lambda: attaching.runs[-1].copier.newest(done - 1))
             between_steps(done)
 
         return with_transformers(folder, after_copy)
 
-    expected, steps = start(with_transformers, "whole")
+    expected, steps = undisturbed(with_transformers)
     agent = FakeAgent(tmp_path / "agent").start()
     try:
         monkeypatch.setenv("OUTRIDER_AGENT", agent.socket)

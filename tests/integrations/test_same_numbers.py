@@ -3,11 +3,15 @@
 import functools
 
 import pytest
-from support.forked_attempts import attempt
+from support.forked_attempts import attempt, start
 
 from drills.harness.ports import free_port
 
-pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("ignore")]
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.filterwarnings("ignore"),
+    pytest.mark.xdist_group("frameworks"),
+]
 
 #: (moment, finished steps). An epoch has 4 steps, a job 12.
 FAULTS = [("in a step", 2), ("in a step", 4), ("in a step", 6), ("between epochs", 8)]
@@ -25,57 +29,71 @@ JOBS = [
 
 
 @pytest.fixture(scope="module")
-def scripts(tmp_path_factory):
-    """Import the frameworks now: every worker collects this file, and only one runs it."""
-    import framework_scripts
+def undisturbed(scripts, tmp_path_factory):
+    """Return a function that gives the steps of a job without Outrider."""
 
-    # What the first training of a process sets up is then not done again in each fork.
-    network = framework_scripts.Network(lambda _: None, None)
-    framework_scripts.train_lightning(network, tmp_path_factory.mktemp("first"), False, "shuffled")
-    return framework_scripts
+    @functools.cache
+    def steps(train, sampler):
+        return scripts.run_job(tmp_path_factory.mktemp("plain"), train, sampler, attached=False)[0]
+
+    return steps
 
 
+@pytest.mark.slow(
+    quick=["train_lightning-shuffled", "train_transformers-random", "train_accelerate-shuffled"]
+)
+@pytest.mark.sampled
 @pytest.mark.parametrize(("train", "sampler"), JOBS)
-def test_samples_and_losses_are_those_without_outrider(scripts, tmp_path, train, sampler):
+def test_samples_and_losses_are_those_without_outrider(
+    scripts, undisturbed, tmp_path, train, sampler
+):
     train = getattr(scripts, train)
-    expected, _ = scripts.run_job(tmp_path / "plain", train, sampler, attached=False)
-    assert len(expected) == 12
-    assert scripts.run_job(tmp_path / "attached", train, sampler) == (expected, [])
-    wrong = {}
-    for number, fault in enumerate(FAULTS):
-        steps, lines = scripts.run_job(tmp_path / str(number), train, sampler, fault=fault)
-        if fault[0] == "between epochs" and train in (
-            scripts.train_accelerate,
-            scripts.train_validating,
-        ):
-            # Its loop goes on with the next epoch, without the evaluation that drew a number.
-            if len(steps) != 12 or not any("does not run again" in line for line in lines):
-                wrong[fault] = lines
-        elif steps != expected:
-            wrong[fault] = ([a == b for a, b in zip(steps, expected, strict=False)], lines)
-    assert not wrong, str(wrong)
+    assert len(undisturbed(train, sampler)) == 12
+    assert scripts.run_job(tmp_path, train, sampler) == (undisturbed(train, sampler), [])
 
 
+@pytest.mark.slow(
+    quick=[
+        "train_lightning-shuffled-between epochs-8",
+        "train_transformers-random-in a step-6",
+        "train_accelerate-shuffled-in a step-6",
+    ]
+)
+@pytest.mark.sampled
+@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: f"{fault[0]}-{fault[1]}")
+@pytest.mark.parametrize("job", JOBS, ids="-".join)
+def test_a_kill_changes_no_sample_or_loss_without_a_word(
+    scripts, undisturbed, tmp_path, job, fault
+):
+    name, sampler = job
+    train = getattr(scripts, name)
+    steps, lines = scripts.run_job(tmp_path, train, sampler, fault=fault)
+    if fault[0] == "between epochs" and name in ("train_accelerate", "train_validating"):
+        # Its loop goes on with the next epoch, without the evaluation that drew a number.
+        assert len(steps) == 12 and any("does not run again" in line for line in lines), lines
+    else:
+        assert steps == undisturbed(train, sampler), lines
+
+
+@pytest.mark.slow
 def test_a_scheduler_of_epochs_is_saved_when_a_restart_begins_with_an_epochs_last_step(
-    scripts, tmp_path
+    scripts, undisturbed, tmp_path
 ):
     def training(fault):
         return lambda record: scripts.train_validating(
             scripts.Network(record, fault), tmp_path, True, "each epoch"
         )
 
-    expected, _ = scripts.run_job(
-        tmp_path / "plain", scripts.train_validating, "each epoch", attached=False
-    )
     copies = tmp_path / "copies"
     copies.touch()
     steps = []
     for number, fault in enumerate([("in a step", 3), ("in a step", 4), None], 1):
         _, found, lines = attempt(tmp_path, training(fault), number, copies)
         steps += found
-    assert steps == expected, lines
+    assert steps == undisturbed(scripts.train_validating, "each epoch"), lines
 
 
+@pytest.mark.slow
 def test_a_second_training_loader_of_accelerate_is_named(scripts, tmp_path):
     _, lines = scripts.run_job(
         tmp_path, scripts.train_with_two_loaders, None, fault=("in a step", 2)
@@ -83,23 +101,22 @@ def test_a_second_training_loader_of_accelerate_is_named(scripts, tmp_path):
     assert any("another prepared loader loses its position" in line for line in lines), lines
 
 
+@pytest.mark.slow(quick=["Noise-12-in a step-6"])
+@pytest.mark.sampled
+@pytest.mark.parametrize("fault", FAULTS[1:], ids=lambda fault: f"{fault[0]}-{fault[1]}")
 @pytest.mark.parametrize(
     ("make", "count"), [("stops_early", 8), ("Noise", 12), ("LateNoise", 12), ("LargeNoise", 12)]
 )
-def test_a_lightning_callback_goes_on_with_its_state(scripts, tmp_path, make, count):
-    make = getattr(scripts, make)
-    expected, _ = scripts.run_job(
-        tmp_path / "plain", scripts.train_with_callback, make, attached=False
-    )
-    assert len(expected) == count
-    for number, fault in enumerate(FAULTS[1:]):
-        steps, lines = scripts.run_job(
-            tmp_path / str(number), scripts.train_with_callback, make, fault=fault
-        )
-        assert steps == expected, fault
-        assert not any("callback" in line for line in lines), lines
+def test_a_lightning_callback_goes_on_with_its_state(
+    scripts, undisturbed, tmp_path, make, count, fault
+):
+    job = (scripts.train_with_callback, getattr(scripts, make))
+    steps, lines = scripts.run_job(tmp_path, *job, fault=fault)
+    assert steps == undisturbed(*job) and len(steps) == count
+    assert not any("callback" in line for line in lines), lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "why"), [("SlowHook", "ms in every step"), ("UnknownValue", "type object")]
 )
@@ -110,21 +127,27 @@ def test_a_lightning_callback_that_is_not_restored_is_named(scripts, tmp_path, m
     assert any(make in line and why in line for line in lines), lines
 
 
+@pytest.mark.slow(
+    quick=["train_with_checkpoint_hooks-in a step-6", "train_with_average_in_hook-in a step-5"]
+)
 @pytest.mark.parametrize(
-    ("train", "faults"),
+    ("train", "moment", "step"),
     [
-        ("train_with_checkpoint_hooks", [("in a step", 6), ("between epochs", 8)]),
-        ("train_with_average_in_hook", [("in a step", 5), ("in a step", 7)]),
-        ("train_on_a_stream", [("in a step", 4), ("in a step", 6)]),
+        ("train_with_checkpoint_hooks", "in a step", 6),
+        ("train_with_checkpoint_hooks", "between epochs", 8),
+        ("train_with_average_in_hook", "in a step", 5),
+        ("train_with_average_in_hook", "in a step", 7),
+        ("train_on_a_stream", "in a step", 4),
+        ("train_on_a_stream", "in a step", 6),
     ],
 )
-def test_state_that_the_frameworks_own_checkpoint_has_is_kept(scripts, tmp_path, train, faults):
+def test_state_that_the_frameworks_own_checkpoint_has_is_kept(
+    scripts, undisturbed, tmp_path, train, moment, step
+):
     train = getattr(scripts, train)
-    expected, _ = scripts.run_job(tmp_path / "plain", train, None, attached=False)
-    for number, fault in enumerate(faults):
-        found, lines = scripts.run_job(tmp_path / str(number), train, None, fault=fault)
-        assert found == expected, (fault, lines)
-        assert not any("not attached" in line or "is not exact" in line for line in lines), lines
+    found, lines = scripts.run_job(tmp_path, train, None, fault=(moment, step))
+    assert found == undisturbed(train, None), lines
+    assert not any("not attached" in line or "is not exact" in line for line in lines), lines
 
 
 @pytest.mark.parametrize("reuses", [False, True])
@@ -134,8 +157,6 @@ def test_batches_that_a_trainer_carries_across_steps_are_named(scripts, tmp_path
 
 
 def test_accelerate_continues_its_epoch_on_more_ranks(scripts, tmp_path):
-    from support.forked_attempts import start
-
     samples = []
     for number, (world, steps) in enumerate([(1, 2), (2, 99)], 1):
         group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
@@ -150,10 +171,9 @@ def test_accelerate_continues_its_epoch_on_more_ranks(scripts, tmp_path):
     assert sorted(samples) == list(range(12))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("framework", ["lightning", "transformers", "accelerate"])
 def test_an_ordinary_job_of_a_framework_continues_on_fewer_ranks(scripts, tmp_path, framework):
-    from support.forked_attempts import start
-
     for number, world in enumerate((3, 2), 1):
         group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
         group |= {"WORLD_SIZE": str(world), "LOCAL_WORLD_SIZE": str(world)}
@@ -178,6 +198,7 @@ def test_lightning_goes_on_when_the_end_of_an_epoch_misses_its_batches(scripts, 
     )
 
 
+@pytest.mark.slow
 def test_a_snapshot_without_the_state_of_a_callback_resumes_and_names_it(scripts, tmp_path):
     def before(record):
         scripts.train_lightning(
@@ -195,6 +216,7 @@ def test_a_snapshot_without_the_state_of_a_callback_resumes_and_names_it(scripts
     assert any("the callback Noise may start over" in line for line in lines), lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("train", "sampler"), [("train_transformers", "random"), ("train_lightning", "shuffled")]
 )
