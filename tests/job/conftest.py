@@ -14,10 +14,17 @@ from sdk_fakes import FakeAgent
 
 
 @pytest.fixture(scope="session")
-def stage():
+def shared_stage():
     started = Stage()
     yield started
     started.close()
+
+
+@pytest.fixture
+def stage(shared_stage):
+    """Return the parent of ranks. Files that use it are in the `xdist_group` "stage"."""
+    yield shared_stage
+    shared_stage.kill_all()
 
 
 @pytest.fixture
@@ -28,8 +35,8 @@ def agent(tmp_path):
 
 
 @pytest.fixture(scope="session")
-def undisturbed(stage, tmp_path_factory):
+def undisturbed(shared_stage, tmp_path_factory):
     """Return the records of every step, and of the end, in a run without a failure."""
     folder = tmp_path_factory.mktemp("undisturbed")
-    assert stage.wait(stage.start(folder)) == [0, 0, 0, 0]
-    return stage.records(folder)
+    assert shared_stage.wait(shared_stage.start(folder)) == [0, 0, 0, 0]
+    return shared_stage.records(folder)

@@ -1,22 +1,32 @@
-"""Start ranks of the drill's job.
+"""Start ranks of the drill's job, or of a script, from a process that has loaded torch.
 
 Run as a program it is their parent process: it reads requests from standard input, and answers on
 standard output.
 """
 
+import functools
+import itertools
 import json
 import os
+import runpy
 import subprocess
 import sys
-import traceback
+import time
 from pathlib import Path
 from typing import Any
 
 from drills.harness.ports import free_port
+from outrider.system.linux import die_with_parent
+from tests.support.launchers import SECONDS, plain_environment, until
 
 WORLD = 4
-STEPS = 30
+STEPS = 24
 BATCH = 2
+
+
+def state_of(pid: int | str) -> str:
+    """Return the letter of a process's state; Z: it has ended."""
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0]
 
 
 class Stage:
@@ -30,6 +40,7 @@ class Stage:
             stdout=subprocess.PIPE,
             text=True,
             cwd=repository,
+            env=plain_environment() | {"PYTHONPATH": str(repository)},
             bufsize=1,
         )
         self._pids: list[int] = []
@@ -39,7 +50,11 @@ class Stage:
     ) -> list[int]:
         """Fork all ranks of an attempt; return their process ids, by rank.
 
-        Records and snapshots go into `folder`.
+        Records, snapshots and the file `log` go into `folder`.
+
+        Args:
+            env: variables of the ranks. With `HOLD="RANK STEP,.. PLACE"` that rank waits in these
+                steps until `release`. `SCRIPT` is run instead of the drill's job.
         """
         common = {
             "WORLD_SIZE": WORLD,
@@ -47,7 +62,7 @@ class Stage:
             "MASTER_PORT": free_port(),
             "DRILL_STEPS": STEPS,
             "DRILL_BATCH": BATCH,
-            "DRILL_PACE": 0.15,  # so that a fault finds the job running
+            "DRILL_LAYERS": 1,
             "DRILL_SEED": 5,
             "DRILL_OUT": folder / "records",
             "DRILL_SAVE_EVERY": 0,
@@ -56,10 +71,11 @@ class Stage:
             "OUTRIDER_FENCE": fence,
             "OUTRIDER_SNAPSHOTS": folder / "snapshots",
             "OUTRIDER_AGENT": agent,
-            "LOG": folder / "log",
+            "FOLDER": folder,
         } | env
         ranks = [
-            common | {"RANK": rank, "DRILL_ADDRESS": f"127.0.0.{rank + 2}"} for rank in range(WORLD)
+            common | {"RANK": rank, "DRILL_ADDRESS": f"127.0.0.{rank + 2}"}
+            for rank in range(common["WORLD_SIZE"])
         ]
         pids: list[int] = self._request(
             {"start": [{key: str(value) for key, value in rank.items()} for rank in ranks]}
@@ -67,16 +83,31 @@ class Stage:
         self._pids += pids
         return pids
 
+    def start_and_hold(self, folder, rank, step, place="data", **options):
+        """Start an attempt, and return its process ids once a rank is held in a step."""
+        pids = self.start(folder, HOLD=f"{rank} {step} {place}", **options)
+        until((folder / f"held-{step}").exists)
+        return pids
+
+    @staticmethod
+    def release(folder, step):
+        (folder / f"released-{step}").touch()
+
     def wait(self, pids: list[int]) -> list[int]:
         """Wait for processes to end; return their exit codes."""
+        until(lambda: all(state_of(pid) == "Z" for pid in pids))
         codes: list[int] = self._request({"wait": pids})
         self._pids = [pid for pid in self._pids if pid not in pids]
         return codes
 
-    def close(self) -> None:
-        """Kill the remaining processes."""
+    def kill_all(self) -> None:
+        """Kill the processes that nobody has waited for."""
         self._request({"end": self._pids})
-        self._parent.communicate(timeout=20)
+        self.wait(self._pids)
+
+    def close(self) -> None:
+        self.kill_all()
+        self._parent.communicate(timeout=SECONDS)
 
     def _request(self, request: dict[str, Any]) -> Any:
         assert self._parent.stdin is not None and self._parent.stdout is not None
@@ -119,8 +150,11 @@ class Stage:
 
 def _serve() -> None:
     from drills.job import preload
+    from outrider.sdk import attaching, settings
 
     preload()
+    limits = settings.Limits(publish_seconds=SECONDS, hold_seconds=SECONDS)
+    attaching.RunOptions = functools.partial(settings.RunOptions, limits=limits)
     for line in sys.stdin:
         request = json.loads(line)
         if "start" in request:
@@ -140,21 +174,50 @@ def _fork(env: dict[str, str]) -> int:
         return pid
     code = 1
     try:
-        os.nice(5)
-        log = os.open(env["LOG"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        die_with_parent(os.getppid())
+        os.setpgid(0, 0)
+        os.chdir(env["FOLDER"])
+        log = os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         os.dup2(log, 1)
         os.dup2(log, 2)
         os.environ.update(env)
-        from drills.job import train
+        if env.get("HOLD", "").startswith(f"{env['RANK']} "):
+            _hold(*env["HOLD"].split()[1:])
+        if "SCRIPT" in env:
+            runpy.run_path(env["SCRIPT"], run_name="__main__")
+            code = 0
+        else:
+            from drills.job import train
 
-        code = train.main(os.environ)
+            code = train.main(os.environ)
     except BaseException:
-        traceback.print_exc()
+        sys.excepthook(*sys.exc_info())  # as the interpreter does: the SDK has a hook there
     finally:
         sys.stderr.flush()
         os._exit(code)
 
 
+def _hold(steps: str, place: str) -> None:
+    """Wait in steps of a first attempt: before the data, the forward pass or the optimizer."""
+    from drills.job import control, parallel
+
+    owner, name = {
+        "data": (control.ScriptControl, "before_data"),
+        "forward": (control.ScriptControl, "during_step"),
+        "optimizer": (parallel, "clip"),
+    }[place]
+    original = getattr(owner, name)
+    calls = itertools.count()
+
+    def held(*arguments):
+        if (step := str(next(calls))) in steps.split(","):
+            Path(f"held-{step}").touch()
+            while not Path(f"released-{step}").exists():
+                time.sleep(0.02)
+        return original(*arguments)
+
+    setattr(owner, name, held)
+
+
 if __name__ == "__main__":
-    sys.path.insert(0, os.getcwd())
     _serve()

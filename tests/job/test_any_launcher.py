@@ -155,6 +155,7 @@ def begin(
     return name, {"job", "llm", *names.values()} - {name}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("launcher", "job", "agent"),
     [

@@ -4,20 +4,18 @@ import os
 import signal
 import subprocess
 import sys
-import time
 
 import pytest
 from job_stage import WORLD
-from sdk_fakes import until
 
 from drills.job.control import ScriptFault, order
 from drills.job.parallel import KINDS
 from outrider.snapshots import raise_fence
+from tests.support.launchers import until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.xdist_group("stage")]
 
-SMALL = {"DRILL_STEPS": 3, "DRILL_PACE": 0, "DRILL_LAYERS": 1}
-TIMEOUT_SECONDS = 120.0
+SMALL = {"DRILL_STEPS": 3}
 
 
 def records_of(stage, folder, **given):
@@ -30,6 +28,7 @@ def records_of(stage, folder, **given):
     return stage.records(folder)
 
 
+@pytest.mark.sampled(count=1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_losses_norms_and_final_state_equal_those_of_the_cpu(stage, tmp_path, kind):
     expected = records_of(stage, tmp_path / "cpu", DRILL_PARALLEL=kind)
@@ -38,6 +37,7 @@ def test_losses_norms_and_final_state_equal_those_of_the_cpu(stage, tmp_path, ki
     assert records_of(stage, tmp_path / "device", **given) == expected
 
 
+@pytest.mark.sampled(count=1)
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_run_resumes_from_a_snapshot_of_the_device_bit_for_bit(stage, tmp_path, kind):
     expected = records_of(stage, tmp_path / "cpu", DRILL_PARALLEL=kind, DRILL_STEPS=4)
@@ -48,6 +48,7 @@ def test_a_run_resumes_from_a_snapshot_of_the_device_bit_for_bit(stage, tmp_path
     assert stage.steps(folder, 2) == [{2, 3}] * WORLD
 
 
+@pytest.mark.sampled(count=1)
 @pytest.mark.parametrize("read", ["before", "after", "one-rank"])
 def test_survivors_save_the_last_step_while_their_devices_spin(stage, agent, tmp_path, read):
     """The host stops where the script reads its loss, or where its launch queue is full."""
@@ -55,25 +56,20 @@ def test_survivors_save_the_last_step_while_their_devices_spin(stage, agent, tmp
     given["DRILL_READ"] = read
     survivors = [0, 1, 3]
     pids = stage.start(tmp_path, DRILL_CONTROL=tmp_path, **given)
-    until(lambda: len({hello["slot"] for hello in agent.hellos}) == WORLD, TIMEOUT_SECONDS)
+    until(lambda: len({hello["slot"] for hello in agent.hellos}) == WORLD)
     pages = [agent.page(slot) for slot in range(WORLD)]
-    until(lambda: all((one := page.trainer()) and one.step >= 1 for page in pages), TIMEOUT_SECONDS)
+    until(lambda: all((one := page.trainer()) and one.step >= 1 for page in pages))
     order(tmp_path, 2, ScriptFault(kind="stall", attempt=1, seconds=600))
-    until((tmp_path / "rank-2.stalled").exists, TIMEOUT_SECONDS)
+    until((tmp_path / "rank-2.stalled").exists)
     last = int((tmp_path / "rank-2.stalled").read_text()) - 1  # its device may still be behind
-    until(
-        lambda: all((one := page.trainer()) and one.step == last for page in pages), TIMEOUT_SECONDS
-    )
-    until(lambda: (2, last) in stage.records(tmp_path), TIMEOUT_SECONDS)  # a thread writes it
+    until(lambda: all((one := page.trainer()) and one.step == last for page in pages))
+    until(lambda: (2, last) in stage.records(tmp_path))  # a thread writes it
     os.kill(pids[2], signal.SIGKILL)
     stage.wait([pids[2]])
 
-    deadline = time.monotonic_ns() + int(TIMEOUT_SECONDS * 1e9)
     for slot in survivors:
-        agent.command(slot, "publish", fence=7, incident="i", ranks=survivors, deadline_ns=deadline)
-    committed = until(
-        lambda: agent.events_of("snapshot", state="committed", fence=7), TIMEOUT_SECONDS
-    )
+        agent.command(slot, "publish", fence=7, incident="i", ranks=survivors)
+    committed = until(lambda: agent.events_of("snapshot", state="committed", fence=7))
     assert committed[0]["value"] == last
     assert not agent.events_of("collective_error")
     for slot in survivors:
@@ -134,10 +130,10 @@ run.close()
 
 def test_the_launcher_resumes_the_documented_loop_at_the_step_before_a_kill(tmp_path):
     (tmp_path / "train.py").write_text(KILLED_IN_STEP_18)
-    words = ["run", "--standalone", "--nproc-per-node=3", "--max-restarts=1", "train.py"]
+    words = ["run", "--standalone", "--nproc-per-node=3", "--max-restarts=1", "--preload=torch"]
     given = {"OUTRIDER_JOB": "j", "OUTRIDER_SNAPSHOTS": str(tmp_path), "GLOO_SOCKET_IFNAME": "lo"}
     done = subprocess.run(
-        [sys.executable, "-m", "outrider.cli.shell", *words],
+        [sys.executable, "-m", "outrider.cli.shell", *words, "train.py"],
         env=os.environ | given | {"OUTRIDER_AGENT": "", "OUTRIDER_LOCAL_DIR": str(tmp_path)},
         cwd=tmp_path,
         capture_output=True,

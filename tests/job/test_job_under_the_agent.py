@@ -1,27 +1,26 @@
 """A real job with a real agent: steps reach a witness, and its orders reach the ranks."""
 
-import signal
 import sys
 from pathlib import Path
 
 import pytest
 from job_stage import WORLD
-from sdk_fakes import until
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "collectors"))
 
 from agent_site import Site
 
 from outrider.snapshots.restore import usable_sets
+from tests.support.launchers import SECONDS, until
 
-pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.xdist_group("stage")]
 
 
 @pytest.fixture
 def site(tmp_path):
     started = Site(tmp_path, 1)
     started.start()
-    until(started.socket.exists, 20)
+    until(started.socket.exists)
     yield started
     started.close()
 
@@ -35,28 +34,21 @@ def _signals(site, kind, **data):
     ]
 
 
+def _have_finished(site, step):
+    steps = _signals(site, "step")
+    return {signal.rank for signal in steps if signal.value >= step} == set(range(WORLD))
+
+
 def test_publishes_on_a_witness_order_after_the_agent_was_killed(
     stage, site, undisturbed, tmp_path
 ):
-    pids = stage.start(tmp_path, agent=site.socket, DRILL_PACE=0.2)
-    until(
-        lambda: (
-            {signal.rank for signal in _signals(site, "step") if signal.value >= 3}
-            == set(range(WORLD))
-        ),
-        30,
-    )
-    site.processes[0].send_signal(signal.SIGKILL)
-    site.processes[0].wait(10)
+    pids = stage.start(tmp_path, agent=site.socket, HOLD="0 5,9 data")
+    until(lambda: _have_finished(site, 4))
+    site.processes[0].kill()
+    site.processes[0].wait()
+    stage.release(tmp_path, 5)
     site.start()
-    reached = max(signal.value for signal in _signals(site, "step"))
-    until(
-        lambda: (
-            {signal.rank for signal in _signals(site, "step") if signal.value > reached}
-            == set(range(WORLD))
-        ),
-        30,
-    )
+    until(lambda: _have_finished(site, 8))
     site.witnesses[0].order(
         number=1,
         id="o1",
@@ -65,14 +57,15 @@ def test_publishes_on_a_witness_order_after_the_agent_was_killed(
         ranks=tuple(range(WORLD)),
         fence=7,
         incident="i1",
-        deadline_s=10.0,
+        deadline_s=SECONDS,
     )
-    committed = until(lambda: _signals(site, "snapshot", state="committed", fence=7), 20)[0]
+    committed = until(lambda: _signals(site, "snapshot", state="committed", fence=7))[0]
     assert (
         committed.data["incident"] == "i1"
         and committed.data["attempt"] == 1
-        and committed.value > reached - 2
+        and committed.value >= 8
     )
+    stage.release(tmp_path, 9)
     assert stage.wait(pids) == [0] * WORLD
     saved = {
         snapshot.step: snapshot.manifest["cause"]
@@ -80,6 +73,6 @@ def test_publishes_on_a_witness_order_after_the_agent_was_killed(
     }
     assert saved[committed.value] == "emergency"
     assert stage.records(tmp_path) == undisturbed
-    until(lambda: len(_signals(site, "process_exit")) == WORLD, 20)
+    until(lambda: len(_signals(site, "process_exit")) == WORLD)
     farewells = _signals(site, "process_exit")
     assert {signal.data.get("farewell") for signal in farewells} == {"end"}

@@ -1,8 +1,6 @@
 """Jobs of each kind of parallelism train as without the SDK beside an agent that restarts."""
 
 import json
-import subprocess
-import sys
 import threading
 from pathlib import Path
 
@@ -10,35 +8,33 @@ import pytest
 
 from outrider.snapshots.restore import newest_step
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.xdist_group("stage")]
 
 PROGRAM = Path(__file__).with_name("parallel_jobs.py")
 
 
-@pytest.fixture(scope="module")
-def run():
-    """Return a function that gives the result of each start of a job: {"codes", "losses"}."""
-    with subprocess.Popen(
-        [sys.executable, str(PROGRAM)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as parent:
-
-        def request(kind, starts, folder, agent):
-            folder.mkdir(exist_ok=True)
-            print(json.dumps([kind, starts, str(folder), agent]), file=parent.stdin, flush=True)
-            return json.loads(parent.stdout.readline())
-
-        yield request
+def losses_of(stage, kind, folder, agent=""):
+    folder.mkdir(exist_ok=True)
+    codes = stage.wait(stage.start(folder, agent=agent, SCRIPT=PROGRAM, KIND=kind, WORLD_SIZE=2))
+    assert codes == [0, 0], (folder / "log").read_text()
+    return [json.loads((folder / f"rank-{rank}.json").read_text()) for rank in (0, 1)]
 
 
 @pytest.fixture
-def restarting_agent(agent):
-    """Restart the agent every quarter of a second."""
+def restarting_agent(agent, tmp_path):
+    """Restart the agent again and again. The ranks wait in a step until both have reconnected."""
     ended = threading.Event()
 
     def restart():
-        while not ended.wait(0.25):
-            agent.stop()
-            agent.start()
+        known = 0
+        while not ended.wait(0.1):
+            slots = [hello["slot"] for hello in agent.hellos[known:]]
+            if {0, 1} <= set(slots):
+                if known:
+                    (tmp_path / "reconnected").touch()
+                known += len(slots)
+                agent.stop()
+                agent.start()
 
     thread = threading.Thread(target=restart)
     thread.start()
@@ -47,35 +43,17 @@ def restarting_agent(agent):
     thread.join()
 
 
-@pytest.mark.parametrize(
-    ("kind", "starts"), [("fsdp2", 3), ("tensor", 2), ("pipeline", 2), ("files", 2)]
-)
-def test_a_job_is_saved_and_trains_as_without_outrider(
-    run, restarting_agent, tmp_path, kind, starts
-):
-    undisturbed = run(kind, 1, tmp_path / "without", "none")
-    assert undisturbed[0]["codes"] == [0, 0]
-    folder = tmp_path / "with"
-    assert run(kind, starts, folder, restarting_agent.socket) == undisturbed * starts
-    saved = [newest_step(folder / f"snapshots-{start + 1}", "j") for start in range(starts)]
-    assert saved == [39] * starts
-    assert "watched, not saved" not in (folder / "rank-0.log").read_text()
-    assert len(restarting_agent.hellos) > 2 * starts, (
-        "the ranks met an agent that had been restarted"
-    )
+@pytest.mark.parametrize("kind", ["ddp", "files", "fsdp2", "tensor", "pipeline"])
+def test_a_job_is_saved_and_trains_as_without_outrider(stage, restarting_agent, tmp_path, kind):
+    undisturbed = losses_of(stage, kind, tmp_path / "without")
+    assert losses_of(stage, kind, tmp_path, restarting_agent.socket) == undisturbed
+    assert newest_step(tmp_path / "snapshots", "j") == 19
+    assert "watched, not saved" not in (tmp_path / "log").read_text()
 
 
-def test_a_job_that_cannot_be_saved_trains_as_without_outrider(run, restarting_agent, tmp_path):
-    undisturbed = run("fsdp1", 1, tmp_path / "without", "none")
-    assert undisturbed[0]["codes"] == [0, 0]
-    assert run("fsdp1", 3, tmp_path / "with", restarting_agent.socket) == undisturbed * 3
-    log = (tmp_path / "with/rank-0.log").read_text()
-    assert log.count("watched, not saved") == 3 and "FullyShardedDataParallel (FSDP)" in log
-    assert newest_step(tmp_path / "with/snapshots-3", "j") is None
-
-
-def test_saves_a_data_parallel_job_beside_a_restarting_agent(run, restarting_agent, tmp_path):
-    (first,) = run("ddp", 1, tmp_path, restarting_agent.socket)
-    assert first["codes"] == [0, 0]
-    assert newest_step(tmp_path / "snapshots-1", "j") == 39
-    assert "watched, not saved" not in (tmp_path / "rank-0.log").read_text()
+def test_a_job_that_cannot_be_saved_trains_as_without_outrider(stage, restarting_agent, tmp_path):
+    undisturbed = losses_of(stage, "fsdp1", tmp_path / "without")
+    assert losses_of(stage, "fsdp1", tmp_path, restarting_agent.socket) == undisturbed
+    log = (tmp_path / "log").read_text()
+    assert "watched, not saved" in log and "FullyShardedDataParallel (FSDP)" in log
+    assert newest_step(tmp_path / "snapshots", "j") is None

@@ -2,57 +2,53 @@
 
 import json
 import os
-import random
 import signal
-import time
 
 import pytest
 from job_stage import WORLD
-from sdk_fakes import until
 
 from outrider.sdk.save.lost_rank import LostRank, write_lost_rank
 from outrider.snapshots import raise_fence
+from outrider.snapshots.holders import read_holders
+from tests.support.launchers import SECONDS, until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.xdist_group("stage")]
 
-TIMEOUT_SECONDS = 120.0
 #: Few: a step of FSDP2 takes four times as long as one of DDP on two cores.
-STEPS = 10
+STEPS = 8
 
 
 @pytest.mark.parametrize(
-    ("kind", "classes"),
-    [("fsdp2", [0, 1, 2, 3]), ("pp", [0, 0, 2, 2])],
+    ("kind", "victim", "classes"),
+    [("fsdp2", 2, [0, 1, 2, 3]), ("pp", 1, [0, 0, 2, 2])],
     ids=["from its own copy", "from a replica"],
 )
 def test_a_split_model_continues_bit_for_bit_after_a_killed_rank(
-    stage, agent, tmp_path, kind, classes
+    stage, agent, tmp_path, kind, victim, classes
 ):
     """With `fsdp2` no other rank has the lost state; with `pp` one other has it."""
-    given = {"DRILL_PARALLEL": kind, "DRILL_STEPS": STEPS}
+    given = {"DRILL_PARALLEL": kind, "DRILL_STEPS": STEPS, "DRILL_LAYERS": 2}
     undisturbed = tmp_path / "undisturbed"
     undisturbed.mkdir()
     assert stage.wait(stage.start(undisturbed, **given)) == [0] * WORLD
 
-    victim = random.Random(kind).randrange(WORLD)
     survivors = [rank for rank in range(WORLD) if rank != victim]
-    pids = stage.start(tmp_path, agent=agent.socket, **given)
-    until(lambda: len({hello["slot"] for hello in agent.hellos}) == WORLD, TIMEOUT_SECONDS)
+    pids = stage.start_and_hold(tmp_path, victim, 5, "forward", agent=agent.socket, **given)
+    until(lambda: read_holders(tmp_path / "snapshots/j").step >= 1)
+    until(lambda: len({hello["slot"] for hello in agent.hellos}) == WORLD)
     pages = [agent.page(slot) for slot in range(WORLD)]
     copies_needed = len(set(classes)) == WORLD
     until(
         lambda: (
-            all((cell := page.trainer()) and cell.step >= 3 for page in pages)
+            all((cell := page.trainer()) and cell.step >= 4 for page in pages)
             and (not copies_needed or all(agent.area(slot).whole() for slot in range(WORLD)))
-        ),
-        TIMEOUT_SECONDS,
+        )
     )
     os.kill(pids[victim], signal.SIGKILL)
     stage.wait([pids[victim]])
     last = max(page.trainer().step for page in pages)
-    deadline = time.monotonic_ns() + int(TIMEOUT_SECONDS * 1e9)
     for slot in survivors:
-        agent.command(slot, "publish", fence=7, incident="i", ranks=survivors, deadline_ns=deadline)
+        agent.command(slot, "publish", fence=7, incident="i", ranks=survivors)
     if copies_needed:  # what the agent does
         lost = LostRank(
             copy=str(agent.copy_path(victim)),
@@ -63,12 +59,10 @@ def test_a_split_model_continues_bit_for_bit_after_a_killed_rank(
             fence=7,
             incident="i",
             ranks=tuple(survivors),
-            seconds=TIMEOUT_SECONDS,
+            seconds=SECONDS,
         )
         assert write_lost_rank(lost)
-    committed = until(
-        lambda: agent.events_of("snapshot", state="committed", fence=7), TIMEOUT_SECONDS
-    )
+    committed = until(lambda: agent.events_of("snapshot", state="committed", fence=7))
     saved = committed[0]["value"]
     assert last - 1 <= saved <= last
     manifest = json.loads((tmp_path / f"snapshots/j/step-{saved:08d}/MANIFEST.json").read_text())

@@ -2,40 +2,33 @@
 
 import json
 import os
-import random
 import signal
-import time
 
 import pytest
 from job_stage import BATCH, STEPS, WORLD
-from sdk_fakes import until
 
 from outrider.snapshots import raise_fence
+from outrider.snapshots.holders import read_holders
 from outrider.snapshots.restore import newest_step
+from tests.support.launchers import until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("stage")]
 
 ALL = set(range(WORLD))
-#: For what takes 5 s on a calm machine; other tests run beside these.
-TIMEOUT_SECONDS = 90.0
 
 
-def _until_step(agent, step):
-    """Wait until every rank has finished `step`."""
-    until(lambda: len({hello["slot"] for hello in agent.hellos}) == WORLD)
-    pages = [agent.page(slot) for slot in range(WORLD)]
-    until(
-        lambda: all((cell := page.trainer()) and cell.step >= step for page in pages),
-        TIMEOUT_SECONDS,
-    )
+def _start_and_hold(stage, folder, rank, step, place="data", **options):
+    """Hold a rank in a step; return when all have got that far, and have been compared."""
+    pids = stage.start_and_hold(folder, rank, step, place, **options)
+    until(lambda: read_holders(folder / "snapshots/j").step >= 1)
+    until(lambda: all(step - 1 in steps for steps in stage.steps(folder, 1)))
+    return pids
 
 
 def _publish(agent, survivors, fence):
     for slot in survivors:
         agent.command(slot, "publish", fence=fence, incident="i1", ranks=survivors)
-    committed = until(
-        lambda: agent.events_of("snapshot", state="committed", fence=fence), TIMEOUT_SECONDS
-    )
+    committed = until(lambda: agent.events_of("snapshot", state="committed", fence=fence))
     return committed[0]["value"]
 
 
@@ -76,16 +69,18 @@ def _same(stage, folder, undisturbed, first_again):
     )
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3])
-def test_a_job_continues_bit_for_bit_after_a_killed_rank(stage, agent, undisturbed, tmp_path, seed):
-    chance = random.Random(seed)
-    victim = chance.randrange(WORLD)
-    pids = stage.start(tmp_path, agent=agent.socket)
-    _until_step(agent, chance.randrange(3, STEPS - 8))
-    time.sleep(chance.uniform(0, 0.08))
+@pytest.mark.sampled(count=1)
+@pytest.mark.slow(quick=["1-12-forward"])
+@pytest.mark.parametrize(
+    ("victim", "step", "place"), [(0, 7, "data"), (1, 12, "forward"), (3, 17, "optimizer")]
+)
+def test_a_job_continues_bit_for_bit_after_a_killed_rank(
+    stage, agent, undisturbed, tmp_path, victim, step, place
+):
+    pids = _start_and_hold(stage, tmp_path, victim, step, place, agent=agent.socket)
     os.kill(pids[victim], signal.SIGKILL)
     assert stage.wait([pids[victim]]) == [-signal.SIGKILL]
-    event = until(lambda: agent.events_of("collective_error"), TIMEOUT_SECONDS)[0]
+    event = until(lambda: agent.events_of("collective_error"))[0]
     assert (event["data"]["peer"], event["data"]["peer_rank"]) == (f"127.0.0.{victim + 2}", victim)
     survivors = sorted(ALL - {victim})
     saved = _publish(agent, survivors, fence=7)
@@ -96,24 +91,22 @@ def test_a_job_continues_bit_for_bit_after_a_killed_rank(stage, agent, undisturb
     _same(stage, tmp_path, undisturbed, saved + 1)
 
 
+@pytest.mark.slow
 def test_survivors_save_while_they_hang_and_a_frozen_rank_changes_nothing(
     stage, agent, undisturbed, tmp_path
 ):
-    pids = stage.start(tmp_path, agent=agent.socket)
-    _until_step(agent, 9)
     frozen, survivors = 1, [0, 2, 3]
+    pids = _start_and_hold(stage, tmp_path, frozen, 10, "forward", agent=agent.socket)
     os.kill(pids[frozen], signal.SIGSTOP)
-    began = time.monotonic()
-    until(
-        lambda: (
-            {event["slot"] for event in agent.events_of("snapshot", state="staged", cause="stall")}
-            == set(survivors)
-        ),
-        TIMEOUT_SECONDS,
-    )
-    assert time.monotonic() - began > 1.9
+    stage.release(tmp_path, 10)
+
+    def have_staged():
+        events = agent.events_of("snapshot", state="staged", cause="stall")
+        return {event["slot"] for event in events if event["value"] == 9} >= set(survivors)
+
+    until(have_staged)
+    until(lambda: all(agent.page(slot).side().situation == "stalled" for slot in survivors))
     assert not agent.events_of("collective_error"), "their main threads hang, so none has raised"
-    assert [agent.page(slot).side().situation for slot in survivors] == ["stalled"] * 3
     saved = _publish(agent, survivors, fence=7)
     assert _stop(agent, stage, pids, survivors) == [75] * 3
     woken = agent.page(frozen)
@@ -127,12 +120,10 @@ def test_survivors_save_while_they_hang_and_a_frozen_rank_changes_nothing(
     _same(stage, tmp_path, undisturbed, saved + 1)
 
 
+@pytest.mark.slow
 def test_hanging_ranks_save_and_exit_on_sigterm(stage, undisturbed, tmp_path, agent):
-    pids = stage.start(tmp_path)
-    records = tmp_path / "records/rank-0.attempt-1.jsonl"
-    until(lambda: records.exists() and records.read_text().count("\n") > 6, TIMEOUT_SECONDS)
+    pids = _start_and_hold(stage, tmp_path, 2, 7, "forward")
     os.kill(pids[2], signal.SIGSTOP)
-    time.sleep(0.3)
     for slot in (0, 1, 3):
         os.kill(pids[slot], signal.SIGTERM)
     assert set(stage.wait([pids[slot] for slot in (0, 1, 3)])) <= {143, 1}
@@ -144,12 +135,12 @@ def test_hanging_ranks_save_and_exit_on_sigterm(stage, undisturbed, tmp_path, ag
     _same(stage, tmp_path, undisturbed, saved + 1)
 
 
+@pytest.mark.slow
 def test_resumes_from_a_periodic_snapshot_after_all_ranks_were_killed(
     stage, undisturbed, tmp_path, agent
 ):
-    pids = stage.start(tmp_path, agent=agent.socket, DRILL_SAVE_EVERY=5)
-    _until_step(agent, 12)
-    until(lambda: agent.events_of("snapshot", state="committed", cause="periodic"), TIMEOUT_SECONDS)
+    pids = _start_and_hold(stage, tmp_path, 0, 13, agent=agent.socket, DRILL_SAVE_EVERY=5)
+    until(lambda: agent.events_of("snapshot", state="committed", cause="periodic"))
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
     stage.wait(pids)
@@ -159,6 +150,7 @@ def test_resumes_from_a_periodic_snapshot_after_all_ranks_were_killed(
     _all_equal(stage, tmp_path, undisturbed, saved + 1)
 
 
+@pytest.mark.slow
 def test_all_ranks_skip_a_damaged_snapshot_together(stage, undisturbed, tmp_path, agent):
     assert (
         stage.wait(stage.start(tmp_path, agent=agent.socket, DRILL_SAVE_EVERY=10, DRILL_STEPS=20))

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 SECONDS = 120.0
 RUN = (sys.executable, "-m", "outrider.cli.shell", "run")
@@ -39,11 +40,13 @@ def is_open(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def until(ready: Callable[[], bool]) -> None:
+def until(ready: Callable[[], Any]) -> Any:
+    """Wait for a condition, and return its value. The time-out only ends a hang."""
     deadline = time.monotonic() + SECONDS
-    while not ready():
+    while not (found := ready()):
         assert time.monotonic() < deadline
-        time.sleep(0.05)
+        time.sleep(0.02)
+    return found
 
 
 def read_until(process: subprocess.Popen[str], *texts: str) -> str:
