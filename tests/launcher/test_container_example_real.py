@@ -11,7 +11,7 @@ import pytest
 from drills.harness.ports import free_port
 from drills.harness.slurm import SlurmCluster
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 SHIPPED = Path(__file__).parents[2] / "deploy/slurm/container.sbatch"
 

@@ -572,6 +572,77 @@ def test_survives_any_sequence_of_faults(seed: int) -> None:
     assert len(running) == 3
 
 
+def outdated_messages(job: SimulatedJob, node: str, chance: random.Random) -> list[object]:
+    """Return messages that a node could have sent for a past attempt, or before a newer order."""
+    layout = job.coordinator.layout
+    messages: list[object] = []
+    if layout.attempt > 1:
+        past = chance.randrange(1, layout.attempt)
+        code = chance.choice([0, 1, -9])
+        messages += [
+            RankExit(attempt=past, local_rank=chance.randrange(2), code=code, trained=True),
+            RestartOrder(attempt=past, fence=layout.order_fence + 1),
+        ]
+        if past < job.launchers[node].attempt:
+            messages.append(Ended(attempt=past, master_port=1))
+    if layout.order_fence:
+        overtaken = chance.randint(1, layout.order_fence)
+        messages.append(RestartOrder(attempt=layout.attempt, fence=overtaken, without=(node,)))
+    return messages
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_late_and_repeated_messages_change_nothing_while_restarts_overlap(seed: int) -> None:
+    """Two jobs have the same faults. Only one also gets outdated messages, and some again."""
+    chance = random.Random(seed)
+    jobs = job, noisy = [SimulatedJob(nodes=2, spares=12, max_restarts=100) for _ in range(2)]
+    sent, left = [], set()
+
+    def send(node: str, message: object) -> None:
+        sent.append((node, message))
+        for each in jobs:
+            each.send(node, message)
+
+    def let_stopped_ranks_end() -> None:
+        for node, launcher in job.launchers.items():
+            if launcher.attempt and node not in job.running_on:
+                attempt = launcher.attempt
+                job.launchers[node].attempt = noisy.launchers[node].attempt = 0
+                send(node, Ended(attempt=attempt, master_port=1))
+
+    def outcome(of: SimulatedJob) -> object:
+        starts = [[(s.attempt, s.slots) for s in each.starts] for each in of.launchers.values()]
+        return of.coordinator.phase, of.coordinator.layout.restarts, starts
+
+    for launcher in (*job.launchers.values(), *noisy.launchers.values()):
+        launcher.stuck = True  # so that messages arrive while the ranks are being stopped
+    for fence in range(10, 130, 10):
+        layout = job.coordinator.layout
+        node = chance.choice(layout.slots)
+        match chance.choice(["finish", "fail", "restart", "replace"]):
+            case "finish" | "fail" as fault:
+                code = int(fault == "fail")
+                send(node, RankExit(attempt=layout.attempt, local_rank=0, code=code, trained=True))
+            case order:
+                without = (node,) if order == "replace" else ()
+                left.update(without)
+                send(node, RestartOrder(attempt=layout.attempt, fence=fence, without=without))
+        for _ in range(chance.randint(1, 3)):
+            noise = [(node, message) for message in outdated_messages(job, node, chance)]
+            for sender, message in chance.sample(noise + sent, min(4, len(sent))):
+                noisy.send(sender, message)
+                job.send(sender, Ping())
+                assert outcome(noisy) == outcome(job), message
+            for each in jobs:
+                each.wait(0.2)
+            if chance.random() < 0.5:
+                let_stopped_ranks_end()
+            assert outcome(noisy) == outcome(job)
+            assert left.isdisjoint(job.running_on)
+    let_stopped_ranks_end()
+    assert len(job.running_on) == 2 and left.isdisjoint(job.running_on)
+
+
 def test_an_order_does_not_wait_for_the_ranks_of_the_lost_node() -> None:
     job = SimulatedJob(nodes=2, spares=1)
     job.cut("n1")

@@ -7,7 +7,7 @@ import pytest
 from outrider.snapshots.restore import newest_step
 from tests.support.launchers import Start
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 SCRIPT = """
     import os, pathlib, signal, sys, time
@@ -53,10 +53,11 @@ SCRIPT = """
 """
 
 
+@pytest.mark.sampled(count=1)
 @pytest.mark.parametrize("last_copy", [3, 2])
 def test_its_newest_copy_becomes_a_snapshot(start: Start, tmp_path: Path, last_copy: int) -> None:
     root = tmp_path / "snapshots"
-    options = ("--nproc-per-node", "2", "--shutdown-timeout", "1")
+    options = ("--nproc-per-node", "2", "--shutdown-timeout", "1", "--preload=torch")
     given = {"arguments": (str(last_copy),), "agent": None, "snapshots": root}
     process = start(SCRIPT, *options, **given)
     assert "frozen" in process.stdout.readline()

@@ -36,6 +36,7 @@ def test_pause_is_reported_once_and_not_again_at_its_usual_length() -> None:
     assert [pauses.check(*moment) for moment in moments] == [0, 0, 33, 0, 0, 0, 161]
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_watch_names_the_rank_that_sleeps(start: Start) -> None:
     script = """
@@ -44,11 +45,11 @@ def test_watch_names_the_rank_that_sleeps(start: Start) -> None:
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
         optimizer = torch.optim.SGD(model.parameters())
         for step in range(160):
-            time.sleep(100 if step == 150 and torch.distributed.get_rank() == 1 else 0.05)
+            time.sleep(3600 if step == 150 and torch.distributed.get_rank() == 1 else 0.05)
             model(torch.ones(2)).sum().backward()
             optimizer.step()
     """
-    process = start(script, "--watch", "--nproc-per-node=2", "--log-dir=logs")
+    process = start(script, "--watch", "--nproc-per-node=2", "--log-dir=logs", "--preload=torch")
     first = next(line for line in process.stderr if "opened" in line or "no progress" in line)
     assert "(job.hang) opened" in first
     assert "the others wait for rank 1; stacks: rank 1: sleep (" in first

@@ -113,6 +113,7 @@ def test_a_job_of_one_node_has_no_port(job: Job) -> None:
     job.finish(launcher)
 
 
+@pytest.mark.slow(quick=["HOME"])
 @pytest.mark.parametrize("shared", ["OUTRIDER_SNAPSHOTS", "HOME", "OUTRIDER_SECRET_FILE", "site"])
 def test_nodes_that_share_one_thing_are_protected(job: Job, shared: str) -> None:
     with contextlib.ExitStack() as resources:
@@ -148,6 +149,7 @@ def agent_of(site: Site, number: int) -> dict[str, str]:
     return {"OUTRIDER_AGENT": str(path)}
 
 
+@pytest.mark.slow
 def test_a_deputy_and_the_spare_that_it_asks_for_keep_the_secret(job: Job) -> None:
     write_secret(job.folder / "secret")
     request = "--request-spare=sh -c 'cat > part && mv part spare.sh'"
@@ -166,6 +168,7 @@ def test_a_deputy_and_the_spare_that_it_asks_for_keep_the_secret(job: Job) -> No
     job.finish(second, third, spare)
 
 
+@pytest.mark.slow
 def test_nodes_that_share_nothing_are_told_what_to_do(job: Job) -> None:
     job.start(0)
     status, _, errors = end(job.start(1))
@@ -174,6 +177,7 @@ def test_nodes_that_share_nothing_are_told_what_to_do(job: Job) -> None:
     assert "no secret in common" in line and "--secret-file" in line
 
 
+@pytest.mark.slow
 def test_a_launcher_obeys_no_coordinator_without_the_secret(job: Job) -> None:
     """A stranger may take the endpoint's port first, and speak as an earlier release does."""
     with socket.create_server(("127.0.0.1", job.port)) as server:
@@ -187,6 +191,7 @@ def test_a_launcher_obeys_no_coordinator_without_the_secret(job: Job) -> None:
     assert status == 2 and "proves no secret" in errors
 
 
+@pytest.mark.slow
 def test_a_job_that_is_to_have_no_secret_admits_earlier_releases(job: Job) -> None:
     launchers = [job.start(number, OUTRIDER_SECRET_FILE="none") for number in range(2)]
     job.wait_for_attempt(1)
@@ -204,6 +209,7 @@ def test_a_secret_file_that_others_can_read_is_refused(job: Job) -> None:
     assert status == 2 and "chmod 600" in errors and len(errors.splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_only_ranks_get_the_variables_of_the_launchers_task(job: Job) -> None:
     program = job.folder / "bin/scontrol"
     program.parent.mkdir()

@@ -18,7 +18,7 @@ if os.environ["RANK"] == "0":
     breakpoint()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # pdb has set its own
     interrupts = 0
-    for seconds in (100, 1):
+    for seconds in (3600, 1):
         try:
             print("waiting")
             time.sleep(seconds)
@@ -28,6 +28,7 @@ if os.environ["RANK"] == "0":
 """
 
 
+@pytest.mark.slow(quick=["how0"])
 @pytest.mark.real
 @pytest.mark.parametrize(
     "how", [("job.py",), ("-m", "job"), ("--no-python", sys.executable, "-u", "job.py")]

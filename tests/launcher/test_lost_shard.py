@@ -61,9 +61,10 @@ SCRIPT = """
             dist.recv(torch.zeros(1), 1)
         time.sleep(3600)  # as in a collective of NCCL
 """
-OPTIONS = ("--nproc-per-node=3", "--shutdown-timeout=3600")
+OPTIONS = ("--nproc-per-node=3", "--shutdown-timeout=3600", "--preload=torch")
 
 
+@pytest.mark.slow(quick=["hang"])
 @pytest.mark.real
 @pytest.mark.parametrize("survivors", ["raise", "hang"])
 def test_a_sharded_job_restarts_from_memory(start: Start, tmp_path: Path, survivors: str) -> None:
@@ -74,6 +75,7 @@ def test_a_sharded_job_restarts_from_memory(start: Start, tmp_path: Path, surviv
         assert f"rank {rank} has {10.0 * rank + 3} after step 3 from memory" in output, errors
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize(("states", "saved"), [("012", None), ("001", 3)])
 def test_a_job_that_ends_is_saved_if_a_replica_has_the_state(

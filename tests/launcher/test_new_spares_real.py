@@ -13,7 +13,7 @@ import pytest
 from drills.harness.ports import free_port
 from drills.harness.slurm import SlurmCluster
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 SCRIPT = """
 import os, time
@@ -70,7 +70,7 @@ def test_lost_nodes_are_replaced_by_nodes_from_the_queue(tmp_path: Path) -> None
                 nodes.append(node)
                 if restarts < 2:
                     wait(lambda n=restarts: log.read_text().count("asked for a spare") == n)
-                    time.sleep(3.0)  # until all launchers have joined, and know of each other
+                    wait(lambda: "waits as a spare" in log.read_text())
                     os.kill(int(launcher), signal.SIGKILL)
                 if restarts == 1:
                     wait(lambda: "asked for a spare in place of gpu2" in log.read_text())

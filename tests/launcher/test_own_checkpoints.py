@@ -15,12 +15,16 @@ STEPS = "import torch; torch.optim.SGD([torch.zeros(1)]).step()"
 FAILS_ONCE = "raise SystemExit(3 if os.environ['OUTRIDER_ATTEMPT'] == '1' else 0)"
 
 
+def with_torch(body, preload, status, line):
+    return pytest.param(body, (f"--preload={preload}",), status, line, marks=pytest.mark.slow)
+
+
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("body", "options", "status", "line"),
     [
         (SAVES, (), 3, "no sign of resuming"),
-        ("import torch; torch.save(1, 'a.pt')", ("--preload=none",), 3, "a.pt. To restart"),
+        with_torch("import torch; torch.save(1, 'a.pt')", "none", 3, "a.pt. To restart"),
         (f"os.path.exists('notes.txt'); {SAVES}", (), 3, "no sign of resuming"),
         (SAVES, ("--max-restarts=1",), 0, "may begin from scratch"),
         ("open('log', 'a').write('x')", (), 0, "may begin from scratch"),
@@ -29,8 +33,10 @@ FAILS_ONCE = "raise SystemExit(3 if os.environ['OUTRIDER_ATTEMPT'] == '1' else 0
         (f"if os.path.exists('ckpt.txt'): os.remove('ckpt.txt')\n{SAVES}", (), 3, "no sign"),
         (f"import glob\nfor f in glob.glob('ckpt*'):\n os.unlink(f)\n{SAVES}", (), 3, "no sign"),
         (f"{LOADS_AND_REMOVES}\n{SAVES}", (), 0, "looked for"),
-        (f"{STEPS}\nimport safetensors.torch", (), 3, "files written by safetensors"),
-        (f"{STEPS}\nimport xml.dom.minidom", (), 0, "may begin from scratch"),
+        with_torch(
+            f"{STEPS}\nimport safetensors.torch", "torch", 3, "files written by safetensors"
+        ),
+        with_torch(f"{STEPS}\nimport xml.dom.minidom", "torch", 0, "may begin from scratch"),
         (
             f"import outrider.protocol.launcher_notes as n; n.note_resumes(); {SAVES}",
             ("--preload=none",),  # it needs no torch
@@ -47,13 +53,15 @@ def test_restart_depends_on_what_the_script_has_shown(
     assert line in errors
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize(("own", "status"), [("", 0), (SAVES, 3)])
 def test_the_files_of_the_sdk_are_no_checkpoint_of_the_script(
     start: Start, tmp_path: Path, own: str, status: int
 ) -> None:
     script = f"""
-        import os, outrider
+        import os, sys, outrider
+        sys.modules["torch"] = None
         os.environ["OUTRIDER_LOCAL_DIR"] = "."
         with outrider.attach() as run, run.step():
             pass

@@ -15,7 +15,7 @@ from outrider.launcher.messages import Ended, Ping, RestartOrder
 from outrider.launcher.rank_memory import RankMemory
 from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from tests.launcher.test_coordinator import SimulatedJob
-from tests.support.launchers import SECONDS, Start, end
+from tests.support.launchers import SECONDS, Start, end, read_until
 
 FIRST = messages.Start(
     launch="l",
@@ -41,16 +41,13 @@ SLOW_WRITER = """
         open("ready", "w").close()
         print("ready", flush=True)
         signal.sigwait({signal.SIGTERM})
-        for _ in range(NOTES):
+        while not os.path.exists("written"):
             note_writing()
-            time.sleep(0.1)
-        time.sleep(STALL)
+            time.sleep(0.05)
+        while os.path.exists("stalls"):
+            time.sleep(0.05)
         print("saved")
 """
-
-
-def slow_writer(notes: int, stall_seconds: int = 0) -> str:
-    return SLOW_WRITER.replace("NOTES", str(notes)).replace("STALL", str(stall_seconds))
 
 
 @pytest.fixture
@@ -127,6 +124,7 @@ def test_node_that_writes_is_not_given_up() -> None:
     assert job.running_on == ("n0", "n1")
 
 
+@pytest.mark.slow(quick=["newest-copy", "last_good-"])
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("resume", "found"), [("newest", "copy"), ("last_good", ""), ("previous", "")]
@@ -142,7 +140,7 @@ def test_copies_outlive_a_rank_unless_the_site_rolls_back(
         before = copies.read_text()
         copies.write_text("copy")
         print(repr(before), flush=True)
-        time.sleep(60 if os.environ["OUTRIDER_ATTEMPT"] == "1" else 0)
+        time.sleep(600 if os.environ["OUTRIDER_ATTEMPT"] == "1" else 0)
     """
     with socket.socket(socket.AF_UNIX) as agent:
         agent.bind(str(tmp_path / "agent"))
@@ -158,27 +156,32 @@ def test_copies_outlive_a_rank_unless_the_site_rolls_back(
 
 
 @pytest.mark.real
-def test_restart_waits_for_a_survivor_that_writes(start: Start) -> None:
-    options = ("--nproc-per-node=2", "--max-restarts=1", "--shutdown-timeout=0.5")
-    status, output, errors = end(start(slow_writer(notes=20), *options))
+def test_restart_waits_for_a_survivor_that_writes(start: Start, tmp_path: Path) -> None:
+    process = start(SLOW_WRITER, "--nproc-per-node=2", "--max-restarts=1", "--shutdown-timeout=0.1")
+    read_until(process, "a snapshot is still being written after 0.1 s")
+    (tmp_path / "written").touch()
+    status, output, errors = end(process)
     assert (status, output) == (0, "[rank0] ready\n[rank0] saved\n"), errors
-    assert "a snapshot is still being written after 0.5 s" in errors
 
 
 @pytest.mark.real
-@pytest.mark.parametrize(("stall_seconds", "saved"), [(0, "saved\n"), (100, "")])
+@pytest.mark.slow(quick=["finishes"])
+@pytest.mark.parametrize("writer", ["finishes", "stalls"])
 def test_signal_waits_for_a_writer_only_while_it_makes_progress(
-    start: Start, stall_seconds: int, saved: str
+    start: Start, tmp_path: Path, writer: str
 ) -> None:
-    process = start(slow_writer(20, stall_seconds), "--shutdown-timeout=0.5")
+    (tmp_path / writer).touch()
+    process = start(SLOW_WRITER, "--shutdown-timeout=0.1")
     assert process.stdout.readline() == "ready\n"
     process.terminate()
-    assert end(process)[:2] == (143, saved)
+    read_until(process, "still being written")
+    (tmp_path / "written").touch()
+    assert end(process)[:2] == (143, "saved\n" if writer == "finishes" else "")
 
 
 @pytest.mark.real
 def test_second_ctrl_c_kills_a_writer(start: Start) -> None:
-    process = start(slow_writer(notes=10_000), "--shutdown-timeout=0.5")
+    process = start(SLOW_WRITER, "--shutdown-timeout=0.1")
     assert process.stdout.readline() == "ready\n"
     process.terminate()
     assert any("still being written" in line for line in process.stderr)

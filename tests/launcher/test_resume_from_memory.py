@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.launchers import Start
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 SCRIPT = """
     import os, signal, sys, time
@@ -52,7 +52,7 @@ SCRIPT = """
 @pytest.mark.parametrize(("states", "classes"), [("different", [0, 1]), ("equal", [0, 0])])
 def test_each_state_has_one_writer(start: Start, tmp_path: Path, states: str, classes) -> None:
     root = tmp_path / "snapshots"
-    options = ("--nproc-per-node", "2", "--max-restarts", "1")
+    options = ("--nproc-per-node", "2", "--max-restarts", "1", "--preload=torch")
     process = start(SCRIPT, *options, arguments=(states,), agent=None, snapshots=root)
     output, errors = process.communicate(timeout=240)
     assert process.returncode == 0, errors

@@ -1,16 +1,27 @@
 """`outrider run` as users start it: real processes, small scripts."""
 
+import os
 import signal
 import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from drills.harness.ports import free_port
-from tests.support.launchers import SECONDS, Start, end, is_open, until
+from outrider.cli.shell import main
+from tests.support.launchers import (
+    SECONDS,
+    Start,
+    end,
+    is_open,
+    plain_environment,
+    read_until,
+    until,
+)
 
 pytestmark = pytest.mark.real
 
@@ -49,15 +60,13 @@ def test_restarts_all_ranks_after_one_was_killed(start: Start, tmp_path: Path) -
         first = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
         if first and os.environ["RANK"] == "1":
             os.kill(os.getpid(), signal.SIGKILL)
-        time.sleep(30 if first else 0)  # rank 0 waits for rank 1, as in a collective
+        time.sleep(3600 if first else 0)  # rank 0 waits for rank 1, as in a collective
         print("done")
     """
-    began = time.monotonic()
-    status, output, errors = end(start(script, "--nproc-per-node", "2", "--shutdown-timeout", "20"))
+    status, output, errors = end(start(script, "--nproc-per-node=2", "--shutdown-timeout=3600"))
     assert status == 0, errors
     assert sorted(output.split()) == ["[rank0]", "[rank1]", "done", "done"]
     assert "ended with signal 9; restarting all ranks (1 of 3)" in errors
-    assert time.monotonic() - began < 20, "nothing waited for rank 0's end"
 
 
 def test_failure_at_import_ends_the_job_and_shows_the_error(start: Start) -> None:
@@ -79,21 +88,15 @@ def test_error_that_no_restart_cures_gets_one_restart(start: Start) -> None:
 def test_children_of_a_killed_launcher_end(start: Start, tmp_path: Path) -> None:
     script = """
         import os, subprocess, time
-        open("pid", "w").write(str(subprocess.Popen(["sleep", "100"]).pid))
+        open("pid", "w").write(str(subprocess.Popen(["sleep", "600"]).pid))
         os.rename("pid", "ready")
-        time.sleep(60)
+        time.sleep(600)
     """
     process = start(script)
     ready = tmp_path / "ready"
-    deadline = time.monotonic() + SECONDS
-    while not ready.exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    until(ready.exists)
     process.kill()
-    pid = ready.read_text()
-    while Path(f"/proc/{pid}").exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    until(lambda: not Path(f"/proc/{ready.read_text()}").exists())
 
 
 def test_sigterm_lets_the_ranks_save_their_state(start: Start) -> None:
@@ -121,7 +124,7 @@ def test_spare_replaces_a_lost_launcher(start: Start, tmp_path: Path) -> None:
         import os, time
         if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
             open("started-" + os.environ["RANK"], "w").close()
-            time.sleep(60)
+            time.sleep(600)
         print("rank", os.environ["RANK"], "of", os.environ["WORLD_SIZE"])
     """
     port = free_port()
@@ -132,14 +135,10 @@ def test_spare_replaces_a_lost_launcher(start: Start, tmp_path: Path) -> None:
         launchers.append(
             start(script, *common, *quick, f"--node=n{number}", f"--node-rank={number}")
         )
-        deadline = time.monotonic() + SECONDS
-        while number == 0 and not is_open(port):
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
-    while len(list(tmp_path.glob("started-*"))) < 2:
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-    time.sleep(1.5)  # the layout, with which another launcher can take over, is on its way
+        until(lambda: is_open(port))
+        if number == 1:  # before the spare, which could overtake it
+            until(lambda: len(list(tmp_path.glob("started-*"))) == 2)
+    read_until(launchers[2], "waits as a spare")  # with the layout that allows a takeover
     launchers[0].kill()
     results = [end(launcher) for launcher in launchers[1:]]
     assert [status for status, _, _ in results] == [0, 0], results
@@ -164,6 +163,7 @@ def test_ranks_can_save_when_every_process_gets_sigterm(start: Start) -> None:
     assert (status, output) == (143, "saved\n"), errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("can_announce", [True, False], ids=["shared folder", "full disk"])
 def test_a_repaired_first_node_joins_again_as_a_spare(
     start: Start, tmp_path: Path, can_announce: bool
@@ -172,7 +172,7 @@ def test_a_repaired_first_node_joins_again_as_a_spare(
     script = """
         import os, pathlib, time
         pathlib.Path("started-{OUTRIDER_ATTEMPT}-{RANK}".format(**os.environ)).touch()
-        time.sleep(0 if os.environ["OUTRIDER_ATTEMPT"] == "3" else 60)
+        time.sleep(0 if os.environ["OUTRIDER_ATTEMPT"] == "3" else 600)
     """
     port = free_port()
     common = ("--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}", "--shutdown-timeout=0.1")
@@ -204,6 +204,7 @@ def test_a_repaired_first_node_joins_again_as_a_spare(
     assert [end(launcher)[0] for launcher in (second, repaired)] == [0, 0]
 
 
+@pytest.mark.slow
 def test_watched_job_is_restarted_by_order_of_the_witnesses(start: Start, tmp_path: Path) -> None:
     """Two jobs at once; one of them finds the socket file of an agent that was killed."""
     script = """
@@ -220,7 +221,8 @@ def test_watched_job_is_restarted_by_order_of_the_witnesses(start: Start, tmp_pa
                 os.kill(os.getpid(), signal.SIGKILL)
         print("done")
     """
-    for process in [start(script, "--watch"), start(script, "--watch", agent=__file__)]:
+    options = ("--watch", "--preload=torch")
+    for process in [start(script, *options), start(script, *options, agent=__file__)]:
         status, output, errors = end(process)
         assert (status, output) == (0, "done\n"), errors
         assert "restart ordered by the site: rank 0 ended with signal 9" in errors
@@ -235,19 +237,22 @@ def test_watched_job_is_restarted_by_order_of_the_witnesses(start: Start, tmp_pa
         (("--nnodes", "2"), "--rdzv-endpoint: is needed for several nodes"),
         (("--nproc-per-node", "gpus"), "--nproc-per-node: 'gpus' is not a number"),
         (("--watch", "--nnodes=2", "--rdzv-endpoint=127.0.0.1"), "--watch: is for one machine"),
-        (("--log-dir", "/proc/x"), "--log-dir: /proc/x: No such file"),
+        (("--log-dir", "script.py/x"), "script.py/x: Not a directory"),
         (("--no-such-option",), "No such option '--no-such-option'"),
     ],
 )
-def test_wrong_options_are_named_in_one_line(
-    start: Start, options: tuple[str, ...], message: str
-) -> None:
-    status, _, errors = end(start("", *options))
-    assert status == 2
+def test_wrong_options_are_named_in_one_line(tmp_path, monkeypatch, capsys, options, message):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "script.py").touch()
+    variables = plain_environment() | {"HOME": str(tmp_path), "OUTRIDER_AGENT": "none"}
+    with mock.patch.dict(os.environ, variables, clear=True), pytest.raises(SystemExit, match="2"):
+        main(["run", *options, "script.py"])
+    errors = capsys.readouterr().err
     assert message in errors
     assert len(errors.splitlines()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "at_import",
     [
@@ -273,11 +278,15 @@ def test_module_that_a_fork_would_break_is_left_to_the_ranks(
 
 
 def test_spare_that_comes_after_the_end_of_its_job_ends_well(start: Start) -> None:
-    status, output, errors = end(start("print('trains')", "--join", "127.0.0.1:1"))
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        endpoint = f"127.0.0.1:{closed.getsockname()[1]}"
+        status, output, errors = end(start("print('trains')", "--join", endpoint))
     assert (status, output) == (0, "")
     assert "has ended" in errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spares", [0, 1])
 def test_stalled_coordinator_costs_no_restart(start: Start, tmp_path: Path, spares: int) -> None:
     script = """
@@ -293,7 +302,8 @@ def test_stalled_coordinator_costs_no_restart(start: Start, tmp_path: Path, spar
         own = (f"--master-port={port}", f"--node=n{number}", f"--node-rank={number}")
         launchers.append(start(script, *common, *own))
         until(lambda: is_open(port))
-    until(lambda: len(list(tmp_path.glob("started-*"))) == 2)
+        if number == 1:  # before the spare, which could overtake it
+            until(lambda: len(list(tmp_path.glob("started-*"))) == 2)
     if spares:
         assert any("waits as a spare" in line for line in launchers[2].stderr)
     launchers[0].send_signal(signal.SIGSTOP)
@@ -309,6 +319,7 @@ def test_stalled_coordinator_costs_no_restart(start: Start, tmp_path: Path, spar
     ]
 
 
+@pytest.mark.slow
 def test_preloaded_torch_has_no_gpu_open_and_no_shared_random_numbers(start: Start) -> None:
     script = """
         import sys
@@ -322,6 +333,7 @@ def test_preloaded_torch_has_no_gpu_open_and_no_shared_random_numbers(start: Sta
     assert len(set(output.split())) == 8
 
 
+@pytest.mark.slow
 def test_script_imports_as_under_python(start: Start, tmp_path: Path) -> None:
     (tmp_path / "code").mkdir()
     (tmp_path / "script.py").symlink_to("code/train.py")
@@ -332,9 +344,12 @@ def test_script_imports_as_under_python(start: Start, tmp_path: Path) -> None:
     assert output == plain, errors
 
 
-@pytest.mark.parametrize("name", ["SIGUSR1", "SIGUSR2", "SIGHUP", "SIGINT"])
-def test_signal_to_the_warm_process_ends_no_rank(start: Start, name: str) -> None:
-    script = f"import os, signal, time; os.kill(os.getppid(), signal.{name}); time.sleep(0.3)"
+def test_signals_to_the_warm_process_end_no_rank(start: Start) -> None:
+    script = """
+        import os, signal
+        for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP, signal.SIGINT):
+            os.kill(os.getppid(), number)
+    """
     assert end(start(script, "--max-restarts=0"))[0] == 0
 
 
@@ -348,12 +363,13 @@ def test_trainer_below_a_shell_saves_on_sigterm(start: Start) -> None:
         print("saved")
     """
     shell = ("sh", "-c", f'{sys.executable} "$0"; echo end')
-    process = start(script, "--shutdown-timeout=10", "--no-python", *shell)
+    process = start(script, "--shutdown-timeout=600", "--no-python", *shell)
     assert process.stdout.readline() == "ready\n"
     process.terminate()
     assert end(process)[:2] == (143, "saved\n")
 
 
+@pytest.mark.slow
 def test_a_connection_that_is_open_at_the_end_leaves_no_traceback(start: Start) -> None:
     port = free_port()
     process = start("print('ready', flush=True); input()", f"--rdzv-endpoint=127.0.0.1:{port}")
@@ -365,6 +381,7 @@ def test_a_connection_that_is_open_at_the_end_leaves_no_traceback(start: Start) 
     assert "Traceback" not in errors
 
 
+@pytest.mark.slow
 def test_job_is_restarted_although_the_console_is_closed(start: Start) -> None:
     process = start("import os; print('text'); exit(os.environ['OUTRIDER_ATTEMPT'] == '1')")
     process.stdout.close()
@@ -373,6 +390,7 @@ def test_job_is_restarted_although_the_console_is_closed(start: Start) -> None:
     assert process.wait(SECONDS) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["sys.exit(3)", "os._exit(3)"])
 def test_module_that_exits_at_import_gives_its_status(
     start: Start, tmp_path: Path, ending: str

@@ -128,6 +128,7 @@ def test_no_node_is_requested_before_the_first_attempt() -> None:
     assert not job.running_on and not job.coordinator.missing_nodes(job.now)
 
 
+@pytest.mark.slow(quick=["port"])
 @pytest.mark.real
 @pytest.mark.parametrize("lacks", ["", "command", "port", "slurm"])
 def test_site_learns_whether_the_launchers_request_nodes(start: Start, tmp_path, lacks) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import random
 import time
 from pathlib import Path
 
@@ -41,7 +42,7 @@ def write(path: Path, content: bytes = b"code", mode: int = 0o644) -> Path:
 @pytest.mark.real
 def test_spare_starts_with_the_imports_and_caches_of_the_job(start: Start, tmp_path, monkeypatch):
     install(tmp_path, a="")
-    kernel = os.urandom(2_500_000)
+    kernel = random.Random(1).randbytes(2_500_000)
     write(tmp_path / "n0/ab/kernel.so", kernel)
     write(tmp_path / "n0/locks/kernel")
     port = free_port()
@@ -58,6 +59,7 @@ def test_spare_starts_with_the_imports_and_caches_of_the_job(start: Start, tmp_p
     assert (tmp_path / "n1/ab/kernel.so").read_bytes() == kernel
 
 
+@pytest.mark.slow(quick=["auto"])
 @pytest.mark.real
 @pytest.mark.parametrize("secret", ["auto", "none"])
 def test_nothing_is_supplied_without_a_proof_of_the_secret(start: Start, secret: str) -> None:

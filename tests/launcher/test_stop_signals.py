@@ -35,6 +35,8 @@ def ask_rank(process, line: str) -> None:
     process.send_signal(signal.SIGUSR1)
 
 
+@pytest.mark.slow(quick=["names0"])
+@pytest.mark.sampled(count=2)
 @pytest.mark.parametrize(
     "names",
     [
@@ -89,6 +91,7 @@ def test_a_trainer_saves_although_its_shell_is_signalled_before_the_launcher(sta
     assert end(process)[:2] == (143, "saved\n")
 
 
+@pytest.mark.slow
 def test_launchers_that_were_suspended_together_keep_their_connection(start: Start) -> None:
     script = "print('ready', flush=True); input()"
     port = free_port()

@@ -1,17 +1,20 @@
 """A restarted rank does not import its libraries again, and computes what Python alone would."""
 
+import dataclasses
 import json
+import os
 import subprocess
 import sys
 import textwrap
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from outrider.launcher.imports.record import ImportRecord
+from outrider.launcher.imports.namespaces import Replacement
+from outrider.launcher.imports.record import ImportRecord, ImportStep
+from outrider.launcher.imports.warm_modules import LoadedStep, WarmImports, WarmModules
 from tests.support.launchers import Start, end, read_until
-
-pytestmark = pytest.mark.real
 
 HEAD = "import os, sys\nsys.path.insert(1, os.path.abspath('site-packages'))\n"
 #: The first attempt reports a step, which spares these tests torch, and fails when it is told to.
@@ -63,6 +66,7 @@ def under_python(folder: Path) -> object:
     return json.loads(subprocess.check_output([sys.executable, "script.py"], cwd=folder))[0]
 
 
+@pytest.mark.real
 def test_variables_order_seeds_and_patches_act_as_under_python(start: Start, tmp_path: Path):
     install(
         tmp_path,
@@ -106,6 +110,8 @@ def test_variables_order_seeds_and_patches_act_as_under_python(start: Start, tmp
     assert "the restart took" not in job.log, "the second attempt has made no step"
 
 
+@pytest.mark.slow
+@pytest.mark.real
 def test_module_that_depends_on_its_rank_is_imported_by_each(start: Start, tmp_path: Path):
     install(
         tmp_path,
@@ -129,6 +135,9 @@ def test_module_that_depends_on_its_rank_is_imported_by_each(start: Start, tmp_p
     assert sorted(results[-2:]) == [[[rank] * 4, ["lib_plain"]] for rank in "01"]
 
 
+@pytest.mark.sampled(count=1)
+@pytest.mark.real
+@pytest.mark.slow
 @pytest.mark.parametrize("rank_is_known", [False, True])
 def test_module_that_opens_a_device_is_imported_by_each_rank(start, tmp_path, rank_is_known):
     """Once a rank may have opened its device, only the warm process can see that."""
@@ -139,6 +148,8 @@ def test_module_that_opens_a_device_is_imported_by_each_rank(start, tmp_path, ra
     assert "keeps /dev/zero open" in job.log
 
 
+@pytest.mark.real
+@pytest.mark.slow
 @pytest.mark.parametrize("edited", ["script.py", "own.py", "site-packages/lib_a.py", "settings"])
 def test_code_that_was_edited_since_the_start_is_run(start: Start, tmp_path: Path, edited: str):
     install(tmp_path, a="VALUE = [os.getenv('MODE'), 'old', open('settings').read()]")
@@ -153,6 +164,8 @@ def test_code_that_was_edited_since_the_start_is_run(start: Start, tmp_path: Pat
         assert f"the code has changed since the job's last start: {edited}" in job.log
 
 
+@pytest.mark.real
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("library", "before"),
     [
@@ -172,6 +185,8 @@ def test_rank_starts_cold_if_an_import_has_other_conditions(start, tmp_path, lib
     assert "the script starts again without them" in job.log
 
 
+@pytest.mark.slow
+@pytest.mark.real
 def test_module_that_only_the_first_start_imports_has_no_effect_on_a_restart(start, tmp_path):
     install(
         tmp_path,
@@ -203,6 +218,8 @@ def test_module_that_only_the_first_start_imports_has_no_effect_on_a_restart(sta
     assert len(warm) == 7
 
 
+@pytest.mark.real
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "value"),
     [("os.chdir('site-packages')", "os.getcwd()"), ("sys.argv.append('-x')", "sys.argv[1:]")],
@@ -213,6 +230,9 @@ def test_import_after_a_change_of_its_surroundings_is_repeated(start, tmp_path, 
     assert Job(start, script).restart()[1] == [under_python(tmp_path), ["lib_before"]]
 
 
+@pytest.mark.sampled(count=1)
+@pytest.mark.real
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "before",
     [
@@ -265,6 +285,9 @@ LOG.propagate = False
 """
 
 
+@pytest.mark.sampled(count=1)
+@pytest.mark.real
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "before",
     [
@@ -299,6 +322,9 @@ def test_loggers_are_configured_as_under_python(start: Start, tmp_path: Path, be
     assert job.restart()[1] == [under_python(tmp_path), ["lib_a", "lib_b"]]
 
 
+@pytest.mark.sampled(count=1)
+@pytest.mark.real
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "warm"),
     [
@@ -322,6 +348,8 @@ def test_library_logs_to_a_stream_that_was_replaced_before(start, tmp_path, chan
     assert job.restart()[1] == ["text\n", warm]
 
 
+@pytest.mark.real
+@pytest.mark.slow
 def test_other_threads_do_not_keep_a_module_from_being_warm(start: Start, tmp_path: Path) -> None:
     install(tmp_path, a="getattr(sys.modules['__main__'], 'meanwhile', int)()")
     script = """
@@ -339,6 +367,8 @@ def test_other_threads_do_not_keep_a_module_from_being_warm(start: Start, tmp_pa
     assert Job(start, script).restart()[1][1] == ["lib_a"]
 
 
+@pytest.mark.real
+@pytest.mark.slow
 def test_edit_of_a_module_that_is_run_with_m_is_noticed(start: Start, tmp_path: Path) -> None:
     install(tmp_path, a="")
     (tmp_path / "own").mkdir()
@@ -351,6 +381,7 @@ def test_edit_of_a_module_that_is_run_with_m_is_noticed(start: Start, tmp_path: 
     assert "the code has changed since the job's last start: own/train.py" in job.log
 
 
+@pytest.mark.real
 def test_secrets_are_not_recorded(start: Start, tmp_path: Path) -> None:
     install(tmp_path, a="", b="VALUE = os.getenv('HF_TOKEN')")
     script = """
@@ -366,6 +397,8 @@ def test_secrets_are_not_recorded(start: Start, tmp_path: Path) -> None:
     assert "hidden" not in record and {"TOKENIZERS_PARALLELISM": "false"} in variables
 
 
+@pytest.mark.real
+@pytest.mark.slow
 def test_torch_is_warm_with_the_scripts_variables_seeds_and_defaults(start, tmp_path):
     install(
         tmp_path,
@@ -399,3 +432,35 @@ def test_torch_is_warm_with_the_scripts_variables_seeds_and_defaults(start, tmp_
     assert (first[0], second[0], warm) == (False, True, [])
     assert first[1] != second[1] and first[2] == second[2] and second[2][0] == 1
     assert "the restart took" in job.log
+
+
+@pytest.mark.parametrize("differs_in", ["time", "size", "inode"])
+def test_a_library_file_that_differs_in_one_attribute_is_noticed(tmp_path, differs_in):
+    library = tmp_path / "lib.py"
+    library.write_text("VALUE = 1")
+    os.utime(library, ns=(0, 0))
+    warm = WarmModules([], {}, [str(library)], Mock())
+    assert warm.changed_file() == ""
+    written = tmp_path / "new.py" if differs_in == "inode" else library
+    written.write_text("VALUE = 22" if differs_in == "size" else "VALUE = 2")
+    os.utime(written, (0, int(differs_in == "time")))
+    written.replace(library)
+    assert warm.changed_file() == str(library)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "mismatches"), [("original", "library's", 0), ("script's", "script's", 1)]
+)
+def test_a_librarys_patch_is_repeated_only_over_what_it_had_replaced(before, after, mismatches):
+    namespace = {"f": before}
+    empty = {field.name: {} for field in dataclasses.fields(LoadedStep)}
+    own = {
+        "modules": frozenset({"lib"}),
+        "recorded": ImportStep(modules=["lib"], statement=["lib"]),
+        "patches": [Replacement("other", namespace, "f", "original", "library's")],
+        "filters": Mock(),
+    }
+    on_mismatch = Mock()
+    warm = WarmModules([LoadedStep(**empty | own)], {}, [], Mock())
+    WarmImports(warm, (), on_mismatch, Mock()).on_request(["lib"], sys._getframe())
+    assert (namespace["f"], on_mismatch.call_count) == (after, mismatches)
