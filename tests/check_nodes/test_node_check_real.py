@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -29,9 +30,16 @@ def warn_and_exit():
     os._exit(1)
 
 
-def on_nodes(*arguments):
+def need_namespaces():
+    for program in ("unshare", "nsenter", "ip", "tc"):
+        if shutil.which(program) is None:
+            pytest.skip(f"{program} is not installed")
     if subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode:
         pytest.skip("no right to make a namespace")
+
+
+def on_nodes(*arguments):
+    need_namespaces()
     return run("drills.harness.checked_nodes", *arguments, *ANY_SPEED, "--json")
 
 
@@ -56,6 +64,7 @@ def test_bad_input_gets_one_line(arguments, text, capsys):
     assert text in line
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_missing_gpus_get_one_line(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
@@ -66,6 +75,7 @@ def test_missing_gpus_get_one_line(monkeypatch):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_network_device_that_no_node_has_gets_one_line():
     done = run("outrider.cli.shell", "check-nodes", "--node=n0", "--cpu", "--rails=lo,l0")
@@ -83,6 +93,7 @@ def test_a_wrong_result_is_found_and_the_other_nodes_pass():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_the_second_node_coordinates_if_the_first_is_absent():
     done = on_nodes("--nodes=3", "--fault=n0=absent", "--", "--gpus=1", "--join-timeout=5")
@@ -90,6 +101,7 @@ def test_the_second_node_coordinates_if_the_first_is_absent():
     assert (done.returncode, finding["nodes"], finding["reason"]) == (1, ["n0"], "did not join")
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_node_that_reaches_no_majority_blames_nobody():
     done = on_nodes("--nodes=2", "--fault=n1=absent", "--", "--join-timeout=1")
@@ -142,6 +154,8 @@ def test_a_rail_whose_port_is_down_is_not_tested_over_sockets(tmp_path, monkeypa
 
 @pytest.fixture
 def emulated(tmp_path, monkeypatch):
+    if shutil.which("cc") is None:
+        pytest.skip("no C compiler")
     node = EmulatedNode(tmp_path / "node", gpus=2, ports=1)
     monkeypatch.setenv("LD_LIBRARY_PATH", str(Path(node.settings()["nvml_library"]).parent))
     for name, value in node.environment().items():
@@ -173,10 +187,10 @@ def test_a_check_for_the_site_leaves_gpus_alone_unless_they_are_known_to_be_idle
     assert ("process 4242 uses GPU 1" in done.stdout) == (case == "in use")
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_check_for_the_site_reports_on_each_node_alone(emulated):
-    if subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode:
-        pytest.skip("no right to make a namespace")
+    need_namespaces()
     faults = ("--nodes=3", "--fault=n1=wrong-result")
     done = run("drills.harness.checked_nodes", *faults, "--", "--gpus=1", "--for-site", *ANY_SPEED)
     assert done.returncode == 1
@@ -187,6 +201,7 @@ def test_a_check_for_the_site_reports_on_each_node_alone(emulated):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_check_for_the_site_ends_when_its_caller_has_left():
     (port,) = free_ports(1)

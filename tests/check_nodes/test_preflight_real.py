@@ -49,6 +49,7 @@ def launch(folder, count, bad, *options):
     return statuses, (folder / "log").read_text(), [path.name for path in folder.glob("ran-*")]
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_spare_takes_the_place_of_a_node_that_computes_wrongly(tmp_path):
     statuses, output, ran = launch(tmp_path, 2, 0, "--spares=1")
@@ -56,6 +57,7 @@ def test_a_spare_takes_the_place_of_a_node_that_computes_wrongly(tmp_path):
     assert "n0: matrix product on GPU 0: wrong result" in output
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_job_with_too_few_good_nodes_ends_before_its_first_step(tmp_path):
     statuses, output, ran = launch(tmp_path, 1, 0, f"--status-file={tmp_path}/status")

@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import urllib.request
 from pathlib import Path
 
 from drills.harness.emulated_node import EmulatedNode
@@ -42,7 +43,7 @@ class Site:
             f'[agent]\nrun_dir = "{folder}/run"\n'
             f"udp_port = {self.udp_port}\nmetrics_port = {self.metrics_port}\n"
             "heartbeat_seconds = 0.1\npage_seconds = 0.02\nstep_signal_seconds = 0.0\n"
-            "order_wait_seconds = 1.0\nprobe_seconds = 0.2\nmetrics_seconds = 0.1\n"
+            "order_wait_seconds = 1.0\nprobe_seconds = 10.0\nmetrics_seconds = 0.1\n"
             f"collect = {str(node is not None).lower()}\n{extra}\n"
             f'[security]\nheartbeat_key_file = "{folder}/key"\n'
             f'agent_token_file = "{folder}/token"\n{members}'
@@ -54,16 +55,7 @@ class Site:
 
     def start(self) -> subprocess.Popen[bytes]:
         with open(self.folder / "agent.log", "ab") as log:
-            command = [
-                sys.executable,
-                "-m",
-                "outrider.cli.shell",
-                "agent",
-                "--config",
-                str(self.config),
-                "--node",
-                "n1",
-            ]
+            command = [sys.executable, "-m", "collectors.agent", str(self.config), "n1"]
             environment = (
                 os.environ
                 | (self.node.environment() if self.node else {})
@@ -73,11 +65,21 @@ class Site:
         self.processes.append(process)
         return process
 
+    def await_orders(self, number: int) -> None:
+        """Return when the orders below `number` are executed: an agent takes them in sequence."""
+        target = {"address": "127.0.0.1", "port": self.udp_port, "closed_port": self.udp_port}
+        self.witnesses[0].order(number=number, id="last", order="probe", node="n1", **target)
+        self.witnesses[0].first("probe")
+
+    def metrics(self) -> str:
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.metrics_port}/metrics") as answer:
+            return answer.read().decode()
+
     def close(self) -> None:
         for process in self.processes:
             if process.poll() is None:
                 process.send_signal(signal.SIGKILL)
-            process.wait(10)
+            process.wait()
         for witness in self.witnesses:
             witness.close()
         if self.node is not None:

@@ -2,25 +2,22 @@
 
 import socket
 import threading
-import time
 from typing import Literal
 
 #: An answer about no communicator.
 EMPTY = '{"communicators_count": 0, "communicators": []}'
-Mood = Literal["well", "silent", "stuck", "endless", "junk", "cut"]
+Mood = Literal["well", "silent", "endless", "junk", "cut"]
 
 
 class FakeRas:
     """Answers status requests with `answer` and counts them in `requests`.
 
-    `mood` `silent`: no answer, the connection stays open. `stuck`: closes it after `stuck_seconds`.
+    `mood` `silent`: no answer, the connection stays open.
     `endless`: never stops sending. `junk`, `cut`: invalid and truncated answers.
     `silent_connections`: so many of the next ones go to a stopped rank, which shares the port.
     """
 
-    def __init__(
-        self, answer: str = EMPTY, mood: Mood = "well", stuck_seconds: float = 0.6, port: int = 0
-    ) -> None:
+    def __init__(self, answer: str = EMPTY, mood: Mood = "well", port: int = 0) -> None:
         self.answer = answer
         self.mood = mood
         self.requests = 0
@@ -28,7 +25,6 @@ class FakeRas:
         self.silent_connections = 0
         self.may_answer = threading.Event()
         self.may_answer.set()
-        self._stuck_seconds = stuck_seconds
         self._socket = socket.create_server(("127.0.0.1", port), reuse_port=bool(port))
         self.address = f"127.0.0.1:{self._socket.getsockname()[1]}"
         threading.Thread(target=self._serve, daemon=True).start()
@@ -59,9 +55,6 @@ class FakeRas:
         match self.mood:
             case "silent":
                 return True
-            case "stuck":
-                time.sleep(self._stuck_seconds)
-                return False
             case "junk" | "cut":
                 channel.sendall(
                     b"\x00\xff{[junk\n" if self.mood == "junk" else b'{"communicators": [{"has'

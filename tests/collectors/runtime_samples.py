@@ -15,11 +15,19 @@ from collectors.runtime.types import (
     Readings,
 )
 
+#: No reading takes that long: a stuck one moves its worker's clock instead.
+DEADLINE_SECONDS = 600.0
+
+
+def shift_clock(seconds: float) -> None:
+    time.monotonic = lambda: time.monotonic_ns() / 1e9 + seconds
+
 
 class Steady(Collector):
     """Always reads successfully."""
 
     name = "steady"
+    deadline_seconds = DEADLINE_SECONDS
     interval_seconds = 0.05
 
     def supported(self) -> NotSupported | None:
@@ -45,7 +53,7 @@ class Moody(Collector):
 
     name = "moody"
     interval_seconds = 0.05
-    deadline_seconds = 0.3
+    deadline_seconds = DEADLINE_SECONDS
     kill_safe = False
 
     def _mood(self) -> str:
@@ -58,7 +66,9 @@ class Moody(Collector):
     def read(self, now: float) -> Outcome:
         match self._mood():
             case "stuck":
+                shift_clock(-2 * DEADLINE_SECONDS)  # the agent finds the call overdue
                 self.track_call("nvmlDeviceGetTemperature", gpu=3)
+                shift_clock(2 * DEADLINE_SECONDS)  # and so does the worker
                 while self._mood() == "stuck":
                     time.sleep(0.02)
             case "error":

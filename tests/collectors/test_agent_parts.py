@@ -1,6 +1,8 @@
 """Parts of the agent without I/O, and its slots: progress, orders, probes, filters, metrics."""
 
+import itertools
 import os
+import random
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -169,16 +171,33 @@ def test_fences_are_compared_within_one_job_only(tmp_path: Path) -> None:
     assert orders.accept(order("c", 0, "j1"))
 
 
-@settings(deadline=None)
-@given(fences=st.lists(st.integers(1, 9), max_size=20))
-def test_accepted_fences_never_decrease(
-    fences: list[int], tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    orders = OrderFilter(tmp_path_factory.mktemp("orders") / "orders")
-    obeyed = [
-        fence for number, fence in enumerate(fences) if orders.accept(order(str(number), fence))
+@pytest.mark.parametrize("seed", range(20))
+def test_orders_that_repeat_and_overtake_run_once_and_never_after_a_newer_one(tmp_path, seed):
+    """Three witnesses send each order, with any delay, to an agent that restarts now and then."""
+    chance = random.Random(seed)
+    issued = [
+        Order(number=1, id=str(fence), order=kind, job=job, launch=launch, fence=fence)
+        for fence in range(1, 25)
+        for kind in [chance.choice(["publish", "stop", "restart"])]
+        for job, launch in [chance.choice([("a", "1"), ("a", "2"), ("b", "1")])]
     ]
-    assert obeyed == sorted(obeyed)
+    orders = OrderFilter(tmp_path / "orders")
+    executed: list[Order] = []
+    for late in sorted(issued * 3, key=lambda sent: sent.fence + chance.uniform(0, 20)):
+        if chance.random() < 0.1:
+            orders = OrderFilter(tmp_path / "orders")
+        if orders.accept(late):
+            executed.append(late)
+
+    def outdates(newer: Order, older: Order) -> bool:
+        is_same_job = (newer.job, newer.launch) == (older.job, older.launch)
+        may_replace = older.order != "restart" or newer.order == "restart"
+        return is_same_job and may_replace and newer.fence > older.fence
+
+    assert len({done.id for done in executed}) == len(executed)
+    assert not any(outdates(*pair) for pair in itertools.combinations(executed, 2))
+    for dropped in (sent for sent in issued if sent not in executed):
+        assert any(outdates(done, dropped) for done in executed)
 
 
 def test_accepts_orders_despite_invalid_or_unwritable_state(tmp_path: Path) -> None:
@@ -376,6 +395,26 @@ def test_adopt_removes_files_of_other_boots_and_invalid_ones(tmp_path: Path) -> 
     assert adopted.rank == kept.rank
     assert sorted(path.suffix for path in tmp_path.iterdir()) == [".copy", ".json", ".progress"]
     kept.remove()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_late_order_reaches_no_rank_of_a_later_start(tmp_path: Path, seed: int) -> None:
+    """An order names the start that it is for by its attempt, by its fence, or by both."""
+    chance = random.Random(seed)
+    table = NodeSlots(tmp_path, "b")
+    starts = [(launch, attempt) for launch in "12" for attempt in (1, 2, 3)]
+    for number, (launch, attempt) in enumerate(starts):
+        fence = 10 * (number + 1)
+        running = Assignment(table, rank(launch=launch, attempt=attempt, fence=fence)).slot
+        for earlier in chance.choices(range(number + 1), k=8):
+            its_launch, its_attempt = starts[earlier]
+            its_fence = 10 * (earlier + 1) + chance.randint(1, 9)
+            names = chance.choice([(its_attempt, 0), (None, its_fence), (its_attempt, its_fence)])
+            reached = table.matching("j", (), *names, its_launch)
+            assert reached == ([running] if earlier == number else [])
+        running.ended = True
+    for slot in table:
+        slot.remove()
 
 
 def test_order_matches_by_job_rank_attempt_and_fence(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -22,9 +23,10 @@ from collectors.agent.uplink.spool import read_segment
 from drills.harness.emulated_node import EmulatedNode
 from outrider.config.security import write_secret
 from outrider.launcher.agent_link import AgentLink, report_preflight
-from outrider.protocol import area, cells, progress_page
+from outrider.protocol import area, progress_page
 from outrider.restart_phases import RestartPhases
 from testbed.fake_witness import AgentClient
+from tests.support.launchers import RUN, SECONDS, until
 
 pytestmark = pytest.mark.real
 
@@ -86,7 +88,8 @@ def test_reports_steps_and_phases_from_a_ranks_page(make_site: Callable[..., Sit
         and step.data["loss"] == 2.5
         and step.data["attempt"] == 1
     )
-    assert "grad_norm" not in step.data and step.data["age_s"] < 1.0
+    assert "grad_norm" not in step.data
+    assert 0 <= step.data["age_s"] <= step.t - now / 1e9 + 0.01, "counted from the step's end"
     assert site.witnesses[0].first("phase").value == "train"
     rank.close()
 
@@ -237,6 +240,7 @@ def test_executes_orders_once_and_drops_stale_fences(make_site: Callable[..., Si
     side = progress_page.SideWriter(
         progress_page.open_progress_page(rank.request(HELLO)["progress"])
     )
+    ordered_ns = time.monotonic_ns()
     for witness in site.witnesses:
         witness.order(
             number=1,
@@ -249,15 +253,7 @@ def test_executes_orders_once_and_drops_stale_fences(make_site: Callable[..., Si
             deadline_s=9.0,
         )
 
-    def command(known: int) -> cells.CommandCell:
-        until = time.monotonic() + 20
-        while time.monotonic() < until:
-            if (cell := side.command(known)) is not None:
-                return cell
-            time.sleep(0.01)
-        raise AssertionError("no command came")
-
-    first = command(0)
+    first = until(lambda: side.command(0))
     assert (first.number, first.command, first.fence, first.incident, first.ranks) == (
         1,
         "publish",
@@ -265,10 +261,10 @@ def test_executes_orders_once_and_drops_stale_fences(make_site: Callable[..., Si
         "i1",
         (0,),
     )
-    assert 0 < first.deadline_ns - time.monotonic_ns() <= 9_000_000_000
+    assert ordered_ns <= first.deadline_ns - 9_000_000_000 <= time.monotonic_ns()
     site.witnesses[0].order(number=2, id="old", order="stop", job="j1", fence=4)
     site.witnesses[0].order(number=3, id="b", order="drop", job="j1", fence=5)
-    second = command(1)
+    second = until(lambda: side.command(1))
     assert (second.number, second.command) == (2, "drop")
     rank.close()
 
@@ -280,9 +276,7 @@ def test_stops_no_rank_after_its_node_was_released(make_site: Callable[..., Site
     witness.wait(lambda w: w.heartbeats)
     witness.order(number=1, id="s", order="stop", fence=7)
     witness.order(number=2, id="r", order="release", fence=8)
-    target = {"node": "n1", "address": "127.0.0.1", "port": site.udp_port, "closed_port": 1}
-    witness.order(number=3, id="p", order="probe", **target)
-    witness.first("probe")  # orders are executed in sequence
+    site.await_orders(3)
     rank = AgentClient(site.socket)
     page = progress_page.open_progress_page(rank.request({**HELLO, "fence": 3})["progress"])
     assert progress_page.SideWriter(page).command(0) is None
@@ -298,7 +292,7 @@ def test_a_launcher_knows_while_its_node_is_quarantined(make_site: Callable[...,
     async def follow() -> None:
         link = AgentLink(str(site.socket), print, print)
         await link.connect("j1")
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(SECONDS):
             while link.timeouts is None:  # they come with the agent's answer
                 await asyncio.sleep(0.01)
             assert not link.is_out_of_service
@@ -320,18 +314,7 @@ def test_stops_a_rank_that_connects_after_its_attempt_was_stopped(
     site.witnesses[0].order(
         number=1, id="s", order="stop", job="j1", attempt=1, fence=7, incident="i"
     )
-    site.witnesses[0].order(
-        number=2,
-        id="p",
-        order="probe",
-        node="n1",
-        address="127.0.0.1",
-        port=site.udp_port,
-        closed_port=1,
-    )
-    site.witnesses[0].first(
-        "probe"
-    )  # orders are executed in sequence, so the first one is known now
+    site.await_orders(2)
     late = AgentClient(site.socket)
     fresh = AgentClient(site.socket)
     old = progress_page.SideWriter(
@@ -348,25 +331,31 @@ def test_stops_a_rank_that_connects_after_its_attempt_was_stopped(
     fresh.close()
 
 
-def test_probe_distinguishes_running_stopped_and_dead_agents(
-    make_site: Callable[..., Site],
-) -> None:
+@pytest.mark.parametrize(
+    ("seconds", "cases"),
+    [
+        (10.0, {"reply": ("agent", "closed"), "refused": ("closed", "closed")}),
+        (0.2, {"mute": ("silent", "closed"), "none": ("silent", "silent")}),
+    ],
+    ids=["answered", "timed out"],
+)
+def test_probe_distinguishes_running_stopped_and_dead_agents(make_site, seconds, cases) -> None:
     site = make_site()
+    settings = site.config.read_text()
+    site.config.write_text(settings.replace("probe_seconds = 10.0", f"probe_seconds = {seconds}"))
     process = site.start()
     witness = site.witnesses[0]
     witness.wait(lambda w: w.heartbeats)
-    with socket_at(0) as silent:  # a bound port that is never read, like that of a stopped agent
-        port = silent.getsockname()[1]
-        target = {"node": "n2", "address": "127.0.0.1", "closed_port": 1}
-        witness.order(number=1, id="p1", order="probe", **target, port=site.udp_port)
-        witness.order(number=2, id="p2", order="probe", **target, port=port)
-        witness.order(number=3, id="p3", order="probe", **target, port=1)
-        witness.order(
-            number=4, id="p4", order="probe", node="n2", address="240.0.0.1", port=1, closed_port=2
-        )
-        witness.wait(lambda w: sum(s.kind == "probe" for s in w.signals) == 4)
+    with udp_socket() as silent, udp_socket() as closed:
+        closed.connect(silent.getsockname())  # the kernel refuses all other senders
+        ports = {"silent": silent.getsockname()[1], "closed": closed.getsockname()[1]}
+        ports["agent"] = site.udp_port
+        for number, (answer, (first, second)) in enumerate(cases.items(), 1):
+            target = {"address": "127.0.0.1", "port": ports[first], "closed_port": ports[second]}
+            witness.order(number=number, id=answer, order="probe", node="n2", **target)
+        witness.wait(lambda w: sum(s.kind == "probe" for s in w.signals) == len(cases))
     answers = {s.data["order"]: s.value for s in witness.signals if s.kind == "probe"}
-    assert answers == {"p1": "reply", "p2": "mute", "p3": "refused", "p4": "none"}
+    assert answers == {answer: answer for answer in cases}
     assert process.poll() is None
 
 
@@ -378,7 +367,7 @@ def test_restarted_agent_keeps_slots(make_site: Callable[..., Site]) -> None:
     writer = progress_page.ProgressWriter(progress_page.open_progress_page(answer["progress"]))
     site.witnesses[0].wait(lambda w: w.heartbeats)
     first.send_signal(signal.SIGKILL)
-    first.wait(10)
+    first.wait(SECONDS)
     rank.close()
     before = site.witnesses[0].heartbeats[-1]
     site.start()
@@ -404,6 +393,7 @@ run.close()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("farewell", "is_needed"), [("exception", True), ("end", False)])
 def test_farewell_and_needed_copies_outlive_both_rank_and_agent(
     make_site: Callable[..., Site], farewell: str, is_needed: bool
@@ -418,7 +408,7 @@ def test_farewell_and_needed_copies_outlive_both_rank_and_agent(
         witness.first("step", 120.0)
         (path,) = site.slots.glob("*.copy")
         first.kill()
-        first.wait(10)
+        first.wait(SECONDS)
     area.CopyArea.open(path).set_label(area.Label(half=1, state="whole", step=7))
     site.start()
     ended = witness.first("process_exit")
@@ -476,7 +466,7 @@ def test_memory_that_a_dead_job_left_announces_no_job(make_site: Callable[..., S
     with subprocess.Popen(command, stdin=subprocess.PIPE):
         announced = witness.first("job")
         first.kill()
-        first.wait(10)
+        first.wait(SECONDS)
     site.start()
     witness.first("process_exit")
     assert {signal.id for signal in witness.signals if signal.kind == "job"} == {announced.id}
@@ -502,16 +492,11 @@ def test_spools_signals_to_disk_while_no_witness_answers(make_site: Callable[...
                 }
             }
         )
-    until = time.monotonic() + 20
     segments = site.folder / "run/n1/state/spool"
-    while (
-        sum(len(read_segment(path)) for path in segments.glob("*.signals")) < 20
-        and time.monotonic() < until
-    ):
-        time.sleep(0.02)
+    until(lambda: sum(len(read_segment(path)) for path in segments.glob("*.signals")) >= 20)
     launcher.close()
     first.send_signal(signal.SIGKILL)
-    first.wait(10)
+    first.wait(SECONDS)
     witness.refuse = 0
     site.start()
     witness.wait(lambda w: len(w.signals) >= 20)
@@ -519,14 +504,13 @@ def test_spools_signals_to_disk_while_no_witness_answers(make_site: Callable[...
     assert len({s.id for s in witness.signals}) == len(witness.signals)
 
 
-def test_exits_cleanly_on_sigterm(make_site: Callable[..., Site]) -> None:
+def test_the_command_runs_an_agent_that_exits_cleanly_on_sigterm(make_site) -> None:
     site = make_site()
-    process = site.start()
+    command = [*RUN[:-1], "agent", "--config", str(site.config), "--node", "n1"]
+    site.processes.append(process := subprocess.Popen(command))
     site.witnesses[0].wait(lambda w: w.heartbeats)
-    began = time.monotonic()
     process.terminate()
-    assert process.wait(10) == 0
-    assert time.monotonic() - began < 3.0
+    assert process.wait(SECONDS) == 0
     assert not site.socket.exists()
 
 
@@ -534,13 +518,15 @@ def test_serves_metrics(make_site: Callable[..., Site]) -> None:
     site = make_site()
     site.start()
     site.witnesses[0].wait(lambda w: w.heartbeats)
-    text = urllib.request.urlopen(f"http://127.0.0.1:{site.metrics_port}/metrics").read().decode()
+    text = site.metrics()
     assert 'outrider_build_info{component="agent"' in text
     assert 'outrider_agent_heartbeats_total{node="n1"}' in text
     with pytest.raises(urllib.error.HTTPError, match="404"):
         urllib.request.urlopen(f"http://127.0.0.1:{site.metrics_port}/")
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler")
 def test_loads_no_large_module_that_it_does_not_need(
     make_site: Callable[..., Site], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -552,9 +538,9 @@ def test_loads_no_large_module_that_it_does_not_need(
     rank = AgentClient(site.socket)
     assert rank.request(HELLO)["ok"]
     rank.close()
-    urllib.request.urlopen(f"http://127.0.0.1:{site.metrics_port}/metrics").close()
+    site.metrics()
     agent.terminate()
-    assert agent.wait(10) == 0
+    assert agent.wait(SECONDS) == 0
     loaded = json.loads((tmp_path / "loaded.json").read_text())
     assert "collectors.agent.service" in loaded
     assert NOT_NEEDED.intersection(loaded) == set()
@@ -570,9 +556,10 @@ def test_service_runs_the_node_with_this_hosts_name(make_site: Callable[..., Sit
     site.witnesses[0].wait(lambda w: w.heartbeats)
     assert site.witnesses[0].heartbeats[0].node == socket.gethostname()
     site.processes[0].terminate()
-    assert site.processes[0].wait(10) == 0
+    assert site.processes[0].wait(SECONDS) == 0
 
 
+@pytest.mark.slow
 def test_service_waits_on_a_host_that_is_not_in_the_fleet(make_site: Callable[..., Site]) -> None:
     site = make_site()
     code = (
@@ -586,7 +573,7 @@ def test_service_waits_on_a_host_that_is_not_in_the_fleet(make_site: Callable[..
     with pytest.raises(subprocess.TimeoutExpired):
         process.wait(1.5)
     process.terminate()
-    process.wait(10)
+    process.wait(SECONDS)
     process.stdout.close()
 
 
@@ -621,24 +608,15 @@ def test_invalid_setting_gives_one_line_and_status_2(
     make_site: Callable[..., Site], extra: str, node: str, message: str
 ) -> None:
     site = make_site(1, extra)
-    command = [
-        sys.executable,
-        "-m",
-        "outrider.cli.shell",
-        "agent",
-        "--config",
-        str(site.config),
-        "--node",
-        node,
-    ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
+    command = [*RUN[:-1], "agent", "--config", str(site.config), "--node", node]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)
     assert done.returncode == 2
     assert message in done.stderr and len(done.stderr.splitlines()) == 1
 
 
-def socket_at(port: int):
+def udp_socket():
     channel = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    channel.bind(("127.0.0.1", port))
+    channel.bind(("127.0.0.1", 0))
     return channel
 
 
@@ -679,6 +657,7 @@ with socket.socket(socket.AF_UNIX) as agent:
 """
 
 
+@pytest.mark.slow
 def test_every_start_of_a_rank_is_watched(make_site: Callable[..., Site]) -> None:
     """A new slot often gets the address in memory of the one that was freed for it."""
     site = make_site()

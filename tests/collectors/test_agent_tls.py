@@ -68,7 +68,7 @@ def test_silent_and_plain_text_clients_do_not_block_others(site: Site, tmp_path:
     with contextlib.ExitStack() as silent:
         for _ in range(6):  # leaves two for real clients
             silent.enter_context(socket.create_connection(("127.0.0.1", site.metrics_port), 10))
-        plain = http.client.HTTPConnection("127.0.0.1", site.metrics_port, timeout=10)
+        plain = http.client.HTTPConnection("127.0.0.1", site.metrics_port, timeout=120)
         with pytest.raises((OSError, http.client.HTTPException)):
             plain.request("GET", "/metrics")
             plain.getresponse()
@@ -82,5 +82,5 @@ def test_unusable_certificate_gives_one_line_and_status_2(
     cert, key = signed(tmp_path, authority(tmp_path, "ours"))
     key.chmod(0o644)
     site = make_site(1, f'metrics_tls_cert = "{cert}"\nmetrics_tls_key = "{key}"')
-    assert site.start().wait(20) == 2
+    assert site.start().wait(120) == 2
     assert f"{key}: is open to everybody" in (site.folder / "agent.log").read_text()

@@ -16,6 +16,7 @@ pytestmark = [
 XID = "3,99,9000000,-;NVRM: Xid (PCI:0000:1b:00): 79, GPU has fallen off the bus."
 
 
+@pytest.mark.slow(quick=["fails under load-fail-gpu.fallen_off_bus"])
 @pytest.mark.parametrize(
     ("case", "state", "text"),
     [

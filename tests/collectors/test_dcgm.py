@@ -1,12 +1,15 @@
 """Pages of dcgm-exporter: XID events, failures of the exporter, invalid lines."""
 
+import itertools
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from collectors import dcgm as module
 from collectors.dcgm import Dcgm, parse_scrape
+from collectors.runtime import http_fetcher
 from collectors.runtime.gpu_inventory import GpuInventory, InstalledGpu
 from collectors.runtime.types import (
     CallTracker,
@@ -41,7 +44,7 @@ class Bench:
 
 @pytest.fixture
 def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
-    monkeypatch.setattr(module, "FETCH_SECONDS", 0.6)
+    monkeypatch.setattr(module, "FETCH_SECONDS", 120.0)
     exporter = FakeDcgmExporter()
     made = Bench(tmp_path, exporter)
     yield made
@@ -83,18 +86,22 @@ def test_reports_only_xids_when_nvml_is_read(bench: Bench) -> None:
     [
         ("stuck", "no answer within"),
         ("trickle", "did not end within"),
-        ("endless", "longer than|did not end"),
+        ("endless", "longer than"),
         ("cut", "IncompleteRead|Broken"),
         ("junk", "invalid lines"),
         ("error", "status 500"),
     ],
 )
 def test_misbehaving_exporter_is_an_error_with_its_reason(
-    bench: Bench, behaviour: str, reason: str
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, behaviour: str, reason: str
 ) -> None:
     bench.read()
     bench.exporter.behaviour = behaviour  # type: ignore[assignment]
-    with pytest.raises(CollectorError, match=reason):
+    with monkeypatch.context() as patch, pytest.raises(CollectorError, match=reason):
+        if behaviour == "stuck":
+            patch.setattr(bench.collector._fetcher, "_seconds", 0.02)
+        if behaviour == "trickle":  # each packet takes 50 s
+            patch.setattr(http_fetcher, "time", Mock(monotonic=itertools.count(0, 50).__next__))
         bench.read()
     bench.exporter.behaviour = "well"
     assert any(s.kind == "gpu_state" for s in bench.read())

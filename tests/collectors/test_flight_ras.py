@@ -165,7 +165,9 @@ STATUS = {
 
 
 @pytest.fixture
-def server() -> Iterator[FakeRas]:
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeRas]:
+    for name in ("GREETING", "READING", "ANSWER"):
+        monkeypatch.setattr(f"collectors.ras.{name}_SECONDS", 120.0)
     made = FakeRas(json.dumps(STATUS))
     yield made
     made.close()
@@ -269,9 +271,11 @@ def test_silent_ras_is_an_error_within_the_deadline() -> None:
     server.close()
 
 
-def test_a_connection_that_a_stopped_rank_got_is_made_again(server: FakeRas) -> None:
+def test_a_connection_that_a_stopped_rank_got_is_made_again(server, monkeypatch) -> None:
+    monkeypatch.setattr("collectors.ras.GREETING_SECONDS", 0.05)
+    monkeypatch.setattr("collectors.ras.CONNECTIONS_MAX", 1000)
     server.silent_connections = 2
-    assert json.loads(request_status(server.address)) == STATUS
+    assert json.loads(request_status(server.address, 120.0)) == STATUS
 
 
 def test_a_slow_answer_is_awaited_over_several_readings(
@@ -284,7 +288,7 @@ def test_a_slow_answer_is_awaited_over_several_readings(
     ras.on_update(suspect("j1"))
     assert ras.read(1.0).signals == ras.read(2.0).signals == []
     server.may_answer.set()
-    monkeypatch.setattr("collectors.ras.READING_SECONDS", 10.0)
+    monkeypatch.setattr("collectors.ras.READING_SECONDS", 120.0)
     assert len(ras.read(3.0).signals) == 1 and server.requests == 1
 
 

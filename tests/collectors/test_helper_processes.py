@@ -193,6 +193,7 @@ def node(tmp_path: Path) -> Iterator[Node]:
         child.wait()
 
 
+@pytest.mark.slow(quick=["srun"])
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("variables", "exports"),

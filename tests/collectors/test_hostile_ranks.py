@@ -240,6 +240,7 @@ def shared() -> Iterator[Path]:
         yield Path(name)
 
 
+@pytest.mark.slow(quick=["resize_page", "take_over_job", "report_exit_of_other_job"])
 @pytest.mark.real
 @pytest.mark.parametrize(
     "attack",
@@ -293,6 +294,7 @@ def test_hostile_user_does_not_affect_other_users_ranks(
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_new_connections_give_a_launcher_no_new_rate(make_site: Callable[..., Site]) -> None:
     site = make_site(1)
@@ -314,6 +316,7 @@ def test_new_connections_give_a_launcher_no_new_rate(make_site: Callable[..., Si
     assert 0 < sum(signal.job == "j" for signal in witness.signals) <= allowed
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_snapshots_of_a_container_are_written_to_its_own_volumes_only(
     make_site: Callable[..., Site], shared: Path

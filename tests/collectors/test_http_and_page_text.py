@@ -51,7 +51,7 @@ def answered(answer: bytes, seconds: float, busy_seconds: float = 0.0) -> Iterat
     ids=["plain", "lower case", "long", "chunked", "closed", "refused"],
 )
 def test_answers_of_witnesses_and_proxies_are_read(answer: bytes, status: int, body: bytes) -> None:
-    with answered(answer, 30.0) as connection:
+    with answered(answer, 120.0) as connection:
         assert [connection.exchange("/") for _ in range(3)] == [(status, body)] * 3
 
 

@@ -303,6 +303,7 @@ def torchrun(tmp_path: Path) -> Iterator[Torchrun]:
     made.close()
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_tracks_slots_and_restarts_of_a_real_torchrun_job(
     torchrun: Torchrun,

@@ -1,7 +1,6 @@
 """Metrics of jobs from the signals of local ranks."""
 
 import time
-import urllib.request
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +11,7 @@ from collectors.agent.jobs.job_metrics import ENDED_SECONDS, JOBS_MAX, JobMetric
 from outrider.protocol import progress_page
 from outrider.signals import Signal
 from testbed.fake_witness import AgentClient
+from tests.support.launchers import until
 
 
 class Bench:
@@ -144,23 +144,15 @@ def test_real_agent_serves_job_metrics(make_site: Callable[..., Site]) -> None:
     writer.set_phase("train", now)
     writer.end(7, now - 2_000_000_000, now, (2.5, *[float("nan")] * 6))
     site.witnesses[0].first("step")
-    end = time.monotonic() + 20
     wanted = (
         'outrider_job_step{job="j1",node="n1"} 7.0',
         'outrider_job_attempt{job="j1",node="n1"} 3.0',
     )
-    while not all(line in (text := _page(site)) for line in wanted):
-        assert time.monotonic() < end, text
+    until(lambda: all(line in site.metrics() for line in wanted))
+    text = site.metrics()
     assert 'outrider_job_ranks{job="j1",node="n1",phase="train"} 1.0' in text
     assert 'outrider_job_step_seconds{job="j1",node="n1",part="step"} 2.0' in text
     rank.close()
-
-
-def _page(site: Site) -> str:
-    with urllib.request.urlopen(
-        f"http://127.0.0.1:{site.metrics_port}/metrics", timeout=10
-    ) as answer:
-        return str(answer.read().decode())
 
 
 def test_overhead_and_steps_at_risk_are_those_of_the_worst_rank() -> None:

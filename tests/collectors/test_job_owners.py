@@ -127,6 +127,7 @@ def test_a_launchers_description_makes_its_user_the_owner(node: SharedNode, owne
     assert node.witness.first("process_exit", job="j").data["user"] == owner
 
 
+@pytest.mark.slow
 @as_root
 @pytest.mark.real
 def test_a_spare_keeps_its_job_across_a_restart_of_the_agent(node: SharedNode) -> None:
@@ -137,6 +138,7 @@ def test_a_spare_keeps_its_job_across_a_restart_of_the_agent(node: SharedNode) -
     node.assert_refuses(OTHER)
 
 
+@pytest.mark.slow
 @as_root
 @pytest.mark.real
 def test_a_launcher_leaves_its_name_to_other_users_jobs_with_other_ids(node: SharedNode) -> None:
@@ -147,6 +149,7 @@ def test_a_launcher_leaves_its_name_to_other_users_jobs_with_other_ids(node: Sha
     assert "another user" in node.connect(OTHER).request(hello | {"launch": "1"})["error"]
 
 
+@pytest.mark.slow
 @as_root
 @pytest.mark.real
 def test_a_rank_without_launcher_and_sdk_makes_its_user_the_owner(node: SharedNode) -> None:
@@ -155,6 +158,7 @@ def test_a_rank_without_launcher_and_sdk_makes_its_user_the_owner(node: SharedNo
     node.assert_refuses(OTHER)
 
 
+@pytest.mark.slow
 @as_root
 @pytest.mark.real
 def test_a_process_with_the_name_of_a_launchers_job_is_not_reported(node: SharedNode) -> None:

@@ -31,7 +31,7 @@ exec {journald}
 #: PCI domain of this run's GPUs: the kernel log is shared and keeps messages of earlier runs.
 DOMAIN = f"{(os.getpid() ^ time.monotonic_ns() >> 20) & 0xFFFF:04x}"
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 class Journal:

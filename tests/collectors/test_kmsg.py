@@ -206,7 +206,7 @@ def test_uses_the_journal_without_a_kernel_log(tmp_path: Path) -> None:
         CallTracker(),
     )
     assert collector.supported() is None
-    select.select([collector.fileno()], [], [], 5)
+    select.select([collector.fileno()], [], [], 120)
     outcome = collector.read(100.0)
     collector.on_delivered()
     assert isinstance(outcome, Readings) and [signal.value for signal in outcome.signals] == [79]

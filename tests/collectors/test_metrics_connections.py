@@ -33,7 +33,7 @@ class Served:
         resources.callback(self.loop.post, self.loop.stop)
 
     def connect(self, source: str = "127.0.0.1") -> socket.socket:
-        client = socket.create_connection(("127.0.0.1", self._server.port), 20, (source, 0))
+        client = socket.create_connection(("127.0.0.1", self._server.port), 120, (source, 0))
         return self._resources.enter_context(client)
 
 
@@ -68,7 +68,7 @@ def test_a_request_that_trickles_in_is_cut_off(served: Served) -> None:
     served.loop.post(lambda: served.clock.advance(REQUEST_SECONDS))
     slow.settimeout(0.1)
     with pytest.raises(ConnectionError):
-        for _ in range(200):
+        for _ in range(1200):
             slow.sendall(b"G")
             with contextlib.suppress(TimeoutError):
                 slow.recv(1)

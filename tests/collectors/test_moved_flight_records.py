@@ -2,6 +2,7 @@
 
 import os
 import pickle
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +15,7 @@ from drills.harness.emulated_node import EmulatedNode
 
 RANK = """
 import os, sys
+sys.modules["torch"] = None
 os.environ["TORCH_FR_DUMP_TEMP_FILE"] = "./rank_"
 import outrider
 run = outrider.attach()
@@ -21,6 +23,8 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler")
 @pytest.mark.real
 def test_the_agent_reads_the_dump_where_the_rank_puts_it(make_site, tmp_path: Path) -> None:
     site = make_site(1, node=EmulatedNode(tmp_path / "node"))

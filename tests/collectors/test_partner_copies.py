@@ -73,7 +73,7 @@ def receivers_end_with_their_test():
     while RUNNING:
         receiver, thread = RUNNING.pop()
         receiver.stop()
-        thread.join(30)
+        thread.join(120)
         assert not thread.is_alive()
 
 

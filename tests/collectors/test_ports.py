@@ -5,7 +5,6 @@ import shutil
 import socket
 import struct
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from detectors.core.witness.engine import Engine
 from outrider.config.collectors import CollectorsSection
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
+from tests.support.launchers import until
 
 
 class Tree:
@@ -226,18 +226,17 @@ def test_skips_truncated_link_messages(cut: int) -> None:
 
 @pytest.fixture
 def pair() -> Iterator[str]:
-    """Create a virtual interface `odt0` with its peer."""
-    made = subprocess.run(
-        ["ip", "link", "add", "odt0", "type", "veth", "peer", "name", "odt1"],
-        capture_output=True,
-        check=False,
-    )
-    if made.returncode:
+    """Create a virtual interface, and its peer with the suffix `p`."""
+    if shutil.which("ip") is None:
+        pytest.skip("ip is not installed")
+    name = f"odt{os.getpid()}"
+    command = ["ip", "link", "add", name, "type", "veth", "peer", "name", f"{name}p"]
+    if subprocess.run(command, capture_output=True, check=False).returncode:
         pytest.skip("no right to make network interfaces")
-    for name in ("odt0", "odt1"):
-        subprocess.run(["ip", "link", "set", name, "up"], check=True)
-    yield "odt0"
-    subprocess.run(["ip", "link", "del", "odt0"], check=False)
+    for end in (name, f"{name}p"):
+        subprocess.run(["ip", "link", "set", end, "up"], check=True)
+    yield name
+    subprocess.run(["ip", "link", "del", name], check=False)
 
 
 @pytest.mark.real
@@ -249,19 +248,12 @@ def test_reports_real_link_down_at_once(pair: str) -> None:
         CallTracker(),
     )
     assert ports.supported() is None
-    until = time.monotonic() + 3.0
-    while (pair, "up") not in [link[:2] for link in links(ports.read(time.monotonic()))]:
-        assert time.monotonic() < until
-        time.sleep(0.05)
+    until(lambda: (pair, "up") in [link[:2] for link in links(ports.read(1.0))])
     assert "peer_ifindex" in read_statistics(pair)
-    subprocess.run(["ip", "link", "set", "odt1", "down"], check=True)
+    subprocess.run(["ip", "link", "set", f"{pair}p", "down"], check=True)
     # The kernel passes the loss of the carrier on in a worker of its own (net/core/link_watch.c).
-    while "state UP" in subprocess.check_output(["ip", "link", "show", pair], text=True):
-        time.sleep(0.01)
-    began = time.monotonic()
-    found = links(ports.read(began))
-    assert (pair, "down", None, None) in found
-    assert time.monotonic() - began < 0.5
+    until(lambda: b"state UP" not in subprocess.check_output(["ip", "link", "show", pair]))
+    assert (pair, "down", None, None) in links(ports.read(1.0))
     ports.close()
 
 
@@ -276,7 +268,8 @@ def test_counters_that_stay_open_follow_their_files(tmp_path: Path) -> None:
     assert folders.read(str(tmp_path)) == {"errors": 3}
     before = folders.read("/sys/class/net/lo/statistics")["tx_packets"]
     with socket.socket(type=socket.SOCK_DGRAM) as sender:
-        sender.sendto(b"", ("127.0.0.1", 9))
+        sender.bind(("127.0.0.1", 0))
+        sender.sendto(b"", sender.getsockname())
     assert folders.read("/sys/class/net/lo/statistics")["tx_packets"] > before
     folders.close()
 

@@ -4,9 +4,8 @@ import os
 import signal
 import subprocess
 import sys
-import time
 import tracemalloc
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -33,6 +32,7 @@ from collectors.runtime.types import (
 )
 from outrider.config.collectors import CollectorsSection
 from outrider.signals import Signal
+from tests.support.launchers import until
 
 TORCHRUN = {
     "RANK": "5",
@@ -252,7 +252,7 @@ class Bench:
             **more,
         }
         child = subprocess.Popen(
-            [sys.executable, "-S", "-c", "import sys, time; print(1, flush=True); time.sleep(60)"],
+            [sys.executable, "-S", "-c", "import sys, time; print(1, flush=True); time.sleep(600)"],
             env=env,
             stdout=subprocess.PIPE,
         )
@@ -270,14 +270,6 @@ class Bench:
             for signal in outcome.signals
             if str(signal.job).startswith(("odjob", "slurm-odjob"))
         ]
-
-    def wait(self, find: Callable[[], list[Signal]]) -> list[Signal]:
-        until = time.monotonic() + 20
-        while time.monotonic() < until:
-            if found := find():
-                return found
-            time.sleep(0.01)
-        raise AssertionError("no signal")
 
     def close(self) -> None:
         self.collector.close()
@@ -301,7 +293,7 @@ def test_reports_exit_with_its_code(bench: Bench, number: int) -> None:
     child = bench.rank("odjob1", 3)
     assert bench.read() == []
     child.send_signal(number)
-    (found,) = bench.wait(lambda: bench.read(0.1))
+    (found,) = until(lambda: bench.read(0.1))
     assert (found.kind, found.job, found.rank, found.process) == (
         "process_exit",
         "odjob1",
@@ -317,7 +309,7 @@ def test_reports_exit_once_if_another_rank_starts_before_it_is_reaped(bench: Ben
     child = bench.rank("odjob1", 3)
     assert bench.read() == []
     child.kill()
-    bench.wait(lambda: bench.read(0.0))
+    until(lambda: bench.read(0.0))
     bench.rank("odjob2", 0)
     assert bench.read(0.0) + bench.read(0.0) + bench.read(10.0) == []
 
@@ -327,11 +319,11 @@ def test_reports_stopped_and_continued_rank(bench: Bench) -> None:
     child = bench.rank("odjob2", 0)
     bench.read()
     child.send_signal(signal.SIGSTOP)
-    (found,) = bench.wait(lambda: bench.read(1.5))
+    (found,) = until(lambda: bench.read(1.5))
     assert (found.kind, found.data["event"], found.rank) == ("kernel", "process_stopped", 0)
     assert bench.read(2.0) == []
     child.send_signal(signal.SIGCONT)
-    (found,) = bench.wait(lambda: bench.read(0.1))
+    (found,) = until(lambda: bench.read(0.1))
     assert found.data["event"] == "process_running"
 
 
@@ -344,7 +336,6 @@ def test_ignores_exits_of_ranks_that_use_the_sdk(bench: Bench) -> None:
     )
     child.kill()
     child.wait()
-    time.sleep(0.05)
     assert bench.read(0.1) == []
 
 

@@ -30,9 +30,7 @@ def test_only_later_attempts_of_the_submission_get_the_order(
     witness.order(
         number=1, id="r", order="drop", job="j1", attempt=1, fence=5, launch="7", replay=plan
     )
-    ports = {"port": site.udp_port, "closed_port": site.udp_port}
-    witness.order(number=2, id="p", order="probe", node="n1", address="127.0.0.1", **ports)
-    witness.first("probe")  # orders are carried out one after another
+    site.await_orders(2)
     first = answer(attempt=1, fence=4)
     assert first["ok"] and "replay" not in first and "figures" not in first
     assert answer(attempt=2, fence=5)["replay"] == {

@@ -185,7 +185,7 @@ def test_agent_exits_with_one_line_and_status_2(
         "--node",
         "n1",
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 2
     assert str(site.slots) in done.stderr and len(done.stderr.splitlines()) == 1
     assert (everything(tmp_path / "victim"), everything(tmp_path / "run")) == before

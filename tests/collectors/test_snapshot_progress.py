@@ -67,7 +67,7 @@ def test_a_rank_whose_memory_cannot_be_reserved_gets_a_slot_without_copies(
     for copy_bytes in (RESERVE_NOW_BYTES, 0):
         rank = ConnectedRank(job="j", slot=0, rank=0, copy_bytes=copy_bytes, saves=True)
         table.assign(rank, lambda slot, _: answers.put(slot))
-        found.append(answers.get(timeout=20))
+        found.append(answers.get(timeout=120))
     refused, slot = found
     assert refused is None
     assert slot is not None and slot.rank.copy_bytes == 0

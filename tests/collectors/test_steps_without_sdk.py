@@ -12,7 +12,7 @@ from support.launchers import only_framework
 
 from outrider.signals import Signal
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 PLAIN = """
 import datetime, os, time

@@ -70,7 +70,10 @@ class Pages:
 
 
 @pytest.fixture
-def pages() -> Iterator[Pages]:
+def pages(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pages]:
+    for module in ("provider", "trainer"):
+        monkeypatch.setattr(f"collectors.{module}.FETCH_SECONDS", 120.0)
+    monkeypatch.setattr(time, "time", lambda: 1_800_000_000.0)
     made = Pages()
     yield made
     made.close()
@@ -255,11 +258,11 @@ def test_an_azure_event_is_an_error_while_the_name_of_the_vm_is_unknown(
 
 
 @pytest.mark.parametrize(
-    ("provider", "announce", "event", "low", "high"),
+    ("provider", "announce", "event", "seconds"),
     [
-        ("aws", aws, "spot terminate", 60, 91),
-        ("gcp", gcp, "preempted", 30, 30),
-        ("azure", azure, "preempt", 20, 41),
+        ("aws", aws, "spot terminate", 90),
+        ("gcp", gcp, "preempted", 30),
+        ("azure", azure, "preempt", 40),
     ],
 )
 def test_reports_notice_once_with_remaining_seconds(
@@ -268,8 +271,7 @@ def test_reports_notice_once_with_remaining_seconds(
     provider: str,
     announce: Callable[[Pages], None],
     event: str,
-    low: float,
-    high: float,
+    seconds: float,
 ) -> None:
     pages.texts["/latest/api/token"] = "secret"
     collector = Provider(
@@ -282,7 +284,7 @@ def test_reports_notice_once_with_remaining_seconds(
     assert isinstance(outcome, Readings)
     (signal,) = outcome.signals
     assert (signal.kind, signal.data["event"]) == ("reclaim", event)
-    assert low <= float(signal.value or 0) <= high
+    assert signal.value == seconds
     again = collector.read(10.0)
     assert isinstance(again, Readings) and again.signals == []
     collector.close()

@@ -113,7 +113,7 @@ def test_a_user_who_holds_the_output_of_his_writer_does_not_block_the_agent(
     loop.every(0.01, lambda: None if writer._running else loop.stop())
     running = threading.Thread(target=loop.run)
     running.start()
-    running.join(20)
+    running.join(120)
     was_blocked = running.is_alive()
     os.close(release)
     os.close(held)
