@@ -174,6 +174,7 @@ def test_only_nvlinks_to_switches_have_a_rate_and_a_lone_board_has_no_domain(
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == f"{('', speed)}\n"
 
 
+@pytest.mark.slow(quick=["in use"])
 @pytest.mark.real
 @pytest.mark.parametrize("case", ["in use", "no driver"])
 def test_a_check_for_the_site_leaves_gpus_alone_unless_they_are_known_to_be_idle(emulated, case):

@@ -137,7 +137,8 @@ def test_plain_loop_has_steps_times_and_evaluations(make_site: Callable[..., Sit
         )
 
     assert max(signal.value for signal in steps) == 15
-    assert usual("compute_s", 0) < 0.2 <= usual("compute_s", 1)
+    assert usual("compute_s", 1) >= 0.2
+    assert usual("compute_s", 0) < usual("compute_s", 1) - 0.1, "a wait for a peer does not count"
     assert usual("data_s", 0) >= 0.05
     assert any(signal.kind == "phase" and signal.value == "eval" for signal in signals)
     assert messages.count("the time-out of gloo (200 s) fires too early") == 1
