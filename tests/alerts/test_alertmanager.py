@@ -1,6 +1,5 @@
 """Tests with a real Alertmanager: posts, updates, resolution, grouping, inhibition."""
 
-import asyncio
 import functools
 import itertools
 import shutil
@@ -97,14 +96,14 @@ def strict_mode(program: str) -> tuple[str, ...]:
 
 
 class Cluster:
-    """Two Alertmanagers that gossip, on free ports."""
+    """One Alertmanager, or several that gossip, on free ports."""
 
     def __init__(self, folder: Path, pager: Pager) -> None:
         self.folder, self.pager = folder, pager
         self.urls: list[str] = []
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    async def start(self, peer_timeout: str) -> None:
+    async def start(self, members: int) -> None:
         program = shutil.which("prometheus-alertmanager") or shutil.which("alertmanager")
         if program is None:
             pytest.skip("alertmanager is not installed")
@@ -117,18 +116,25 @@ class Cluster:
         made = configuration(settings)
         made["route"] |= {"group_wait": "1s", "group_interval": "1s"}
         (self.folder / "am.yml").write_text(dump(made, "test"))
-        ports = [(free_port(), free_port()) for _ in range(2)]
+        ports = [(free_port(), free_port()) for _ in range(members)]
         for number, (http, gossip) in enumerate(ports):
+            # Only the first member may notify. The second copies a group's alerts, waits for its
+            # peer, and then reads the log of notifications (`aggrGroup.flush`, `WaitStage`,
+            # `DedupStage`): if the first has sent the end by then, it sends its copy as a new
+            # alert. And a member that misses a probe is dropped, which makes both the first.
+            clustering = [
+                f"--cluster.listen-address=127.0.0.1:{gossip}",
+                f"--cluster.peer=127.0.0.1:{ports[number - 1][1]}",
+                "--cluster.peer-timeout=1h",
+                "--cluster.probe-interval=1h",
+                "--cluster.gossip-interval=20ms",
+            ]
             command = [
                 program,
                 f"--config.file={self.folder / 'am.yml'}",
                 f"--storage.path={self.folder / str(number)}",
                 f"--web.listen-address=127.0.0.1:{http}",
-                f"--cluster.listen-address=127.0.0.1:{gossip}",
-                f"--cluster.peer=127.0.0.1:{ports[1 - number][1]}",
-                f"--cluster.peer-timeout={peer_timeout}",
-                "--cluster.settle-timeout=2s",
-                "--cluster.gossip-interval=50ms",
+                *(clustering if members > 1 else ["--cluster.listen-address="]),
                 *strict_mode(program),
             ]
             with (self.folder / f"{number}.log").open("wb") as log:
@@ -140,13 +146,16 @@ class Cluster:
                 try:
                     for url in self.urls:
                         async with session.get(f"{url}/api/v2/status") as answer:
-                            if len((await answer.json())["cluster"].get("peers", [])) < 2:
+                            if (
+                                len((await answer.json())["cluster"].get("peers") or [url])
+                                < members
+                            ):
                                 return False
                 except (aiohttp.ClientError, OSError):
                     return False
                 return True
 
-            await until(ready, 20)
+            await until(ready)
 
     async def alerts(self, member: int = 0) -> list[dict[str, Any]]:
         async with (
@@ -165,7 +174,7 @@ class Cluster:
         for process in self.processes:
             process.kill()  # leaving the cluster gracefully takes too long for a test
         for process in self.processes:
-            process.wait(10)
+            process.wait(60)
 
 
 @pytest.fixture
@@ -177,16 +186,15 @@ async def pager() -> AsyncIterator[Pager]:
 
 
 @pytest.fixture
-def peer_timeout() -> str:
-    """Return how long the second member waits before it notifies."""
-    return "1s"
+def members() -> int:
+    return 1
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, pager: Pager, peer_timeout: str) -> AsyncIterator[Cluster]:
+async def cluster(tmp_path: Path, pager: Pager, members: int) -> AsyncIterator[Cluster]:
     made = Cluster(tmp_path, pager)
     try:
-        await made.start(peer_timeout)
+        await made.start(members)
         yield made
     finally:
         made.stop()
@@ -194,7 +202,7 @@ async def cluster(tmp_path: Path, pager: Pager, peer_timeout: str) -> AsyncItera
 
 def sender(cluster: Cluster, leader: Leader, **settings: Any) -> AlertmanagerSender:
     target = AlertmanagerTarget(
-        name="am", urls=tuple(cluster.urls), repeat_seconds=1.0, hold_seconds=60.0
+        name="am", urls=tuple(cluster.urls), repeat_seconds=1.0, timeout_seconds=60.0
     )
     config = AlertsConfig(
         owners={"llm*": "team-llm"}, console_url="https://console/#/incident/{incident}", **settings
@@ -202,10 +210,7 @@ def sender(cluster: Cluster, leader: Leader, **settings: Any) -> AlertmanagerSen
     return AlertmanagerSender(target, config, leader.ledger, "site", {"n2": "leaf1"})
 
 
-# The second member copies a group's alerts, waits for its peer, and only then reads the log of
-# notifications (`aggrGroup.flush`, `WaitStage`, `DedupStage`). If the first has sent the end by
-# then, it sends its copy as a new alert. So its wait must outlast the test.
-@pytest.mark.parametrize("peer_timeout", ["1h"])
+@pytest.mark.parametrize("members", [2])
 async def test_posts_updates_and_resolves_incident_with_one_notification_each(
     cluster, leader, pager
 ) -> None:
@@ -264,7 +269,9 @@ async def test_posts_updates_and_resolves_incident_with_one_notification_each(
 
 async def test_an_alert_that_is_over_at_once_lasts_a_moment_and_ends(cluster, leader, monkeypatch):
     monkeypatch.setattr("alerts.targets.alertmanager.SHORTEST_SECONDS", 2.0)
-    target = AlertmanagerTarget(name="am", urls=tuple(cluster.urls), repeat_seconds=600.0)
+    target = AlertmanagerTarget(
+        name="am", urls=tuple(cluster.urls), repeat_seconds=600.0, timeout_seconds=60.0
+    )
     am = AlertmanagerSender(target, AlertsConfig(), leader.ledger, "site", {})
     began = time.time()
     alert = {"incident": "i1", "fault": "node.lost", "severity": "warning", "since": began}
@@ -278,14 +285,16 @@ async def test_an_alert_that_is_over_at_once_lasts_a_moment_and_ends(cluster, le
         async def has_ended() -> bool:
             return not await cluster.alerts()
 
-        await until(has_ended, 60)
+        await until(has_ended)
     finally:
         await am.close()
 
 
 async def test_an_incident_that_grows_is_posted_again_soon(cluster, leader, monkeypatch) -> None:
-    monkeypatch.setattr("alerts.targets.alertmanager.FOLLOW_UP_SECONDS", 1.0)
-    target = AlertmanagerTarget(name="am", urls=tuple(cluster.urls), repeat_seconds=600.0)
+    monkeypatch.setattr("alerts.targets.alertmanager.FOLLOW_UP_SECONDS", 0.05)
+    target = AlertmanagerTarget(
+        name="am", urls=tuple(cluster.urls), repeat_seconds=600.0, timeout_seconds=60.0
+    )
     am = AlertmanagerSender(target, AlertsConfig(), leader.ledger, "site", {})
 
     async def says_five() -> bool:
@@ -295,7 +304,8 @@ async def test_an_incident_that_grows_is_posted_again_soon(cluster, leader, monk
     await am.open()
     try:
         await am.send(row("first", "incident.confirmed", incident="i1"), time.time())
-        await write(leader, picture(explanation="5 nodes"))
+        async with am._current("i1"):  # the follow-up waits for the change
+            await write(leader, picture(explanation="5 nodes"))
         await until(says_five)
     finally:
         await am.close()
@@ -385,10 +395,11 @@ async def test_alerts_from_before_the_ledger_was_set_up_again_end(cluster, leade
         await made.close()
 
 
+@pytest.mark.parametrize("members", [2])
 async def test_retries_only_if_all_members_are_down(cluster, leader) -> None:
     await write(leader, picture())
     cluster.processes[0].kill()
-    cluster.processes[0].wait(10)
+    cluster.processes[0].wait(60)
     am = sender(cluster, leader)
     await am.open()
     try:
@@ -396,7 +407,7 @@ async def test_retries_only_if_all_members_are_down(cluster, leader) -> None:
         assert attempt.outcome == "accepted"
         assert len(await cluster.alerts(1)) == 1
         cluster.processes[1].kill()
-        cluster.processes[1].wait(10)
+        cluster.processes[1].wait(60)
         assert (
             await am.send(row("notified", "incident.confirmed", incident="i1"), time.time())
         ).outcome == "retry"
@@ -417,6 +428,18 @@ def rule_alert(fault: str, **labels: str) -> dict[str, Any]:
     return {"labels": known | labels, "annotations": {}}
 
 
+async def all_notified(cluster: Cluster, pager: Pager) -> list[dict[str, Any]]:
+    """Return the notifications, once the first has come and every group has had its wait."""
+    await until(lambda: pager.notified)
+    await cluster.post([{"labels": {"alertname": "Last", "severity": "critical"}}])
+
+    def others() -> list[dict[str, Any]]:
+        return [notice for notice in pager.notified if notice["groupLabels"]["alertname"] != "Last"]
+
+    await until(lambda: others() != pager.notified)
+    return others()
+
+
 async def test_groups_500_alerts_of_one_cause_into_one_notification(cluster, leader, pager) -> None:
     """Post the incident of a failed switch while rules fire for what depends on it."""
     await write(leader, picture("i7", "switch.down", culprit="switch", subject={"switch": "leaf1"}))
@@ -432,12 +455,11 @@ async def test_groups_500_alerts_of_one_cause_into_one_notification(cluster, lea
             for number in range(250)
         ]
         await cluster.post(below)
-        await until(lambda: pager.notified, 15)
-        await asyncio.sleep(3.0)  # three times the group's wait, and the delay of the second member
+        notified = await all_notified(cluster, pager)
     finally:
         await am.close()
-    assert len(pager.notified) == 1
-    assert [alert["labels"]["fault"] for alert in pager.notified[0]["alerts"]] == ["switch.down"]
+    assert len(notified) == 1
+    assert [alert["labels"]["fault"] for alert in notified[0]["alerts"]] == ["switch.down"]
     held = [alert for alert in await cluster.alerts() if alert["status"]["inhibitedBy"]]
     assert len(held) == 500
 
@@ -454,7 +476,7 @@ async def test_node_alert_inhibits_alerts_of_its_own_gpus_only(cluster, pager) -
     async def seen() -> bool:
         return sum(len(notice["alerts"]) for notice in pager.notified) >= 2
 
-    await until(seen, 15)
+    await until(seen)
     notified = {
         (alert["labels"]["fault"], alert["labels"]["node"])
         for notice in pager.notified
@@ -479,13 +501,11 @@ async def test_a_job_that_turns_out_to_stand_pages_again(cluster, leader, pager)
     try:
         await write(leader, hang)
         await am.send(row("first", "incident.confirmed", incident="i1"), time.time())
-        await until(summaries, 15)
+        await until(summaries)
         await cluster.post([rule_alert("gpu.fallen_off_bus", node="n2", gpu="0", job="llm")])
         await write(leader, hang | {"standstills": {"llm": stands}, "stood": "limit"})
         await am.send(row("second", "incident.confirmed", incident="i1"), time.time())
-        await until(
-            lambda: any(summary.startswith("Job llm is down") for summary in summaries()), 15
-        )
+        await until(lambda: any(summary.startswith("Job llm is down") for summary in summaries()))
     finally:
         await am.close()
     assert not summaries()[0].startswith("Job llm is down")
@@ -523,7 +543,7 @@ async def test_only_a_critical_alert_inhibits_a_critical_one(cluster) -> None:
     async def settled() -> bool:
         return await inhibited() >= expected
 
-    await until(settled, 15)
+    await until(settled)
     assert await inhibited() == expected
 
 
@@ -534,13 +554,13 @@ async def test_posted_alert_inhibits_rule_about_same_incident(cluster, leader, p
     try:
         await am.send(row("notified", "incident.confirmed", incident="i1"), time.time())
         await cluster.post([rule_alert("node.lost", node="n2")])
-        await until(lambda: pager.notified, 15)
-        await asyncio.sleep(2.5)  # more than twice the group's wait
+        notified = await all_notified(cluster, pager)
     finally:
         await am.close()
-    assert len(pager.notified) == 1
+    assert len(notified) == 1
 
 
+@pytest.mark.slow
 async def test_rules_notify_without_deliverer(cluster, pager, tmp_path) -> None:
     """Scrape an exporter with a real Prometheus and the generated rules."""
     program = shutil.which("prometheus") or pytest.skip("prometheus is not installed")
@@ -596,12 +616,12 @@ async def test_rules_notify_without_deliverer(cluster, pager, tmp_path) -> None:
         ]
 
     try:
-        await until(lambda: notified("firing"), 30)
+        await until(lambda: notified("firing"))
         open_.clear()
-        await until(lambda: notified("resolved"), 60)
+        await until(lambda: notified("resolved"))
     finally:
         process.kill()
-        process.wait(10)
+        process.wait(60)
         await exporter.cleanup()
     assert set(notified("firing")) == set(notified("resolved")) == {"n2"}
 
