@@ -51,6 +51,8 @@ OPEN_MAX: Final = 2000
 FOLLOW_UP_SECONDS: Final = 3.0
 #: An alert lasts at least this long: nothing is sent of one that ends within that `group_wait`.
 SHORTEST_SECONDS: Final = 8.0
+#: The end of an alert is dated back by this, for an Alertmanager whose clock is behind.
+CLOCK_SKEW_SECONDS: Final = 5.0
 #: How often an Alertmanager that has failed is tried, seconds.
 RETRY_SECONDS: Final = 5.0
 
@@ -224,7 +226,11 @@ class AlertmanagerSender(Pager):
         expire.
         """
         ended = [
-            {"labels": alert.labels, "startsAt": alert.starts, "endsAt": _rfc3339(now_wall)}
+            {
+                "labels": alert.labels,
+                "startsAt": alert.starts,
+                "endsAt": _end(alert.starts, now_wall),
+            }
             for alert in await self._active_alerts()
             if "fault" in alert.labels  # a test alert is about no incident
             and await self._ledger.incident(alert.labels.get("incident", "")) is None
@@ -306,6 +312,11 @@ class AlertmanagerSender(Pager):
             return unreachable(error)
 
 
+def _end(since: str, now_wall: float) -> str:
+    """Return an end that has passed on Alertmanager's clock too, and is not before the start."""
+    return max(since, _rfc3339(now_wall - CLOCK_SKEW_SECONDS))
+
+
 def _is_young(since: float, now_wall: float) -> bool:
     return 0 <= now_wall - since < SHORTEST_SECONDS
 
@@ -323,14 +334,14 @@ def make_alert(page: Page, since: str, now_wall: float, hold_seconds: float) -> 
     """
     # Alertmanager keeps the later of two ends, unless the new one has passed (`Alert.Merge`).
     has_ended = page.over and not _is_young(page.since, now_wall)
-    ends = now_wall if has_ended else now_wall + hold_seconds
+    ends = _end(since, now_wall) if has_ended else _rfc3339(now_wall + hold_seconds)
     annotations = {"summary": page.title, "description": page.body}
     annotations |= {f"{name.lower()}_url": url for name, url in page.links.items()}
     return {
         "labels": page.labels,
         "annotations": annotations,
         "startsAt": since,
-        "endsAt": _rfc3339(ends),
+        "endsAt": ends,
         "generatorURL": page.links.get("Incident", ""),
     }
 

@@ -322,6 +322,18 @@ async def test_resolves_an_incident_after_the_clock_stepped_back(cluster, leader
     assert done.outcome == "accepted"
 
 
+async def test_resolves_an_incident_although_alertmanagers_clock_is_behind(cluster, leader) -> None:
+    am = sender(cluster, leader)
+    await am.open()
+    try:
+        for state, count in (("confirmed", 1), ("resolved", 0)):
+            await write(leader, picture(state=state))
+            await am.send(row(state, f"incident.{state}", incident="i1"), time.time() + 4.0)
+            assert len(await cluster.alerts()) == count
+    finally:
+        await am.close()
+
+
 async def test_late_row_does_not_reopen_resolved_incident(cluster, leader, pager) -> None:
     await write(leader, picture(state="resolved"))
     am = sender(cluster, leader)
