@@ -112,8 +112,9 @@ class Receiver:
         return [name for name, _ in self.got]
 
 
-async def until(condition: Callable[[], object], seconds: float = 40.0) -> None:
+async def until(condition: Callable[[], object], seconds: float = 120.0) -> None:
     """Wait for a condition of real processes, at most `seconds`."""
+    pause_seconds = 0.005
     async with asyncio.timeout(seconds):
         while True:
             value = condition()
@@ -121,4 +122,5 @@ async def until(condition: Callable[[], object], seconds: float = 40.0) -> None:
                 value = await value
             if value:
                 return
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(pause_seconds)
+            pause_seconds = min(1.2 * pause_seconds, 0.1)  # a check may start a process

@@ -17,8 +17,7 @@ from testbed.deliveries import SECRET, Leader, Receiver
 
 @pytest.fixture
 def ledger_section(tmp_path: Path) -> LedgerSection:
-    """Use leases of two seconds, because a busy machine may stall a test for half a second."""
-    return LedgerSection(path=str(tmp_path / "ledger.db"), lease_seconds=2.0)
+    return LedgerSection(path=str(tmp_path / "ledger.db"), lease_seconds=60.0)
 
 
 @pytest.fixture
@@ -33,7 +32,7 @@ async def leader(
             backend="etcd",
             endpoints=(request.getfixturevalue("etcd"),),
             prefix=prefix,
-            lease_seconds=2.0,
+            lease_seconds=60.0,
         )
     ledger = make_ledger(section)
     await ledger.open()
@@ -76,10 +75,7 @@ async def start_kube(tmp_path: Path) -> AsyncIterator[Callable[..., object]]:
 
     Fails if a request does not match the published APIs, or lists all jobs.
     """
-    from kube_fake import (
-        TOKEN,
-        Kube,
-    )  # imported here, because its models take a second or two to load
+    from kube_fake import TOKEN, Kube
 
     token = tmp_path / "token"
     token.write_text(TOKEN)

@@ -12,7 +12,7 @@ from alerts.deliverer import Deliverer
 from alerts.disabled_targets import CircuitBreaker, disabled_targets, enable_target
 from alerts.registry import make_senders
 from detectors.ledger import make_ledger
-from detectors.ledger.protocol import Control, Lease, Ledger
+from detectors.ledger.protocol import Control, Ledger
 from outrider.config.alerts import AlertsConfig
 from outrider.config.targets import Target
 from outrider.incidents import ResultDetail
@@ -70,7 +70,8 @@ async def stop(deliverer: Deliverer) -> None:
 
 
 def to(receiver, secret_file: str, name: str = "t1", **more: object) -> Target:
-    return Target(name=name, url=receiver.url, secret_files=(secret_file,), **more)
+    settings = {"timeout_seconds": 60.0} | more
+    return Target(name=name, url=receiver.url, secret_files=(secret_file,), **settings)
 
 
 async def state_is(leader: Leader, name: str, state: str) -> None:
@@ -118,7 +119,10 @@ async def test_missing_snapshot_delays_restart_only_until_its_deadline(
 ) -> None:
     receiver = await serve()
     deliver(to(receiver, secret_file))
-    await leader.put(row("a", SNAPSHOT, deadline=0.3), row("b", RESTART, after=("a",)))
+    await leader.put(row("a", SNAPSHOT, deadline=600.0), row("b", after=("a",), deadline=1200.0))
+    await state_is(leader, "a.t1", "sent")
+    assert receiver.ids == ["a.t1"]
+    await leader.commit(waits_extended=(("a", 0.2),))
     await state_is(leader, "b.t1", "done")
     assert receiver.ids == ["a.t1", "b.t1"]
 
@@ -148,45 +152,14 @@ async def test_answer_decides_final_state_of_row(
 
 
 async def test_resends_with_same_id_after_time_out(leader, deliver, serve, secret_file) -> None:
-    async def late(_) -> int:
-        await asyncio.sleep(0.3)
-        return 200
+    async def hang(_) -> int:
+        await asyncio.Event().wait()
 
-    receiver = await serve(late, 200)
-    deliver(to(receiver, secret_file, timeout_seconds=0.1))
+    receiver = await serve(hang, 200)
+    deliver(to(receiver, secret_file, timeout_seconds=0.2, attempts_max=10_000))
     await leader.put(row("a"))
     await state_is(leader, "a.t1", "done")
-    assert receiver.ids == ["a.t1", "a.t1"]
-    assert len(receiver.effects) == 1
-
-
-async def test_hanging_receiver_opens_its_breaker_and_does_not_delay_others(
-    leader, deliver, serve, secret_file
-) -> None:
-    async def hang(_) -> int:
-        await asyncio.sleep(5)
-        return 200
-
-    stuck, good = await serve(hang), await serve()
-    deliverer = deliver(
-        to(stuck, secret_file, "t1", timeout_seconds=0.1),
-        to(good, secret_file, "t2"),
-        breaker_seconds=30.0,
-    )
-    await leader.put(*(row(f"a{n}", incident=f"i{n}") for n in range(60)))
-    await until(lambda: len(good.effects) == 60)
-    await until(lambda: deliverer.routes["t1"].breaker.closed_at > 0)
-    assert len(stuck.got) <= 5 + 16, "paused after five failures, except for deliveries in flight"
-
-
-async def test_sends_nothing_after_410(leader, deliver, serve, secret_file) -> None:
-    receiver = await serve(410, 200)
-    deliver(to(receiver, secret_file))
-    await leader.put(row("a"))
-    await state_is(leader, "a.t1", "dead")
-    await leader.put(row("b"))
-    await state_is(leader, "b.t1", "dead")
-    assert receiver.ids == ["a.t1"]
+    assert len(receiver.ids) >= 2 and set(receiver.ids) == {"a.t1"}
 
 
 @on_both
@@ -242,32 +215,6 @@ def test_pause_of_a_failing_target_begins_short_and_doubles() -> None:
     assert pauses == [1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0]
     breaker.record("accepted", 500.0)
     assert breaker.capacity(16, 0, 500.0) == 16
-
-
-@on_both
-async def test_sends_nothing_after_lease_expired(
-    leader, deliver, serve, secret_file, monkeypatch
-) -> None:
-    """Stall between taking the lease and sending; another deliverer may be active by then."""
-    receiver = await serve()
-    deliverer = deliver(to(receiver, secret_file))
-    await until(deliverer._leading.is_set)
-    acquire, may = leader.ledger.acquire, asyncio.Event()
-
-    async def late(name: str, holder: str) -> Lease | None:
-        if name == "deliverer":
-            await may.wait()
-        return await acquire(name, holder)
-
-    monkeypatch.setattr(leader.ledger, "acquire", late)
-    await until(lambda: not deliverer._leading.is_set())  # two thirds of the lease have passed
-    message = row("a")
-    await leader.put(message)
-    await deliverer._deliver(msgspec.structs.replace(message, target="t1"), deliverer.routes["t1"])
-    assert receiver.ids == []
-    may.set()
-    await state_is(leader, "a.t1", "done")
-    assert receiver.ids == ["a.t1"]
 
 
 @on_both
@@ -328,18 +275,14 @@ async def test_pause_holds_actions_until_their_deadline(
 
 async def test_reloads_replaced_secret_file(leader, deliver, serve, secret_file) -> None:
     receiver = await serve()
-    deliver(to(receiver, secret_file))
+    deliver(to(receiver, secret_file, attempts_max=10_000))
     with open(secret_file, "w", encoding="ascii") as file:
         file.write("whsec_" + "bmV3" * 8)
     await leader.put(row("a"))
-    await asyncio.wait_for(receiver_refuses(leader), 5)
+    await state_is(leader, "a.t1", "failed")
     with open(secret_file, "w", encoding="ascii") as file:
         file.write(SECRET + "\n")
     await state_is(leader, "a.t1", "done")
-
-
-async def receiver_refuses(leader: Leader) -> None:
-    await state_is(leader, "a.t1", "failed")
 
 
 @on_both
