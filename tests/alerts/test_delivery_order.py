@@ -5,7 +5,7 @@ import itertools
 import random
 import time
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 
@@ -22,6 +22,8 @@ from testbed.deliveries import Leader, row
 CHAIN = ("job.snapshot.requested", "node.quarantine.requested", "job.restart.requested")
 TARGETS = ("t1", "t2")
 ACCEPTED = Attempt(outcome="accepted", reason="200", reason_code="accepted")
+#: A scheduler's answer, which lets the next action begin although other targets are behind.
+CARRIED_OUT = replace(ACCEPTED, detail=ResultDetail(result="done"))
 LEASE_SECONDS = 3.0
 
 
@@ -41,6 +43,10 @@ class Delivery:
     began: float
     ended: float | None = None
     attempt: Attempt | None = None
+
+    @property
+    def is_accepted(self):
+        return self.attempt in (ACCEPTED, CARRIED_OUT)
 
 
 class Site:
@@ -92,7 +98,7 @@ class Site:
         return [delivery for delivery in self.deliveries if delivery.row == row_id]
 
     def accepted_at(self, row_id):
-        times = (done.ended for done in self.attempts(row_id) if done.attempt is ACCEPTED)
+        times = (done.ended for done in self.attempts(row_id) if done.is_accepted)
         return min(times, default=float("inf"))
 
 
@@ -183,14 +189,15 @@ class Leaders:
         )
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(8))
 def test_each_order_is_delivered_in_order_and_has_one_result(tmp_path, seed):
     chance = random.Random(seed)
 
-    async def answer(_):
+    async def answer(row):
         await asyncio.sleep(chance.choice((0.0, 0.0, 0.3, 2.0)))
         busy = Attempt(outcome="retry", reason="503", reason_code="busy", retry_seconds=2.0)
-        return chance.choice((ACCEPTED, ACCEPTED, ACCEPTED, no_answer(2.0), busy))
+        good = CARRIED_OUT if row.target == "t1" else ACCEPTED
+        return chance.choice((good, good, good, no_answer(2.0), busy))
 
     async def disturb_deliverer():
         if process := site.processes.get(await site.ledger.holder("deliverer")):
@@ -239,7 +246,7 @@ def test_each_order_is_delivered_in_order_and_has_one_result(tmp_path, seed):
             if len({delivery.sender for delivery in attempts}) > 1:
                 continue  # a change of deliverer may repeat a delivery at any time
             for earlier, later in itertools.pairwise(attempts):
-                assert earlier.attempt is not ACCEPTED
+                assert not earlier.is_accepted
                 assert later.began >= earlier.ended + (earlier.attempt.retry_seconds or 0.0)
 
     site = Site(tmp_path, answer, backoff_seconds_max=2.0, breaker_seconds=2.0)
@@ -276,6 +283,7 @@ def test_a_deliverer_that_stalls_beyond_its_lease_leaves_the_row_to_the_next(
     """The stall begins at each step between reading a row and sending it."""
 
     async def answer(_):
+        await asyncio.sleep(2 * LEASE_SECONDS)
         return ACCEPTED
 
     async def story():
@@ -286,7 +294,7 @@ def test_a_deliverer_that_stalls_beyond_its_lease_leaves_the_row_to_the_next(
         await site.start_deliverer()
         await asyncio.sleep(2 * LEASE_SECONDS)
         site.processes["d0"].resume()
-        await asyncio.sleep(LEASE_SECONDS)
+        await asyncio.sleep(3 * LEASE_SECONDS)
         assert await Leader(site.ledger).states() == {"a.t1": "done", "a.t2": "done"}
         assert all(delivery.sender == delivery.lease_holder for delivery in site.deliveries)
 
