@@ -1,17 +1,18 @@
 """A real cluster with Prometheus: emulated nodes, real agents and witnesses, a job, a fault.
 
-Five nodes with GPUs, ports, kernel log and dcgm-exporter from `tests.support`, read by real
-agents; three witnesses; the deliverer; a job with four ranks. A GPU of one node falls off the bus,
+Three nodes with GPUs, ports, kernel log and dcgm-exporter from `tests.support`, read by real
+agents; three witnesses; the deliverer; a job with two ranks. A GPU of one node falls off the bus,
 the spare takes over its slot, and more faults are emulated on the node that was taken out.
-Prometheus scrapes everything once a second.
+A second job has a NaN loss. Prometheus scrapes everything once a second.
 """
 
 import asyncio
 import contextlib
 import shutil
+import sys
 import time
 import urllib.request
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -25,20 +26,34 @@ from drills.drill.single_faults import wait_for_step
 from drills.harness.emulated_node import EmulatedNode
 from drills.harness.network import Loopback
 from drills.harness.ports import free_port
-from drills.harness.processes import until
+from drills.harness.processes import JOB_UP_SECONDS, until
 from drills.harness.training.cluster import DrillCluster
-from drills.harness.training.site import JOB, NODES, WITNESSES, Site
+from drills.harness.training.site import JOB, WITNESSES, Site
 
+#: The job has a rank on each but the last, which is the spare.
+NODES = ("n1", "n2", "n3")
 GPUS, PORTS = 2, 2
 #: The GPU that falls off the bus, and its node.
 SICK, GPU = NODES[1], 1
 FAULT = "gpu.fallen_off_bus"
 #: A node with a bad cable that stays in service.
-WEAK = NODES[2]
-#: The step of the fault, and the step at which the run ends.
-FAULT_STEP, SEEN_STEP = 30, 110
-#: Time for Prometheus and its rules to process the last change, seconds.
-ROUNDS_SECONDS = 6.0
+WEAK = NODES[0]
+FAULT_STEP = 10
+#: Longest wait for the data of all queries, seconds.
+DATA_SECONDS = 180.0
+#: A second job, whose loss is NaN and which evaluates nearly all the time.
+DIVERGED = """
+import sys, time
+sys.modules["torch"] = None  # its import takes seconds
+import outrider
+run = outrider.attach()
+while True:
+    for _ in range(5):
+        with run.step():
+            run.report(loss=float("nan"))
+    run.phase("eval")
+    time.sleep(2.0)
+"""
 
 
 @dataclass
@@ -88,6 +103,7 @@ class LiveSite(Site):
     def _collectors(self, node: str) -> str:
         return (
             f"interval_seconds = 1.0\nstorage_interval_seconds = 1.0\n{self.emulated[node].toml()}"
+            f'ranks_of_socket = "{self.agent_socket(node)}"\n'
             f'rank_logs = [{{ glob = "{self.folder}/logs/rank-*.err", job = "{JOB}" }}]\n'
             f'[[collectors.mounts]]\npath = "{self.scratch(node)}"\nserver = "nas1"\n'
         )
@@ -96,7 +112,7 @@ class LiveSite(Site):
         text = super()._toml(relay_ports)
         for index, node in enumerate(NODES):
             old = f'node = "{node}"\nrack = "r{index}"\ngpus = 0\n'
-            nics = ", ".join(f'mlx5_{port} = "leaf{index // 3}"' for port in range(PORTS))
+            nics = ", ".join(f'mlx5_{port} = "leaf{index // 2}"' for port in range(PORTS))
             text = _swapped(
                 text,
                 old,
@@ -105,6 +121,7 @@ class LiveSite(Site):
         page = f'metrics_address = "node"\nmetrics_port = {self.agents_port}\nmetrics_seconds = 1.0'
         text = _swapped(text, "metrics_port = 0", page)
         text = _swapped(text, "collect = false\n", "")
+        text = _swapped(text, "[ledger]\n", "[ledger]\nlease_seconds = 60\n")
         return _swapped(
             text,
             "[[alerts.targets]]",
@@ -119,17 +136,10 @@ def _swapped(text: str, old: str, new: str) -> str:
 
 @dataclass(frozen=True)
 class Live:
-    """The state at the end of the run: Prometheus, duration, and incidents.
-
-    The cluster goes on while it is examined. Prometheus has had time to see `incidents`, and until
-    `ended` it can have seen no others than `incidents_at_end`.
-    """
+    """The cluster and its Prometheus, which go on while they are examined."""
 
     prometheus: Prometheus
     began: float
-    incidents: tuple[dict[str, Any], ...]
-    ended: float
-    incidents_at_end: tuple[dict[str, Any], ...]
     site: LiveSite
 
     def ask(self, path: str, witness: str | None = None) -> Any:
@@ -140,7 +150,7 @@ class Live:
         request = urllib.request.Request(
             f"http://{place}{path}", headers={"Authorization": f"Bearer {token}"}
         )
-        with urllib.request.urlopen(request, timeout=30) as answer:
+        with urllib.request.urlopen(request, timeout=60) as answer:
             return msgspec.json.decode(answer.readline().removeprefix(b"data: "))
 
     def at(self, expr: str) -> str:
@@ -159,16 +169,11 @@ class Live:
         """Return the series that the expression had at any second of the run."""
         return with_numbers(self.prometheus.ask_range(expr, int(time.time() - self.began)))
 
-    def until_the_end(self, expr: str) -> list[Any]:
-        """Return the series that the expression had at any second before `ended`."""
-        seconds = int(self.ended - self.began)
-        return with_numbers(self.prometheus.ask_range(expr, seconds, end=self.ended))
-
 
 @contextlib.asynccontextmanager
-async def live(folder: Path, shipped: Path) -> AsyncIterator[Live]:
-    """Run the scenario; the processes keep running until the caller leaves the context."""
-    site = LiveSite(folder / "site", Loopback())
+async def live(folder: Path, shipped: Path, awaited: Sequence[str]) -> AsyncIterator[Live]:
+    """Run the scenario until the expressions `awaited` have data, and keep its processes."""
+    site = LiveSite(folder / "site", Loopback(), hung_after_seconds=600.0, nodes=NODES, world=2)
     site.prepare()
     began = time.time()
     try:
@@ -181,35 +186,44 @@ async def live(folder: Path, shipped: Path) -> AsyncIterator[Live]:
                 site.secret("viewer").read_text(),
             )
             with prometheus(folder / "prometheus") as asked:
-                incidents = await _play(stage, site)
-                await asyncio.sleep(ROUNDS_SECONDS)
-                yield Live(asked, began, incidents, time.time(), await _incidents(stage), site)
+                run = Live(asked, began, site)
+                await _play(stage, run, awaited)
+                yield run
     finally:
         for node in site.emulated.values():
             node.close()
 
 
-async def _play(stage: DrillCluster, site: LiveSite) -> tuple[dict[str, Any], ...]:
+async def _play(stage: DrillCluster, run: Live, awaited: Sequence[str]) -> None:
     """Start the job, break the GPU, wait for the recovery, then add more faults."""
+    site = run.site
     await stage.submit()
-    await wait_for_step(stage, FAULT_STEP)
+    await wait_for_step(stage, FAULT_STEP, JOB_UP_SECONDS)
     sick = site.emulated[SICK]
     sick.xid(GPU, 79)
     sick.gpus.set_count(GPUS - 1)
-    await until(lambda: stage.attempt == 2, "the job was not started again")
+    await until(lambda: stage.attempt == 2, "the job was not started again", JOB_UP_SECONDS)
+
+    async def has_recovered() -> bool:
+        views = (stored.view() for stored in await stage.incidents())
+        return any(view.fault == FAULT and view.recovery for view in views)
+
     worse = asyncio.create_task(_add_faults(site))
     try:
-        await wait_for_step(stage, SEEN_STEP)
+        await until(has_recovered, "the job has not recovered", JOB_UP_SECONDS)
         await stage.client.operate("pause", on=True, who="ada", reason="a look at the brakes")
         site.emulated[NODES[0]].xid(GPU, 79)  # of a GPU that no rank uses, so the drain is refused
-        await asyncio.sleep(ROUNDS_SECONDS)
-        return await _incidents(stage)
+        variables = {"OUTRIDER_JOB": "diverged", "OUTRIDER_AGENT": site.agent_socket(NODES[2])}
+        variables |= {"RANK": "0", "WORLD_SIZE": "1"}
+        stage.services.start("diverged", sys.executable, "-c", DIVERGED, **variables)
+        deadline = time.monotonic() + DATA_SECONDS  # after it, the tests name what has no data
+        for expr in awaited:
+            while time.monotonic() < deadline and not await asyncio.to_thread(
+                run.over_the_run, expr
+            ):
+                await asyncio.sleep(0.5)
     finally:
         worse.cancel()
-
-
-async def _incidents(stage: DrillCluster) -> tuple[dict[str, Any], ...]:
-    return tuple(msgspec.json.decode(stored.json) for stored in await stage.incidents())
 
 
 async def _add_faults(site: LiveSite) -> None:

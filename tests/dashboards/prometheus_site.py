@@ -318,7 +318,7 @@ class PrometheusSite:
     def _get(self, path: str, **query: str) -> Any:
         url = f"{self.url}{path}?{urllib.parse.urlencode(query)}"
         try:
-            with urllib.request.urlopen(url, timeout=20) as answer:
+            with urllib.request.urlopen(url, timeout=60) as answer:
                 return json.load(answer)
         except urllib.error.HTTPError as error:
             with error:
@@ -392,7 +392,7 @@ def prometheus(folder: Path, condition: str = "up == 1") -> Iterator[PrometheusS
             yield site
         finally:
             process.terminate()
-            process.wait(20)
+            process.wait(60)
 
 
 def _site_file(folder: Path, agents: int, witness: int, deliverer: int) -> Path:

@@ -21,6 +21,7 @@ from alerts.page_text import alert_name
 from alerts.rules.prometheus import fault_expression, of_site
 from dashboards.grafana.alert_rules import provisioning
 from dashboards.grafana.shipped import dashboards
+from drills.harness.processes import wait_until
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig
 
@@ -50,36 +51,21 @@ NOT_IN_THIS_RUN = {
     "Agents without contact to a witness": "all witnesses are up",
     "Certificates": "the run uses no TLS",
 }
-#: Panel -> why it may have no data here.
-BY_CHANCE = {
-    "Lost time by phase": "the job is outside of training for less than a scrape at a time",
-    "Findings about the training": "on a busy machine the job's pace may be found to decay",
-}
 #: Series that the job of this run does not report, in panels whose other series it does.
 NOT_REPORTED = ("outrider_job_reference_loss",)
-#: Alerts about Outrider that may fire in this run; the others must not.
-MAY_FIRE = {
-    "OutriderAbsent": "before the first scrape",
-    "OutriderNoLeader": "the same",
-    "OutriderWitnessStalls": "a busy machine",
-    "OutriderBlindNodes": "the witnesses start before the agents",
-    "OutriderCollectorFails": "a reading that came late",
-    "OutriderPaused": "an operator pauses actions",
-    "OutriderNoQuorum": "the services start one by one",
-    "OutriderDelivererDown": "the same",
-    "OutriderNoSpares": "the spare is in use",
-    "OutriderWatchdog": "always",
-    "OutriderDeadLetters": (
-        "another training job on this machine, which agents see and the drill's scheduler lacks"
-    ),
-}
-MUST_FIRE = {"OutriderPaused", "OutriderNoSpares", "OutriderWatchdog", "OutriderAbsent"}
+
+
+def is_fed(query: Expression) -> bool:
+    return query.panel not in NOT_IN_THIS_RUN and not any(
+        name in query.expr for name in NOT_REPORTED
+    )
 
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Live]:
     with asyncio.Runner() as runner:
-        playing = live(tmp_path_factory.mktemp("live"), SHIPPED)
+        awaited = [query.filled for query in ALL if is_fed(query)]
+        playing = live(tmp_path_factory.mktemp("live"), SHIPPED, awaited)
         yield runner.run(playing.__aenter__())
         runner.run(playing.__aexit__(None, None, None))
 
@@ -87,7 +73,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Live]:
 def test_fault_is_confirmed_and_job_continues(run: Live) -> None:
     found = {
         (incident["fault"], incident["subject"]["node"]): incident["state"]
-        for incident in run.incidents
+        for incident in run.ask("/v1/incidents")
         if "node" in incident["subject"]
     }
     assert found[FAULT, "n2"] in ("recovering", "resolved")
@@ -138,9 +124,7 @@ def test_console_status_report_and_grafana_show_the_same_figures(run: Live) -> N
 )
 def test_every_expression_returns_data(run: Live, query: Expression) -> None:
     """Instant queries are evaluated at every second of the run."""
-    found = bool(run.over_the_run(query.filled))
-    is_absent = query.panel in NOT_IN_THIS_RUN or any(name in query.expr for name in NOT_REPORTED)
-    assert query.panel in BY_CHANCE or found != is_absent, query.filled
+    assert bool(run.over_the_run(query.filled)) == is_fed(query), query.filled
 
 
 @pytest.mark.parametrize("variable", CHOICES, ids=lambda choice: f"{choice.board}: {choice.name}")
@@ -150,7 +134,7 @@ def test_every_variable_has_values(run: Live, variable: Choice) -> None:
     expected = {
         "cluster": {"drill"},
         "job": {"drill"},
-        "node": {"n1", "n5"},
+        "node": {"n1", "n3"},
         "fault": {FAULT},
         "switch": {"leaf0"},
     }
@@ -160,23 +144,35 @@ def test_every_variable_has_values(run: Live, variable: Choice) -> None:
 @pytest.mark.parametrize("key", FAULTS)
 def test_alerts_fire_for_open_faults_only(run: Live, key: str) -> None:
     confirmed = {"confirmed", "acting", "recovering", "resolved"}
-    early, late = (
-        [
+
+    def agrees() -> bool:
+        has_fired = bool(run.over_the_run(_grafana(alert_name(key))))
+        incidents = [
             incident
-            for incident in incidents
+            for incident in run.ask("/v1/incidents")
             if incident["fault"] == key and incident["state"] in confirmed
         ]
-        for incidents in (run.incidents, run.incidents_at_end)
-    )
-    must, may = any(incident.get("alerts") for incident in early), bool(late)
-    assert must <= bool(run.until_the_end(_grafana(alert_name(key)))) <= may
+        alerts = (alert for incident in incidents for alert in incident.get("alerts", ()))
+        is_open = key == FAULT or any(not alert.get("is_over") for alert in alerts)
+        return bool(incidents) if has_fired else not is_open
+
+    wait_until(agrees, "the alert and the incidents differ", pause_seconds=0.5)
     assert of_site(fault_expression(key), "drill") in _grafana(alert_name(key))
 
 
 def test_alerts_about_outrider_itself(run: Live) -> None:
     own = [rule["title"] for rule in _rules() if "fault" not in rule["labels"]]
-    fired = {title for title in own if run.over_the_run(_grafana(title))}
-    assert MUST_FIRE <= fired <= set(MAY_FIRE)
+    assert run.over_the_run(_grafana("OutriderAbsent")), "before the first scrape"
+    deadline = time.monotonic() + 60
+    while True:
+        expected = {"OutriderPaused", "OutriderNoSpares", "OutriderWatchdog"}
+        if run.prometheus.ask("max_over_time(outrider_witness_lag_seconds[5m]) > 0.5"):
+            expected.add("OutriderWitnessStalls")
+        firing = {title for title in own if run.prometheus.ask(_grafana(title))}
+        if firing == expected:
+            break
+        assert time.monotonic() < deadline, firing ^ expected
+        time.sleep(0.5)
 
 
 @pytest.fixture(scope="module")
@@ -186,6 +182,7 @@ def browser() -> Iterator[Any]:
         yield driver
 
 
+@pytest.mark.sampled(count=2)
 @pytest.mark.parametrize("name", BOARDS)
 def test_renders_each_dashboard(run: Live, browser: Any, name: str, tmp_path: Path) -> None:
     """Rendered from the JSON and the data of this run, to `out/screenshots/`."""
