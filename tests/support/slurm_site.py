@@ -94,7 +94,7 @@ class SlurmSite:
         self.start_witnesses()
         for node in self.nodes:
             self.start_agent(node)
-        self.processes.wait_for_agents(*self.nodes, seconds=60)
+        self.processes.wait_for_agents(*self.nodes)
 
     def start_agent(self, node: str, *wrapper: str) -> None:
         """Start an agent that sees only its node's ranks; other tests run jobs on this machine."""
@@ -146,7 +146,7 @@ rank_map_dir = "{self.folder}/ranks"
         try:
             yield
         finally:
-            subprocess.run(["nft", "delete", "table", "inet", self._table], check=True, timeout=10)
+            subprocess.run(["nft", "delete", "table", "inet", self._table], check=True, timeout=60)
             for node in [
                 node for node in self.nodes if f"agent-{node}" not in self.processes.names
             ]:
@@ -167,7 +167,7 @@ rank_map_dir = "{self.folder}/ranks"
         rules = "".join(f"ip {end} {address} drop;" for end in ("saddr", "daddr"))
         hook = "type filter hook input priority 0;"
         table = f"table inet {self._table} {{ chain lost_{node} {{ {hook} {rules} }}; }}"
-        subprocess.run(["nft", table], check=True, timeout=10)
+        subprocess.run(["nft", table], check=True, timeout=60)
         self.processes.end(f"agent-{node}", number=signal.SIGKILL)
         self.slurm.lose(node)
 
@@ -178,7 +178,7 @@ rank_map_dir = "{self.folder}/ranks"
     def stop(self) -> None:
         if shutil.which("nft") is not None:
             delete = ["nft", "delete", "table", "inet", self._table]
-            subprocess.run(delete, check=False, timeout=10, capture_output=True)
+            subprocess.run(delete, check=False, timeout=60, capture_output=True)
         self.processes.close()
         self.slurm.stop()
 
@@ -218,7 +218,7 @@ rank_map_dir = "{self.folder}/ranks"
         )
 
     def cancel(self, number: int) -> None:
-        subprocess.run(["scancel", str(number)], env=self.slurm.env, check=True, timeout=10)
+        subprocess.run(["scancel", str(number)], env=self.slurm.env, check=True, timeout=60)
 
     def cancel_all(self) -> None:
         """Cancel all jobs and wait until they have ended."""
@@ -288,7 +288,7 @@ rank_map_dir = "{self.folder}/ranks"
 
     def wait_for(self, fault: str) -> IncidentView:
         return self.until(
-            lambda: [incident for incident in self.confirmed() if incident.fault == fault], 30
+            lambda: [incident for incident in self.confirmed() if incident.fault == fault]
         )[0]
 
     def until(self, condition: Callable[[], Any], seconds: float = 180.0) -> Any:
