@@ -204,13 +204,13 @@ class ConsoleSite:
     def __exit__(self, *_: object) -> None:
         self.do(self._close())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(10)
+        self._thread.join(60)
         self._loop.close()
 
     def do(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the event loop of the site."""
         future: Future[T] = asyncio.run_coroutine_threadsafe(work, self._loop)
-        return future.result(30)
+        return future.result(120)
 
     async def _open(self) -> None:
         self.ledger = SqliteLedger(

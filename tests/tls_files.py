@@ -30,7 +30,7 @@ def openssl(*words: object) -> None:
     """Run the openssl command."""
     if shutil.which("openssl") is None:
         pytest.skip("openssl is not installed")
-    subprocess.run(["openssl", *map(str, words)], check=True, capture_output=True, timeout=30)
+    subprocess.run(["openssl", *map(str, words)], check=True, capture_output=True, timeout=60)
 
 
 def authority(folder: Path, name: str, *, days: float = 1, starts_days: float = -0.001) -> Path:
@@ -127,7 +127,7 @@ class Caller:
     def __init__(self, port: int, ca: Path) -> None:
         context = ssl.create_default_context(cafile=ca)
         self._socket = context.wrap_socket(
-            socket.create_connection(("127.0.0.1", port), 10), server_hostname="127.0.0.1"
+            socket.create_connection(("127.0.0.1", port), 60), server_hostname="127.0.0.1"
         )
         certificate: Any = self._socket.getpeercert()
         self.serial = str(certificate["serialNumber"])

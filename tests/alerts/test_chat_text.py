@@ -106,6 +106,7 @@ async def test_an_ordinary_command_and_the_link_arrive_whole(tmp_path, address: 
     assert LINK in message
 
 
+@pytest.mark.slow(quick=[SLACK, TELEGRAM, "wecombot://key1"])
 @pytest.mark.parametrize("address", CHATS)
 async def test_a_page_that_escapes_make_too_long_keeps_its_link(tmp_path, address: str) -> None:
     assert LINK in await posted(tmp_path, address, page("<a> & *b*", repeats=5000))

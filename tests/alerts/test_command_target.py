@@ -12,7 +12,9 @@ from outrider.system.site_commands import run_command
 from testbed.deliveries import row
 
 #: Starts a process that outlives it and keeps its output open, like ssh's shared connection.
-CHILD = "import subprocess; subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(45)'])"
+CHILD = (
+    "import os, subprocess; subprocess.Popen(['tail', '-f', '/dev/null', f'--pid={os.getppid()}'])"
+)
 
 
 @pytest.mark.parametrize(
@@ -44,14 +46,13 @@ async def test_exit_status_decides_between_done_retry_and_refused(
     script: str, outcome: str, reason: str
 ) -> None:
     command = (sys.executable, "-c", f"import sys; {script}", "{node}")
-    seconds = 0.5 if reason.startswith("did not") else 20.0
+    seconds = 0.5 if reason.startswith("did not") else 120.0
     sender = CommandSender(
         CommandTarget(
             name="c", command=command, types=("agent.restart.requested",), timeout_seconds=seconds
         )
     )
-    async with asyncio.timeout(30.0):
-        attempt = await sender.send(row("r", "agent.restart.requested", node="n2"), 0.0)
+    attempt = await sender.send(row("r", "agent.restart.requested", node="n2"), 0.0)
     assert (attempt.outcome, attempt.reason) == (outcome, reason)
 
 
@@ -72,7 +73,7 @@ async def test_timed_out_command_leaves_no_process(tmp_path: Path) -> None:
     with pytest.raises(asyncio.CancelledError):
         await task
     state = Path(f"/proc/{pid_file.read_text()}/stat")
-    async with asyncio.timeout(10.0):
+    async with asyncio.timeout(60.0):
         while state.exists() and state.read_text().split()[2] != "Z":
             await asyncio.sleep(0.02)
 

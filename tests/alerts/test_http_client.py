@@ -63,10 +63,17 @@ def test_limits_retry_after(header: str | None, seconds: float | None) -> None:
     ("status", "outcome"), [(200, "accepted"), (503, "retry"), (410, "gone"), (422, "refused")]
 )
 async def test_status_decides_even_if_body_is_incomplete(
-    ending: str, status: int, outcome: str
+    ending: str, status: int, outcome: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Do not retry a success because its body did not arrive."""
     over = asyncio.Event()
+    if ending == "stalls":  # the time-out comes after the headers, however long those take
+        read = aiohttp.StreamReader.read
+
+        async def read_briefly(stream: aiohttp.StreamReader, size: int) -> bytes:
+            return await asyncio.wait_for(read(stream, size), 0.01)
+
+        monkeypatch.setattr(aiohttp.StreamReader, "read", read_briefly)
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -81,7 +88,7 @@ async def test_status_decides_even_if_body_is_incomplete(
 
     server = await asyncio.start_server(answer, "127.0.0.1", 0)
     url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
-    target = Target(name="t", url=url, secret_files=("unused",), timeout_seconds=0.5)
+    target = Target(name="t", url=url, secret_files=("unused",), timeout_seconds=60.0)
     async with aiohttp.ClientSession() as session:
         attempt = await post(
             session, target, ("a2V5a2V5a2V5a2V5a2V5a2V5",), "id", "{}", time.time()

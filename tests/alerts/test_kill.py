@@ -10,6 +10,7 @@ from testbed.kill_loop import run_kill_loop, unreliable_answer
 KILLS = 50
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_no_action_is_lost_or_reordered_by_50_kills(
     leader, serve, ledger_section, secret_file

@@ -40,7 +40,7 @@ def scheduler_webhook(secret_file: str, receiver: Receiver) -> Target:
     return Target(name="scheduler", url=receiver.url, secret_files=(secret_file,))
 
 
-async def deliver(leader: Leader, *targets: Target, start_seconds: float = 10.0) -> asyncio.Task:
+async def deliver(leader: Leader, *targets: Target, start_seconds: float = 600.0) -> asyncio.Task:
     config = AlertsConfig(targets=targets, poll_seconds=0.01)
     senders = make_senders(config, leader.ledger, "site")
     deliverer = Deliverer(leader.ledger, config, senders, "d1", random.Random(7))

@@ -49,7 +49,7 @@ async def open_ledger(request, ledger_section, monkeypatch) -> AsyncIterator[Cal
             backend="etcd",
             endpoints=(request.getfixturevalue("etcd"),),
             prefix="/leaders/",
-            lease_seconds=2.0,
+            lease_seconds=60.0,
         )
 
     async def make() -> Ledger:

@@ -143,7 +143,7 @@ class Site:
                 return False
             return True
 
-        await until(ready, 60)
+        await until(ready)
 
     def stop(self) -> None:
         for process in self.processes:
@@ -179,6 +179,7 @@ def write_site_file(folder: Path, exporter: web.AppRunner, alertmanager: str, pa
     viewer.chmod(0o600)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_documented_setup_notifies_receiver(
     tmp_path: Path, pager: Pager, exporter: web.AppRunner
@@ -209,7 +210,7 @@ async def test_documented_setup_notifies_receiver(
                 for alert in notice["alerts"]
             }
 
-        await until(lambda: notified() >= {"OutriderDelivererDown", "OutriderTest"}, 60)
+        await until(lambda: notified() >= {"OutriderDelivererDown", "OutriderTest"})
         groups = (await get(f"http://{prometheus}/api/v1/rules"))["data"]["groups"]
         assert {Path(group["file"]).name for group in groups} == {"outrider.rules.yml"}
         targets = (await get(f"http://{prometheus}/api/v1/targets"))["data"]["activeTargets"]

@@ -103,18 +103,12 @@ def test_truncates_long_text() -> None:
 @pytest.mark.parametrize(
     "piece", ["a-", "a.", "token ", 'token="', "bearer ", "a://", "--token-", "AKIA", "-secret:'\\"]
 )
-def test_redaction_time_is_nearly_linear(piece: str) -> None:
-    """Ten times the text may take about twenty times as long, but not a hundred times."""
-    redactor = Redactor()
-
-    def cost(size: int) -> float:
-        text = (piece * size)[:size]
-        began = time.process_time()
-        for _ in range(2000 // size * 40):
-            redactor.text(text)
-        return (time.process_time() - began) / (2000 // size * 40)
-
-    assert min(cost(2000) for _ in range(3)) < 40 * min(cost(100) for _ in range(3)) + 1e-3
+@pytest.mark.timeout(120)
+def test_redaction_time_is_nearly_linear(piece: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A pattern that needs quadratic time would hang for many minutes."""
+    monkeypatch.setattr("alerts.redact.TEXT_MAX", 1 << 20)
+    text = piece * (1_000_000 // len(piece))
+    assert Redactor().text(f"password=hunter2 {text}").startswith("password=[redacted] ")
 
 
 HOSTILE = "500: [/red] [bold]\x1b[2J\r\nboom"

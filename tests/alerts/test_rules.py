@@ -82,6 +82,7 @@ def test_rules_use_existing_metrics_only() -> None:
     assert SELF.keys() == OWN_ALERTS.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_promtool_accepts_rules_and_unit_tests(
     written: Path,
@@ -113,6 +114,7 @@ def test_alerts_ignore_another_site_in_the_same_prometheus(tmp_path: Path) -> No
     assert "SUCCESS" in run(tool("promtool"), "test", "rules", "test.yml", cwd=tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_unit_tests_detect_a_rule_that_fires_beside_the_deliverer(written: Path) -> None:
     promtool = tool("promtool")

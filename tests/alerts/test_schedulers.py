@@ -461,7 +461,7 @@ async def test_damaged_state_file_of_hosts_is_reported(tmp_path: Path) -> None:
     [
         ("sys.exit(0)", "accepted", "done"),
         ("print('gpu 3 is slow'); sys.exit(3)", "refused", "spare_unfit"),
-        ("import time; time.sleep(9)", "refused", "spare_unfit"),
+        ("import time; time.sleep(600)", "refused", "spare_unfit"),
     ],
     ids=["fit", "unfit", "hangs"],
 )
@@ -477,7 +477,7 @@ async def test_checks_spare_before_restart(
             f"import sys; assert sys.argv[1] == 'n9'; {script}",
             "{node}",
         ),
-        timeout_seconds=0.5 if "sleep" in script else 30.0,
+        timeout_seconds=0.5 if "sleep" in script else 120.0,
     )
     sender = SchedulerSender(scheduler, (), 3, check)
     message = row(

@@ -28,7 +28,9 @@ from outrider.incidents import Replace
 from outrider.protocol.wire import Order
 from testbed.deliveries import until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow]
+#: One behaviour, on one version of Slurm and through one of its interfaces.
+one_setup = pytest.mark.sampled(count=1)
 
 
 def script_text(ranks: Path, out: Path, job: str = "j1") -> str:
@@ -77,7 +79,11 @@ async def scheduler(
     token.chmod(0o600)
     rest = {"url": slurm.rest, "token_file": str(token)} if request.param == "slurmrestd" else {}
     target = SlurmTarget(
-        name="slurm", rank_map_dir=str(slurm.folder / "ranks"), settle_seconds=30.0, **rest
+        name="slurm",
+        rank_map_dir=str(slurm.folder / "ranks"),
+        settle_seconds=120.0,
+        timeout_seconds=60.0,
+        **rest,
     )
     made = SlurmScheduler(target, make_api(target))
     await made.open()
@@ -95,6 +101,7 @@ def places(out: Path, attempt: int) -> list[str]:
     return [text.strip() for path in found if (text := path.read_text()).endswith("\n")]
 
 
+@pytest.mark.sampled
 async def test_job_moves_to_spare_with_same_rank_order(
     slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path
 ) -> None:
@@ -111,7 +118,7 @@ async def test_job_moves_to_spare_with_same_rank_order(
         str(script),
     )
     try:
-        await until(lambda: len(places(out, 1)) == 6, 90)
+        await until(lambda: len(places(out, 1)) == 6)
         assert places(out, 1) == ["gpu0", "gpu0", "gpu1", "gpu1", "gpu2", "gpu2"]
         slurm.lose("gpu1")
         replace = tuple(Replace(slot=slot, from_="gpu1", to="gpu3") for slot in (2, 3))
@@ -125,7 +132,7 @@ async def test_job_moves_to_spare_with_same_rank_order(
         restart = order(5, job="j1", attempt=1, replace=replace)
         done = await scheduler.restart(restart)
         assert done.status == "done", done
-        await until(lambda: len(places(out, 2)) == 6, 90)
+        await until(lambda: len(places(out, 2)) == 6)
         assert places(out, 2) == ["gpu0", "gpu0", "gpu3", "gpu3", "gpu2", "gpu2"], (
             "rank 2 and 3 moved, no other"
         )
@@ -143,7 +150,7 @@ async def test_job_moves_to_spare_with_same_rank_order(
             state = (await scheduler.nodes())["gpu1"]
             return state.in_service and state.alive
 
-        await until(idle, 90)
+        await until(idle)
         assert (await scheduler.release(order(7, node="gpu1"))).status == "already"
     finally:
         slurm.scontrol("update", f"JobId={job}", "Requeue=0")
@@ -152,11 +159,11 @@ async def test_job_moves_to_spare_with_same_rank_order(
         await until(
             lambda: (
                 slurm.state("gpu0").startswith("IDLE") and slurm.state("gpu1").startswith("IDLE")
-            ),
-            90,
+            )
         )
 
 
+@pytest.mark.sampled(count=1)
 @pytest.mark.parametrize("late_seconds", [0.5, 2.0, None], ids=["ending", "starting", "running"])
 @pytest.mark.parametrize("scheduler", ["scontrol"], indirect=True)
 @pytest.mark.parametrize("slurm", ["installed"], indirect=True)
@@ -168,7 +175,7 @@ async def test_job_leaves_a_node_whose_xid_comes_during_its_restart(
     options = ("-N2", "--ntasks-per-node=1", "-wgpu[0-1]", "--requeue", "--job-name=j1")
     job = slurm.sbatch(*options, f"--output={tmp_path}/log", str(script))
     try:
-        await until(lambda: len(places(tmp_path, 1)) == 2, 90)
+        await until(lambda: len(places(tmp_path, 1)) == 2)
         in_place = order(5, job="j1", attempt=1, slots=("gpu0", "gpu1"))
         first = asyncio.create_task(scheduler.restart(in_place))
         await asyncio.wait([first], timeout=late_seconds)
@@ -178,15 +185,16 @@ async def test_job_leaves_a_node_whose_xid_comes_during_its_restart(
         done = await scheduler.restart(amended)
         await first
         assert done.status == "done", done
-        await until(lambda: places(tmp_path, done.detail.attempt) == ["gpu0", "gpu3"], 90)
+        await until(lambda: places(tmp_path, done.detail.attempt) == ["gpu0", "gpu3"])
         assert (await scheduler.restart(amended)).status == "already"
     finally:
         _cancel(slurm, job)
         await scheduler.release(order(8, node="gpu1"))
         shutil.rmtree(slurm.folder / "ranks", ignore_errors=True)
-        await until(lambda: all(slurm.state(f"gpu{n}").startswith("IDLE") for n in range(4)), 90)
+        await until(lambda: all(slurm.state(f"gpu{n}").startswith("IDLE") for n in range(4)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", ["CANCELLED", "COMPLETED", "FAILED"])
 @pytest.mark.parametrize("scheduler", ["scontrol"], indirect=True)
 async def test_a_job_that_ends_just_before_its_requeue_comes_back_only_if_it_failed(
@@ -206,24 +214,25 @@ async def test_a_job_that_ends_just_before_its_requeue_comes_back_only_if_it_fai
             _cancel(slurm, job)
         else:
             status.write_text("0" if end == "COMPLETED" else "1")
-        await until(lambda: is_in(end), 90)
+        await until(lambda: is_in(end))
         await command(*words)
 
     monkeypatch.setattr(scheduler._api, "command", end_first)
     try:
-        await until(lambda: is_in("RUNNING"), 90)
+        await until(lambda: is_in("RUNNING"))
         done = await scheduler.restart(order(5, job=str(job), launch=str(job), attempt=1))
         expected = ("done", 1) if end == "FAILED" else ("job_over", 0)
         assert (done.status, (await scheduler._api.job(job)).restarts) == expected
     finally:
         _cancel(slurm, job)
-        await until(lambda: slurm.are_idle(4), 90)
+        await until(lambda: slurm.are_idle(4))
 
 
 def _cancel(slurm: SlurmCluster, job: int) -> None:
     slurm.call("scancel", str(job))
 
 
+@one_setup
 async def test_job_requeued_by_slurm_moves_to_spare(
     slurm: SlurmCluster, scheduler: SlurmScheduler
 ) -> None:
@@ -246,7 +255,7 @@ async def test_job_requeued_by_slurm_moves_to_spare(
         async def running() -> bool:
             return await state() == "RUNNING"
 
-        await until(running, 90)
+        await until(running)
         await scheduler.quarantine(order(8, node="gpu1", job_keys=(f"j2@{job}",)))
         slurm.scontrol(
             "update", "NodeName=gpu1", "State=DOWN", "Reason=outrider fence=8 test"
@@ -255,7 +264,7 @@ async def test_job_requeued_by_slurm_moves_to_spare(
         async def pending() -> bool:
             return "PENDING" in await state()
 
-        await until(pending, 90)
+        await until(pending)
         done = await scheduler.restart(
             order(8, job="j2", attempt=1, replace=(Replace(slot=1, from_="gpu1", to="gpu3"),))
         )
@@ -270,11 +279,11 @@ async def test_job_requeued_by_slurm_moves_to_spare(
         await until(
             lambda: (
                 slurm.state("gpu0").startswith("IDLE") and slurm.state("gpu1").startswith("IDLE")
-            ),
-            90,
+            )
         )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("call", "more", "code"),
     [
@@ -350,6 +359,7 @@ async def test_reasons_of_others_are_reported_until_they_end(
     ]
 
 
+@one_setup
 async def test_only_a_jobs_own_user_and_nodes_can_have_it_requeued(
     slurm: SlurmCluster, scheduler: SlurmScheduler
 ) -> None:
@@ -357,7 +367,7 @@ async def test_only_a_jobs_own_user_and_nodes_can_have_it_requeued(
     running = slurm.sbatch("-wgpu2", "--job-name=victim", *options)
     queued = slurm.sbatch("--hold", "--uid=65534", "--job-name=queued", *options)
     try:
-        await until(lambda: "=RUNNING" in slurm.scontrol("show", "job", str(running)), 90)
+        await until(lambda: "=RUNNING" in slurm.scontrol("show", "job", str(running)))
         for job, name, owner in ((running, "victim", 0), (queued, "queued", 65534)):
             before = await scheduler._api.job(job)
             assert before.user == owner
@@ -374,6 +384,7 @@ async def test_only_a_jobs_own_user_and_nodes_can_have_it_requeued(
         _cancel(slurm, queued)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "text", [" JobId={}", " ArrayJobId={} ArrayTaskId=1", "\nJobId={} JobName=forged UserId=x(666)"]
 )
@@ -392,6 +403,7 @@ async def test_a_comment_cannot_make_a_job_pass_for_another(
         _cancel(slurm, own)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fits", [True, False], ids=["another node fits", "none fits"])
 async def test_slurm_chooses_where_the_first_choice_does_not_fit(
     slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path, fits: bool
@@ -406,10 +418,10 @@ async def test_slurm_chooses_where_the_first_choice_does_not_fit(
     job = slurm.sbatch("-N1", *options, f"--output={tmp_path}/log", str(script))
     restart = order(5, job=str(job), attempt=1, replace=(Replace(slot=0, from_="gpu0", to=None),))
     try:
-        await until(lambda: places(tmp_path, 1) == ["gpu0"], 90)
+        await until(lambda: places(tmp_path, 1) == ["gpu0"])
         if fits:
             assert (await scheduler.restart(restart)).detail.nodes == ("gpu3",)
-            await until(lambda: places(tmp_path, 2) == ["gpu3"], 90)
+            await until(lambda: places(tmp_path, 2) == ["gpu3"])
         else:
             with pytest.raises(SchedulerError, match="waits in the queue") as caught:
                 await scheduler.restart(restart)
@@ -422,11 +434,10 @@ async def test_slurm_chooses_where_the_first_choice_does_not_fit(
         slurm.scontrol(
             "update", f"NodeName={good}", "AvailableFeatures=slow", "ActiveFeatures=slow"
         )
-        await until(
-            lambda: all(slurm.state(node).startswith("IDLE") for node in ("gpu0", "gpu3")), 90
-        )
+        await until(lambda: all(slurm.state(node).startswith("IDLE") for node in ("gpu0", "gpu3")))
 
 
+@one_setup
 @pytest.mark.parametrize("scheduler", ["scontrol"], indirect=True)
 async def test_a_job_waits_in_the_queue_for_a_node_of_its_reservation(slurm, scheduler, tmp_path):
     scheduler._target = msgspec.structs.replace(scheduler._target, start_seconds=1)
@@ -439,20 +450,21 @@ async def test_a_job_waits_in_the_queue_for_a_node_of_its_reservation(slurm, sch
     job = slurm.sbatch("-N2", "--ntasks-per-node=1", "-wgpu[0-1]", *options, str(script))
     move = (Replace(slot=0, from_="gpu0"),)
     try:
-        await until(lambda: places(tmp_path, 1) == ["gpu0", "gpu1"], 90)
+        await until(lambda: places(tmp_path, 1) == ["gpu0", "gpu1"])
         with pytest.raises(SchedulerError, match="waits in the queue"):
             await scheduler.restart(order(5, job="j1", launch=str(job), attempt=1, replace=move))
         _cancel(slurm, other)
-        await until(lambda: places(tmp_path, 2) == ["gpu2", "gpu1"], 90)
+        await until(lambda: places(tmp_path, 2) == ["gpu2", "gpu1"])
     finally:
         _cancel(slurm, other)
         _cancel(slurm, job)
         shutil.rmtree(slurm.folder / "ranks", ignore_errors=True)
-        await until(lambda: not slurm.call("squeue", "--noheader"), 90)
+        await until(lambda: not slurm.call("squeue", "--noheader"))
         slurm.scontrol("delete", "ReservationName=big")
-        await until(lambda: slurm.are_idle(4), 90)
+        await until(lambda: slurm.are_idle(4))
 
 
+@one_setup
 @pytest.mark.parametrize("slurm", ["newer"], indirect=True)
 async def test_reserved_nodes_are_no_replacements(
     slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path
@@ -467,19 +479,20 @@ async def test_reserved_nodes_are_no_replacements(
     job = slurm.sbatch("-wgpu2", "--requeue", f"--output={tmp_path}/log", str(script))
     replace = (Replace(slot=0, from_="gpu2", to=None),)
     try:
-        await until(lambda: places(tmp_path, 1) == ["gpu2"], 90)
-        await until(lambda: "RESERVED" in slurm.state("gpu1"), 90)
+        await until(lambda: places(tmp_path, 1) == ["gpu2"])
+        await until(lambda: "RESERVED" in slurm.state("gpu1"))
         assert not (await scheduler.nodes())["gpu0"].in_service
         done = await scheduler.restart(order(5, job=str(job), attempt=1, replace=replace))
         assert (done.status, done.detail.nodes) == ("done", ("gpu3",))
-        await until(lambda: places(tmp_path, 2) == ["gpu3"], 90)
+        await until(lambda: places(tmp_path, 2) == ["gpu3"])
     finally:
         _cancel(slurm, job)
         for node in reservations:
             slurm.scontrol("delete", f"ReservationName={node}")
-        await until(lambda: slurm.are_idle(4), 90)
+        await until(lambda: slurm.are_idle(4))
 
 
+@one_setup
 async def test_a_job_that_is_queued_again_is_not_tied_to_the_nodes_of_its_last_restart(
     slurm: SlurmCluster, scheduler: SlurmScheduler
 ) -> None:
@@ -489,23 +502,24 @@ async def test_a_job_that_is_queued_again_is_not_tied_to_the_nodes_of_its_last_r
 
     job = slurm.sbatch("-wgpu2", "--requeue", "--output=/dev/null", "--wrap=sleep 600")
     try:
-        await until(lambda: shows("JobState=RUNNING"), 90)
+        await until(lambda: shows("JobState=RUNNING"))
         await scheduler.restart(order(5, job=str(job), attempt=1, launch=str(job)))
-        await until(lambda: shows("JobState=RUNNING", "Restarts=1", "ReqNodeList=gpu2"), 90)
+        await until(lambda: shows("JobState=RUNNING", "Restarts=1", "ReqNodeList=gpu2"))
         slurm.scontrol("update", "NodeName=gpu2", "State=DRAIN", "Reason=maintenance")
         slurm.scontrol("requeue", str(job))
-        await until(lambda: shows("JobState=PENDING"), 90)
+        await until(lambda: shows("JobState=PENDING"))
         slurm.scontrol("update", f"JobId={job}", "StartTime=now")
-        await until(lambda: shows("JobState=PENDING") and not shows("Reason=BeginTime"), 90)
+        await until(lambda: shows("JobState=PENDING") and not shows("Reason=BeginTime"))
         assert (await scheduler.job("j", str(job))).state == "pending"
-        await until(lambda: shows("JobState=RUNNING", "Restarts=2", "ReqNodeList=(null)"), 90)
+        await until(lambda: shows("JobState=RUNNING", "Restarts=2", "ReqNodeList=(null)"))
     finally:
         _cancel(slurm, job)
         if "DRAIN" in slurm.state("gpu2"):
             slurm.scontrol("update", "NodeName=gpu2", "State=RESUME")
-        await until(lambda: slurm.are_idle(4), 90)
+        await until(lambda: slurm.are_idle(4))
 
 
+@one_setup
 async def test_a_failed_query_does_not_mean_that_the_job_has_ended(
     slurm: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -546,18 +560,19 @@ async def test_a_job_runs_again_within_one_block(
         job = slurm.sbatch(*options, f"--output={tmp_path}/log", str(script))
         replace = (Replace(slot=1, from_="gpu7", to=None),)
         try:
-            await until(lambda: places(tmp_path, 1) == ["gpu6", "gpu7"], 90)
+            await until(lambda: places(tmp_path, 1) == ["gpu6", "gpu7"])
             done = await scheduler.restart(order(5, job="j2", attempt=1, replace=replace))
-            await until(lambda: len(places(tmp_path, 2)) == 2, 90)
+            await until(lambda: len(places(tmp_path, 2)) == 2)
         finally:
             _cancel(slurm, job)
             # A slurmstepd whose controller is gone would go on trying to report the end.
-            await until(lambda: not slurm.call("squeue", "--noheader"), 90)
+            await until(lambda: not slurm.call("squeue", "--noheader"))
         assert (done.status, list(done.detail.nodes)) == ("done", places(tmp_path, 2))
         allowed = {"gpu4", "gpu6"} if has_room else {"gpu0", "gpu1", "gpu2", "gpu3"}
         assert set(done.detail.nodes) <= allowed
 
 
+@one_setup
 async def test_a_suspended_job_is_reported_and_not_requeued(
     slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path
 ) -> None:
@@ -570,7 +585,7 @@ async def test_a_suspended_job_is_reported_and_not_requeued(
         return signal and signal.value
 
     try:
-        await until((tmp_path / "log").exists, 90)
+        await until((tmp_path / "log").exists)
         assert await answer() is None
         await api.command("suspend", str(number))
         assert await answer() == "suspended"

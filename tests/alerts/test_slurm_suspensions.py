@@ -75,6 +75,7 @@ def test_a_suspension_that_ended_before_the_question_does_not_count_as_a_hang() 
     assert cluster.changes() == []
 
 
+@pytest.mark.slow(quick=["False-15", "True-15"])
 @pytest.mark.parametrize("suspended_seconds", [2, 15, 70])
 @pytest.mark.parametrize("hangs", [False, True])
 def test_a_hang_is_found_in_time_slices_shorter_than_its_limit(hangs, suspended_seconds) -> None:

@@ -35,6 +35,7 @@ class Pairs:
             name: signed(folder, self.ca, name, days=days)
             for name, days in (("old", 1), ("new", 30))
         }
+        self.serials = {name: serial_of(cert) for name, (cert, _) in self.made.items()}
         self.cert, self.key = folder / "live.pem", folder / "live.key"
         write_secret(folder / "viewer")
         (self.token,) = read_secrets(folder / "viewer")
@@ -48,9 +49,6 @@ class Pairs:
 
     def use_new(self) -> None:
         self.use("new")
-
-    def serial(self, name: str) -> str:
-        return serial_of(self.made[name][0])
 
 
 @pytest.fixture
@@ -102,10 +100,10 @@ async def test_listeners_use_renewed_certificate_and_keep_connections(
     port = free_port()
     async with listens(pairs, port, leader):
         before = await asyncio.to_thread(Caller, port, pairs.ca)
-        assert before.serial == pairs.serial("old")
+        assert before.serial == pairs.serials["old"]
         pairs.use("new")
         after = await asyncio.to_thread(Caller, port, pairs.ca)
-        assert after.serial == pairs.serial("new")
+        assert after.serial == pairs.serials["new"]
         for caller in (after, before):
             assert (await asyncio.to_thread(caller.get, "/metrics", pairs.token))[0] == 200
             caller.close()
@@ -166,7 +164,7 @@ class Live:
                 taken, _ = self._socket.accept()
             except OSError:
                 return
-            taken.settimeout(10)
+            taken.settimeout(60)
             with (
                 contextlib.suppress(OSError),
                 self.context.wrap_socket(taken, server_side=True) as wrapped,
@@ -176,12 +174,12 @@ class Live:
     def shown(self) -> str:
         caller = Caller(self.port, self.pairs.ca)
         caller.close()
-        return next(name for name in self.pairs.made if self.pairs.serial(name) == caller.serial)
+        return next(name for name in self.pairs.made if self.pairs.serials[name] == caller.serial)
 
     def close(self) -> None:
         self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
-        self._thread.join(10)
+        self._thread.join(60)
 
 
 @pytest.fixture
@@ -275,7 +273,7 @@ def test_connections_succeed_while_files_are_replaced(pairs: Pairs, live: Live) 
     over = threading.Event()
 
     def replace() -> None:
-        while not over.is_set():
+        while not over.wait(0.001):
             for name in ("new", "old"):
                 pairs.use(name)
 
@@ -285,7 +283,7 @@ def test_connections_succeed_while_files_are_replaced(pairs: Pairs, live: Live) 
         seen = {live.shown() for _ in range(50)}
     finally:
         over.set()
-        replacing.join(10)
+        replacing.join(60)
     assert seen <= {"old", "new"}
     assert live.shown() == "old"
 
@@ -297,7 +295,7 @@ def test_client_trusts_only_replaced_authority(pairs: Pairs, live: Live) -> None
 
     def accepts() -> bool:
         try:
-            plain = socket.create_connection(("127.0.0.1", live.port), 10)
+            plain = socket.create_connection(("127.0.0.1", live.port), 60)
             context.wrap_socket(plain, server_hostname="127.0.0.1").close()
         except tls.ssl.SSLCertVerificationError:
             return False

@@ -15,7 +15,7 @@ from outrider.config.targets import HostsTarget
 from outrider.incidents import Replace, ResultDetail
 from testbed.deliveries import until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 #: Replaces ssh and systemd. `start` runs torchrun, `stop` ends all processes of the unit, because
 #: ranks outlive a killed torchrun. A dead host does neither.
@@ -72,7 +72,7 @@ def hosts(tmp_path: Path) -> Iterator[Path]:
 
 def remote(folder: Path, what: str, node: str) -> None:
     subprocess.run(
-        [sys.executable, folder / "remote.py", folder, what, node], check=True, timeout=30
+        [sys.executable, folder / "remote.py", folder, what, node], check=True, timeout=120
     )
 
 
@@ -105,7 +105,7 @@ async def test_spare_takes_slot_of_lost_host_with_same_ranks(hosts: Path) -> Non
     await scheduler.open()
     # The first start is a restart without replacements.
     await scheduler.restart(Data(fence=1, job="llm", attempt=1))
-    await until(lambda: len(placed(hosts, 2)) == 3, 90)
+    await until(lambda: len(placed(hosts, 2)) == 3, 300)
     assert placed(hosts, 2) == ["h1 3", "h2 3", "h3 3"]
     remote(hosts, "stop", "h2")
     (hosts / "h2.dead").touch()
@@ -114,5 +114,5 @@ async def test_spare_takes_slot_of_lost_host_with_same_ranks(hosts: Path) -> Non
         Data(fence=3, job="llm", attempt=2, replace=(Replace(slot=1, from_="h2", to="h9"),))
     )
     assert done.detail == ResultDetail(attempt=3, nodes=("h1", "h9", "h3"))
-    await until(lambda: len(placed(hosts, 3)) == 3, 90)
+    await until(lambda: len(placed(hosts, 3)) == 3, 300)
     assert placed(hosts, 3) == ["h1 3", "h9 3", "h3 3"]

@@ -105,7 +105,7 @@ async def end(link: WitnessLink) -> None:
     """Stop the server's threads first, so that no handshake is interrupted."""
     link.stop()
     for thread in link._threads:
-        await asyncio.to_thread(thread.join, 10.0)
+        await asyncio.to_thread(thread.join, 60.0)
 
 
 async def asked(config: Config) -> Any:

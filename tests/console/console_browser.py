@@ -10,6 +10,7 @@ from selenium.webdriver.support.ui import WebDriverWait
 
 #: Maximum height of a screenshot, pixels; long lists continue in the same way.
 HEIGHT_MAX = 3000
+WAIT_SECONDS = 90.0
 SCREENSHOTS = Path(__file__).resolve().parents[2] / "out" / "screenshots"
 
 
@@ -35,18 +36,18 @@ class User:
         self.browser.execute_script("location.hash = arguments[0]", at)
         return self
 
-    def find(self, selector: str, seconds: float = 15.0) -> Any:
-        return WebDriverWait(self.browser, seconds, 0.05).until(
+    def find(self, selector: str) -> Any:
+        return WebDriverWait(self.browser, WAIT_SECONDS, 0.1).until(
             lambda driver: driver.find_element(By.CSS_SELECTOR, selector)
         )
 
     def count(self, selector: str) -> int:
         return len(self.browser.find_elements(By.CSS_SELECTOR, selector))
 
-    def sees(self, text: str, seconds: float = 15.0) -> bool:
+    def sees(self, text: str) -> bool:
         """Wait until the page contains a text."""
         return bool(
-            WebDriverWait(self.browser, seconds, 0.05, ignored_exceptions=[Exception]).until(
+            WebDriverWait(self.browser, WAIT_SECONDS, 0.1, ignored_exceptions=[Exception]).until(
                 lambda _: text in self.text()
             )
         )

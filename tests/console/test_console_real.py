@@ -208,6 +208,8 @@ def select_theme(person: User, theme: str) -> None:
         )
 
 
+@pytest.mark.sampled(count=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("theme", ["light", "dark"])
 def test_pages_load_without_errors_and_are_accessible(operator: User, theme: str) -> None:
     operator.find("canvas")
@@ -221,6 +223,7 @@ def test_pages_load_without_errors_and_are_accessible(operator: User, theme: str
     assert operator.console_errors() == []
 
 
+@pytest.mark.slow
 def test_first_page_says_whether_training_runs(operator: User, stage: ConsoleSite) -> None:
     operator.sees("GPUs that train\n128\nidle GPUs of jobs\n0\nrunning jobs\n1")
     operator.find(".mapbox .legend a[href='#/job/llama']")
@@ -234,6 +237,7 @@ def test_first_page_says_whether_training_runs(operator: User, stage: ConsoleSit
     operator.screenshot("fleet-standing")
 
 
+@pytest.mark.slow
 def test_what_needs_an_operator_fits_a_phone_and_has_its_buttons(operator, stage):
     operator.sees("Nothing waits for an operator.")
     waits = {"since": "2026-05-17T09:00:00.000Z", "actions": [{"action": "restart", "on": "job j"}]}
@@ -263,6 +267,7 @@ def test_what_needs_an_operator_fits_a_phone_and_has_its_buttons(operator, stage
     operator.find("#do-needs-release-0")
 
 
+@pytest.mark.slow
 def test_a_critical_fault_of_a_job_that_trains_needs_an_operator(operator, stage):
     operator.sees("Nothing waits for an operator.")
     alert = {"incident": f"{9:012x}", "fault": "job.loss_nan", "severity": "critical"}
@@ -270,6 +275,7 @@ def test_a_critical_fault_of_a_job_that_trains_needs_an_operator(operator, stage
     assert "its loss is NaN" in operator.find("#needs-fault-0").text
 
 
+@pytest.mark.slow
 def test_a_new_tab_needs_no_login_until_one_tab_logs_out(operator, stage):
     browser = operator.browser
     operator.sees("Needs you")
@@ -287,6 +293,7 @@ def test_a_new_tab_needs_no_login_until_one_tab_logs_out(operator, stage):
     operator.find("#token")
 
 
+@pytest.mark.slow
 def test_audit_rows_name_their_job_or_node(operator, stage):
     target = msgspec.Raw(b'{"job": "llama", "attempt": 1}')
     stage.audit({"who": "council", "what": "action", "action": "snapshot", "target": target})
@@ -294,6 +301,7 @@ def test_audit_rows_name_their_job_or_node(operator, stage):
     assert operator.sees("job.restart.requested → slurm · n00004")
 
 
+@pytest.mark.slow
 def test_a_job_that_steps_with_a_fault_is_not_green(operator, stage):
     operator.find(".t-good .s-training")
     stage.health = SiteHealth("degraded")
@@ -304,12 +312,14 @@ def test_a_job_that_steps_with_a_fault_is_not_green(operator, stage):
     operator.screenshot("fleet-faulty-job")
 
 
+@pytest.mark.slow
 def test_only_a_fault_that_stops_work_is_red(operator: User, stage: ConsoleSite) -> None:
     stage.put(make_incident(8, fault="gpu.row_remap", response="watch"))
     operator.go("#/incidents").find(".s-finding")
     assert [operator.count(f".line .s-{name}") for name in ("confirmed", "fault")] == [2, 1]
 
 
+@pytest.mark.slow
 def test_a_click_on_an_outage_shows_its_cause_and_its_cost(chromium, stage):
     began = time.time()
 
@@ -341,6 +351,7 @@ def test_a_click_on_an_outage_shows_its_cause_and_its_cost(chromium, stage):
     assert violations(chromium) == [] and person.console_errors() == []
 
 
+@pytest.mark.slow
 def test_pause_is_on_every_page_and_long_lists_have_pages(operator, stage):
     stage.audit(*({"who": "ada", "what": "ack", "why": f"number {at}"} for at in range(30)))
     operator.go("#/audit").sees("page 1 of 2")
@@ -351,12 +362,14 @@ def test_pause_is_on_every_page_and_long_lists_have_pages(operator, stage):
     assert operator.sees("All actions are paused.")
 
 
+@pytest.mark.slow
 def test_a_node_has_charts_of_its_errors(operator: User) -> None:
     operator.go("#/node/n00001")
     for title in ("Uncorrected ECC errors", "NVLink errors", "RDMA port errors"):
         operator.find(f"[aria-label^='{title}'] canvas")
 
 
+@pytest.mark.slow
 def test_the_audit_is_filtered_by_kind_text_and_time(operator: User, stage: ConsoleSite) -> None:
     stage.audit({"who": "ada", "what": "ack", "wall": "2020-01-01T00:00:00.000Z"})
     operator.go("#/audit").sees("4 found")
@@ -368,6 +381,7 @@ def test_the_audit_is_filtered_by_kind_text_and_time(operator: User, stage: Cons
     assert operator.sees("0 found")
 
 
+@pytest.mark.slow
 def test_log_in_page_is_accessible_and_rejects_wrong_token(
     chromium: Any, stage: ConsoleSite
 ) -> None:
@@ -380,6 +394,7 @@ def test_log_in_page_is_accessible_and_rejects_wrong_token(
     assert "00" * 16 not in chromium.current_url
 
 
+@pytest.mark.slow
 def test_pages_fit_phone_width(operator: User) -> None:
     operator.size(390, 844)
     try:
@@ -400,6 +415,7 @@ def test_pages_fit_phone_width(operator: User) -> None:
         operator.size(1280, 900)
 
 
+@pytest.mark.slow
 def test_each_event_of_a_drill_takes_one_line(operator: User) -> None:
     operator.go("#/drill/kill").find("summary").click()
     operator.sees("the first step of attempt 2")
@@ -408,6 +424,7 @@ def test_each_event_of_a_drill_takes_one_line(operator: User) -> None:
     assert long["height"] == pytest.approx(short["height"], abs=1)
 
 
+@pytest.mark.slow
 def test_a_runbook_shows_commands_as_code(operator: User) -> None:
     operator.go(f"#/incident/{ONE}").sees("Undo")
     assert operator.find("#runbook ~ p code").text == "outrider release NODE"
@@ -440,6 +457,7 @@ def test_operator_can_approve_acknowledge_dismiss_and_pause(
     assert operator.console_errors() == []
 
 
+@pytest.mark.slow
 def test_operator_can_release_node_and_set_maintenance(operator: User, stage: ConsoleSite) -> None:
     stage.quarantine("n00001")
     operator.go("#/node/n00001").sees("Release")
@@ -460,6 +478,7 @@ def test_operator_can_release_node_and_set_maintenance(operator: User, stage: Co
     assert operator.console_errors() == []
 
 
+@pytest.mark.slow
 def test_viewer_cannot_change_anything(chromium: Any, stage: ConsoleSite) -> None:
     fill(stage)
     person = User(chromium, stage.urls[0]).log_in(VIEWER, at=f"#/incident/{ONE}")
@@ -496,10 +515,12 @@ def test_viewer_cannot_change_anything(chromium: Any, stage: ConsoleSite) -> Non
     assert stage.controls() == []
 
 
+@pytest.mark.slow
 def test_rejects_agent_token(chromium: Any, stage: ConsoleSite) -> None:
     assert User(chromium, stage.urls[0]).log_in(AGENT).sees("This token is not valid.")
 
 
+@pytest.mark.slow
 def test_shows_markup_in_names_as_text(operator: User, stage: ConsoleSite) -> None:
     stage.put(
         make_incident(
@@ -532,6 +553,7 @@ def test_shows_markup_in_names_as_text(operator: User, stage: ConsoleSite) -> No
     assert operator.console_errors() == []
 
 
+@pytest.mark.slow
 def test_lists_unhealthy_nodes(operator: User, stage: ConsoleSite) -> None:
     stage.put(make_incident(9, fault="node.unstable", response="page", subject={"node": "n00009"}))
     operator.sees("unstable 1")
@@ -539,6 +561,7 @@ def test_lists_unhealthy_nodes(operator: User, stage: ConsoleSite) -> None:
     assert operator.find("tr:has(a[href='#/node/n00009']) .s-unstable").text == "unstable"
 
 
+@pytest.mark.slow
 def test_updates_open_page(operator: User, stage: ConsoleSite) -> None:
     operator.go("#/incidents").sees("5 found")
     stage.put(make_incident(9))
@@ -547,6 +570,7 @@ def test_updates_open_page(operator: User, stage: ConsoleSite) -> None:
     operator.sees("5 found")
 
 
+@pytest.mark.slow
 def test_connects_to_another_witness_after_failure(operator: User, stage: ConsoleSite) -> None:
     operator.go("#/incidents").sees("5 found")
     stage.stop_witness(0)
@@ -563,6 +587,7 @@ def test_connects_to_another_witness_after_failure(operator: User, stage: Consol
     operator.screenshot("all-died")
 
 
+@pytest.mark.slow
 def test_reloads_once_after_upgrade(operator: User, stage: ConsoleSite) -> None:
     operator.sees("Unhealthy nodes")
     operator.browser.execute_script("window.old = true")
@@ -572,6 +597,7 @@ def test_reloads_once_after_upgrade(operator: User, stage: ConsoleSite) -> None:
     assert operator.browser.execute_script("return sessionStorage['outrider-renewed']") == "another"
 
 
+@pytest.mark.slow
 def test_keyboard_shortcuts(operator: User) -> None:
     operator.sees("Unhealthy nodes")
     operator.keys("g", "i")
@@ -597,6 +623,7 @@ def test_keyboard_shortcuts(operator: User) -> None:
     operator.sees("Last readings")
 
 
+@pytest.mark.slow
 def test_chinese_pages(operator: User) -> None:
     operator.find("select[aria-label=Language] option[value=zh]").click()
     operator.sees("未结事件")
@@ -609,6 +636,7 @@ def test_chinese_pages(operator: User) -> None:
     assert operator.console_errors() == []
 
 
+@pytest.mark.slow
 def test_draws_12500_nodes(chromium: Any, tmp_path: Path) -> None:
     with ConsoleSite(tmp_path, fleet_of(12_500)) as stage:
         stage.put(*[make_incident(1000 + 3 * number) for number in range(100)])
@@ -627,6 +655,7 @@ def test_draws_12500_nodes(chromium: Any, tmp_path: Path) -> None:
         assert person.console_errors() == []
 
 
+@pytest.mark.slow
 def test_job_page_names_the_slow_rank_and_restarts_after_confirmation(
     operator: User, stage: ConsoleSite
 ) -> None:
@@ -647,6 +676,7 @@ def test_job_page_names_the_slow_rank_and_restarts_after_confirmation(
 EMPTY = {"fleet": "config init", "jobs": "run", "audit": "test", "drills": "drill"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [0, 5])
 def test_empty_and_small_sites_fit_every_width(chromium: Any, tmp_path: Path, nodes: int) -> None:
     pages = {name: (PAGES[name][0], f"outrider {command}") for name, command in EMPTY.items()}
@@ -667,6 +697,7 @@ def test_empty_and_small_sites_fit_every_width(chromium: Any, tmp_path: Path, no
         assert person.console_errors() == []
 
 
+@pytest.mark.slow
 def test_an_incident_shows_its_whole_outage_and_commands_for_its_node(
     chromium: Any, stage: ConsoleSite
 ) -> None:

@@ -24,7 +24,7 @@ def get(
         headers["Authorization"] = f"Bearer {token}"
     request = urllib.request.Request(url, headers=headers, method=method)
     try:
-        with urllib.request.urlopen(request, timeout=10) as answer:
+        with urllib.request.urlopen(request, timeout=60) as answer:
             return answer.status, dict(answer.headers), answer.read()
     except urllib.error.HTTPError as error:
         with error:
@@ -36,7 +36,7 @@ class Stream:
 
     def __init__(self, url: str, token: str = VIEWER) -> None:
         host = url.removeprefix("http://")
-        self.connection = http.client.HTTPConnection(host, timeout=10)
+        self.connection = http.client.HTTPConnection(host, timeout=60)
         self.connection.request(
             "GET", "/console/api/stream", headers={"Authorization": f"Bearer {token}"}
         )

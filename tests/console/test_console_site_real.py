@@ -58,26 +58,27 @@ def send(path: Path, *signals: Signal) -> None:
         request = urllib.request.Request(
             f"{member.url}/v1/signals", data=encode_batch(list(signals)), headers=headers
         )
-        urllib.request.urlopen(request, timeout=5).close()
+        urllib.request.urlopen(request, timeout=60).close()
 
 
 def leader_index(path: Path) -> int:
     """Return the index of the leading witness among the members."""
     config = read_config(path)
     (token, *_) = config.get(SecuritySection).viewer_tokens()
-    urls, end = [member.url for member in config.get(WitnessSection).members], time.monotonic() + 30
+    urls, end = [member.url for member in config.get(WitnessSection).members], time.monotonic() + 60
     while time.monotonic() < end:
         for place, url in enumerate(urls):
             request = urllib.request.Request(
                 f"{url}/metrics", headers={"Authorization": f"Bearer {token}"}
             )
-            with urllib.request.urlopen(request, timeout=5) as answer:
+            with urllib.request.urlopen(request, timeout=60) as answer:
                 if b"\noutrider_witness_leader 1.0" in answer.read():
                     return place
         time.sleep(0.1)
     raise AssertionError("no witness leads")
 
 
+@pytest.mark.sampled(count=1)
 @pytest.mark.parametrize("of_the_leader", [True, False], ids=["leader", "another"])
 def test_leader_acts_on_approval_after_witness_is_killed(
     chromium: Any, site: SiteProcesses, of_the_leader: bool
@@ -87,7 +88,7 @@ def test_leader_acts_on_approval_after_witness_is_killed(
     (operator, *_) = read_config(path).get(SecuritySection).operator_tokens()
     killed = members[leader_index(path) - (0 if of_the_leader else 1)]
     person = User(chromium, killed.url).log_in(operator)
-    person.sees("site-b", 30)
+    person.sees("site-b")
     person.sees("unknown 5")  # no heartbeats yet
     now, slots = time.monotonic(), [["n1", 0], ["n2", 0]]
     job = Signal(
@@ -122,20 +123,20 @@ def test_leader_acts_on_approval_after_witness_is_killed(
         id=signal_id("n1", "b", 1, 9),
     )
     send(path, job, *steps, end)
-    person.go("#/incidents").sees("A rank of a job exited unexpectedly.", 30)
+    person.go("#/incidents").sees("A rank of a job exited unexpectedly.")
     person.find(".line .lead").click()
-    person.sees("Waiting for an operator's approval", 30)
+    person.sees("Waiting for an operator's approval")
     person.sees("Without an answer by")
     person.screenshot("real-advise")
     os.kill(site.service_pid(f"witness:{killed.name}"), signal.SIGKILL)
-    person.sees("connected to", 30)
+    person.sees("connected to")
     person.press("approve", "go on", by_key=True)
-    person.sees("by ada", 30)  # written by the leader
-    person.find(".timeline [data-ordered=restart]", 30)
+    person.sees("by ada")  # written by the leader
+    person.find(".timeline [data-ordered=restart]")
     person.screenshot("real-approved")
     person.go("#/audit").sees("go on")
     person.screenshot("real-audit")
-    person.go("#/job/llama").sees("Job llama", 30)
+    person.go("#/job/llama").sees("Job llama")
     assert person.console_errors() == []
 
 
@@ -169,9 +170,9 @@ def test_a_job_that_stands_is_shown_as_such_and_a_failed_restart_says_so(
     config = read_config(path)
     (operator, *_) = config.get(SecuritySection).operator_tokens()
     person = User(chromium, config.get(WitnessSection).members[0].url).log_in(operator)
-    person.sees("site-b", 30)
+    person.sees("site-b")
     for page in ("jobs", "job/llama"):
-        person.go(f"#/{page}").sees("Job llama is down: 2 GPUs are idle since", 30)
+        person.go(f"#/{page}").sees("Job llama is down: 2 GPUs are idle since")
         person.sees("no steps")
         person.screenshot(f"real-standing-{page.partition('/')[0]}")
         assert "outrider approve" in person.text() and "down" in person.text()

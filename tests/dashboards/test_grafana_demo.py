@@ -81,7 +81,7 @@ def test_the_demo_feeds_every_panel_but_these(tmp_path: Path) -> None:
                 empty = {panel for panel in queries if panel[1] not in AFTER_SOME_FAULTS}
                 deadline = time.monotonic() + 150
                 while {title for _, title in empty} - NEVER and time.monotonic() < deadline:
-                    time.sleep(3)
+                    time.sleep(1)
                     empty = {
                         panel
                         for panel in empty

@@ -13,6 +13,7 @@ from dashboards.grafana.shipped import dashboards
 
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.slow,
     pytest.mark.skipif(bool(missing_tools()), reason="Prometheus is not installed"),
 ]
 ALL = list(expressions(dashboards()))

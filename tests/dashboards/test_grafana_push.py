@@ -72,6 +72,7 @@ def test_second_push_changes_nothing(grafana: Grafana, token: str) -> None:
     assert set(grafana.groups) == grafana.open_to_changes == {"outrider-faults", "outrider-itself"}
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 def test_dry_run_sends_nothing(grafana: Grafana, token: str) -> None:
@@ -81,6 +82,7 @@ def test_dry_run_sends_nothing(grafana: Grafana, token: str) -> None:
     assert not grafana.folders and not grafana.boards and not grafana.groups
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 def test_omits_rules_on_request(grafana: Grafana, token: str) -> None:
@@ -89,6 +91,7 @@ def test_omits_rules_on_request(grafana: Grafana, token: str) -> None:
     assert grafana.boards and not grafana.groups
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 def test_sends_nothing_without_the_data_source(grafana: Grafana, token: str) -> None:
@@ -97,6 +100,7 @@ def test_sends_nothing_without_the_data_source(grafana: Grafana, token: str) -> 
     assert done.returncode and not grafana.folders and not grafana.boards
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 def test_makes_new_rules_one_by_one_for_grafana_11_0(grafana: Grafana, token: str) -> None:
@@ -106,6 +110,7 @@ def test_makes_new_rules_one_by_one_for_grafana_11_0(grafana: Grafana, token: st
     assert grafana.groups
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 def test_keeps_users_rules_and_replaces_own(grafana: Grafana, token: str) -> None:
@@ -129,6 +134,7 @@ def test_keeps_users_rules_and_replaces_own(grafana: Grafana, token: str) -> Non
     assert outcomes(push(grafana, token))["alert rules outrider-itself"] == "conflict"
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 def test_treats_403_of_grafana_13_as_missing(grafana: Grafana, token: str) -> None:
@@ -136,6 +142,7 @@ def test_treats_403_of_grafana_13_as_missing(grafana: Grafana, token: str) -> No
     assert set(outcomes(push(grafana, token)).values()) == {"made"}
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 @pytest.mark.parametrize(
@@ -175,6 +182,7 @@ def test_conflict_explains_what_to_do(
     )
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 def test_reports_missing_permission_in_one_line(grafana: Grafana, token: str) -> None:
@@ -187,6 +195,7 @@ def test_reports_missing_permission_in_one_line(grafana: Grafana, token: str) ->
     )
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 def test_keeps_users_dashboards_and_replaces_own(grafana: Grafana, token: str) -> None:
@@ -212,6 +221,7 @@ def test_keeps_users_dashboards_and_replaces_own(grafana: Grafana, token: str) -
     assert grafana.boards["outrider-fleet"]["title"] == "Outrider / Fleet"
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 def test_concurrent_save_is_a_conflict(grafana: Grafana, token: str) -> None:
@@ -234,6 +244,7 @@ def test_concurrent_save_is_a_conflict(grafana: Grafana, token: str) -> None:
     assert grafana.boards["outrider-node"]["title"] == "Just now"
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 def test_rejects_provisioned_dashboard(grafana: Grafana, token: str) -> None:
@@ -245,6 +256,7 @@ def test_rejects_provisioned_dashboard(grafana: Grafana, token: str) -> None:
     )
 
 
+@pytest.mark.slow
 @pushes
 @pytest.mark.real
 def test_errors_do_not_contain_token(grafana: Grafana, tmp_path: Path, token: str) -> None:

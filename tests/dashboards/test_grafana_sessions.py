@@ -39,6 +39,7 @@ except OutriderError as error:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.skipif(
     not PYTHON.exists(), reason="the client's environment is not there: `make grafana` makes it"

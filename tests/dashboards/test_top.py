@@ -280,7 +280,7 @@ def test_live_view_survives_missing_witness_and_ends_with_q(
         fake.silent, fake.state, seen = False, status(site="back"), b""
         until(b"back")
         os.write(master, b"q")
-        assert process.wait(30) == 0
+        assert process.wait(60) == 0
     finally:
         if process.poll() is None:
             process.kill()

@@ -195,6 +195,8 @@ def healthy_node() -> Iterator[ResultSeries]:
     yield series("node_boot_time_seconds", 1)
 
 
+@pytest.mark.slow(quick=["0", "1", "2"])
+@pytest.mark.sampled(count=3)
 @pytest.mark.parametrize("seed", range(20))
 def test_no_series_that_a_store_drops_without_a_warning_take_a_node_out(seed: int) -> None:
     rng = random.Random(seed)

@@ -53,6 +53,7 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield address
 
 
+@pytest.mark.slow(quick=["federated"])
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_dead_port_is_an_incident_and_missing_series_are_blind_spots(
     url: str, shape: str

@@ -23,6 +23,7 @@ from testbed.prometheus_history.site import prometheus
 
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.slow,
     pytest.mark.skipif(not shutil.which("prometheus"), reason="Prometheus is not installed"),
 ]
 DAY = 86_400.0

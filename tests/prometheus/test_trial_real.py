@@ -101,6 +101,7 @@ def test_finds_each_fault_once_with_its_date_and_says_what_it_did_not_see(
     assert "gpu-0017 gpu 1 (Xid 79)" in notes
 
 
+@pytest.mark.slow
 def test_saved_answers_give_the_same_incidents(
     inspect, past_site: Site, store_url: str, tmp_path: Path
 ) -> None:
@@ -134,6 +135,7 @@ def test_pieces_shrink_to_the_limit_of_the_store(
     assert [finding["fault"] for finding in found] == ["gpu.fallen_off_bus"]
 
 
+@pytest.mark.slow
 def test_token_tenant_and_tls_reach_a_store_that_is_often_busy(
     inspect, past_site: Site, store_url: str, tmp_path: Path
 ) -> None:
@@ -332,6 +334,7 @@ def test_faults_that_six_hours_would_hide_are_found(inspect, tmp_path: Path) -> 
     ]
 
 
+@pytest.mark.slow
 def test_hours_are_searched_where_the_store_refuses_longer_ranges(
     inspect, past_site: Site, store_url: str
 ) -> None:

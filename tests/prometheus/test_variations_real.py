@@ -25,6 +25,7 @@ def yesterday() -> int:
     return int(time.time()) // 86_400 * 86_400 - 86_400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("store", "seeds"),
     [("prometheus", [*range(12), LACKS_TEMPERATURE]), ("victoria-metrics", [*range(12, 24)])],

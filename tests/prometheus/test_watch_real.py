@@ -81,6 +81,7 @@ def as_a_large_fleet(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyP
         monkeypatch.setattr("detectors.witness.sources.prometheus_watch.SMALL_FLEET", 0)
 
 
+@pytest.mark.slow(quick=["Xid 79-5", "port down-4"])
 @pytest.mark.parametrize(
     ("kind", "readings"),
     [
@@ -109,6 +110,8 @@ async def test_a_fault_is_one_incident(
     assert site.confirmed() in [[(fault.node, name)] for name in fault.faults]
 
 
+@pytest.mark.slow(quick=["hot for 20 minutes"])
+@pytest.mark.sampled(count=1)
 @pytest.mark.parametrize(
     "kind", ["Xid 79", "GPU gone without an Xid", "hot for 20 minutes", "port down"]
 )
@@ -251,6 +254,7 @@ async def test_the_incident_of_a_store_ends_also_if_the_witnesses_were_restarted
     assert not replay.council.open
 
 
+@pytest.mark.slow
 async def test_three_witnesses_confirm_a_scraped_xid_and_then_their_blindness(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

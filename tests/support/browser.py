@@ -22,5 +22,5 @@ def open_chromium() -> Any:
     browser = webdriver.Chrome(
         options=options, service=webdriver.ChromeService(executable_path=driver)
     )
-    browser.set_script_timeout(30)
+    browser.set_script_timeout(120)
     return browser

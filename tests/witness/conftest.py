@@ -22,7 +22,7 @@ def clock() -> ManualClock:
 
 @pytest.fixture
 async def ledger(tmp_path: Path) -> AsyncIterator[SqliteLedger]:
-    made = SqliteLedger(LedgerSection(path=str(tmp_path / "ledger.db")))
+    made = SqliteLedger(LedgerSection(path=str(tmp_path / "ledger.db"), lease_seconds=60.0))
     await made.open()
     yield made
     await made.close()

@@ -221,6 +221,7 @@ async def test_the_rules_take_over_from_a_deliverer_that_stays_down(running):
         assert labels[:4] == ("gpu.fallen_off_bus", "warning", "", "n0")
 
 
+@pytest.mark.slow(quick=["3"])
 @pytest.mark.parametrize("size", [1, 3, 16])
 async def test_stopped_agents_cost_no_node_and_no_job(running, size):
     async with running(size, more="[policy.jobs.llm]\nhang_seconds = 40.0") as site:

@@ -91,17 +91,12 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
     return made
 
 
-def plans(seed: int, turns: int) -> list[dict[int, Drop]]:
-    """Return turn -> how the leader is dropped: at every turn, and at a few random ones."""
-    chance = random.Random(seed)
-    every: list[dict[int, Drop]] = [dict.fromkeys(range(1, turns + 1), way) for way in WAYS]
-    return [
-        *every,
-        *(
-            {turn: chance.choice(WAYS) for turn in chance.sample(range(1, turns), 4)}
-            for _ in range(2)
-        ),
-    ]
+def plan(way: Drop | str, seed: int, turns: int) -> dict[int, Drop]:
+    """Return turn -> how the leader is dropped: at every turn, or at a few random ones."""
+    if way in WAYS:
+        return dict.fromkeys(range(1, turns + 1), way)
+    chance = random.Random(f"{way} {seed}")
+    return {turn: chance.choice(WAYS) for turn in chance.sample(range(1, turns), 4)}
 
 
 async def play(
@@ -121,27 +116,40 @@ async def play(
     return found, site.turns
 
 
+_UNDISTURBED: dict[int, tuple[dict[str, Any], int]] = {}
+
+
+async def undisturbed(folder: Path, clock: ManualClock, seed: int) -> tuple[dict[str, Any], int]:
+    """Return what `play` does under one leader."""
+    if seed not in _UNDISTURBED:
+        _UNDISTURBED[seed] = await play([AtOnce(folder / "one")], clock, seed, {})
+    return _UNDISTURBED[seed]
+
+
+@pytest.mark.slow(quick=[f"{FIRST}-{way}" for way in WAYS])
+@pytest.mark.sampled(count=4)
+@pytest.mark.parametrize("way", [*WAYS, "now and then", "at other times"])
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + SCRIPTS))
 async def test_a_change_of_leader_changes_nothing(
-    tmp_path: Path, clock: ManualClock, seed: int
+    tmp_path: Path, clock: ManualClock, seed: int, way: str
 ) -> None:
-    expected, turns = await play([AtOnce(tmp_path / "one")], clock, seed, {})
+    expected, turns = await undisturbed(tmp_path, clock, seed)
     fences = [row[3]["fence"] for row in expected["rows"] if row[1].startswith(FENCED)]
     assert fences == sorted(set(fences)), "they only grow"
-    for number, drops in enumerate(plans(seed, turns)):
-        found, _ = await play([AtOnce(tmp_path / str(number))], clock, seed, drops)
-        for name, value in expected.items():
-            assert found[name] == value, (name, drops if number > 2 else WAYS[number])
+    found, _ = await play([AtOnce(tmp_path / "other")], clock, seed, plan(way, seed, turns))
+    for name, value in expected.items():
+        assert found[name] == value, name
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_change_of_leader_changes_nothing_on_etcd(
     etcd: str, tmp_path: Path, clock: ManualClock
 ) -> None:
     """All replicas end with the same content as one leader on SQLite."""
     seed = FIRST + 4
-    expected, turns = await play([AtOnce(tmp_path / "one")], clock, seed, {})
-    drops: dict[int, Drop] = {**dict.fromkeys(range(1, turns, 5), WAYS[1]), **plans(seed, turns)[3]}
+    expected, turns = await undisturbed(tmp_path, clock, seed)
+    drops = dict.fromkeys(range(1, turns, 5), WAYS[1]) | plan("now and then", seed, turns)
     section = LedgerSection(
         backend="etcd", endpoints=(etcd,), prefix=f"/{tmp_path.name}/", lease_seconds=60.0
     )

@@ -3,13 +3,13 @@
 import asyncio
 import contextlib
 import ssl
-import time
 import zlib
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
-from aiohttp import web
+from aiohttp import http_parser, web
 from tls_files import authority, signed
 
 from detectors.ledger.sqlite import SqliteLedger
@@ -117,25 +117,28 @@ async def test_a_request_that_never_ends_is_closed(
 async def test_a_proven_connection_stays(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "UNPROVEN_SECONDS", 0.05)
+    monkeypatch.setattr(server, "UNPROVEN_SECONDS", 600.0)
     lines = ("POST /v1/x HTTP/1.1", "Host: x", f"Authorization: Bearer {TOKEN}", "")
     reader, writer = await listener.connect(*lines)
     await reader.readuntil(b"\r\n\r\n")
-    await asyncio.sleep(0.1)
+    loop = asyncio.get_running_loop()
+    now = loop.time
+    monkeypatch.setattr(loop, "time", lambda: now() + 601.0)
+    await asyncio.sleep(0.001)  # timers that are due run first
     assert len(listener.pages.connections) == listener.pages.connections.dropped == 0
     await close(writer)
 
 
 @pytest.mark.parametrize("listener", ["http"], indirect=True)
-async def test_compressed_bodies_are_never_unpacked(listener: Listener) -> None:
-    bomb = zlib.compress(bytes(50 << 20), 9)
-    began = time.process_time()
-    zlib.decompress(bomb)
-    unpacking = time.process_time() - began
-    began = time.process_time()
+async def test_compressed_bodies_are_never_unpacked(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unpacking = Mock()
+    monkeypatch.setattr(http_parser.DeflateBuffer, "feed_data", unpacking)
+    bomb = zlib.compress(bytes(1 << 20))
     assert await listener.ask("wrong", "Content-Encoding: deflate", body=bomb) == 401
     assert await listener.ask(TOKEN, "Content-Encoding: deflate", body=bomb) == 415
-    assert time.process_time() - began < unpacking
+    unpacking.assert_not_called()
 
 
 async def test_a_malformed_request_writes_neither_its_token_nor_a_traceback_to_the_log(

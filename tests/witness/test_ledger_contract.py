@@ -31,7 +31,7 @@ from outrider.protocol.wire import Order
 from testbed.stored_incidents import encoded, incident_write, read_incident, read_incidents
 
 
-def a_vote(witness: str = "w1", key: str = "node.lost|n1|b/1", expires: float = 10.0) -> Vote:
+def a_vote(witness: str = "w1", key: str = "node.lost|n1|b/1", expires: float = 600.0) -> Vote:
     return make_vote(
         key=key, witness=witness, incarnation="b/1", repair="investigate", expires_seconds=expires
     )
@@ -40,7 +40,7 @@ def a_vote(witness: str = "w1", key: str = "node.lost|n1|b/1", expires: float = 
 def a_row(
     decision: str,
     after: tuple[str, ...] = (),
-    deadline: float = 60.0,
+    deadline: float = 600.0,
     kind: str = "job.restart.requested",
 ) -> OutboxRow:
     return OutboxRow(
@@ -56,20 +56,28 @@ def a_row(
     )
 
 
+@pytest.fixture
+def lease_seconds() -> float:
+    return 60.0
+
+
 @pytest.fixture(params=["sqlite", pytest.param("etcd", marks=pytest.mark.real)])
 async def pair(
-    request: pytest.FixtureRequest, tmp_path: Path
+    request: pytest.FixtureRequest, tmp_path: Path, lease_seconds: float
 ) -> AsyncIterator[tuple[Ledger, Ledger]]:
     """Yield two users of one ledger, like two processes."""
     if request.param == "etcd":
         endpoint = request.getfixturevalue("etcd")
         section = LedgerSection(
-            backend="etcd", endpoints=(endpoint,), prefix=f"/{tmp_path.name}/", lease_seconds=2.0
+            backend="etcd",
+            endpoints=(endpoint,),
+            prefix=f"/{tmp_path.name}/",
+            lease_seconds=lease_seconds,
         )
         made = [EtcdLedger(section), EtcdLedger(section)]
         users: list[Any] = [CaughtUp(user, made) for user in made]
     else:
-        section = LedgerSection(path=str(tmp_path / "ledger.db"), lease_seconds=2.0)
+        section = LedgerSection(path=str(tmp_path / "ledger.db"), lease_seconds=lease_seconds)
         made = users = [SqliteLedger(section), SqliteLedger(section)]  # type: ignore[assignment]
     for opening in made:
         await opening.open()
@@ -180,13 +188,13 @@ async def test_a_vote_that_is_read_late_expires_at_the_same_time(
     pair: tuple[Ledger, Ledger], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ledger, _ = pair
-    await ledger.put_votes([a_vote(expires=10.0)])
+    await ledger.put_votes([a_vote(expires=1000.0)])
     for module in (etcd, sqlite):
         monkeypatch.setattr(
-            module, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 7.0)
+            module, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 700.0)
         )
     _, [read] = await ledger.read_votes(0)
-    assert 0.0 < read.expires_seconds <= 3.0
+    assert 0.0 < read.expires_seconds <= 300.0
 
 
 async def test_a_row_shows_whether_its_result_was_handled(
@@ -208,7 +216,7 @@ async def test_a_row_shows_whether_its_result_was_handled(
 async def test_another_user_notices_a_change(pair: tuple[Ledger, Ledger]) -> None:
     first, second = pair
     await second.changed(0.1)
-    waiting = asyncio.create_task(second.changed(5.0))
+    waiting = asyncio.create_task(second.changed(60.0))
     await first.put_votes([a_vote()])
     assert await waiting
 
@@ -232,8 +240,8 @@ async def test_a_row_does_not_wait_for_one_past_its_deadline(
     pair: tuple[Ledger, Ledger],
 ) -> None:
     ledger, deliverer = pair
-    await commit_rows(ledger, a_row("a", deadline=5.0), a_row("b", after=("a",)))
-    assert [row.id for row in await deliverer.due(time.monotonic() + 6.0)] == ["a", "b"]
+    await commit_rows(ledger, a_row("a", deadline=500.0), a_row("b", after=("a",)))
+    assert [row.id for row in await deliverer.due(time.monotonic() + 501.0)] == ["a", "b"]
 
 
 async def test_retries_a_failed_row_and_a_dead_one_only_when_requeued(
@@ -241,11 +249,11 @@ async def test_retries_a_failed_row_and_a_dead_one_only_when_requeued(
 ) -> None:
     ledger, deliverer = pair
     await commit_rows(ledger, a_row("a"))
-    await deliverer.mark_failed("a", "500", retry_seconds=30.0)
+    await deliverer.mark_failed("a", "500", retry_seconds=300.0)
     assert await deliverer.due(time.monotonic()) == []
-    assert [row.attempts for row in await deliverer.due(time.monotonic() + 31.0)] == [1]
+    assert [row.attempts for row in await deliverer.due(time.monotonic() + 301.0)] == [1]
     await deliverer.mark_dead("a", "gave up")
-    assert await deliverer.due(time.monotonic() + 31.0) == []
+    assert await deliverer.due(time.monotonic() + 301.0) == []
     assert [result.outcome for result in await ledger.results()] == ["failed"]
     assert await deliverer.requeue("a")
     assert not await deliverer.requeue("a")
@@ -460,6 +468,7 @@ async def test_only_nodes_with_new_orders_are_woken(pair: tuple[Ledger, Ledger])
     assert await second.new_orders(place) == (place, set())
 
 
+@pytest.mark.parametrize("lease_seconds", [0.5])
 async def test_a_leader_whose_lease_has_expired_cannot_commit(pair: tuple[Ledger, Ledger]) -> None:
     first, second = pair
     lease = await first.acquire("leader", "w1")

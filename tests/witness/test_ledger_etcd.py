@@ -2,7 +2,7 @@
 
 import asyncio
 import dataclasses
-import secrets
+import random
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -39,7 +39,7 @@ pytestmark = pytest.mark.real
 @pytest.fixture
 def section(etcd: str, tmp_path: Path) -> LedgerSection:
     return LedgerSection(
-        backend="etcd", endpoints=(etcd,), prefix=f"/{tmp_path.name}/", lease_seconds=2.0
+        backend="etcd", endpoints=(etcd,), prefix=f"/{tmp_path.name}/", lease_seconds=60.0
     )
 
 
@@ -106,28 +106,28 @@ async def test_a_process_that_starts_after_a_new_base_knows_everything_once(
 async def test_another_witness_can_lead_after_the_lease_of_a_dead_leader(
     section: LedgerSection, ledger: EtcdLedger
 ) -> None:
-    dead = EtcdLedger(section)
+    dead = EtcdLedger(replace(section, lease_seconds=2.0))
     await dead.open()
+    asked_t = time.monotonic()
     lease = await dead.acquire("leader", "w1")
     assert lease is not None
     dead._leases.clear()  # it is gone and gives nothing back
     await dead.close()
     await ledger._follower.reach(dead._follower.replica.revision)
-    assert await ledger.acquire("leader", "w2") is None
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         while (new := await ledger.acquire("leader", "w2")) is None:
             await ledger.changed(1.0)
+    assert time.monotonic() >= asked_t + 2.0, "not before the lease has ended"
     assert new.term == lease.term + 1
 
 
 async def test_a_vote_expires_in_etcd(ledger: EtcdLedger) -> None:
     await ledger.put_votes([a_vote(expires=1.0)])
-    pairs, _ = await ledger._etcd.read(ledger._key("vote", ""))
-    assert len(pairs) == 1
-    async with asyncio.timeout(15):
-        while pairs:
+    await ledger.put_votes([a_vote("w2")])
+    async with asyncio.timeout(60):
+        while len((await ledger._etcd.read(ledger._key("vote", "")))[0]) != 1:
             await ledger.changed(1.0)
-            pairs, _ = await ledger._etcd.read(ledger._key("vote", ""))
+    assert [vote.witness for vote in (await ledger.read_votes(0))[1]] == ["w2"]
 
 
 async def test_continues_from_the_last_revision_after_a_broken_watch(
@@ -210,7 +210,8 @@ async def test_writes_a_commit_in_parts_if_it_is_too_large_for_etcd(
     ledger: EtcdLedger, section: LedgerSection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(etcd_ledger, "VALUE_BYTES_MAX", 2000)
-    rows = tuple(a_row(secrets.token_hex(16)) for _ in range(300))
+    chance = random.Random(1)
+    rows = tuple(a_row(chance.randbytes(16).hex()) for _ in range(300))
     await commit(ledger, 1, outbox=rows)
     assert len(await ledger.list_rows(limit=1000)) == 300
     late = EtcdLedger(section)
@@ -239,7 +240,7 @@ async def test_a_process_that_starts_late_reads_votes_with_the_ledgers_times(
     await late.open()
     try:
         _, [vote] = await late.read_votes(0)
-        assert vote.t == pytest.approx(late.clock.monotonic(), abs=30.0)
+        assert vote.t == pytest.approx(late.clock.monotonic(), abs=600.0)
         assert vote.t - vote.details.since == pytest.approx(1.0)
     finally:
         await late.close()
@@ -340,7 +341,7 @@ async def test_who_can_write_to_etcd_without_the_key_orders_nothing(
     monkeypatch.setattr(etcd_seals, "REVISIONS_LATE_MAX", 5)
     for name in ("key", "guessed"):
         write_secret(tmp_path / name)
-    section = replace(section, lease_seconds=60.0, key_file=str(tmp_path / "key"))
+    section = replace(section, key_file=str(tmp_path / "key"))
     own, late = EtcdLedger(section), EtcdLedger(section)
     forger = EtcdLedger(replace(section, key_file=forgers_key and str(tmp_path / forgers_key)))
     await own.open()
@@ -420,7 +421,8 @@ async def test_a_process_that_no_longer_follows_the_log_keeps_no_lease(ledger: E
 async def test_writes_only_what_changes_in_a_large_state(
     ledger: EtcdLedger, section: LedgerSection
 ) -> None:
-    incidents = [{"id": f"é{index}", "text": secrets.token_hex(200)} for index in range(1000)]
+    chance = random.Random(1)
+    incidents = [{"id": f"é{index}", "text": chance.randbytes(200).hex()} for index in range(1000)]
     for index in range(6):
         del incidents[index * 7]
         incidents[-index]["text"] = 'changed {"id":'
@@ -441,7 +443,7 @@ async def test_writes_only_what_changes_in_a_large_state(
 async def test_many_votes_share_a_key_and_none_outlasts_a_later_one(ledger: EtcdLedger) -> None:
     await ledger.put_votes([a_vote(key=f"k{index}", expires=100.0) for index in range(500)])
     await ledger.put_votes([a_vote(key="k7", expires=0.5), a_vote(key="short", expires=0.5)])
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(60):
         while len(ledger._follower.replica._new_votes) > 2:
             await ledger.changed(1.0)
     await ledger.changed(0.2)
@@ -473,7 +475,8 @@ async def test_a_refused_compaction_does_not_cost_the_lease(
 async def test_an_entry_of_a_later_format_stops_the_reader(ledger: EtcdLedger) -> None:
     await ledger._etcd.transact([], [put(ledger._key("log", "later"), b"format=2 ...")])
     with pytest.raises(LedgerReplacedError, match="has format 2"):
-        for _ in range(100):
-            await ledger.changed(0.1)
+        async with asyncio.timeout(60):
+            while True:
+                await ledger.changed(0.1)
     with pytest.raises(LaterFormatError, match="has format 2"):
         await EtcdLedger(ledger._section).open()

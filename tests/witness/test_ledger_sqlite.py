@@ -26,7 +26,7 @@ from testbed.stored_incidents import encoded, incident_write, read_incidents
 
 
 async def opened(path: Path) -> SqliteLedger:
-    ledger = SqliteLedger(LedgerSection(path=str(path)))
+    ledger = SqliteLedger(LedgerSection(path=str(path), lease_seconds=60.0))
     await ledger.open()
     return ledger
 
@@ -56,12 +56,13 @@ async def test_after_a_reboot_open_work_gets_its_whole_time_and_votes_are_over(
     stood_at = before.clock.monotonic()
     await before.close()
     monkeypatch.setattr(statements, "boot_id", lambda: "another-boot")
+    rebooted_at = time.monotonic()
     after = await opened(path)
     assert after.clock.monotonic() >= stood_at - 1.0
     assert (await after.leader_state()).fence == 4
     assert (await after.read_votes(0))[1] == []
     (row,) = await after.due(time.monotonic())
-    assert row.deadline - time.monotonic() > 55.0
+    assert row.deadline >= rebooted_at + 60.0
     assert [order.order for order in await after.read_orders("n1", 0)] == ["stop"]
     assert [control.key for control in await after.controls()] == ["n1"]
     lease = await after.acquire("leader", "w2")
@@ -97,8 +98,9 @@ async def test_a_ledger_of_another_version_is_refused(
 
 
 async def test_tables_stay_within_their_bounds(tmp_path: Path) -> None:
+    bounds = {"votes_max": 5, "orders_max": 5, "rows_max": 5}
     ledger = SqliteLedger(
-        LedgerSection(path=str(tmp_path / "ledger.db"), votes_max=5, orders_max=5, rows_max=5)
+        LedgerSection(path=str(tmp_path / "ledger.db"), lease_seconds=60.0, **bounds)
     )
     await ledger.open()
     try:
@@ -198,8 +200,9 @@ async def test_notices_a_ledger_that_is_another_one_in_the_same_file(
             Path(f"{path}{lost}").unlink()
     try:
         with pytest.raises(LedgerReplacedError):
-            for _ in range(3):
-                await ledger.changed(5.0)
+            async with asyncio.timeout(60):
+                while True:
+                    await ledger.changed(0.1)
         with pytest.raises(LedgerError, match="replaced"):
             await ledger.acquire("leader", "w1")
     finally:

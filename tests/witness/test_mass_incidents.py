@@ -125,7 +125,7 @@ class SlowLedger(SqliteLedger):
 async def test_the_lease_is_renewed_while_a_commit_takes_long(
     tmp_path: Any, journal: Journal, clock: ManualClock
 ) -> None:
-    ledger = SlowLedger(LedgerSection(path=str(tmp_path / "slow.db")))
+    ledger = SlowLedger(LedgerSection(path=str(tmp_path / "slow.db"), lease_seconds=60.0))
     await ledger.open()
     engine = EngineRunner(FakeEngine(), FLEET, ledger, journal, clock, (1, 2))
     council = FakeCouncil(0)

@@ -64,7 +64,7 @@ async def test_asks_a_bmc(
     section = PowerSection(
         redfish=f"http://127.0.0.1:{port}/{{node}}",
         login_file=str(login),
-        timeout_seconds=0.2 if mode == "slow" else 10.0,
+        timeout_seconds=0.2 if mode == "slow" else 30.0,
     )
     assert await ask(section) == ([("n1", reported, "redfish")] if reported else [])
     assert fake.requests <= 2
@@ -90,7 +90,7 @@ async def test_a_wrong_login_or_no_bmc_proves_nothing(bmc: tuple[FakeBmc, int]) 
 async def test_asks_a_command_of_the_site(code: str, reported: str | None) -> None:
     command = (sys.executable, "-c", f"import sys; {code}", "{node}")
     expected = [("n1", reported, "command")] if reported else []
-    assert await ask(PowerSection(command=command, timeout_seconds=20.0)) == expected
+    assert await ask(PowerSection(command=command, timeout_seconds=30.0)) == expected
 
 
 @pytest.mark.parametrize(

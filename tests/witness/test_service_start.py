@@ -33,6 +33,7 @@ def start(config: Path, *arguments: str) -> tuple[int, str]:
     return done.returncode, line
 
 
+@pytest.mark.slow(quick=["deliver"])
 @pytest.mark.parametrize("service", ["up", "witness --name w1", "deliver"])
 def test_a_ledger_that_cannot_be_written_ends_the_service(config: Path, service: str) -> None:
     config.write_text(config.read_text().replace("outrider-state/ledger.db", "site.toml/a/db"))

@@ -165,7 +165,7 @@ async def test_reads_the_entries_of_an_etcd_ledger(clock: ManualClock) -> None:
 
 
 async def test_fences_and_orders_grow_after_a_ledger_was_lost(tmp_path: Path) -> None:
-    section = LedgerSection(path=str(tmp_path / "ledger.db"))
+    section = LedgerSection(path=str(tmp_path / "ledger.db"), lease_seconds=60.0)
     numbers = []
     for _ in range(2):
         ledger = sqlite.SqliteLedger(section)

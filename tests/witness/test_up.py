@@ -98,10 +98,11 @@ async def send(client: Client, path: Path, *signals: Signal) -> None:
             data=encode_batch(list(signals)),
             headers={"Authorization": f"Bearer {token}", SENT_HEADER: str(time.monotonic())},
         )
-        with await asyncio.to_thread(urllib.request.urlopen, request, None, 5.0) as answer:
+        with await asyncio.to_thread(urllib.request.urlopen, request, None, 60.0) as answer:
             assert answer.status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["sqlite", "etcd"])
 async def test_confirms_a_killed_rank_and_survives_the_death_of_the_leader(
     tmp_path: Path, backend: str, request: pytest.FixtureRequest
@@ -179,7 +180,8 @@ async def test_confirms_a_killed_rank_and_survives_the_death_of_the_leader(
         assert line["lifecycle"] == line["condition"]["state"] in ("saving", "recovering", "failed")
         expected = {"name": "j1", "attempt": 1, "ranks": 2, "ended": None, "spares": []}
         assert {field: answered["jobs"]["j1"][field] for field in expected} == expected
-        assert (heard is None or heard < 60) and state in ("restarting", "standing")
+        assert heard is None or heard <= time.monotonic() - now + 1.0
+        assert state in ("restarting", "standing")
         assert found[0]["incident"] in [incident["incident"] for incident in answered["open"]]
     finally:
         children = children_of(up.pid)
@@ -199,24 +201,13 @@ async def test_up_exits_with_status_2_if_a_port_is_in_use(tmp_path: Path) -> Non
         busy.bind(("127.0.0.1", ports[2]))
         busy.listen()
         up = await start_up(path)
-        output, _ = await asyncio.wait_for(up.communicate(), 30)
+        output, _ = await up.communicate()
     assert up.returncode == 2
     assert f"{path}: witness.members[1].http_port: port {ports[2]} at 127.0.0.1" in output.decode()
     assert "Traceback" not in output.decode()
 
 
-async def test_children_end_when_up_is_killed(tmp_path: Path) -> None:
-    path = write_site(tmp_path, free_ports(6))
-    up = await start_up(path)
-    client = Client(read_config(path))
-    await until(lambda: client.get("/v1/status")["leader"])
-    children = children_of(up.pid)
-    up.kill()
-    await up.communicate()
-    assert len(children) >= 3
-    await until(lambda: not [pid for pid in children if alive(pid)])
-
-
+@pytest.mark.slow
 async def test_a_stalled_witness_suspects_no_node(tmp_path: Path) -> None:
     path = write_site(tmp_path, free_ports(6))
     up = await start_up(path)
@@ -261,6 +252,7 @@ async def test_a_stalled_witness_suspects_no_node(tmp_path: Path) -> None:
         await up.communicate()
 
 
+@pytest.mark.slow
 async def test_up_writes_a_configuration_if_there_is_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -285,13 +277,15 @@ async def test_up_writes_a_configuration_if_there_is_none(
     assert up.returncode == 0, output.decode()
 
 
-async def test_up_reports_a_witness_once_it_answers(tmp_path: Path) -> None:
+async def test_up_reports_each_witness_once_it_answers_and_leaves_none_if_killed(
+    tmp_path: Path,
+) -> None:
     path = write_site(tmp_path, free_ports(6))
     up = await start_up(path)
     try:
         assert up.stdout is not None
-        client, answered = Client(read_config(path)), 0
-        async with asyncio.timeout(60):
+        client, answered = Client(read_config(path), timeout_seconds=60.0), 0
+        async with asyncio.timeout(180):
             while answered < 3:
                 line = (await up.stdout.readline()).decode()
                 assert line, "it ended"
@@ -300,11 +294,15 @@ async def test_up_reports_a_witness_once_it_answers(tmp_path: Path) -> None:
                     members = read_config(path).get(WitnessSection).members
                     client._members = tuple(member for member in members if member.url in line)
                     assert await asyncio.to_thread(client.get, "/v1/status"), "it answers"
+        children = children_of(up.pid)
     finally:
-        up.terminate()
-        await up.wait()
+        up.kill()
+        await up.communicate()
+    assert len(children) >= 3
+    await until(lambda: not [pid for pid in children if alive(pid)])
 
 
+@pytest.mark.slow
 async def test_ctrl_c_during_the_start_prints_no_traceback(tmp_path: Path) -> None:
     words = [*SHELL, "up", "--config", str(write_site(tmp_path, free_ports(6)))]
     up = await asyncio.create_subprocess_exec(
