@@ -17,6 +17,7 @@ _LOADED: Final = frozenset(kind for kind in ValueKind if kind < ValueKind.BATCH)
 _DRAWN: Final = frozenset({ValueKind.BATCH, ValueKind.GENERATOR})
 #: What may differ between two first steps of a seeded script.
 _UNRELATED_TO_STEP: Final = frozenset(kind for kind in ValueKind if kind > ValueKind.BATCH)
+_NO_PARAMETERS: Final = "no parameters could be compared"
 
 
 class Difference(NamedTuple):
@@ -142,6 +143,8 @@ def judge(
         return outcome._replace(difference=difference)
     names = list(dict.fromkeys(name for _, name in variables))
     outcome = outcome._replace(compared=frozenset(compared), without_effect=names)
+    if reason := _not_compared(baseline, resumed, pairs, compared):
+        return outcome._replace(result="cannot tell", reason=reason)
     if baseline.divergence is None:
         return outcome._replace(result="exact")
     reason = _doubt(baseline, killed, resumed)
@@ -155,7 +158,7 @@ def conclude(baseline: Baseline, outcomes: Sequence[KillOutcome]) -> ResumeVerdi
     reasons = [outcome.reason for outcome in outcomes if outcome.reason]
     compared = {kind for outcome in outcomes for kind in outcome.compared}
     if compared.isdisjoint({ValueKind.PARAMETER, ValueKind.PART}):
-        reasons.append("no parameters could be compared")
+        reasons.append(_NO_PARAMETERS)
     if baseline.divergence is not None and ValueKind.BATCH not in compared:
         reasons.append("the script is not deterministic, and its batches could not be compared")
     if not baseline.run.uses_sdk and any(
@@ -233,6 +236,18 @@ def _comparable(
         if differing.isdisjoint({ValueKind.LOSS, ValueKind.BATCH}):
             kinds |= {ValueKind.BUFFER}
         yield pair._replace(values=[value for value in pair.values if value.kind in kinds])
+
+
+def _not_compared(
+    baseline: Baseline, resumed: CommandStart, pairs: Sequence[StepPair], compared: set[ValueKind]
+) -> str:
+    """Return what a resume that has run steps has left uncompared; empty: nothing."""
+    if not (pairs and resumed.steps()):
+        return ""
+    expected = (rank for rank in sorted(baseline.run.traces) if baseline.run.steps(rank))
+    if silent := [rank for rank in expected if not resumed.steps(rank)]:
+        return f"rank {silent[0]} recorded no step after a resume"
+    return "" if compared or baseline.divergence is not None else _NO_PARAMETERS
 
 
 def _repeated_step(killed: CommandStart, resumed: CommandStart) -> Iterator[StepPair]:

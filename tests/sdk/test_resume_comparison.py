@@ -173,9 +173,13 @@ def one_side_lacks_the_weights(check):
         del values[check.weights.name.lower()]
 
 
-def resumes_record_nothing(check):
-    for values in check.values(*check.resumes.values()):
+def one_resume_records_nothing(check):
+    for values in check.values(check.chance.choice(list(check.resumes.values()))):
         values.clear()
+
+
+def one_resume_lacks_a_rank(check):
+    del check.chance.choice(list(check.resumes.values())).traces[check.ranks[-1]]
 
 
 def resumes_have_the_weights_as_something_else(check):
@@ -225,7 +229,8 @@ def one_value_of_one_rank_differs_once(check):
     [
         no_kill_is_reached,
         one_side_lacks_the_weights,
-        resumes_record_nothing,
+        one_resume_records_nothing,
+        one_resume_lacks_a_rank,
         resumes_have_the_weights_as_something_else,
         weights_are_recorded_in_other_steps,
         noise_leaves_no_batch_to_compare,
