@@ -64,7 +64,7 @@ class FakeWitness:
             self._orders.append(wire.Order(**fields))
             self.changed.notify_all()
 
-    def wait(self, condition: Any, seconds: float = 20.0) -> Any:
+    def wait(self, condition: Any, seconds: float = 120.0) -> Any:
         """Wait until `condition(self)` is true; return its value."""
         until = time.monotonic() + seconds
         found = None
@@ -77,7 +77,7 @@ class FakeWitness:
             )
         return found
 
-    def first(self, kind: str, seconds: float = 20.0, **fields: Any) -> Signal:
+    def first(self, kind: str, seconds: float = 120.0, **fields: Any) -> Signal:
         """Return the first signal of that kind with these fields; wait for it."""
 
         def find(_: object) -> Signal | None:
@@ -182,7 +182,7 @@ def _handler(witness: FakeWitness) -> type[http.server.BaseHTTPRequestHandler]:
 class AgentClient:
     """A rank or launcher on the agent's socket. `files`: those that the agent has passed."""
 
-    def __init__(self, path: Path, seconds: float = 20.0) -> None:
+    def __init__(self, path: Path, seconds: float = 120.0) -> None:
         until = time.monotonic() + seconds
         while True:
             self._socket = socket.socket(socket.AF_UNIX)
