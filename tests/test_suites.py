@@ -30,7 +30,7 @@ def run(pytester, monkeypatch):
     """Return a function that runs a file of tests at a commit, and gives their reports."""
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    pytester.makeini("[pytest]\nmarkers =\n slow\n sampled\n xdist_group")
+    pytester.makeini("[pytest]\nmarkers =\n slow\n sampled\n site\n xdist_group")
     plugin = pytester.path / "conftest.py"
 
     def run(source, *options, commit="0"):
@@ -92,3 +92,14 @@ def test_only_expected_skips_pass(run, source, options, passes):
     done = run(f"import pytest\n{source}\n", *options)
     reasons = "".join(str(report.longrepr) for report in done.getfailures())
     assert (done.ret == 0, "unexpected skip" in reasons) == (passes, not passes)
+
+
+@pytest.mark.real
+def test_a_file_stays_with_one_worker_and_so_do_all_sites(run, pytester):
+    """Workers of xdist 3.8 silently ignore the groups under pytest 9.2."""
+    test = "@pytest.mark.parametrize('case', range(9))\ndef test_it(case): ..."
+    site = f"import pytest\npytestmark = pytest.mark.site\n{test}"
+    pytester.makepyfile(test_one_site=site, test_other_site=site)
+    done = run(f"import pytest\n{test}", "-p", "xdist.plugin", "-n2", "--dist=loadgroup")
+    workers = {("site" in report.nodeid, report.worker_id) for report in done.listoutcomes()[0]}
+    assert sorted(is_site for is_site, _ in workers) == [False, True]
