@@ -22,7 +22,10 @@ from outrider.cli.shell import main
 from testbed.prometheus_history.site import HOUR, Site, prometheus
 from testbed.prometheus_history.tsdb_block import Block
 
-pytestmark = pytest.mark.real
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.skipif(not shutil.which("prometheus"), reason="Prometheus is not installed"),
+]
 #: Status and body in place of Prometheus's answer; None: pass the request on.
 Gate = Callable[[BaseHTTPRequestHandler], tuple[int, bytes] | None]
 

@@ -31,7 +31,10 @@ from testbed.prometheus_history.site import GAUGES, HOUR, Site, prometheus
 from testbed.prometheus_history.stores import prometheus_with
 from testbed.prometheus_history.tsdb_block import Block
 
-pytestmark = pytest.mark.real
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.skipif(not shutil.which("prometheus"), reason="Prometheus is not installed"),
+]
 
 
 @dataclass
@@ -258,8 +261,6 @@ async def test_the_incident_of_a_store_ends_also_if_the_witnesses_were_restarted
 async def test_three_witnesses_confirm_a_scraped_xid_and_then_their_blindness(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if shutil.which("prometheus") is None:
-        pytest.skip("Prometheus is not installed")
     monkeypatch.setattr("detectors.witness.sources.prometheus_watch.START_SECONDS", 0.0)
     labels = 'gpu="0",UUID="GPU-1",pci_bus_id="00000000:3B:00.0",hostname="n1"'
     page = [f"DCGM_FI_DEV_GPU_TEMP{{{labels}}} 60\n"]
