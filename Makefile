@@ -201,6 +201,8 @@ $(VENV)/.dev: requirements/dev.txt requirements/frameworks.txt $(VENV)/.drills
 	$(BIN)/pip install --disable-pip-version-check -q --no-compile -r requirements/dev.txt
 	$(BIN)/pip install --disable-pip-version-check -q --no-compile --no-deps --no-build-isolation -r requirements/frameworks.txt
 	@$(COMPILE)
+	@# Rewrites the tests' assertions, or each worker of the first run would.
+	-$(BIN)/python -m pytest --collect-only >/dev/null
 	@touch $@
 
 # Pin exact versions from the lower bounds in pyproject.toml; torch is installed separately.

@@ -44,6 +44,7 @@ NAMES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", NAMES)
 def test_the_names_can_be_imported_and_warn_their_user(module):
     names = ", ".join(NAMES[module].split())

@@ -100,6 +100,7 @@ def test_truncates_long_text() -> None:
     assert len(Redactor().text("x" * 10_000_000)) < 5000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "piece", ["a-", "a.", "token ", 'token="', "bearer ", "a://", "--token-", "AKIA", "-secret:'\\"]
 )

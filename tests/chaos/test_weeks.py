@@ -119,14 +119,14 @@ FOUND_AMONG_OTHERS = {
 }
 
 
-@pytest.mark.slow(quick=["44", "272"])
+@pytest.mark.slow(quick=["44"])
 @pytest.mark.parametrize("seed", FOUND)
 def test_every_invariant_holds_on_a_cluster_of_its_own(tmp_path, seed):
     result = play_virtual(make_own_week(seed), tmp_path)
     assert result.violations == [], "\n".join([FOUND[seed], *result.timeline])
 
 
-@pytest.mark.slow(quick=["40023", "46833"])
+@pytest.mark.slow(quick=["46833"])
 @pytest.mark.parametrize("seed", FOUND_AMONG_OTHERS)
 def test_every_invariant_holds_among_other_users(tmp_path, seed):
     result = play_virtual(make_week(seed), tmp_path)

@@ -83,6 +83,7 @@ def test_a_network_device_that_no_node_has_gets_one_line():
     assert done.stderr.endswith("n0: has no network device l0 (--rails)\n")
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_wrong_result_is_found_and_the_other_nodes_pass():
     done = on_nodes("--nodes=3", "--fault=n1=wrong-result", "--", "--gpus=2")

@@ -12,6 +12,7 @@ from detectors.operators.terminal_output import print_audit, print_incident, pri
 from outrider.cli.shell import main, make_visible
 
 
+@pytest.mark.slow
 @given(st.text())
 def test_no_control_character_is_left(text: str) -> None:
     shown = make_visible(text)

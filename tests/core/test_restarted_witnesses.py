@@ -77,6 +77,7 @@ def test_a_killed_rank_is_confirmed(restarts: Restarts, rank: int) -> None:
     assert cluster.confirmed() == ["job.rank_exit"]
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(restarts=RESTARTS)
 def test_a_hang_is_noticed_and_over_when_the_job_steps(restarts: Restarts) -> None:

@@ -419,6 +419,7 @@ def test_live_witnesses_give_the_answer_of_inspect(
     assert witnessed.is_about(found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["a flood of corrected errors", "heat holds one GPU", "a slow GPU without a reason"]
 )

@@ -201,6 +201,7 @@ def test_trackers_get_the_same_run_in_every_start(start, tmp_path, monkeypatch):
     assert len(names) == 1 and "WANDB_RUN_ID" not in os.environ
 
 
+@pytest.mark.slow
 def test_transformers_refuses_another_global_batch(start):
     from outrider.snapshots.errors import RestoreError
 
@@ -304,6 +305,7 @@ def test_lightning_names_a_checkpoint_only_if_it_was_due_after_the_saved_step(st
     assert ("no checkpoint to write" in caplog.text) == (done == 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_lightning_warns_of_ranks_that_train_separately(tmp_path, monkeypatch, caplog, ranks):
     from outrider.sdk import attaching

@@ -80,6 +80,7 @@ def test_a_stopped_rank_uploads_its_last_step(stage, start, tmp_path):
     assert newest_step(tmp_path / "archive", "j") == 2
 
 
+@pytest.mark.slow
 def test_a_script_with_its_own_handler_is_saved_and_not_ended(start, tmp_path):
     pid = start("own_handler")
     os.kill(pid, signal.SIGTERM)

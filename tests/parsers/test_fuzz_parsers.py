@@ -75,6 +75,7 @@ def test_random_lines_raise_no_exception(line: str) -> None:
         ExpositionReader().feed(line)
 
 
+@pytest.mark.slow
 @quick
 @given(st.lists(lines, max_size=8))
 def test_inspect_accepts_random_files(tmp_path: Path, file_lines: list[str]) -> None:

@@ -318,7 +318,7 @@ while True:
 """
 
 
-@pytest.mark.slow(quick=["python"])
+@pytest.mark.slow
 @pytest.mark.parametrize("starter", ["python", "launcher"])
 def test_a_wrapper_that_starts_the_real_job_is_kept_from_its_folder(tmp_path, starter):
     (tmp_path / "seed").write_text("1")

@@ -260,6 +260,7 @@ def test_json_has_counts_vertices_and_edges(tmp_path: Path) -> None:
     } in result["vertices"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "begins"), [("a.dot", b"digraph"), ("a.png", b"\x89PNG"), ("a.svg", b"<?xml")]
 )

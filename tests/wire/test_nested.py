@@ -131,7 +131,8 @@ def test_no_handler_catches_msgspec_errors_only(package: str) -> None:
     """
     found = []
     for path in (ROOT / package).rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+        source = path.read_text()
+        for node in ast.walk(ast.parse(source)) if "MsgspecError" in source else ():
             if (
                 isinstance(node, ast.ExceptHandler)
                 and node.type is not None

@@ -126,7 +126,7 @@ async def undisturbed(folder: Path, clock: ManualClock, seed: int) -> tuple[dict
     return _UNDISTURBED[seed]
 
 
-@pytest.mark.slow(quick=[f"{FIRST}-{way}" for way in WAYS])
+@pytest.mark.slow(quick=[f"{FIRST}-{next(iter(WAYS))}"])
 @pytest.mark.sampled(count=4)
 @pytest.mark.parametrize("way", [*WAYS, "now and then", "at other times"])
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + SCRIPTS))

@@ -277,6 +277,7 @@ async def test_up_writes_a_configuration_if_there_is_none(
     assert up.returncode == 0, output.decode()
 
 
+@pytest.mark.slow
 async def test_up_reports_each_witness_once_it_answers_and_leaves_none_if_killed(
     tmp_path: Path,
 ) -> None:
