@@ -163,7 +163,6 @@ async def test_job_moves_to_spare_with_same_rank_order(
         )
 
 
-@pytest.mark.sampled(count=1)
 @pytest.mark.parametrize("late_seconds", [0.5, 2.0, None], ids=["ending", "starting", "running"])
 @pytest.mark.parametrize("scheduler", ["scontrol"], indirect=True)
 @pytest.mark.parametrize("slurm", ["installed"], indirect=True)

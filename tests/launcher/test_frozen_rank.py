@@ -53,7 +53,6 @@ SCRIPT = """
 """
 
 
-@pytest.mark.sampled(count=1)
 @pytest.mark.parametrize("last_copy", [3, 2])
 def test_its_newest_copy_becomes_a_snapshot(start: Start, tmp_path: Path, last_copy: int) -> None:
     root = tmp_path / "snapshots"

@@ -36,7 +36,6 @@ def ask_rank(process, line: str) -> None:
 
 
 @pytest.mark.slow(quick=["names0"])
-@pytest.mark.sampled(count=2)
 @pytest.mark.parametrize(
     "names",
     [

@@ -135,7 +135,6 @@ def test_module_that_depends_on_its_rank_is_imported_by_each(start: Start, tmp_p
     assert sorted(results[-2:]) == [[[rank] * 4, ["lib_plain"]] for rank in "01"]
 
 
-@pytest.mark.sampled(count=1)
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize("rank_is_known", [False, True])
@@ -230,7 +229,6 @@ def test_import_after_a_change_of_its_surroundings_is_repeated(start, tmp_path, 
     assert Job(start, script).restart()[1] == [under_python(tmp_path), ["lib_before"]]
 
 
-@pytest.mark.sampled(count=1)
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize(
@@ -285,7 +283,6 @@ LOG.propagate = False
 """
 
 
-@pytest.mark.sampled(count=1)
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize(
@@ -322,7 +319,6 @@ def test_loggers_are_configured_as_under_python(start: Start, tmp_path: Path, be
     assert job.restart()[1] == [under_python(tmp_path), ["lib_a", "lib_b"]]
 
 
-@pytest.mark.sampled(count=1)
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize(
