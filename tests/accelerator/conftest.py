@@ -22,6 +22,10 @@ def pytest_ignore_collect(collection_path):
     return None
 
 
+def pytest_itemcollected(item):
+    item.add_marker(pytest.mark.xdist_group("device"))  # one parent loads torch for all
+
+
 @pytest.fixture(scope="session", autouse=True)
 def device_server():
     server = Server()

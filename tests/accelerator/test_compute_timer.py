@@ -36,6 +36,7 @@ def shown(run: outrider.Run):
     return cell
 
 
+@pytest.mark.slow
 def test_own_work_leaves_out_the_gathers_of_fsdp2_in_a_pipeline_or_not() -> None:
     from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
     from torch.distributed.pipelining import PipelineStage, ScheduleGPipe

@@ -15,6 +15,7 @@ from alerts.schedulers.slurm_api import make_api
 from alerts.webhook_schema import Data
 from drills.chaos.models.slurm_model import SlurmModel
 from drills.harness.slurm import SlurmCluster
+from drills.harness.virtual_time import VirtualLoop
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import Replace
 
@@ -84,7 +85,12 @@ def slurm(request, tmp_path, monkeypatch):
         shutil.rmtree(cluster.folder, ignore_errors=True)
 
 
-async def test_a_job_and_its_nodes_go_through_the_same_states(slurm):
+def test_a_job_and_its_nodes_go_through_the_same_states(slurm):
+    run = asyncio.run if isinstance(slurm, RealSlurm) else VirtualLoop().run
+    run(go_through_the_states(slurm))
+
+
+async def go_through_the_states(slurm):
     running = asyncio.create_task(slurm.run())
     scheduler = slurm.scheduler
     number = slurm.submit()
@@ -130,3 +136,4 @@ async def test_a_job_and_its_nodes_go_through_the_same_states(slurm):
     assert await restart(5, 3) == "job_over"
     assert (await scheduler.job("j", "999")).state == "gone"
     running.cancel()
+    await asyncio.wait([running])

@@ -18,7 +18,7 @@ def decisions(seed, share_of_changes):
     return sorted(filter(None, map(essence, day.cluster.out)))
 
 
-@pytest.mark.slow(quick=list(map(str, range(10))))
+@pytest.mark.slow(quick=list(map(str, range(6))))
 @pytest.mark.parametrize("seed", range(40))
 def test_the_decisions_do_not_depend_on_when_the_leader_changes(seed):
     steady = decisions(seed, 0.0)

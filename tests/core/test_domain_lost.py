@@ -105,6 +105,7 @@ def test_waits_for_the_hard_limit_without_a_second_layer_of_evidence() -> None:
     assert 34.0 <= restart.t - start <= 38.0
 
 
+@pytest.mark.slow(quick=["0"])
 @pytest.mark.parametrize("errors", [0, 1, 2])
 def test_silent_rack_causes_no_restart_while_the_job_makes_steps(errors: int) -> None:
     cluster = Cluster(fleet=racks())

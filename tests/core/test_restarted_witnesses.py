@@ -28,6 +28,7 @@ def run_with_restarts(cluster: Cluster, restarts: Restarts, fault_t: float, unti
     cluster.run(fault_t + until - cluster.now)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(restarts=RESTARTS, has_job=st.booleans())
 def test_a_lost_node_is_confirmed(restarts: Restarts, has_job: bool) -> None:

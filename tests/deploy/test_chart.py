@@ -112,6 +112,7 @@ def test_every_service_is_scraped(ledger: dict[str, Any]) -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("config", ["", '[alerts]  # mine\ndeadman = "x"\n', "[alerts.repair]\n"])
 def test_the_deliverer_has_metrics_whatever_the_sites_configuration(config: str) -> None:
     alerts = tomllib.loads(settings(render(ALL | {"config": config})))["alerts"]

@@ -431,6 +431,7 @@ def test_slow_ranks_of_other_gpus_drain_nothing(
     assert fixture.live(fixture.signals + slow_ranks(*ranks)(fixture.signals)).response == "page"
 
 
+@pytest.mark.slow
 def test_one_job_that_repeats_its_error_drains_nothing(tmp_path: Path) -> None:
     fixture = kernel_log("one interpreter, one unit of the die", tmp_path)
     attempts = each_error_ends_a_job(fixture.signals, one_job=True)

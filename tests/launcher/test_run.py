@@ -277,6 +277,7 @@ def test_module_that_a_fork_would_break_is_left_to_the_ranks(
     assert "eager: imported by each rank itself" in errors
 
 
+@pytest.mark.slow
 def test_spare_that_comes_after_the_end_of_its_job_ends_well(start: Start) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

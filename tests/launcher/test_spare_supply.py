@@ -39,6 +39,7 @@ def write(path: Path, content: bytes = b"code", mode: int = 0o644) -> Path:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_spare_starts_with_the_imports_and_caches_of_the_job(start: Start, tmp_path, monkeypatch):
     install(tmp_path, a="")

@@ -15,9 +15,7 @@ from drills.simulate.episode import T0
 from drills.simulate.scoring import score_outrider
 
 
-@pytest.mark.slow(
-    quick=["gpu.fallen_off_bus", "job.loss_nan", "nic.down", "node.lost", "storage.hang"]
-)
+@pytest.mark.slow(quick=["gpu.fallen_off_bus", "nic.down", "node.lost"])
 @pytest.mark.parametrize("fault", sorted(faults.SCRIPTS))
 def test_a_simulated_fault(fault):
     rack = tuple(range(8))

@@ -54,6 +54,7 @@ def test_json_has_the_documented_keys() -> None:
     assert result["ettr"] > max(baseline["ettr"] for baseline in baselines.values())
 
 
+@pytest.mark.slow
 def test_the_result_depends_on_the_seed_only() -> None:
     first, again, other = (run(f"--nodes 48 --days 10 --seed {seed} --json") for seed in (1, 1, 2))
     assert first == again != other

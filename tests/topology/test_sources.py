@@ -283,6 +283,7 @@ KUBERNETES = {
 LLDP = {"lldp": {"interface": {"eth1": {"chassis": {"leaf1": {"id": {"value": "x"}}}}}}}
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(
     max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None

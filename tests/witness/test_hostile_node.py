@@ -28,8 +28,8 @@ A_SEED = 500
 LOST_GPU = Signal(t=0.0, kind="xid", node="n4", gpu=0, value=79)
 
 
-@pytest.mark.slow(quick=["1"])
-@pytest.mark.sampled(count=2)
+@pytest.mark.slow
+@pytest.mark.sampled(count=3)
 @pytest.mark.parametrize("seed", range(math.ceil(REQUESTS / A_SEED)))
 async def test_no_request_of_one_node_harms_others(tmp_path: Path, seed: int) -> None:
     style = STYLES[seed % len(STYLES)]
