@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import click
 from aiohttp import web
 from msgspec.structs import replace
 
@@ -506,7 +507,7 @@ class DemoServices:
             if now >= next_t:
                 next_t = now + self._fleet.chance.uniform(*FAULT_SECONDS)
                 with contextlib.suppress(IndexError):  # every job waits for a restart
-                    print(f"demo: {self._fleet.break_something()}", flush=True)
+                    click.echo(f"demo: {self._fleet.break_something()}")
 
     async def _release(self, node: str) -> None:
         with contextlib.suppress(DrillError):

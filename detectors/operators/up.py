@@ -323,11 +323,11 @@ def main(arguments: list[str]) -> int:
         return run_service(name, arguments[1] if len(arguments) > 1 else None)
     except OutriderError as error:
         for line in str(error).splitlines():
-            print(f"outrider: {name}: {line}", file=sys.stderr)
+            click.echo(f"outrider: {name}: {line}", err=True)
         # Anything else may pass: a ledger that is away, a port that another process still has.
         return BAD_SETTINGS if isinstance(error, InputError | MissingExtraError) else 1
     except LedgerReplacedError as error:
-        print(f"outrider: {name}: {error}", file=sys.stderr)
+        click.echo(f"outrider: {name}: {error}", err=True)
         return 1  # it is started again
 
 

@@ -45,6 +45,8 @@ def set_up_logs(level: int = logging.INFO) -> None:
             else structlog.processors.JSONRenderer(default=str),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(level),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
+        # One write for each line, because services share the stream. Under PYTHONUNBUFFERED, the
+        # default logger writes a line's end by itself, and another line could come before it.
+        logger_factory=structlog.WriteLoggerFactory(sys.stderr),
         cache_logger_on_first_use=True,
     )
