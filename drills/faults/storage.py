@@ -3,12 +3,16 @@
 import asyncio
 import random
 import time
+from typing import Final
 
 from drills.faults.gpus import xid_79
 from drills.faults.kind import kind
 from drills.harness.disk import Disk
 from drills.harness.processes import JOB_UP_SECONDS, DrillError, until
 from drills.harness.training.campaign_cluster import CampaignCluster
+
+#: A hang that is not reported for all nodes at its end is kept up for this long, seconds.
+REPORT_SECONDS: Final = 1.0
 
 
 def _disk(c: CampaignCluster) -> Disk:
@@ -41,15 +45,18 @@ async def disk_full(c: CampaignCluster, _chance: random.Random) -> float:
 )
 async def disk_hung(c: CampaignCluster, _chance: random.Random) -> float:
     now = time.monotonic()
-    _disk(c).freeze(6.0)
-    await asyncio.sleep(7.0)
-    texts = [
-        incident.explanation
-        for incident in await c.list_incidents()
-        if incident.fault == "storage.hang" and incident.times.get("confirmed", 0.0) > now
-    ]
-    if not any(f"{len(c.nodes)} nodes" in text for text in texts):
-        raise DrillError(f"it hung on all nodes, but the incidents say: {texts}")
+
+    async def is_reported() -> bool:
+        return any(
+            f"{len(c.nodes)} nodes" in incident.explanation
+            for incident in await c.list_incidents()
+            if incident.fault == "storage.hang" and incident.times.get("confirmed", 0.0) > now
+        )
+
+    async with _disk(c).frozen():
+        await asyncio.sleep(6.0)
+        await until(is_reported, "no incident says that it hangs on all nodes", REPORT_SECONDS)
+    await asyncio.sleep(1.0)
     return now
 
 

@@ -4,9 +4,11 @@ It is ext4 in a file, mounted in a mount namespace of this process and its child
 removes it when they have ended.
 """
 
+import asyncio
 import contextlib
 import os
 import subprocess
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
@@ -90,22 +92,21 @@ class Disk:
         """Remove what `fill` wrote."""
         self._filler.unlink(missing_ok=True)
 
-    def freeze(self, seconds: float) -> None:
-        """Let all writers wait in the kernel for some time.
+    @contextlib.asynccontextmanager
+    async def frozen(self) -> AsyncIterator[None]:
+        """Let all writers wait in the kernel.
 
-        A separate process ends it in any case: processes that wait for a frozen file system
-        cannot be killed.
+        A separate process ends that when its input closes, so also if the drill is killed:
+        processes that wait for a frozen file system cannot be killed.
         """
-        subprocess.Popen(
-            [
-                "sh",
-                "-c",
-                'fsfreeze -f "$0" && sleep "$1"; fsfreeze -u "$0"',
-                self.folder,
-                str(seconds),
-            ],
-            stdin=subprocess.DEVNULL,
+        freezer = await asyncio.create_subprocess_exec(
+            *("sh", "-c", 'fsfreeze -f "$0" && cat; fsfreeze -u "$0"', str(self.folder)),
+            stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
         )
+        try:
+            yield
+        finally:
+            await freezer.communicate(b"\n")

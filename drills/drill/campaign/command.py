@@ -57,6 +57,8 @@ GAP_SECONDS: Final = (0.5, 2.0)
 CALM_SECONDS: Final = 1.5
 #: A busy machine may take this many times as long as a kind's limit.
 LENIENCY: Final = 3.0
+#: Longest wait for three more steps after a recovery, seconds; twice as long after a failed one.
+NEXT_STEPS_SECONDS: Final = 10.0
 #: States of an incident that is not confirmed.
 UNVERIFIED: Final = ("suspected", "refuted")
 
@@ -147,7 +149,8 @@ class Campaign:
         incident = await self._confirmed(kind, began + limit) if kind.faults else None
         if kind.faults and incident is None:
             failures.append(f"{' or '.join(kind.faults)} was not confirmed")
-        if not await self._wait_for_steps(3, 20.0 if failures else 10.0, CALM_SECONDS):
+        seconds = NEXT_STEPS_SECONDS * (2 if failures else 1)
+        if not await self._wait_for_steps(3, seconds, CALM_SECONDS):
             failures.append("the job makes no steps")
         else:
             await cluster.repair()
