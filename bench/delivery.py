@@ -86,7 +86,7 @@ class DeliveryBench:
                 ledger=self.section.path, url=self.receiver.url, secret=self.secret
             )
             await self.deliver(
-                text.replace("lease_seconds = 0.5", "lease_seconds = 3.0").replace(
+                text.replace("lease_seconds = 60", "lease_seconds = 3.0").replace(
                     "poll_seconds = 0.01", "poll_seconds = 0.05"
                 )
             )

@@ -32,7 +32,7 @@ for _ in sys.stdin:
 CONFIG = """
 [ledger]
 path = "{ledger}"
-lease_seconds = 0.5
+lease_seconds = 60
 
 [alerts]
 poll_seconds = 0.01
@@ -97,17 +97,20 @@ async def run_kill_loop(
     assert fork_server.stdout is not None
     try:
         for number in range(kills + 1):
+            before = len(receiver.got)
             fork_server.stdin.write(b"\n")
-            pid = int(await asyncio.wait_for(fork_server.stdout.readline(), 30))
+            pid = int(await fork_server.stdout.readline())
             if number < kills:
                 await _put_chain(leader, number, outcome)
-                await asyncio.sleep(chance.uniform(0.0, 0.12))
+                # Counted in requests, so that a slow machine kills deliverers at work too.
+                await _wait_for_requests(leader, receiver, before + chance.randrange(4))
+                await asyncio.sleep(chance.uniform(0.0, 0.02))
                 os.kill(pid, signal.SIGKILL)
                 outcome.kills += 1
             else:
                 await _finish(leader, receiver, outcome)
                 os.kill(pid, signal.SIGTERM)
-            assert await asyncio.wait_for(fork_server.stdout.readline(), 10) == b"ended\n"
+            assert await fork_server.stdout.readline() == b"ended\n"
             await _confirm_snapshots(leader)
             if (holder := await leader.ledger.holder("deliverer")) is not None:
                 await leader.ledger.resign(
@@ -115,7 +118,7 @@ async def run_kill_loop(
                 )  # do not wait for the lease to expire
     finally:
         fork_server.stdin.close()
-        await asyncio.wait_for(fork_server.wait(), 10)
+        await asyncio.wait_for(fork_server.wait(), 120)
     _evaluate(receiver, outcome)
     return outcome
 
@@ -142,10 +145,15 @@ async def _confirm_snapshots(leader: Leader) -> None:
         await leader.confirm_snapshot(found.id)
 
 
+async def _wait_for_requests(leader: Leader, receiver: Receiver, count: int) -> None:
+    async with asyncio.timeout(120):
+        while len(receiver.got) < count:
+            await _confirm_snapshots(leader)
+            await asyncio.sleep(0.005)
+
+
 async def _finish(leader: Leader, receiver: Receiver, outcome: Outcome) -> None:
-    # On a busy machine most deliverers are killed before their first delivery, so the last
-    # one has nearly everything to do.
-    async with asyncio.timeout(60 + len(outcome.put) / 20):
+    async with asyncio.timeout(120 + len(outcome.put)):
         while not set(outcome.put) <= receiver.effects.keys():
             await _confirm_snapshots(leader)
             await asyncio.sleep(0.05)
