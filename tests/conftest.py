@@ -19,7 +19,7 @@ from hypothesis.internal.conjecture import providers
 from drills.harness.etcd import EtcdCluster
 from drills.harness.processes import ChildProcesses, answers
 
-pytest_plugins = ["pytester", "support.suites"]
+pytest_plugins = ["pytester", "support.suites", "support.time_limits"]
 
 # How fast examples run depends on the machine, not on the code. A run has the same examples as the
 # one before, so that a failure comes from a change; HYPOTHESIS_PROFILE=explore tries new ones.
@@ -111,5 +111,5 @@ def running_etcd(folder: Path) -> Iterator[str]:
     with ChildProcesses(folder) as processes:
         processes.start("etcd", *cluster.commands["e1"])
         url = cluster.endpoints["e1"]
-        processes.until(lambda: answers(f"{url}/health"), "etcd does not start", 20.0)
+        processes.until(lambda: answers(f"{url}/health"), "etcd does not start")
         yield url

@@ -89,7 +89,11 @@ async def start_kube(tmp_path: Path) -> AsyncIterator[Callable[..., object]]:
         server = TestServer(kube.application())
         await server.start_server()
         target = KubernetesTarget(
-            name="k", url=str(server.make_url("")), token_file=str(token), **settings
+            name="k",
+            url=str(server.make_url("")),
+            token_file=str(token),
+            timeout_seconds=60.0,
+            **settings,
         )
         scheduler = KubernetesScheduler(target)
         await scheduler.open()

@@ -74,7 +74,9 @@ def texts(value: object) -> Iterator[str]:
 async def notify(folder, address: str, sent: Page) -> None:
     (path := folder / "urls").write_text(address)
     path.chmod(0o600)
-    sender = NotifySender(NotifyTarget(name="n", url_file=str(path)), AlertsConfig(), None, "c")
+    sender = NotifySender(
+        NotifyTarget(name="n", url_file=str(path), timeout_seconds=60.0), AlertsConfig(), None, "c"
+    )
     await sender._notify(sent, "row")
 
 

@@ -45,7 +45,9 @@ async def use_all_operations(
     kube = Kube(kind, ["n1", "n2", "n9"], ["n1", "n2"], queue=queue)
     server = TestServer(kube.application())
     await server.start_server()
-    target = KubernetesTarget(name="k", url=str(server.make_url("")), token_file=token)
+    target = KubernetesTarget(
+        name="k", url=str(server.make_url("")), token_file=token, timeout_seconds=60.0
+    )
     scheduler = KubernetesScheduler(target)
     await scheduler.open()
 

@@ -36,6 +36,7 @@ kmsg_path = "kmsg"
 name = "hook"
 url = "{receiver.url}"
 secret_files = ["{secret_file}"]
+timeout_seconds = 60
 """)
 
     def received(kind):

@@ -31,7 +31,9 @@ async def nodes_of(description: str, status: int, answer: str) -> SchedulerError
     application.router.add_get("/openapi/v3", describe)
     application.router.add_get("/slurm/v0.0.40/nodes", nodes)
     async with TestServer(application) as server:
-        api = RestApi(SlurmTarget(name="s", url=str(server.make_url("")), scontrol=""))
+        api = RestApi(
+            SlurmTarget(name="s", url=str(server.make_url("")), scontrol="", timeout_seconds=60.0)
+        )
         await api.open()
         try:
             return await api.nodes()
@@ -153,7 +155,7 @@ async def test_an_empty_json_answer_is_confirmed_without_json(tmp_path, message,
     program.write_text(f'#!/bin/sh\n[ "$1" = --json ] && {empty} && exit\necho "{message}"; exit 1')
     program.chmod(0o755)
     with pytest.raises(SchedulerError) as caught:
-        await ScontrolApi(SlurmTarget(name="s", scontrol=str(program))).job(3)
+        await ScontrolApi(SlurmTarget(name="s", scontrol=str(program), timeout_seconds=60.0)).job(3)
     assert caught.value.code == code
 
 

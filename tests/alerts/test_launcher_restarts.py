@@ -37,7 +37,9 @@ async def receiver(serve) -> Receiver:
 
 @pytest.fixture
 def scheduler_webhook(secret_file: str, receiver: Receiver) -> Target:
-    return Target(name="scheduler", url=receiver.url, secret_files=(secret_file,))
+    return Target(
+        name="scheduler", url=receiver.url, secret_files=(secret_file,), timeout_seconds=60.0
+    )
 
 
 async def deliver(leader: Leader, *targets: Target, start_seconds: float = 600.0) -> asyncio.Task:

@@ -46,7 +46,9 @@ async def service(monkeypatch):
 def sender(folder, *addresses):
     (path := folder / "urls").write_text("\n".join(addresses))
     path.chmod(0o600)
-    return NotifySender(NotifyTarget(name="n", url_file=str(path)), AlertsConfig(), None, "c")
+    return NotifySender(
+        NotifyTarget(name="n", url_file=str(path), timeout_seconds=60.0), AlertsConfig(), None, "c"
+    )
 
 
 async def test_pagerduty_gets_one_alert_within_its_limit_that_the_end_resolves(service, tmp_path):

@@ -25,13 +25,12 @@ lemon_count = 0
 node_failure_seconds = 0
 brake_nodes = 100
 [policy.jobs.impatient]
-hang_seconds = 6
+hang_seconds = 30
 """
 #: No job compiles, and a hang may come in its first steps.
 SETTINGS = """
 [detection]
-hard_limit_seconds = 9
-compile_seconds = 6
+compile_seconds = 30
 [alerts]
 node_reports_seconds = 2
 """

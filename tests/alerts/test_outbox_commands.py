@@ -240,7 +240,7 @@ async def test_notifies_owner_of_own_jobs_only(leader: Leader, urls: Path) -> No
     )
     fake = FakeNotifier()
     owner = NotifySender(
-        NotifyTarget(name="owner", url_file=str(urls), jobs=("llm*",)),
+        NotifyTarget(name="owner", url_file=str(urls), jobs=("llm*",), timeout_seconds=60.0),
         AlertsConfig(),
         leader.ledger,
         "site",
@@ -264,7 +264,7 @@ async def test_reports_line_of_invalid_address_without_showing_it(
     urls.write_text("bad-secret://x\n")
     with pytest.raises(InputError, match=":1") as caught:
         NotifySender(
-            NotifyTarget(name="o", url_file=str(urls)),
+            NotifyTarget(name="o", url_file=str(urls), timeout_seconds=60.0),
             AlertsConfig(),
             leader.ledger,
             "site",
@@ -288,7 +288,10 @@ async def test_real_apprise_posts_to_a_receiver(leader: Leader, urls: Path) -> N
     async with TestServer(application) as server:
         urls.write_text(f"json://127.0.0.1:{server.port}/\n")
         sender = NotifySender(
-            NotifyTarget(name="o", url_file=str(urls)), AlertsConfig(), leader.ledger, "site"
+            NotifyTarget(name="o", url_file=str(urls), timeout_seconds=60.0),
+            AlertsConfig(),
+            leader.ledger,
+            "site",
         )
         attempt = await sender.send(row("r", "incident.confirmed", incident="i1"), 0.0)
     assert attempt.outcome == "accepted"

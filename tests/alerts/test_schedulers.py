@@ -259,7 +259,12 @@ async def stage(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
         token.write_text(TOKEN)
         token.chmod(0o600)
         made = KubernetesScheduler(
-            KubernetesTarget(name="kube", url=str(server.make_url("")), token_file=str(token))
+            KubernetesTarget(
+                name="kube",
+                url=str(server.make_url("")),
+                token_file=str(token),
+                timeout_seconds=60.0,
+            )
         )
     await made.open()
     yield Stage(made, world)
@@ -993,7 +998,9 @@ async def test_slurm_restarts_for_the_submitter_root_and_old_agents(
 ) -> None:
     slurm = FakeSlurm(tmp_path)
     slurm.one = replace(slurm.one, user=1000)
-    target = SlurmTarget(name="slurm", rank_map_dir=str(tmp_path), check_user=check)
+    target = SlurmTarget(
+        name="slurm", rank_map_dir=str(tmp_path), check_user=check, timeout_seconds=60.0
+    )
     await SlurmScheduler(target, slurm).restart(msgspec.structs.replace(RESTART, user=user))
     assert slurm.restarts() == 1
 

@@ -82,6 +82,7 @@ async def scheduler(
         name="slurm",
         rank_map_dir=str(slurm.folder / "ranks"),
         settle_seconds=120.0,
+        start_seconds=240.0,
         timeout_seconds=60.0,
         **rest,
     )
@@ -93,6 +94,22 @@ async def scheduler(
 
 def order(fence: int, **more: object) -> Data:
     return Data(fence=fence, incident="i1", fault="node.lost", explanation="gpu1 is silent", **more)
+
+
+def keep_pace_with_slurm(scheduler, job, *, any_nodes_fit):
+    """Shorten the wait for a start. Its time is the sum of its pauses, which wait for Slurm."""
+
+    async def has_decided():
+        found = await scheduler._api.job(job)
+        may_start = found.reason == "BeginTime" or (any_nodes_fit and not found.required)
+        return "PENDING" not in found.states or found.held or not may_start
+
+    async def pause(seconds):
+        await asyncio.sleep(seconds)
+        await until(has_decided)
+
+    scheduler._target = msgspec.structs.replace(scheduler._target, start_seconds=3)
+    scheduler._sleep = pause
 
 
 def places(out: Path, attempt: int) -> list[str]:
@@ -303,7 +320,11 @@ async def test_reports_and_retries_wrong_token(slurm: SlurmCluster, tmp_path: Pa
     token = tmp_path / "token"
     token.write_text("not.a.token")
     token.chmod(0o600)
-    api = RestApi(SlurmTarget(name="s", url=slurm.rest, token_file=str(token), scontrol=""))
+    api = RestApi(
+        SlurmTarget(
+            name="s", url=slurm.rest, token_file=str(token), scontrol="", timeout_seconds=60.0
+        )
+    )
     await api.open()
     try:
         with pytest.raises(SchedulerError) as caught:
@@ -408,7 +429,6 @@ async def test_slurm_chooses_where_the_first_choice_does_not_fit(
     slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path, fits: bool
 ) -> None:
     """Only Slurm knows what a job needs; here the replacement lacks a feature."""
-    scheduler._target = msgspec.structs.replace(scheduler._target, start_seconds=9 if fits else 1)
     good = "gpu[0,3]" if fits else "gpu0"
     slurm.scontrol("update", f"NodeName={good}", "AvailableFeatures=fast", "ActiveFeatures=fast")
     script = slurm.folder / "job.sh"
@@ -416,6 +436,7 @@ async def test_slurm_chooses_where_the_first_choice_does_not_fit(
     options = ("-wgpu0", "-Cfast", "-xgpu1", "--comment=paper run 7", "--requeue", "--job-name=j2")
     job = slurm.sbatch("-N1", *options, f"--output={tmp_path}/log", str(script))
     restart = order(5, job=str(job), attempt=1, replace=(Replace(slot=0, from_="gpu0", to=None),))
+    keep_pace_with_slurm(scheduler, job, any_nodes_fit=fits)
     try:
         await until(lambda: places(tmp_path, 1) == ["gpu0"])
         if fits:
@@ -439,7 +460,6 @@ async def test_slurm_chooses_where_the_first_choice_does_not_fit(
 @one_setup
 @pytest.mark.parametrize("scheduler", ["scontrol"], indirect=True)
 async def test_a_job_waits_in_the_queue_for_a_node_of_its_reservation(slurm, scheduler, tmp_path):
-    scheduler._target = msgspec.structs.replace(scheduler._target, start_seconds=1)
     when = ("StartTime=now", "Duration=60", "Users=root")
     slurm.scontrol("create", "ReservationName=big", "Nodes=gpu[0-2]", *when)
     options = ("--reservation=big", "--requeue", f"--output={tmp_path}/log")
@@ -448,6 +468,7 @@ async def test_a_job_waits_in_the_queue_for_a_node_of_its_reservation(slurm, sch
     script.write_text(script_text(slurm.folder / "ranks", tmp_path))
     job = slurm.sbatch("-N2", "--ntasks-per-node=1", "-wgpu[0-1]", *options, str(script))
     move = (Replace(slot=0, from_="gpu0"),)
+    keep_pace_with_slurm(scheduler, job, any_nodes_fit=False)
     try:
         await until(lambda: places(tmp_path, 1) == ["gpu0", "gpu1"])
         with pytest.raises(SchedulerError, match="waits in the queue"):
@@ -549,7 +570,7 @@ async def test_a_job_runs_again_within_one_block(
     blocks = "BlockName=a Nodes=gpu[0-3]\nBlockName=b Nodes=gpu[4-7]\nBlockSizes=4\n"
     with running_slurm("newer", 8, blocks) as slurm:
         monkeypatch.setenv("SLURM_CONF", str(slurm.folder / "slurm.conf"))
-        target = SlurmTarget(name="slurm", rank_map_dir=str(tmp_path / "ranks"), start_seconds=9)
+        target = SlurmTarget(name="slurm", rank_map_dir=str(tmp_path / "ranks"), timeout_seconds=60)
         scheduler = SlurmScheduler(target, make_api(target))
         drained = "gpu5" if has_room else "gpu[4-5]"
         slurm.scontrol("update", f"NodeName={drained}", "State=DRAIN", "Reason=new disk")
@@ -558,6 +579,7 @@ async def test_a_job_runs_again_within_one_block(
         options = ("-N2", "--ntasks-per-node=1", "-wgpu[6-7]", "--requeue", "--job-name=j2")
         job = slurm.sbatch(*options, f"--output={tmp_path}/log", str(script))
         replace = (Replace(slot=1, from_="gpu7", to=None),)
+        keep_pace_with_slurm(scheduler, job, any_nodes_fit=True)
         try:
             await until(lambda: places(tmp_path, 1) == ["gpu6", "gpu7"])
             done = await scheduler.restart(order(5, job="j2", attempt=1, replace=replace))

@@ -44,7 +44,11 @@ async def serve_tls() -> AsyncIterator[Callable]:
 
 async def send(url: str, authority: Path | None, secret_file: str) -> tuple[str, str]:
     target = Target(
-        name="t", url=url, secret_files=(secret_file,), ca_file=str(authority) if authority else ""
+        name="t",
+        url=url,
+        secret_files=(secret_file,),
+        ca_file=str(authority) if authority else "",
+        timeout_seconds=60.0,
     )
     sender = WebhookSender(target, Redactor())
     await sender.open()
@@ -84,7 +88,10 @@ async def test_reloads_replaced_authority(tmp_path: Path, serve_tls, secret_file
     ca, other = authority(tmp_path, "ours"), authority(tmp_path, "other")
     url = await serve_tls(signed(tmp_path, other)[0])
     sender = WebhookSender(
-        Target(name="t", url=url, secret_files=(secret_file,), ca_file=str(ca)), Redactor()
+        Target(
+            name="t", url=url, secret_files=(secret_file,), ca_file=str(ca), timeout_seconds=60.0
+        ),
+        Redactor(),
     )
     await sender.open()
     try:

@@ -42,7 +42,9 @@ class ModelledSlurm:
 class RealSlurm:
     def __init__(self, cluster):
         self.cluster = cluster
-        target = SlurmTarget(name="slurm", rank_map_dir=str(cluster.folder / "ranks"))
+        target = SlurmTarget(
+            name="slurm", rank_map_dir=str(cluster.folder / "ranks"), timeout_seconds=60.0
+        )
         self.api = make_api(target)
         self.scheduler = SlurmScheduler(target, self.api)
 

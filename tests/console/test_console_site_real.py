@@ -3,8 +3,6 @@
 import json
 import os
 import signal
-import subprocess
-import sys
 import time
 import urllib.request
 from collections.abc import Iterator
@@ -12,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support import in_process
 
 from drills.harness.settings import free_members, watch_settings
 from drills.harness.site_processes import SiteProcesses
@@ -38,7 +37,7 @@ mode = "advise"
 [fleet]
 spares = ["n5"]
 {nodes}
-{watch_settings(folder, free_members(3), "lease_seconds = 1.0")}""")
+{watch_settings(folder, free_members(3))}""")
     return path
 
 
@@ -140,9 +139,8 @@ def test_leader_acts_on_approval_after_witness_is_killed(
     assert person.console_errors() == []
 
 
-def outrider(path: Path, *words: str) -> "subprocess.CompletedProcess[str]":
-    command = [sys.executable, "-m", "outrider.cli.shell", *words, "--config", str(path)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=120)
+def outrider(path, *words):
+    return in_process.outrider(*words, "--config", path)
 
 
 def test_a_job_that_stands_is_shown_as_such_and_a_failed_restart_says_so(

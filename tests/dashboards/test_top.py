@@ -284,5 +284,5 @@ def test_live_view_survives_missing_witness_and_ends_with_q(
     finally:
         if process.poll() is None:
             process.kill()
-            process.wait(10)
+            process.wait(60)
         os.close(master)

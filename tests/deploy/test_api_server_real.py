@@ -24,6 +24,7 @@ from alerts.registry import make_senders
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import KubeApi
 from alerts.schedulers.kube_objects import Owner
+from alerts.schedulers.kube_pods import JobPods
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.schedulers.node_reports import read_kubernetes
 from alerts.webhook_schema import Data
@@ -74,6 +75,7 @@ class ApiServer:
             url=f"https://127.0.0.1:{self.port}",
             token_file=f"{folder}/token",
             ca_file=f"{folder}/apiserver.crt",
+            timeout_seconds=60.0,
         )
 
     def shell(self, command: str, given: object = None) -> str:
@@ -473,11 +475,19 @@ async def test_a_job_runs_again_after_a_lost_node(job: RunningJob, pods: int, sp
 
 
 async def test_a_job_that_finds_no_node_is_reported_in_the_schedulers_words(
-    job: RunningJob,
+    job: RunningJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    watch_start = JobPods.watch_start
+
+    async def watch_once_all_pods_are_decided(*arguments):
+        while not (await job.nodes() and "Unschedulable" in str(await job.pods())):
+            await asyncio.sleep(0.1)
+        return await watch_start(*arguments)
+
+    monkeypatch.setattr(JobPods, "watch_start", watch_once_all_pods_are_decided)
     await job.submit(2, 2)
     with pytest.raises(SchedulerError, match=r"Unschedulable: 0/\d+ nodes are available") as caught:
-        await job.lose_a_node(start_seconds=8)
+        await job.lose_a_node(start_seconds=0.1)
     assert (caught.value.code, caught.value.again) == ("no_spare", False)
 
 

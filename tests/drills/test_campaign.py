@@ -6,12 +6,12 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
 from support.in_process import outrider
+from support.time_limits import PATIENT_OUTRIDER
 
 from drills.drill.campaign.command import choose_kinds, draw
 from drills.drill.campaign.results import (
@@ -198,7 +198,7 @@ def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
         faults.append("disk-hung")
     count = len(faults)
     out = tmp_path / "out"
-    command = [sys.executable, "-m", "outrider.cli.shell", "drill", "--campaign", str(count)]
+    command = [*PATIENT_OUTRIDER, "drill", "--campaign", str(count), "--hang-limit=120"]
     command += ["--fault", ",".join(faults), "--picture", str(tmp_path / "campaign.png")]
     command += ["--out", str(out), "--json"]
     programs = tmp_path / "programs"  # in the PATH of every process of the campaign

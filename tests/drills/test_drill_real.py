@@ -5,14 +5,14 @@ import os
 import re
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
+from support.time_limits import PATIENT_OUTRIDER
 
 pytestmark = pytest.mark.real
-OUTRIDER = [sys.executable, "-m", "outrider.cli.shell", "drill"]
+OUTRIDER = [*PATIENT_OUTRIDER, "drill"]
 
 
 def drill(*arguments: str, **kwargs) -> "subprocess.CompletedProcess[str]":

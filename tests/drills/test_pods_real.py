@@ -6,8 +6,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from support.time_limits import PATIENT_OUTRIDER
 
-from drills.harness.processes import OUTRIDER
 from testbed.pods.needs import missing_on_machine
 
 MISSING = missing_on_machine()
@@ -30,7 +30,7 @@ SECONDS = 900
 def test_a_job_with_default_settings_recovers_with_equal_losses(
     images: Path, tmp_path: Path
 ) -> None:
-    command = [*OUTRIDER, "drill", "--scheduler=kubernetes", f"--campaign={len(EXPECTED)}"]
+    command = [*PATIENT_OUTRIDER, "drill", "--scheduler=kubernetes", f"--campaign={len(EXPECTED)}"]
     command += [f"--fault={','.join(EXPECTED)}", "--hang-limit=60", f"--out={tmp_path}", "--json"]
     command.append(f"--images={images}")
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}

@@ -124,7 +124,7 @@ collectors = {{ processes = true, storage = true }}
 [collectors]
 ranks_of_socket = "{ranks_of_socket}"
 storage_interval_seconds = 1.0
-mounts = [{{ path = "{self.folder}/snapshots", server = "nfs1" }}]
+mounts = [{{ path = "{self.folder}/snapshots", server = "nfs1", deadline_seconds = 60 }}]
 [snapshots]
 root = "{self.folder}/snapshots"
 [policy]
@@ -132,6 +132,7 @@ root = "{self.folder}/snapshots"
 [[alerts.slurm]]
 name = "slurm"
 rank_map_dir = "{self.folder}/ranks"
+timeout_seconds = 60
 {self._settings}
 """
 

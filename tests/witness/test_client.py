@@ -38,7 +38,7 @@ def status_of(folder, *ports):
     )
     path = folder / "site.toml"
     path.write_text(f'[security]\nviewer_token_file = "{token}"\n{members}')
-    return Client(read_config(path), timeout_seconds=60.0).get("/v1/status")
+    return Client(read_config(path)).get("/v1/status")
 
 
 def test_another_program_is_skipped(tmp_path):

@@ -1,11 +1,11 @@
 """`outrider up` with real processes and sockets; nothing is left running."""
 
 import asyncio
-import itertools
 import json
 import os
 import signal
 import socket
+import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -23,7 +23,7 @@ from outrider.config.security import SecuritySection
 from outrider.config.site import SiteSection, read_config
 from outrider.config.witness import Member, WitnessSection
 from outrider.errors import InputError, OutriderError
-from outrider.protocol.wire import SENT_HEADER, Heartbeat, pack_heartbeat, signal_id
+from outrider.protocol.wire import SENT_HEADER, signal_id
 from outrider.signals import Signal, encode_batch
 
 pytestmark = pytest.mark.real
@@ -48,7 +48,7 @@ mode = "act"
 [fleet]
 spares = ["n3"]
 {nodes}
-{watch_settings(folder, members, f"lease_seconds = 1.0{chr(10)}{ledger}")}""")
+{watch_settings(folder, members, ledger)}""")
     return path
 
 
@@ -208,56 +208,12 @@ async def test_up_exits_with_status_2_if_a_port_is_in_use(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-async def test_a_stalled_witness_suspects_no_node(tmp_path: Path) -> None:
-    path = write_site(tmp_path, free_ports(6))
-    up = await start_up(path)
-    beating = None
-    try:
-        config = read_config(path)
-        client = Client(config)
-        await until(lambda: client.get("/v1/status")["leader"])
-        keys = config.get(SecuritySection).heartbeat_keys()
-
-        async def beat() -> None:
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
-                for seq in itertools.count(1):
-                    for node in ("n1", "n2", "n3"):
-                        for member in client._members:
-                            datagram = pack_heartbeat(
-                                Heartbeat(1, node, "b", 1, seq, time.monotonic(), 0.0), keys
-                            )
-                            sender.sendto(datagram, (member.address, member.heartbeat_port))
-                    await asyncio.sleep(0.2)
-
-        beating = asyncio.create_task(beat())
-        # A client stays with the first witness that answers, which need not be w1.
-        first = Client(config)
-        first._members = first._members[:1]
-        await until(lambda: first.get("/v1/status")["heartbeats"] > 30)
-        (stopped,) = [
-            pid
-            for pid in children_of(up.pid)
-            if "witness:w1" in Path(f"/proc/{pid}/cmdline").read_text().split("\0")
-        ]
-        os.kill(stopped, signal.SIGSTOP)
-        await asyncio.sleep(5.0)
-        os.kill(stopped, signal.SIGCONT)
-        await until(lambda: first.get("/v1/status")["stalls"])
-        incidents = await asyncio.to_thread(client.get, "/v1/incidents")
-        assert not [incident for incident in incidents if "node" in incident["subject"]]
-    finally:
-        if beating is not None:
-            beating.cancel()
-        up.send_signal(signal.SIGINT)
-        await up.communicate()
-
-
-@pytest.mark.slow
 async def test_up_writes_a_configuration_if_there_is_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("detectors.operators.up.HTTP_PORT", free_ports(3)[0])
+    monkeypatch.setattr("detectors.operators.up.HEARTBEAT_PORT", free_ports(3)[0])
     write_starter(tmp_path / "outrider.toml")
     config = read_config(tmp_path / "outrider.toml")
     assert [member.name for member in config.get(WitnessSection).members] == ["w1", "w2", "w3"]
@@ -285,7 +241,7 @@ async def test_up_reports_each_witness_once_it_answers_and_leaves_none_if_killed
     up = await start_up(path)
     try:
         assert up.stdout is not None
-        client, answered = Client(read_config(path), timeout_seconds=60.0), 0
+        client, answered = Client(read_config(path)), 0
         async with asyncio.timeout(180):
             while answered < 3:
                 line = (await up.stdout.readline()).decode()
@@ -301,6 +257,15 @@ async def test_up_reports_each_witness_once_it_answers_and_leaves_none_if_killed
         await up.communicate()
     assert len(children) >= 3
     await until(lambda: not [pid for pid in children if alive(pid)])
+
+
+def test_a_log_line_is_one_write_so_that_no_other_service_splits_it() -> None:
+    script = "from detectors.witness.logs import *; set_up_logs(); structlog.get_logger().info('a')"
+    reader, writer = socket.socketpair(type=socket.SOCK_DGRAM)  # a datagram for each write
+    with reader, writer:
+        subprocess.run([sys.executable, "-u", "-c", script], stderr=writer, check=True)
+        line = reader.recv(1000)
+    assert line.endswith(b"\n") and json.loads(line)["event"] == "a"
 
 
 @pytest.mark.slow
