@@ -141,6 +141,7 @@ class Live:
     prometheus: Prometheus
     began: float
     site: LiveSite
+    with_data: set[str] = field(default_factory=set)
 
     def ask(self, path: str, witness: str | None = None) -> Any:
         """Return a witness's answer; of a stream, its first message."""
@@ -165,9 +166,12 @@ class Live:
             expr = expr.replace(name, value)
         return filled(expr)
 
-    def over_the_run(self, expr: str) -> list[Any]:
-        """Return the series that the expression had at any second of the run."""
-        return with_numbers(self.prometheus.ask_range(expr, int(time.time() - self.began)))
+    def has_had_data(self, expr: str) -> bool:
+        """Return whether the expression had a value at any second of the run."""
+        seconds = int(time.time() - self.began)
+        if expr not in self.with_data and with_numbers(self.prometheus.ask_range(expr, seconds)):
+            self.with_data.add(expr)
+        return expr in self.with_data
 
 
 @contextlib.asynccontextmanager
@@ -219,7 +223,7 @@ async def _play(stage: DrillCluster, run: Live, awaited: Sequence[str]) -> None:
         deadline = time.monotonic() + DATA_SECONDS  # after it, the tests name what has no data
         for expr in awaited:
             while time.monotonic() < deadline and not await asyncio.to_thread(
-                run.over_the_run, expr
+                run.has_had_data, expr
             ):
                 await asyncio.sleep(0.5)
     finally:

@@ -124,7 +124,7 @@ def test_console_status_report_and_grafana_show_the_same_figures(run: Live) -> N
 )
 def test_every_expression_returns_data(run: Live, query: Expression) -> None:
     """Instant queries are evaluated at every second of the run."""
-    assert bool(run.over_the_run(query.filled)) == is_fed(query), query.filled
+    assert run.has_had_data(query.filled) == is_fed(query), query.filled
 
 
 @pytest.mark.parametrize("variable", CHOICES, ids=lambda choice: f"{choice.board}: {choice.name}")
@@ -146,7 +146,7 @@ def test_alerts_fire_for_open_faults_only(run: Live, key: str) -> None:
     confirmed = {"confirmed", "acting", "recovering", "resolved"}
 
     def agrees() -> bool:
-        has_fired = bool(run.over_the_run(_grafana(alert_name(key))))
+        has_fired = run.has_had_data(_grafana(alert_name(key)))
         incidents = [
             incident
             for incident in run.ask("/v1/incidents")
@@ -162,7 +162,7 @@ def test_alerts_fire_for_open_faults_only(run: Live, key: str) -> None:
 
 def test_alerts_about_outrider_itself(run: Live) -> None:
     own = [rule["title"] for rule in _rules() if "fault" not in rule["labels"]]
-    assert run.over_the_run(_grafana("OutriderAbsent")), "before the first scrape"
+    assert run.has_had_data(_grafana("OutriderAbsent")), "before the first scrape"
     deadline = time.monotonic() + 60
     while True:
         expected = {"OutriderPaused", "OutriderNoSpares", "OutriderWatchdog"}

@@ -30,7 +30,8 @@ PATH = "/opt/stand-ins:/opt/python/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 STAND_INS = {
     "ssh": f"""
         host=$(cat "$WORK/$1/pid"); shift
-        exec nsenter -t "$host" -n -m -u env -i PATH={PATH} WORK="$WORK" sh -c "$*"
+        # A node imports few of the modules that pip would compile.
+        exec nsenter -t "$host" -n -m -u env -i PATH={PATH} WORK="$WORK" PIP_COMPILE=0 sh -c "$*"
     """,
     "systemctl": r"""
         [ "$1" != stop ] || exec pkill --pidfile "/run/$2.pid"
