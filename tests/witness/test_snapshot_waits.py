@@ -146,6 +146,16 @@ async def test_other_and_outdated_reports_hold_nothing_back(
     assert await seconds_until_due(site, 20, **signal) == 5
 
 
+@pytest.mark.parametrize("ages", [(0, 2, 9), (0, 9, 2), (9, 2, 0)], ids=str)
+async def test_the_newest_progress_counts_in_whatever_order_reports_arrive(
+    site: Office, ages: tuple[int, ...]
+) -> None:
+    assert await seconds_until_due(site, 10, limit=10) is None
+    for age in ages:
+        report(site, observed_s=site.clock.monotonic() - age)
+    assert await seconds_until_due(site, 0) == 5
+
+
 @pytest.mark.parametrize(("writing", "due"), [(10, 15), (0, 1)])
 async def test_the_wait_holds_over_a_change_of_leader(
     site: Office, journal: Journal, writing: int, due: int
