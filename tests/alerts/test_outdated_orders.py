@@ -35,7 +35,14 @@ def test_an_order_is_dropped_once_its_job_trains_or_its_node_was_released(order,
     assert (outcome_if_outdated(order, council(**state)) is not None) is is_dropped
 
 
-@pytest.mark.parametrize(("newest", "is_dropped"), [(RESTART.decision_id, False), ("later", True)])
+@pytest.mark.parametrize(
+    ("newest", "is_dropped"),
+    [
+        (RESTART.decision_id, False),
+        ("later", True),
+        pytest.param("", False, id="migrated without its id"),
+    ],
+)
 def test_a_restart_is_dropped_once_another_has_replaced_it(newest, is_dropped):
     restart = {"attempt": 1, "incident": "i1", "decided_t": 0.0, "decision_id": newest}
     state = council(version=5, conditions=job_in("waiting"), jobs={"llm": {"restart": restart}})
