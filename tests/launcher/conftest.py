@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.launchers import RUN, Start, plain_environment
+from tests.support.launchers import NO_AGENT, RUN, Start, patient, plain_environment
 
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Start `outrider run OPTIONS script.py` with a given script."""
+    """Start `outrider run OPTIONS script.py` with a given script, and the limits of `patient`."""
     started = []
 
     def run(
@@ -22,11 +22,16 @@ def start(tmp_path: Path) -> Iterator[Start]:
         agent: str | None = str(tmp_path / "none"),
         snapshots: Path | None = None,
         variables: dict[str, str] | None = None,
+        limits: dict[str, float] | None = None,
+        startup: str = "",
     ) -> subprocess.Popen[str]:
         path = tmp_path / "script.py"
-        path.write_text(textwrap.dedent(script))
+        if not started or path.read_text() != textwrap.dedent(script):  # a rank may be reading it
+            path.write_text(textwrap.dedent(script))
         command = [*RUN, *options, str(path)]
         environment = plain_environment() | {"HOME": str(tmp_path / "home")} | (variables or {})
+        has_agent = "--watch" in options or (agent and Path(agent).exists())
+        environment |= patient(({} if has_agent else NO_AGENT) | (limits or {}), startup)
         if snapshots is not None:
             environment["OUTRIDER_SNAPSHOTS"] = str(snapshots)
         process = subprocess.Popen(

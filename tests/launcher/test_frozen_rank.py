@@ -1,11 +1,17 @@
 """A launcher without an agent is stopped while one of its ranks cannot react."""
 
+import os
 from pathlib import Path
 
 import pytest
+import torch
+from support import forked_attempts
 
+import outrider
+from outrider.launcher.rank_memory import STALLED_SECONDS
+from outrider.snapshots import raise_fence
 from outrider.snapshots.restore import newest_step
-from tests.support.launchers import Start
+from tests.support.launchers import Start, end
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
@@ -14,11 +20,9 @@ SCRIPT = """
     import torch
     import torch.distributed as dist
     import outrider
-    from outrider.sdk import overhead
     from outrider.sdk.save.step_copier import StepCopier
     from outrider.sdk.settings import Limits, RunOptions
 
-    overhead.FIRST_SECONDS = 600.0
     StepCopier.wanted_interval = lambda self: 1
     dist.init_process_group("gloo")
     rank, last_copy = dist.get_rank(), int(sys.argv[1])
@@ -26,9 +30,7 @@ SCRIPT = """
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     plan = RunOptions(always_copy=True, limits=Limits(stall_seconds=3600.0))
     run = outrider.attach(model=model, optimizer=optimizer, plan=plan)
-    if run.restore() is not None:
-        sys.stdout.write(f"rank {rank} has {model.weight.item()} after step {run.finished}\\n")
-        sys.exit(sys.stdout.flush())
+    run.restore()
     for number in range(4):
         is_copied = rank == 0 or number <= last_copy
         if not is_copied:
@@ -58,14 +60,26 @@ def test_its_newest_copy_becomes_a_snapshot(start: Start, tmp_path: Path, last_c
     root = tmp_path / "snapshots"
     options = ("--nproc-per-node", "2", "--shutdown-timeout", "1", "--preload=torch")
     given = {"arguments": (str(last_copy),), "agent": None, "snapshots": root}
-    process = start(SCRIPT, *options, **given)
+    limits = {"outrider.launcher.rank_memory:STALLED_SECONDS": STALLED_SECONDS}
+    process = start(SCRIPT, *options, **given, limits=limits)
     assert "frozen" in process.stdout.readline()
     process.terminate()
-    _, errors = process.communicate(timeout=240)
-    assert process.returncode == 143, errors
+    status, _, errors = end(process)
+    assert status == 143, errors
     (job,) = root.iterdir()
     assert newest_step(root, job.name) == last_copy, errors
 
-    output, errors = start(SCRIPT, *options, **given).communicate(timeout=240)
-    for rank in (0, 1):
-        assert f"rank {rank} has {10.0 * rank + last_copy} after step {last_copy}" in output, errors
+    def restore(record):
+        rank = int(os.environ["RANK"])
+        store = f"file://{tmp_path}/store"
+        torch.distributed.init_process_group("gloo", store, world_size=2, rank=rank)
+        model = torch.nn.Linear(1, 1, bias=False)
+        run = outrider.attach(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.0))
+        record([run.restore(), model.weight.item()])
+        torch.distributed.barrier()
+
+    place = {"OUTRIDER_JOB": job.name, "WORLD_SIZE": "2", "GLOO_SOCKET_IFNAME": "lo"}
+    place["OUTRIDER_FENCE"] = str(raise_fence(root, job.name, 9).fence)
+    waits = [forked_attempts.start(tmp_path, restore, RANK=rank, **place) for rank in "01"]
+    for rank, (_, found, lines) in enumerate([wait() for wait in waits]):
+        assert found == [[last_copy, 10.0 * rank + last_copy]], lines

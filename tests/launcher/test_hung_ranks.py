@@ -2,9 +2,9 @@
 
 import pytest
 
+from outrider.config.detection import DetectionSection
 from outrider.launcher.hung_ranks import describe_hang
-from outrider.launcher.step_pauses import StepPauses
-from tests.support.launchers import Start, end
+from outrider.launcher.step_pauses import PAUSE_SECONDS, StepPauses
 
 WAITS = '  File "/x/torch/autograd/graph.py", line 8 in _engine_run_backward\n'
 SAVES = '  File "/x/torch/distributed/checkpoint/filesystem.py", line 3 in _write_item\n'
@@ -36,23 +36,5 @@ def test_pause_is_reported_once_and_not_again_at_its_usual_length() -> None:
     assert [pauses.check(*moment) for moment in moments] == [0, 0, 33, 0, 0, 0, 161]
 
 
-@pytest.mark.slow
-@pytest.mark.real
-def test_watch_names_the_rank_that_sleeps(start: Start) -> None:
-    script = """
-        import time, torch
-        torch.distributed.init_process_group("gloo")
-        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
-        optimizer = torch.optim.SGD(model.parameters())
-        for step in range(160):
-            time.sleep(3600 if step == 150 and torch.distributed.get_rank() == 1 else 0.05)
-            model(torch.ones(2)).sum().backward()
-            optimizer.step()
-    """
-    process = start(script, "--watch", "--nproc-per-node=2", "--log-dir=logs", "--preload=torch")
-    first = next(line for line in process.stderr if "opened" in line or "no progress" in line)
-    assert "(job.hang) opened" in first
-    assert "the others wait for rank 1; stacks: rank 1: sleep (" in first
-    assert "the hang is in rank 1: the others wait" in process.stderr.readline()
-    process.terminate()
-    assert "the site's log: " in end(process)[2]
+def test_the_site_finds_a_hang_before_the_launcher_reports_a_pause() -> None:
+    assert DetectionSection().hang_seconds_min < PAUSE_SECONDS

@@ -13,7 +13,16 @@ import pytest
 from drills.harness.ports import free_port
 from outrider.config.security import write_secret
 from tests.collectors.agent_site import Site
-from tests.support.launchers import RUN, SECONDS, end, is_open, plain_environment, until
+from tests.support.launchers import (
+    NO_AGENT,
+    RUN,
+    SECONDS,
+    end,
+    is_open,
+    patient,
+    plain_environment,
+    until,
+)
 
 pytestmark = pytest.mark.real
 
@@ -26,6 +35,7 @@ while not os.path.exists("end"):
 JOIN = {"type": "join", "job": "job", "node": "x", "address": "::1", "port": 1, "ranks": 1}
 RESTART = {"type": "restart", "attempt": 1, "fence": 99_000_000_000}
 CLAIM = {"type": "claim", "launch": "", "address": "::1", "port": 1, "strength": [9, 9, True, ""]}
+GIVES_UP_SOON = {"outrider.launcher.coordinator_link:TIMEOUT_SECONDS": 0.1}
 
 
 class Job:
@@ -34,6 +44,7 @@ class Job:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.port = free_port()
+        self.limits: dict[str, float] = {}
         self.launchers: list[subprocess.Popen[str]] = []
         (folder / "train.py").write_text(SCRIPT)
 
@@ -42,9 +53,10 @@ class Job:
         return plain_environment() | own
 
     def run(self, node: str, *command: str, **variables: str) -> subprocess.Popen[str]:
+        limits = self.limits | ({} if "OUTRIDER_AGENT" in variables else NO_AGENT)
         launcher = subprocess.Popen(
             command,
-            env=self.environment(node) | variables,
+            env=self.environment(node) | patient(limits) | variables,
             cwd=self.folder,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -143,7 +155,9 @@ def agent_of(site: Site, number: int) -> dict[str, str]:
         text = text.replace(f"= {port}\n", f"= {free_port()}\n")
     (site.folder / "n2.toml").write_text(text)
     command = [*RUN[:-1], "agent", "--config", str(site.folder / "n2.toml"), "--node", "n2"]
-    site.processes.append(subprocess.Popen(command, stderr=subprocess.DEVNULL))
+    site.processes.append(
+        subprocess.Popen(command, env=os.environ | patient(), stderr=subprocess.DEVNULL)
+    )
     path = site.folder / "run/n2/agent.sock"
     until(path.exists)
     return {"OUTRIDER_AGENT": str(path)}
@@ -170,6 +184,7 @@ def test_a_deputy_and_the_spare_that_it_asks_for_keep_the_secret(job: Job) -> No
 
 @pytest.mark.slow
 def test_nodes_that_share_nothing_are_told_what_to_do(job: Job) -> None:
+    job.limits = GIVES_UP_SOON
     job.start(0)
     status, _, errors = end(job.start(1))
     assert status == 2
@@ -180,6 +195,7 @@ def test_nodes_that_share_nothing_are_told_what_to_do(job: Job) -> None:
 @pytest.mark.slow
 def test_a_launcher_obeys_no_coordinator_without_the_secret(job: Job) -> None:
     """A stranger may take the endpoint's port first, and speak as an earlier release does."""
+    job.limits = GIVES_UP_SOON
     with socket.create_server(("127.0.0.1", job.port)) as server:
         launcher = job.start(1)
         server.settimeout(0.1)
@@ -213,9 +229,9 @@ def test_a_secret_file_that_others_can_read_is_refused(job: Job) -> None:
 def test_only_ranks_get_the_variables_of_the_launchers_task(job: Job) -> None:
     program = job.folder / "bin/scontrol"
     program.parent.mkdir()
-    program.write_text('#!/bin/sh\necho "$2: $SLURM_PROCID$SLURM_LOCALID" >> seen\n')
+    program.write_text('#!/bin/sh\necho "$2: $SLURM_PROCID$SLURM_LOCALID" >> seen; touch done\n')
     program.chmod(0o755)
-    rank = "import os, time\nwhile not os.path.exists('seen'): time.sleep(0.05)\n"
+    rank = "import os, time\nwhile not os.path.exists('done'): time.sleep(0.05)\n"
     (job.folder / "rank.py").write_text(rank + "print(os.environ['SLURM_PROCID'])")
     task = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_LOCALID": "0"}
     variables = task | {"PATH": f"{program.parent}:{os.environ['PATH']}", "HOME": str(job.folder)}

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.launchers import RUN, SECONDS, Start, end, plain_environment
+from tests.support.launchers import RUN, SECONDS, Start, end, patient, plain_environment
 
 INTERACTIVE = """
 import os, signal, time
@@ -24,7 +24,7 @@ if os.environ["RANK"] == "0":
             time.sleep(seconds)
         except KeyboardInterrupt:
             interrupts += 1
-    print("interrupts:", interrupts)
+    print(f"interrupts: {interrupts}")
 """
 
 
@@ -37,6 +37,7 @@ def test_terminal_gives_input_a_debugger_and_one_interrupt(
     tmp_path: Path, how: tuple[str, ...]
 ) -> None:
     (tmp_path / "job.py").write_text(INTERACTIVE)
+    prompts = {"outrider.launcher.output:PROMPT_SECONDS": 0.1}
     terminal, device = pty.openpty()
     process = subprocess.Popen(
         ["setsid", "--ctty", *RUN, "--nproc-per-node=2", *how],
@@ -44,7 +45,7 @@ def test_terminal_gives_input_a_debugger_and_one_interrupt(
         stdout=device,
         stderr=device,
         cwd=tmp_path,
-        env=plain_environment() | {"OUTRIDER_AGENT": ""},
+        env=plain_environment() | patient(prompts) | {"OUTRIDER_AGENT": ""},
     )
     dialogue = (
         (b"name? ", b"ada\n"),

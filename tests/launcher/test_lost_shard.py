@@ -19,18 +19,17 @@ SCRIPT = """
     import torch
     import torch.distributed as dist
     import outrider
-    from outrider.sdk import overhead
     from outrider.sdk.save.step_copier import StepCopier
     from outrider.sdk.settings import Limits, RunOptions
     from outrider.snapshots import node_files
 
-    overhead.FIRST_SECONDS = node_files.GATHER_SECONDS = 3600.0
+    node_files.GATHER_SECONDS = 3600.0
     StepCopier.wanted_interval = lambda self: 1
     dist.init_process_group("gloo")
     rank, (states, survivors) = dist.get_rank(), sys.argv[1:]
     model = torch.nn.Linear(1, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    limits = Limits(stall_seconds=3600.0, publish_seconds=3600.0)
+    limits = Limits(stall_seconds=3600.0)
     plan = RunOptions(always_copy=True, limits=limits)
     run = outrider.attach(model=model, optimizer=optimizer, plan=plan, seed=1)
     if run.restore() is not None:
@@ -61,7 +60,7 @@ SCRIPT = """
             dist.recv(torch.zeros(1), 1)
         time.sleep(3600)  # as in a collective of NCCL
 """
-OPTIONS = ("--nproc-per-node=3", "--shutdown-timeout=3600", "--preload=torch")
+OPTIONS = ("--nproc-per-node=3", "--preload=torch")
 
 
 @pytest.mark.slow(quick=["hang"])

@@ -1,6 +1,7 @@
 """A job under a real Slurm outlives more lost nodes than it had spares."""
 
 import os
+import shlex
 import signal
 import sys
 import tempfile
@@ -12,6 +13,7 @@ import pytest
 
 from drills.harness.ports import free_port
 from drills.harness.slurm import SlurmCluster
+from tests.support.launchers import SECONDS, patient
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
@@ -20,11 +22,12 @@ import os, time
 names = ("TORCHELASTIC_RESTART_COUNT", "RANK", "SLURMD_NODENAME", "OUTRIDER_LAUNCH")
 launcher = open(f"/proc/{os.getppid()}/stat").read().rpartition(")")[2].split()[1]
 open("_".join(["ran", *(os.environ[name] for name in names), launcher]), "w").close()
-time.sleep(0 if os.environ[names[0]] == "2" else 300)
+time.sleep(0 if os.environ[names[0]] == "2" else 3600)
 """
 #: The first request fails, as it does while Slurm's controller restarts.
 REQUEST = 'mkdir refused && exit 1; exec sbatch "$@"'
 SHIPPED = Path(__file__).parents[2] / "deploy/slurm/run.sbatch"
+PATIENT = shlex.join(map("=".join, patient().items()))
 
 
 def test_lost_nodes_are_replaced_by_nodes_from_the_queue(tmp_path: Path) -> None:
@@ -34,7 +37,7 @@ def test_lost_nodes_are_replaced_by_nodes_from_the_queue(tmp_path: Path) -> None
     log = tmp_path / "job.log"
 
     def wait(condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + 120
+        deadline = time.monotonic() + SECONDS
         while not condition():
             assert time.monotonic() < deadline, log.read_text()
             time.sleep(0.1)
@@ -48,7 +51,7 @@ def test_lost_nodes_are_replaced_by_nodes_from_the_queue(tmp_path: Path) -> None
             settings = (
                 f"PATH={Path(sys.executable).parent}:$PATH\n"
                 "trap 'echo $? > code; mv code status' EXIT\n"
-                f"export PET_RDZV_ENDPOINT=127.0.0.1:{free_port()}"
+                f"export PET_RDZV_ENDPOINT=127.0.0.1:{free_port()} {PATIENT}"
             )
             script = tmp_path / "run.sbatch"
             script.write_text(

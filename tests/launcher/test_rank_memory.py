@@ -45,8 +45,15 @@ SLOW_WRITER = """
             note_writing()
             time.sleep(0.05)
         while os.path.exists("stalls"):
-            time.sleep(0.05)
+            open("stalled", "w").close()
+            time.sleep(3600)
         print("saved")
+"""
+#: A day passes for the launcher once the writer has stalled.
+LONG_STALL = """
+import os, time
+real_ns = time.monotonic_ns
+time.monotonic_ns = lambda: real_ns() + 86400 * 10**9 * os.path.exists("stalled")
 """
 
 
@@ -171,7 +178,7 @@ def test_signal_waits_for_a_writer_only_while_it_makes_progress(
     start: Start, tmp_path: Path, writer: str
 ) -> None:
     (tmp_path / writer).touch()
-    process = start(SLOW_WRITER, "--shutdown-timeout=0.1")
+    process = start(SLOW_WRITER, "--shutdown-timeout=0.1", startup=LONG_STALL)
     assert process.stdout.readline() == "ready\n"
     process.terminate()
     read_until(process, "still being written")

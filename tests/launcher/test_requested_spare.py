@@ -9,6 +9,7 @@ from outrider.launcher.coordinator_link import CoordinatorLink
 from outrider.launcher.job_secrets import NONE
 from outrider.launcher.launch_plan import LaunchOptions, spare_script
 from outrider.launcher.messages import Finish, Join, LauncherMember, Layout, Ping, encode
+from tests.support.launchers import SECONDS
 
 OPTIONS = LaunchOptions(
     plan=JobPlan(job="llm", nodes_min=2, nodes_max=2),
@@ -25,6 +26,8 @@ OPTIONS = LaunchOptions(
 
 async def test_it_ends_after_its_job_although_its_node_is_quarantined(monkeypatch):
     monkeypatch.setattr(coordinator_link, "ABANDONED_SECONDS", 0.0)
+    for limit in ("ANSWER_SECONDS", "CONNECT_SECONDS", "SILENT_SECONDS"):
+        monkeypatch.setattr(coordinator_link, limit, SECONDS)
 
     async def coordinate(reader, writer):
         if b"ping" in await reader.readline():

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.launchers import Start
+from tests.support.launchers import NEVER_SECONDS, Start, end
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
@@ -14,11 +14,9 @@ SCRIPT = """
     import torch
     import torch.distributed as dist
     import outrider
-    from outrider.sdk import overhead
     from outrider.sdk.save.snapshotter import Snapshotter
     from outrider.sdk.save.step_copier import StepCopier
 
-    overhead.FIRST_SECONDS = 600.0
     StepCopier.wanted_interval = lambda self: 1
     Snapshotter.write_unordered = lambda self, now: False  # one rank may outlive the other
     dist.init_process_group("gloo")
@@ -39,8 +37,10 @@ SCRIPT = """
             if number == 6 and os.environ["OUTRIDER_ATTEMPT"] == "1":
                 while run._parts.saving.holders.found.step < 3 or not run.copier.newest(5):
                     time.sleep(0.01)
-                dist.barrier()
-                os.kill(os.getpid(), signal.SIGKILL)
+                try:
+                    dist.barrier()
+                finally:  # a peer's death can fail it
+                    os.kill(os.getpid(), signal.SIGKILL)
             dist.barrier()
             optimizer.step()
         if restored is not None and number == restored + 1:
@@ -53,9 +53,12 @@ SCRIPT = """
 def test_each_state_has_one_writer(start: Start, tmp_path: Path, states: str, classes) -> None:
     root = tmp_path / "snapshots"
     options = ("--nproc-per-node", "2", "--max-restarts", "1", "--preload=torch")
-    process = start(SCRIPT, *options, arguments=(states,), agent=None, snapshots=root)
-    output, errors = process.communicate(timeout=240)
-    assert process.returncode == 0, errors
+    limits = {"outrider.snapshots.work_lease:STALE_SECONDS": NEVER_SECONDS}
+    process = start(
+        SCRIPT, *options, arguments=(states,), agent=None, snapshots=root, limits=limits
+    )
+    status, output, errors = end(process)
+    assert status == 0, errors
     step, source = output.partition("restored ")[2].split()[:2]
     assert source == "memory", errors
     (folder,) = root.glob(f"*/step-{int(step) + 1:08d}")

@@ -13,11 +13,14 @@ import pytest
 
 from drills.harness.ports import free_port
 from outrider.cli.shell import main
+from outrider.launcher.coordinator_link import SILENT_SECONDS
 from tests.support.launchers import (
+    NEVER_SECONDS,
     SECONDS,
     Start,
     end,
     is_open,
+    patient,
     plain_environment,
     read_until,
     until,
@@ -63,7 +66,7 @@ def test_restarts_all_ranks_after_one_was_killed(start: Start, tmp_path: Path) -
         time.sleep(3600 if first else 0)  # rank 0 waits for rank 1, as in a collective
         print("done")
     """
-    status, output, errors = end(start(script, "--nproc-per-node=2", "--shutdown-timeout=3600"))
+    status, output, errors = end(start(script, "--nproc-per-node=2"))
     assert status == 0, errors
     assert sorted(output.split()) == ["[rank0]", "[rank1]", "done", "done"]
     assert "ended with signal 9; restarting all ranks (1 of 3)" in errors
@@ -151,11 +154,12 @@ def test_spare_replaces_a_lost_launcher(start: Start, tmp_path: Path) -> None:
 def test_ranks_can_save_when_every_process_gets_sigterm(start: Start) -> None:
     script = """
         import os, signal, time
-        signal.signal(signal.SIGTERM, lambda *_: None)
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         warm = os.getppid()
         launcher = int(open(f"/proc/{warm}/stat").read().rpartition(") ")[2].split()[1])
         for pid in (warm, launcher):  # as Slurm does
             os.kill(pid, signal.SIGTERM)
+        signal.sigwait({signal.SIGTERM})
         time.sleep(0.5)
         print("saved")
     """
@@ -204,31 +208,6 @@ def test_a_repaired_first_node_joins_again_as_a_spare(
     assert [end(launcher)[0] for launcher in (second, repaired)] == [0, 0]
 
 
-@pytest.mark.slow
-def test_watched_job_is_restarted_by_order_of_the_witnesses(start: Start, tmp_path: Path) -> None:
-    """Two jobs at once; one of them finds the socket file of an agent that was killed."""
-    script = """
-        import os, signal, time
-        import torch
-        first = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
-        parameter = torch.nn.Parameter(torch.zeros(1))
-        optimizer = torch.optim.SGD([parameter])
-        for step in range(20):
-            parameter.grad = torch.ones(1)
-            optimizer.step()
-            time.sleep(0.1)
-            if first and step == 15:
-                os.kill(os.getpid(), signal.SIGKILL)
-        print("done")
-    """
-    options = ("--watch", "--preload=torch")
-    for process in [start(script, *options), start(script, *options, agent=__file__)]:
-        status, output, errors = end(process)
-        assert (status, output) == (0, "done\n"), errors
-        assert "restart ordered by the site: rank 0 ended with signal 9" in errors
-        assert "the restart took" in errors
-
-
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -259,7 +238,7 @@ def test_wrong_options_are_named_in_one_line(tmp_path, monkeypatch, capsys, opti
         # What CUDA's initialization does: it opens the driver's device.
         "from outrider.launcher.imports import process_state as state\n"
         "state.DEVICES = ('/dev/zero',); device = open('/dev/zero')",
-        "threading.Thread(target=time.sleep, args=(60,), daemon=True).start()",
+        "threading.Thread(target=time.sleep, args=(3600,), daemon=True).start()",
         "os.getenv('LOCAL_RANK')",
     ],
 )
@@ -282,7 +261,8 @@ def test_spare_that_comes_after_the_end_of_its_job_ends_well(start: Start) -> No
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         endpoint = f"127.0.0.1:{closed.getsockname()[1]}"
-        status, output, errors = end(start("print('trains')", "--join", endpoint))
+        limits = {"outrider.launcher.coordinator_link:TAKEOVER_SECONDS": 0.2}
+        status, output, errors = end(start("print('trains')", "--join", endpoint, limits=limits))
     assert (status, output) == (0, "")
     assert "has ended" in errors
 
@@ -298,10 +278,13 @@ def test_stalled_coordinator_costs_no_restart(start: Start, tmp_path: Path, spar
     """
     port = free_port()
     common = (f"--nnodes={2 + spares}", f"--spares={spares}", "--master-addr=127.0.0.1")
+    stalled = {"outrider.launcher.coordinator:RECONNECT_SECONDS": NEVER_SECONDS}
+    followers = {"outrider.launcher.coordinator_link:SILENT_SECONDS": SILENT_SECONDS}
     launchers = []
     for number in range(2 + spares):
         own = (f"--master-port={port}", f"--node=n{number}", f"--node-rank={number}")
-        launchers.append(start(script, *common, *own))
+        limits = followers if number else stalled
+        launchers.append(start(script, *common, *own, limits=limits))
         until(lambda: is_open(port))
         if number == 1:  # before the spare, which could overtake it
             until(lambda: len(list(tmp_path.glob("started-*"))) == 2)
@@ -341,7 +324,9 @@ def test_script_imports_as_under_python(start: Start, tmp_path: Path) -> None:
     (tmp_path / "code/yaml.py").write_text("import os; PID = os.getpid()")
     script = "import os, sys, yaml; print(yaml.PID == os.getpid(), __file__, sys.path)"
     _, output, errors = end(start(script))
-    plain = subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path, text=True)
+    plain = subprocess.check_output(
+        [sys.executable, "script.py"], cwd=tmp_path, env=os.environ | patient(), text=True
+    )
     assert output == plain, errors
 
 
@@ -364,7 +349,7 @@ def test_trainer_below_a_shell_saves_on_sigterm(start: Start) -> None:
         print("saved")
     """
     shell = ("sh", "-c", f'{sys.executable} "$0"; echo end')
-    process = start(script, "--shutdown-timeout=600", "--no-python", *shell)
+    process = start(script, "--no-python", *shell)
     assert process.stdout.readline() == "ready\n"
     process.terminate()
     assert end(process)[:2] == (143, "saved\n")

@@ -3,12 +3,10 @@
 import os
 import signal
 import sys
-import time
 
 import pytest
 
 from drills.harness.ports import free_port
-from outrider.launcher.coordinator_link import SILENT_SECONDS
 from tests.support.launchers import Start, end, is_open, until
 
 pytestmark = pytest.mark.real
@@ -25,6 +23,16 @@ SAVES_ON_REQUEST = """
             break
         print("still saving", flush=True)
     print("saved")
+"""
+#: The fork server runs as `__main__`, whose limits cannot be set at an import.
+WAITS_FOR_THE_LAUNCHER = """
+import os, __main__
+os.register_at_fork(before=lambda: setattr(__main__, "SIGTERM_SECONDS", 3600))
+"""
+#: The clock is ahead by a day, and so by more than any limit, once the file `resumed` exists.
+SUSPENDED_FOR_A_DAY = """
+import os, time
+time.monotonic = lambda: time.monotonic_ns() / 1e9 + 86400 * os.path.exists("resumed")
 """
 
 
@@ -48,7 +56,7 @@ def ask_rank(process, line: str) -> None:
 )
 def test_further_signals_do_not_kill_a_rank_that_saves(start: Start, names) -> None:
     first, *others = (signal.Signals[name] for name in names)
-    process = start(SAVES_ON_REQUEST, "--shutdown-timeout=600")
+    process = start(SAVES_ON_REQUEST)
     assert process.stdout.readline() == "ready\n"
     process.send_signal(first)
     assert process.stdout.readline() == "saving\n"
@@ -61,7 +69,7 @@ def test_further_signals_do_not_kill_a_rank_that_saves(start: Start, names) -> N
 
 
 def test_second_ctrl_c_kills_at_once(start: Start) -> None:
-    process = start(SAVES_ON_REQUEST, "--shutdown-timeout=600")
+    process = start(SAVES_ON_REQUEST)
     assert process.stdout.readline() == "ready\n"
     process.send_signal(signal.SIGINT)
     assert process.stdout.readline() == "saving\n"
@@ -84,24 +92,27 @@ def test_a_trainer_saves_although_its_shell_is_signalled_before_the_launcher(sta
         signal.sigwait({signal.SIGTERM})
         print("saved")
     """
-    process = start(script, "--no-python", "sh", "-c", f'{sys.executable} "$0"; echo end')
+    shell = ("sh", "-c", f'{sys.executable} "$0"; echo end')
+    process = start(script, "--no-python", *shell, startup=WAITS_FOR_THE_LAUNCHER)
     process.stdin.write(f"{process.pid}\n")
     process.stdin.flush()
     assert end(process)[:2] == (143, "saved\n")
 
 
 @pytest.mark.slow
-def test_launchers_that_were_suspended_together_keep_their_connection(start: Start) -> None:
+def test_launchers_that_were_suspended_together_keep_their_connection(start, tmp_path) -> None:
     script = "print('ready', flush=True); input()"
     port = free_port()
     common = ("--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}", "--max-restarts=0")
-    launchers = [start(script, *common, "--node=n0")]
+    launchers = [start(script, *common, "--node=n0", startup=SUSPENDED_FOR_A_DAY)]
     until(lambda: is_open(port))
-    launchers.append(start(script, *common, "--node=n1"))
+    launchers.append(start(script, *common, "--node=n1", startup=SUSPENDED_FOR_A_DAY))
     for launcher in launchers:
         assert "ready" in launcher.stdout.readline()
+    for launcher in launchers:
         os.kill(launcher.pid, signal.SIGSTOP)
-    time.sleep(SILENT_SECONDS + 1)
+        os.waitpid(launcher.pid, os.WUNTRACED)
+    (tmp_path / "resumed").touch()
     for launcher in reversed(launchers):
         os.kill(launcher.pid, signal.SIGCONT)
         launcher.stdin.write("\n")

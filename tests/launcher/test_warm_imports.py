@@ -22,7 +22,7 @@ TAIL = """
 import json
 warm = [name for name, module in sys.modules.items() if name.startswith("lib_")
         and module.PID != os.getpid()]
-print(json.dumps([result, sorted(warm)]))
+sys.stdout.write(json.dumps([result, sorted(warm)]) + "\\n")
 if os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0":
     from outrider.protocol.start_times import Mark, set_mark
     set_mark(Mark.FIRST_STEP)
@@ -127,12 +127,10 @@ def test_module_that_depends_on_its_rank_is_imported_by_each(start: Start, tmp_p
         os.environ["DEVICE"] = os.environ["LOCAL_RANK"]
         import lib_device
         result = [lib_reads.VALUE, lib_scans.VALUE, lib_copies.ALL["RANK"], lib_device.VALUE]
-        open("ran" + os.environ["RANK"], "w").close()
-        while not os.path.exists("ran1"):
-            pass
     """
     results = Job(start, script, "--nproc-per-node=2").restart()
-    assert sorted(results[-2:]) == [[[rank] * 4, ["lib_plain"]] for rank in "01"]
+    restarted = [[values, warm] for values, warm in results if warm]
+    assert sorted(restarted) == [[[rank] * 4, ["lib_plain"]] for rank in "01"]
 
 
 @pytest.mark.real

@@ -1,0 +1,55 @@
+"""Two jobs at once with `--watch`, each with a site of its own."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.launchers import Start, end, read_until
+
+pytestmark = [pytest.mark.real, pytest.mark.slow]
+
+HANGS = """
+import time, torch
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+optimizer = torch.optim.SGD(model.parameters())
+for step in range(160):
+    time.sleep(3600 if step == 150 and torch.distributed.get_rank() == 1 else 0.05)
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+"""
+IS_KILLED = """
+import os, signal
+import torch
+from outrider.sdk.attaching import runs
+first = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
+parameter = torch.nn.Parameter(torch.zeros(1))
+optimizer = torch.optim.SGD([parameter])
+for step in range(20):
+    parameter.grad = torch.ones(1)
+    optimizer.step()
+    runs[0]._side.agent_files()  # waits for the agent's answer
+    if first and step == 15:
+        os.kill(os.getpid(), signal.SIGKILL)
+print(input())
+"""
+
+
+def test_one_site_restarts_its_job_and_the_other_names_a_hung_rank(start: Start, tmp_path: Path):
+    options = ("--watch", "--preload=torch")
+    (tmp_path / "hangs.py").write_text(HANGS)
+    hung = start("", *options, "--nproc-per-node=2", "--log-dir=logs", "hangs.py")
+    killed = start(IS_KILLED, *options, agent=__file__)  # as the socket file of a killed agent
+
+    order = "restart ordered by the site: rank 0 ended with signal 9"
+    read_until(killed, order, "the restart took")
+    killed.stdin.write("done\n")
+    status, output, errors = end(killed)
+    assert (status, output) == (0, "done\n"), errors
+
+    first = next(line for line in hung.stderr if "opened" in line)
+    assert "(job.hang) opened" in first
+    assert "the others wait for rank 1; stacks: rank 1: sleep (" in first
+    assert "the hang is in rank 1: the others wait" in hung.stderr.readline()
+    hung.terminate()
+    assert "the site's log: " in end(hung)[2]
