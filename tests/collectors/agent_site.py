@@ -11,6 +11,7 @@ from drills.harness.emulated_node import EmulatedNode
 from drills.harness.ports import free_port
 from outrider.config.security import SecuritySection, write_secret
 from testbed.fake_witness import FakeWitness
+from tests.support.launchers import patient
 
 
 class Site:
@@ -33,6 +34,8 @@ class Site:
         self.udp_port = free_port()
         self.metrics_port = free_port()
         self.config = folder / "outrider.toml"
+        self.socket = folder / "run" / "n1" / "agent.sock"
+        collectors = f'[collectors]\ninterval_seconds = 1.0\nranks_of_socket = "{self.socket}"\n'
         members = "".join(
             f'[[witness.members]]\nname = "w{number}"\nhttp_port = {witness.http_port}\n'
             f"heartbeat_port = {witness.heartbeat_port}\n"
@@ -47,17 +50,17 @@ class Site:
             f"collect = {str(node is not None).lower()}\n{extra}\n"
             f'[security]\nheartbeat_key_file = "{folder}/key"\n'
             f'agent_token_file = "{folder}/token"\n{members}'
-            + (f"[collectors]\ninterval_seconds = 1.0\n{node.toml()}" if node else "")
+            + (collectors + node.toml() if node else "")
         )
-        self.socket = folder / "run" / "n1" / "agent.sock"
         self.slots = folder / "run" / "n1" / "slots"
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    def start(self) -> subprocess.Popen[bytes]:
+    def start(self, startup: str = "") -> subprocess.Popen[bytes]:
         with open(self.folder / "agent.log", "ab") as log:
             command = [sys.executable, "-m", "collectors.agent", str(self.config), "n1"]
             environment = (
                 os.environ
+                | patient(startup=startup)
                 | (self.node.environment() if self.node else {})
                 | {"PYTHONWARNINGS": "error"}
             )

@@ -18,7 +18,6 @@ from pathlib import Path
 import pytest
 from agent_site import Site
 
-import outrider
 from collectors.agent.uplink.spool import read_segment
 from drills.harness.emulated_node import EmulatedNode
 from outrider.config.security import write_secret
@@ -26,7 +25,7 @@ from outrider.launcher.agent_link import AgentLink, report_preflight
 from outrider.protocol import area, progress_page
 from outrider.restart_phases import RestartPhases
 from testbed.fake_witness import AgentClient
-from tests.support.launchers import RUN, SECONDS, until
+from tests.support.launchers import RUN, SECONDS, patient, until
 
 pytestmark = pytest.mark.real
 
@@ -55,7 +54,7 @@ import atexit, json, pathlib, sys
 
 @atexit.register
 def write():
-    pathlib.Path(__file__).with_name("loaded.json").write_text(json.dumps(list(sys.modules)))
+    pathlib.Path(sys.argv[1]).with_name("loaded.json").write_text(json.dumps(list(sys.modules)))
 """
 
 
@@ -128,7 +127,8 @@ def test_forwards_rank_events_and_rejects_hardware_signals(
     rank.close()
 
 
-def test_forwards_the_result_of_a_preflight(make_site: Callable[..., Site]) -> None:
+def test_forwards_the_result_of_a_preflight(make_site: Callable[..., Site], monkeypatch) -> None:
+    monkeypatch.setattr("outrider.launcher.agent_link.ANSWER_SECONDS", SECONDS)
     site = make_site()
     site.start()
     launcher = AgentClient(site.socket)  # waits until the agent listens
@@ -401,11 +401,11 @@ def test_farewell_and_needed_copies_outlive_both_rank_and_agent(
     site = make_site()
     witness = site.witnesses[0]
     first = site.start()
-    environment = os.environ | {"OUTRIDER_AGENT": str(site.socket), "OUTRIDER_JOB": "j"}
+    environment = os.environ | patient() | {"OUTRIDER_AGENT": str(site.socket), "OUTRIDER_JOB": "j"}
     command = [sys.executable, "-c", SDK_RANK, farewell]
     with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0, env=environment) as rank:
         rank.stdin.write(b"\n")
-        witness.first("step", 120.0)
+        witness.first("step", SECONDS)
         (path,) = site.slots.glob("*.copy")
         first.kill()
         first.wait(SECONDS)
@@ -426,8 +426,8 @@ import os, pathlib, sys, time
 
 def hang(event, arguments):
     if event == "open" and "/disk/" in str(arguments[0]) and str(arguments[0]).endswith(".part"):
-        if pathlib.Path(__file__).with_name("hangs").exists():
-            pathlib.Path(__file__).with_name("hung").touch()
+        if pathlib.Path(sys.argv[1]).with_name("hangs").exists():
+            pathlib.Path(sys.argv[1]).with_name("hung").touch()
             time.sleep(3600)
 
 sys.addaudithook(hang)
@@ -435,15 +435,13 @@ sys.addaudithook(hang)
 
 
 def test_reads_the_kernel_log_while_its_disk_hangs(
-    make_site: Callable[..., Site], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make_site: Callable[..., Site], tmp_path: Path
 ) -> None:
-    (tmp_path / "sitecustomize.py").write_text(DISK_HANGS_AT_WRITES)
-    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{Path(outrider.__file__).parents[1]}")
     log = tmp_path / "kmsg"
     log.touch()
     settings = f'state_dir = "{tmp_path}/disk"\ncollectors = {{ kmsg = true }}\n'
     site = make_site(1, f'{settings}[collectors]\nkmsg_path = "{log}"')
-    site.start()
+    site.start(DISK_HANGS_AT_WRITES)
     site.witnesses[0].wait(lambda w: w.heartbeats)
     (tmp_path / "hangs").touch()
     for number, xid in enumerate((79, 48), 1):
@@ -528,12 +526,10 @@ def test_serves_metrics(make_site: Callable[..., Site]) -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler")
 def test_loads_no_large_module_that_it_does_not_need(
-    make_site: Callable[..., Site], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make_site: Callable[..., Site], tmp_path: Path
 ) -> None:
     site = make_site(1, node=EmulatedNode(tmp_path / "node"))
-    (tmp_path / "sitecustomize.py").write_text(LIST_MODULES_AT_EXIT)
-    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{Path(outrider.__file__).parents[1]}")
-    agent = site.start()
+    agent = site.start(LIST_MODULES_AT_EXIT)
     site.witnesses[0].first("gpu_state")
     rank = AgentClient(site.socket)
     assert rank.request(HELLO)["ok"]
@@ -563,18 +559,15 @@ def test_service_runs_the_node_with_this_hosts_name(make_site: Callable[..., Sit
 def test_service_waits_on_a_host_that_is_not_in_the_fleet(make_site: Callable[..., Site]) -> None:
     site = make_site()
     code = (
-        "from collectors.agent.command import serve; print(1, flush=True); "
-        f"serve({str(site.config)!r})"
+        "import signal; wait = signal.sigwait; "
+        "signal.sigwait = lambda ends: print('waits', flush=True) or print(wait(ends).name); "
+        f"from collectors.agent.command import serve; serve({str(site.config)!r})"
     )
     process = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE)
     site.processes.append(process)
-    assert process.stdout is not None
-    process.stdout.readline()
-    with pytest.raises(subprocess.TimeoutExpired):
-        process.wait(1.5)
+    assert process.stdout.readline() == b"waits\n"
     process.terminate()
-    process.wait(SECONDS)
-    process.stdout.close()
+    assert process.communicate(timeout=SECONDS)[0] == b"SIGTERM\n"
 
 
 def test_metrics_beyond_loopback_need_a_viewer_token(make_site: Callable[..., Site]) -> None:

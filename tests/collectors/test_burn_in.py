@@ -8,6 +8,7 @@ import pytest
 from detectors.operators.doctor import run_burn_in
 from drills.harness.emulated_node import EmulatedNode
 from outrider.config.site import read_config
+from tests.support.launchers import SECONDS, patient
 
 pytestmark = [
     pytest.mark.real,
@@ -39,7 +40,8 @@ def test_verdict(
     elif case == "no driver, no load":
         node.gpus.set_init(9)
         load = "no-such-load"
-    for name, value in node.environment().items():
+    monkeypatch.setattr("detectors.operators.doctor.CHILD_SECONDS", SECONDS)
+    for name, value in (node.environment() | patient()).items():
         monkeypatch.setenv(name, value)
     (path := tmp_path / "site.toml").write_text(
         '[[fleet.nodes]]\nnode = "n1"\ngpus = 2\n'

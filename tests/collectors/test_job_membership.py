@@ -23,6 +23,7 @@ from outrider.rank_environment import (
     world_of,
 )
 from outrider.signals import Signal
+from tests.support.launchers import SECONDS, patient
 
 ELASTIC = {
     "RANK": "2",
@@ -277,10 +278,14 @@ class Torchrun:
                 f"--rdzv-id={self.name}",
                 str(script),
             ]
-            variables = os.environ | {
-                "OUTRIDER_AGENT": f"/none/{node}/agent.sock",
-                "OMP_NUM_THREADS": "1",
-            }
+            variables = (
+                os.environ
+                | patient()
+                | {
+                    "OUTRIDER_AGENT": str(folder / node),
+                    "OMP_NUM_THREADS": "1",
+                }
+            )
             with open(folder / f"{node}.log", "wb") as log:
                 self.agents.append(
                     subprocess.Popen(
@@ -292,7 +297,7 @@ class Torchrun:
         for agent in self.agents:
             agent.terminate()  # stops its workers too, unlike SIGKILL
         for agent in self.agents:
-            agent.wait(60)
+            agent.wait(SECONDS)
 
 
 @pytest.fixture
@@ -306,13 +311,18 @@ def torchrun(tmp_path: Path) -> Iterator[Torchrun]:
 @pytest.mark.slow
 @pytest.mark.real
 def test_tracks_slots_and_restarts_of_a_real_torchrun_job(
-    torchrun: Torchrun,
+    torchrun: Torchrun, tmp_path: Path
 ) -> None:
     roll = JobAssembler()
     now = 0.0
     collectors = [
         Processes(
-            CollectorContext(node=node, boot="b", state_dir="/", section=CollectorsSection()),
+            CollectorContext(
+                node=node,
+                boot="b",
+                state_dir="/",
+                section=CollectorsSection(ranks_of_socket=str(tmp_path / node)),
+            ),
             CallTracker(),
         )
         for node in ("n1", "n2")
@@ -338,11 +348,11 @@ def test_tracks_slots_and_restarts_of_a_real_torchrun_job(
             time.sleep(0.2)
         raise AssertionError(f"the job did not become whole; exits: {exits}")
 
-    first = look(time.monotonic() + 120.0, 0)
+    first = look(time.monotonic() + SECONDS, 0)
     assert sorted(map(tuple, first.data["slots"])) == [("n1", 0), ("n1", 1), ("n2", 0), ("n2", 1)]
     victim = next(found for found in collectors[0]._ranks.values() if found.job == torchrun.name)
     os.kill(victim.pid, signal.SIGKILL)
-    again = look(time.monotonic() + 120.0, int(first.value or 0) + 1)
+    again = look(time.monotonic() + SECONDS, int(first.value or 0) + 1)
     assert len(again.data["slots"]) == 4
     assert any(signal.rank == victim.rank and "attempt" not in signal.data for signal in exits)
     for collector in collectors:

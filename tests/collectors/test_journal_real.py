@@ -13,6 +13,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,6 +21,7 @@ from collectors.kmsg import Kmsg
 from collectors.runtime.types import CallTracker, CollectorContext, CollectorError, Readings
 from outrider.config.collectors import CollectorsSection
 from outrider.signals import Signal
+from tests.support.launchers import SECONDS
 
 JOURNALD = Path("/lib/systemd/systemd-journald")
 START = """
@@ -51,8 +53,8 @@ class Journal:
         self.program.chmod(0o755)
 
     def ready(self) -> bool:
-        until = time.monotonic() + 10.0
-        while time.monotonic() < until:
+        until = time.monotonic() + SECONDS
+        while self.process.poll() is None and time.monotonic() < until:
             found = subprocess.run(
                 [self.program, "-k", "-b", "-n", "1"], capture_output=True, check=False, text=True
             )
@@ -76,11 +78,11 @@ class Journal:
 
     def close(self) -> None:
         self.process.send_signal(signal.SIGKILL)
-        self.process.wait(5)
+        self.process.wait(SECONDS)
 
 
 @pytest.fixture
-def journal(tmp_path: Path) -> Iterator[Journal]:
+def journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Journal]:
     if (
         not JOURNALD.exists()
         or shutil.which("journalctl") is None
@@ -90,6 +92,7 @@ def journal(tmp_path: Path) -> Iterator[Journal]:
         pytest.skip("needs systemd-journald, journalctl, and root")
     if subprocess.run(["unshare", "-m", "true"], check=False).returncode:
         pytest.skip("no right to make a namespace")
+    monkeypatch.setattr("collectors.kmsg.JOURNAL_START_SECONDS", SECONDS)
     made = Journal(tmp_path)
     try:
         if not made.ready():
@@ -111,10 +114,10 @@ def write(bus: int) -> None:
         )
 
 
-def wait_for(collector: Kmsg, bus: int, seconds: float = 40.0) -> list[Signal]:
+def wait_for(collector: Kmsg, bus: int) -> list[Signal]:
     """Return all XIDs up to and including that of `bus`."""
     found: list[Signal] = []
-    until = time.monotonic() + seconds
+    until = time.monotonic() + SECONDS
     while not any(signal.pci == pci(bus) for signal in found):
         assert time.monotonic() < until, f"not received: {found}"
         select.select([collector.fileno()], [], [], 0.2)
@@ -150,7 +153,7 @@ def test_ended_journalctl_is_an_error(journal: Journal) -> None:
     program.write_text("#!/bin/sh\nexit 1\n")
     collector.close()
     broken = journal.collector()
-    select.select([broken.fileno()], [], [], 5)
+    select.select([broken.fileno()], [], [], SECONDS)
     with pytest.raises(CollectorError, match="journalctl has ended"):
         broken.read(wait_before)
     broken.close()
@@ -160,9 +163,9 @@ def test_ignores_records_written_by_processes(journal: Journal) -> None:
     """The journal has both under the kernel's transport; only the facility differs."""
     strict = journal.collector(user_records=False)
     write(0xE3)
-    until = time.monotonic() + 2.0
-    while time.monotonic() < until:
-        select.select([strict.fileno()], [], [], 0.2)
+    strict._parse = parse = Mock(wraps=strict._parse)
+    while not any(pci(0xE3) in call.args[0] for call in parse.call_args_list):
+        assert select.select([strict.fileno()], [], [], SECONDS)[0]
         outcome = strict.read(time.monotonic())
         assert isinstance(outcome, Readings)
         assert not any(signal.pci == pci(0xE3) for signal in outcome.signals)

@@ -198,7 +198,7 @@ def test_uses_the_journal_without_a_kernel_log(tmp_path: Path) -> None:
         "__REALTIME_TIMESTAMP": "1700000000000000",
     }
     program = tmp_path / "journalctl"
-    program.write_text(f"#!/bin/sh\necho '{msgspec.json.encode(entry).decode()}'\nexec sleep 60\n")
+    program.write_text(f"#!/bin/sh\necho '{msgspec.json.encode(entry).decode()}'\nexec sleep 600\n")
     program.chmod(0o755)
     section = CollectorsSection(kmsg_path=str(tmp_path / "none"), journalctl=str(program))
     collector = Kmsg(
@@ -218,7 +218,7 @@ def test_uses_the_journal_without_a_kernel_log(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("path", "script", "reason"),
     [
-        ("none", "exec sleep 60", "the journal shows no kernel message"),
+        ("none", "exec sleep 600", "the journal shows no kernel message"),
         ("/dev/null", "exit 1", "the device is empty"),
     ],
 )

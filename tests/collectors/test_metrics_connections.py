@@ -10,8 +10,9 @@ import pytest
 
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.metrics import MetricsExposition
-from collectors.agent.base.metrics_server import REQUEST_SECONDS, SCRAPES_MAX, MetricsServer
+from collectors.agent.base.metrics_server import SCRAPES_MAX, MetricsServer
 from outrider.system.clock import ManualClock
+from tests.support.launchers import NEVER_SECONDS
 
 REQUEST = b"GET /metrics HTTP/1.0\r\nAuthorization: Bearer token\r\n\r\n"
 
@@ -38,7 +39,8 @@ class Served:
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def served(monkeypatch) -> Iterator[Served]:
+    monkeypatch.setattr("collectors.agent.base.metrics_server.REQUEST_SECONDS", NEVER_SECONDS)
     with contextlib.ExitStack() as resources:
         yield Served(resources)
 
@@ -65,7 +67,7 @@ def test_one_address_displaces_only_its_own_connections(served: Served) -> None:
 def test_a_request_that_trickles_in_is_cut_off(served: Served) -> None:
     slow = served.connect()
     assert scrape(served.connect()) == b"HTTP/1.0 200"  # so the first was accepted
-    served.loop.post(lambda: served.clock.advance(REQUEST_SECONDS))
+    served.loop.post(lambda: served.clock.advance(NEVER_SECONDS))
     slow.settimeout(0.1)
     with pytest.raises(ConnectionError):
         for _ in range(1200):

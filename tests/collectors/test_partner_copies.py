@@ -37,6 +37,7 @@ from outrider.protocol.copy_wire import (
 )
 from outrider.protocol.credentials import issue_credential
 from outrider.snapshots.digest import digest
+from tests.support.launchers import NEVER_SECONDS, SECONDS
 
 KEY = b"k" * 16
 
@@ -64,6 +65,14 @@ def start_receiver(receiver):
     thread = threading.Thread(target=receiver.run, daemon=True)
     thread.start()
     RUNNING.append((receiver, thread))
+
+
+@pytest.fixture(autouse=True)
+def slow_peers_are_awaited(monkeypatch):
+    for module in ("partner_copies", "partner_sender"):
+        monkeypatch.setattr(f"collectors.agent.copies.{module}.KEY_SECONDS", NEVER_SECONDS)
+    monkeypatch.setattr("outrider.protocol.copy_wire.ANSWER_SECONDS", SECONDS)
+    monkeypatch.setattr(fetch_copy, "__defaults__", (SECONDS,))
 
 
 @pytest.fixture(autouse=True)
@@ -497,16 +506,13 @@ def test_a_forged_area_neither_stops_other_jobs_nor_fills_memory(tmp_path, room,
     assert pair.kept() == {4: b"state"}
 
 
-def test_connections_without_a_key_do_not_block_the_port(tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        "collectors.agent.copies.partner_copies.KEY_SECONDS", 600
-    )  # as if they trickled
+def test_connections_without_a_key_do_not_block_the_port(tmp_path):
     pair = Pair(tmp_path)
     with contextlib.ExitStack() as opened:
         idle = []
         for _ in range(UNPROVEN_MAX + 1):
             idle.append(
-                opened.enter_context(socket.create_connection(("127.0.0.1", pair.port), 20))
+                opened.enter_context(socket.create_connection(("127.0.0.1", pair.port), SECONDS))
             )
             receive(idle[-1], NONCE_BYTES)
         assert idle[0].recv(1) == b""

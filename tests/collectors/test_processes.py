@@ -1,5 +1,6 @@
 """Ranks found by their environment, their exits and process states. Formats: proc(5)."""
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -32,7 +33,7 @@ from collectors.runtime.types import (
 )
 from outrider.config.collectors import CollectorsSection
 from outrider.signals import Signal
-from tests.support.launchers import until
+from tests.support.launchers import plain_environment, until
 
 TORCHRUN = {
     "RANK": "5",
@@ -234,26 +235,22 @@ class Bench:
     """A collector on this machine's /proc."""
 
     def __init__(self, folder: Path) -> None:
-        self.collector = Processes(
-            CollectorContext(
-                node="n1", boot="b", state_dir=str(folder), section=CollectorsSection()
-            ),
-            CallTracker(),
-        )
+        socket = str(folder / "agent.sock")
+        section = CollectorsSection(ranks_of_socket=socket)
+        context = CollectorContext(node="n1", boot="b", state_dir=str(folder), section=section)
+        self.collector = Processes(context, CallTracker())
+        self._environment = plain_environment() | {"OUTRIDER_AGENT": socket}
         self.children: list[subprocess.Popen[bytes]] = []
         self.now = 0.0
 
     def rank(self, job: str, number: int, **more: str) -> subprocess.Popen[bytes]:
-        env = {
-            **os.environ,
-            "TORCHELASTIC_RUN_ID": job,
-            "RANK": str(number),
-            "LOCAL_RANK": "0",
-            **more,
-        }
+        return self.start(TORCHELASTIC_RUN_ID=job, RANK=str(number), LOCAL_RANK="0", **more)
+
+    def start(self, *words: str, **variables: str) -> subprocess.Popen[bytes]:
+        program = "import time; print(flush=True); time.sleep(3600)"
         child = subprocess.Popen(
-            [sys.executable, "-S", "-c", "import sys, time; print(1, flush=True); time.sleep(600)"],
-            env=env,
+            [sys.executable, "-S", "-c", program, *words],
+            env=self._environment | variables,
             stdout=subprocess.PIPE,
         )
         assert child.stdout is not None
@@ -265,11 +262,7 @@ class Bench:
         self.now += seconds
         outcome: Outcome = self.collector.read(self.now)
         assert isinstance(outcome, Readings)
-        return [
-            signal
-            for signal in outcome.signals
-            if str(signal.job).startswith(("odjob", "slurm-odjob"))
-        ]
+        return list(outcome.signals)
 
     def close(self) -> None:
         self.collector.close()
@@ -365,18 +358,19 @@ def test_few_nodes_list_all_ranks_of_a_large_slurm_job(bench: Bench, rank, lists
 
 
 @pytest.mark.real
-def test_the_users_of_launchers_are_reported(bench: Bench) -> None:
-    words = [sys.executable, "-c", "input()", "/usr/bin/outrider", "run", "train.py"]
-    with subprocess.Popen(words, env={}, stdin=subprocess.PIPE) as launcher:
-        users = bench.collector.read(bench.now).launcher_users
-        launcher.kill()
-    assert os.getuid() in users
+def test_the_users_of_launchers_are_reported(bench: Bench, tmp_path: Path) -> None:
+    pid = bench.start("/usr/bin/outrider", "run", "train.py").pid
+    (tmp_path / str(pid)).symlink_to(f"/proc/{pid}")
+    section = CollectorsSection(proc_root=str(tmp_path))
+    context = CollectorContext(node="n1", boot="b", state_dir="/", section=section)
+    with contextlib.closing(Processes(context, CallTracker())) as collector:
+        assert collector.read(0.0).launcher_users == [os.getuid()]
 
 
 def test_a_launcher_under_srun_is_not_a_rank(bench: Bench) -> None:
-    environment = {"SLURM_JOB_ID": "odjob9", "SLURM_PROCID": "0", **SLURM_JOB}
-    words = [sys.executable, "-c", "input()", "/usr/bin/outrider", "run", "train.py"]
-    with subprocess.Popen(words, env=environment, stdin=subprocess.PIPE) as launcher:
-        found = bench.read()
-        launcher.kill()
+    variables = {"SLURM_JOB_ID": "odjob9", "SLURM_PROCID": "0", **SLURM_JOB}
+    launcher = bench.start("/usr/bin/outrider", "run", "train.py", **variables)
+    found = bench.read()
+    launcher.kill()
+    launcher.wait()
     assert found + bench.read(0.1) == []

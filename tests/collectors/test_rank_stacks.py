@@ -1,5 +1,6 @@
 """The agent takes the stacks of real ranks, also of one that cannot run Python."""
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -42,6 +43,23 @@ def waits():
 
 (keeps_the_lock if rank == 2 else waits)()
 """
+#: Each of the agent's two waits lasts until the ranks that can answer have done so.
+AWAITS_ANSWERS = """
+from collectors.agent.jobs import rank_stacks
+
+def after_answers(method, count):
+    def call(self, asked, began):
+        if sum("<module>" in str(each.stack_lines) for each in asked.values()) < count:
+            self._loop.call_later(0.02, lambda: call(self, asked, began))
+        else:
+            method(self, asked, began)
+    return call
+
+rank_stacks.ANSWER_SECONDS = rank_stacks.SIGNAL_SECONDS = 0.0
+sampler = rank_stacks.StackSampler
+sampler._signal_the_rest = after_answers(sampler._signal_the_rest, 2)
+sampler._send = after_answers(sampler._send, 3)
+"""
 
 
 def reads_its_input(rank: subprocess.Popen) -> bool:
@@ -52,7 +70,7 @@ def reads_its_input(rank: subprocess.Popen) -> bool:
 @pytest.mark.real
 def test_a_node_sends_each_stack_once(make_site: Callable[..., Site], tmp_path) -> None:
     site = make_site()
-    site.start()
+    site.start(AWAITS_ANSWERS)
     (script := tmp_path / "rank.py").write_text(RANK)
     ranks = [
         subprocess.Popen(
@@ -67,6 +85,8 @@ def test_a_node_sends_each_stack_once(make_site: Callable[..., Site], tmp_path) 
         wait_until(lambda: all(map(reads_its_input, ranks)), "not all ranks are blocked")
         os.kill(ranks[3].pid, signal.SIGSTOP)
         os.waitpid(ranks[3].pid, os.WUNTRACED)  # until then its other threads still answer
+        with contextlib.closing(AgentClient(site.socket)) as last:
+            last.request({"hello": "launcher"})  # answered after the ranks' connections were read
         site.witnesses[0].order(number=1, id="a", order="copy", job="j1", stalled=True)
         data = site.witnesses[0].first("stacks").data
     finally:

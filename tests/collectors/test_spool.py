@@ -16,6 +16,11 @@ def make(
     return Spool(folder, witnesses, node="n1", boot="b", start=1, bytes_max=bytes_max)
 
 
+def close(spool: Spool) -> None:
+    spool.close()
+    spool._writer.join()  # however slow the disk is
+
+
 def signal(number: int) -> Signal:
     return Signal(t=float(number), kind="step", value=number)
 
@@ -66,7 +71,7 @@ def test_keeps_unacknowledged_signals_across_a_restart(tmp_path: Path) -> None:
     spool = make(tmp_path)
     names = [spool.add(signal(number)) for number in range(5)]
     spool.start()
-    spool.close()
+    close(spool)
     again = make(tmp_path)
     entries = take(again, "w2")
     assert values(entries) == [0, 1, 2, 3, 4]
@@ -88,7 +93,7 @@ def test_reads_complete_entries_of_a_truncated_segment(tmp_path: Path) -> None:
     for number in range(5):
         spool.add(signal(number))
     spool.start()
-    spool.close()
+    close(spool)
     (segment,) = tmp_path.glob("*.signals")
     segment.write_bytes(segment.read_bytes()[:-3])
     assert values(take(make(tmp_path), "w1")) == [0, 1, 2, 3]
@@ -141,6 +146,6 @@ def test_removes_segments_after_acknowledgement(tmp_path: Path) -> None:
         spool.add(signal(number))
     spool.start()
     spool.acknowledge("w1", take(spool, "w1")[-1].number)
-    spool.close()
+    close(spool)
     spool._remove_segments(spool._acknowledged["w1"])
     assert not list(tmp_path.glob("*.signals"))

@@ -12,6 +12,7 @@ from outrider.config.witness import Member
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, decode_batch
 from testbed.fake_witness import FakeWitness
+from tests.support.launchers import SECONDS
 
 pytestmark = pytest.mark.real
 
@@ -54,7 +55,8 @@ class Bench:
 
 
 @pytest.fixture
-def benches(tmp_path: Path) -> Iterator[list[Bench]]:
+def benches(monkeypatch) -> Iterator[list[Bench]]:
+    monkeypatch.setattr("collectors.agent.uplink.transport.BUSY_SECONDS", SECONDS)
     made: list[Bench] = []
     yield made
     for bench in made:
