@@ -12,17 +12,43 @@ from pathlib import Path
 import pytest
 
 from drills.harness.emulated_node import EmulatedNode
+from drills.harness.ports import free_port
 from outrider.check_nodes.link_inventory import active_rates_gbps
 from outrider.check_nodes.ports import encode_ports
 from outrider.cli.shell import main
-from outrider.system.linux import free_ports
+from tests.support.in_process import outrider
+from tests.support.launchers import SECONDS, patient
 
-ANY_SPEED = ["--min-gpu-speed=0", "--min-link-speed=0"]
+ANY_SPEED = ["--min-gpu-speed=0", "--min-link-speed=0", "--timeout=3600", "--join-timeout=3600"]
+FEWEST_RUNS = {"outrider.check_nodes.workloads:MEASURE_SECONDS": 0}
+#: A node's time to join passes while it tries the first endpoint, and when two have joined it.
+TIME_PASSES = """
+import asyncio, time
+from outrider.check_nodes import coordinator, roles
+take_part, accept = roles.take_part, coordinator.CheckCoordinator._accept
+
+def skip_an_hour():
+    before = time.monotonic
+    time.monotonic = lambda: before() + 3600
+
+def take_part_briefly(endpoint, settings, secrets):
+    if endpoint == settings.endpoints[0]:
+        asyncio.get_running_loop().call_soon(skip_an_hour)
+    return take_part(endpoint, settings, secrets)
+
+async def accept_two(self, *ends):
+    await accept(self, *ends)
+    if len(self._members) == 2:
+        skip_an_hour()
+
+roles.take_part, coordinator.CheckCoordinator._accept = take_part_briefly, accept_two
+"""
 
 
-def run(*arguments):
+def run(*arguments, startup=""):
     command = [sys.executable, "-m", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=300)
+    environment = os.environ | patient(FEWEST_RUNS, startup)
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=SECONDS)
 
 
 def warn_and_exit():
@@ -38,9 +64,10 @@ def need_namespaces():
         pytest.skip("no right to make a namespace")
 
 
-def on_nodes(*arguments):
+def on_nodes(count, fault, *options, startup=""):
     need_namespaces()
-    return run("drills.harness.checked_nodes", *arguments, *ANY_SPEED, "--json")
+    nodes = (f"--nodes={count}", f"--fault={fault}")
+    return run("drills.harness.checked_nodes", *nodes, "--", *ANY_SPEED, *options, startup=startup)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +113,7 @@ def test_a_network_device_that_no_node_has_gets_one_line():
 @pytest.mark.slow
 @pytest.mark.real
 def test_a_wrong_result_is_found_and_the_other_nodes_pass():
-    done = on_nodes("--nodes=3", "--fault=n1=wrong-result", "--", "--gpus=2")
+    done = on_nodes(3, "n1=wrong-result", "--gpus=2", "--json")
     result = json.loads(done.stdout)
     assert (done.returncode, result["exclude"]) == (1, "n1")
     assert [finding["reason"] for finding in result["findings"]] == [
@@ -97,15 +124,15 @@ def test_a_wrong_result_is_found_and_the_other_nodes_pass():
 @pytest.mark.slow
 @pytest.mark.real
 def test_the_second_node_coordinates_if_the_first_is_absent():
-    done = on_nodes("--nodes=3", "--fault=n0=absent", "--", "--gpus=1", "--join-timeout=5")
+    done = on_nodes(3, "n0=absent", "--gpus=1", "--json", startup=TIME_PASSES)
     (finding,) = json.loads(done.stdout)["findings"]
     assert (done.returncode, finding["nodes"], finding["reason"]) == (1, ["n0"], "did not join")
 
 
 @pytest.mark.slow
-@pytest.mark.real
 def test_a_node_that_reaches_no_majority_blames_nobody():
-    done = on_nodes("--nodes=2", "--fault=n1=absent", "--", "--join-timeout=1")
+    nodes = ("--nodes=n[0-1]", "--node=n0", f"--rdzv-endpoint=127.0.0.1:{free_port()}")
+    done = outrider("check-nodes", *nodes, "--cpu", "--secret-file=none", "--join-timeout=1")
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr.startswith("outrider: no verdict: only ")
 
@@ -121,9 +148,10 @@ def test_a_node_that_reaches_no_majority_blames_nobody():
     ],
 )
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
-def test_a_hang_a_crash_and_an_error_of_a_worker_are_results(test, seconds, failure):
+def test_a_hang_a_crash_and_an_error_of_a_worker_are_results(monkeypatch, test, seconds, failure):
     from outrider.check_nodes.workers import run_in_worker
 
+    monkeypatch.setattr("outrider.check_nodes.workers.EXIT_SECONDS", SECONDS)
     assert asyncio.run(run_in_worker(test, seconds)).failure.startswith(failure)
 
 
@@ -192,9 +220,7 @@ def test_a_check_for_the_site_leaves_gpus_alone_unless_they_are_known_to_be_idle
 @pytest.mark.slow
 @pytest.mark.real
 def test_a_check_for_the_site_reports_on_each_node_alone(emulated):
-    need_namespaces()
-    faults = ("--nodes=3", "--fault=n1=wrong-result")
-    done = run("drills.harness.checked_nodes", *faults, "--", "--gpus=1", "--for-site", *ANY_SPEED)
+    done = on_nodes(3, "n1=wrong-result", "--gpus=1", "--for-site")
     assert done.returncode == 1
     assert sorted(line.partition(".")[0] for line in done.stdout.splitlines()) == [
         "Passed",
@@ -206,7 +232,7 @@ def test_a_check_for_the_site_reports_on_each_node_alone(emulated):
 @pytest.mark.slow
 @pytest.mark.real
 def test_a_check_for_the_site_ends_when_its_caller_has_left():
-    (port,) = free_ports(1)
+    port = free_port()
     waiting = ["--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}", "--join-timeout=86400"]
     command = [sys.executable, "-m", "outrider.cli.shell", "check-nodes", "--for-site", "--cpu"]
     process = subprocess.Popen([*command, *waiting, "--secret-file=none"], stdout=subprocess.PIPE)

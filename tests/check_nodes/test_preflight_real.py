@@ -6,13 +6,14 @@ import sys
 
 import pytest
 
+from drills.harness.ports import free_ports
 from outrider.launcher.command import make_options, run
 from outrider.launcher.launch_plan import spare_script
 from outrider.launcher.preflight import PORT_OFFSET, check_arguments
-from outrider.system.linux import free_ports
+from tests.support.launchers import NO_AGENT, patient
 
-CHECK = "--cpu --min-gpu-speed=0 --min-link-speed=0"
-#: As `sitecustomize`, it makes every process of a node multiply wrongly.
+CHECK = "--cpu --min-gpu-speed=0 --min-link-speed=0 --timeout=3600 --join-timeout=3600"
+#: Makes every process of a node multiply wrongly.
 WRONG_PRODUCTS = """
 import sys
 if "check-nodes" in sys.orig_argv:
@@ -23,7 +24,6 @@ if "check-nodes" in sys.orig_argv:
 
 def launch(folder, count, bad, *options):
     """Return the exit statuses of the launchers, their output, and the nodes that ran ranks."""
-    (folder / "sitecustomize.py").write_text(WRONG_PRODUCTS)
     port, check_port = free_ports(2)
     common = [
         *(sys.executable, "-m", "outrider.cli.shell", "run", "--preflight", *options),
@@ -37,7 +37,7 @@ def launch(folder, count, bad, *options):
         try:
             for at in range(count):
                 command = [*common, f"--node=n{at}", f"--node-rank={at}", "touch", f"ran-n{at}"]
-                own = environment | ({"PYTHONPATH": str(folder)} if at == bad else {})
+                own = environment | patient(NO_AGENT, WRONG_PRODUCTS if at == bad else "")
                 launchers.append(
                     subprocess.Popen(command, env=own, cwd=folder, stdout=log, stderr=log)
                 )
