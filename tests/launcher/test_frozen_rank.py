@@ -80,6 +80,7 @@ def test_its_newest_copy_becomes_a_snapshot(start: Start, tmp_path: Path, last_c
 
     place = {"OUTRIDER_JOB": job.name, "WORLD_SIZE": "2", "GLOO_SOCKET_IFNAME": "lo"}
     place["OUTRIDER_FENCE"] = str(raise_fence(root, job.name, 9).fence)
+    place["OUTRIDER_CONTINUE"] = "1"  # with another script
     waits = [forked_attempts.start(tmp_path, restore, RANK=rank, **place) for rank in "01"]
     for rank, (_, found, lines) in enumerate([wait() for wait in waits]):
         assert found == [[last_copy, 10.0 * rank + last_copy]], lines
