@@ -4,7 +4,6 @@ Run as a program it is their parent process: it reads requests from standard inp
 standard output.
 """
 
-import functools
 import itertools
 import json
 import os
@@ -17,11 +16,12 @@ from typing import Any
 
 from drills.harness.ports import free_port
 from outrider.system.linux import die_with_parent
-from tests.support.launchers import SECONDS, plain_environment, until
+from tests.support.launchers import NEVER_SECONDS, SECONDS, patient, plain_environment, until
 
 WORLD = 4
 STEPS = 24
 BATCH = 2
+AWAITS_ORDERS = {"outrider.sdk.settings:Limits.hold_seconds": NEVER_SECONDS}
 
 
 def state_of(pid: int | str) -> str:
@@ -35,12 +35,12 @@ class Stage:
     def __init__(self) -> None:
         repository = Path(__file__).parent.parent.parent
         self._parent = subprocess.Popen(
-            [sys.executable, __file__],
+            [sys.executable, "-m", "tests.job.job_stage"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
             cwd=repository,
-            env=plain_environment() | {"PYTHONPATH": str(repository)},
+            env=plain_environment() | patient(AWAITS_ORDERS),
             bufsize=1,
         )
         self._pids: list[int] = []
@@ -63,6 +63,7 @@ class Stage:
             "DRILL_STEPS": STEPS,
             "DRILL_BATCH": BATCH,
             "DRILL_LAYERS": 1,
+            "DRILL_PG_TIMEOUT": NEVER_SECONDS,
             "DRILL_SEED": 5,
             "DRILL_OUT": folder / "records",
             "DRILL_SAVE_EVERY": 0,
@@ -150,11 +151,8 @@ class Stage:
 
 def _serve() -> None:
     from drills.job import preload
-    from outrider.sdk import attaching, settings
 
     preload()
-    limits = settings.Limits(publish_seconds=SECONDS, hold_seconds=SECONDS)
-    attaching.RunOptions = functools.partial(settings.RunOptions, limits=limits)
     for line in sys.stdin:
         request = json.loads(line)
         if "start" in request:

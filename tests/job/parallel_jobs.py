@@ -16,7 +16,7 @@ from torch import nn
 
 import outrider
 from outrider.sdk.settings import Limits, RunOptions
-from tests.support.launchers import SECONDS, until
+from tests.support.launchers import until
 
 STEPS = 20
 WIDTH = 32
@@ -112,7 +112,7 @@ def train(kind, rank):
     model, optimizer, forward_backward = build(kind)
     run = None
     if os.environ["OUTRIDER_AGENT"]:
-        limits = Limits(reconnect_seconds=0.02, hold_seconds=1.0, publish_seconds=SECONDS)
+        limits = Limits(reconnect_seconds=0.02, hold_seconds=1.0)
         options = RunOptions(save_every_steps=10, limits=limits)
         position = Position(length=6 - 3 * rank if kind == "files" else 6)
         run = outrider.attach(model=model, optimizer=optimizer, data=position, plan=options)

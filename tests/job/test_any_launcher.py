@@ -12,6 +12,7 @@ from drills.harness.ports import free_port
 from drills.harness.processes import send_signal
 from drills.harness.settings import free_members, make_secrets, watch_settings
 from drills.harness.site_processes import SiteProcesses
+from tests.support.launchers import PATIENT_DETECTION, patient
 
 pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 WORLD = 4
@@ -24,10 +25,8 @@ run = outrider.attach()
 pathlib.Path(os.environ["OUT"], f"{run.place.rank}.{run.place.attempt}.{os.getpid()}").touch()
 while True:
     with run.step():
-        time.sleep(0.05)
+        time.sleep(0.5)
 """
-#: `python -m torch.distributed.run`, without the collections that slow the import of torch.
-TORCHRUN = "import gc; gc.disable(); from torch.distributed.run import main; main()"
 
 
 class Cluster(SiteProcesses):
@@ -53,12 +52,12 @@ gpus = 2
 node = "n2"
 address = "127.0.0.1"
 gpus = 2
-{watch_settings(folder, members, "lease_seconds = 1.0", own_credentials=True)}
+{watch_settings(folder, members, "lease_seconds = 60.0", own_credentials=True)}
+{PATIENT_DETECTION}
 [agent]
 run_dir = "{folder}/run"
 udp_port = {free_port()}
 metrics_port = 0
-heartbeat_seconds = 0.2
 collect = false
 collectors = {{ processes = true }}
 """
@@ -88,24 +87,25 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield made
 
 
-def begin(
-    cluster: Cluster, launcher: str, job: dict[str, str], agent: bool
-) -> tuple[str, set[str]]:
+def begin(cluster: Cluster, launcher: str, is_named: bool, agent: bool) -> tuple[str, set[str]]:
     """Start the four ranks as `launcher` would.
 
     Returns:
         The job's name, and all other names that it could have.
     """
     script, port = str(cluster.folder / "train.py"), str(free_port())
-    common = {"OUT": str(cluster.out), "OMP_NUM_THREADS": "1", **job}
+    own_name = f"llm{port}"  # the agents see the ranks of other tests, too
+    job = {"OUTRIDER_JOB": own_name} if is_named else {}
+    common = {"OUT": str(cluster.out), "OMP_NUM_THREADS": "1", **job, **patient()}
     run = f"run{port}"
     for number, node in enumerate(("n1", "n2")):
         here = common | ({"OUTRIDER_AGENT": str(cluster.agent_socket(node))} if agent else {})
         if launcher.startswith("torchrun"):
             command = [
                 sys.executable,
-                "-c",
-                TORCHRUN,
+                "-m",
+                "torch.distributed.run",
+                "--monitor-interval=1",
                 "--nnodes=2",
                 "--nproc-per-node=2",
                 "--max-restarts=0",
@@ -152,22 +152,22 @@ def begin(
         "kubernetes": run,
     }
     name = job.get("OUTRIDER_JOB", names.get(launcher, "job"))
-    return name, {"job", "llm", *names.values()} - {name}
+    return name, {"job", own_name, *names.values()} - {name}
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("launcher", "job", "agent"),
+    ("launcher", "is_named", "agent"),
     [
-        pytest.param(launcher, job, agent, id=f"{launcher}-name={bool(job)}-agent={agent}")
+        pytest.param(launcher, is_named, agent, id=f"{launcher}-name={is_named}-agent={agent}")
         for launcher in ("torchrun", "torchrun static", "slurm", "kubernetes", "shell")
-        for job in ({"OUTRIDER_JOB": "llm"}, {})
+        for is_named in (True, False)
         for agent in (True, False)
-        if launcher != "shell" or job or agent  # nothing would identify such a job
+        if launcher != "shell" or is_named or agent  # nothing would identify such a job
     ],
 )
 def test_a_killed_rank_opens_an_incident_under_every_launcher(
-    cluster: Cluster, launcher: str, job: dict[str, str], agent: bool
+    cluster: Cluster, launcher: str, is_named: bool, agent: bool
 ) -> None:
     # Without the socket in their environment, ranks of two nodes on one machine look like one node.
     nodes = ("n1", "n2") if agent else ("n1",)
@@ -175,7 +175,7 @@ def test_a_killed_rank_opens_an_incident_under_every_launcher(
     # tasks. It finds them at once if they run before it does.
     ranks_go_first = launcher == "slurm" and not agent
     cluster.start_agents(*(() if ranks_go_first else nodes))
-    name, others = begin(cluster, launcher, job, agent)
+    name, others = begin(cluster, launcher, is_named, agent)
     cluster.until(lambda: len(list(cluster.out.glob("*.*.*"))) == WORLD)
     cluster.start_agents(*(nodes if ranks_go_first else ()))
     cluster.until(lambda: name in cluster.jobs(), pause_seconds=0.2)

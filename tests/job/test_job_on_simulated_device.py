@@ -11,7 +11,7 @@ from job_stage import WORLD
 from drills.job.control import ScriptFault, order
 from drills.job.parallel import KINDS
 from outrider.snapshots import raise_fence
-from tests.support.launchers import until
+from tests.support.launchers import patient, until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.xdist_group("stage")]
 
@@ -30,20 +30,12 @@ def records_of(stage, folder, **given):
 
 @pytest.mark.sampled(count=1)
 @pytest.mark.parametrize("kind", KINDS)
-def test_losses_norms_and_final_state_equal_those_of_the_cpu(stage, tmp_path, kind):
-    expected = records_of(stage, tmp_path / "cpu", DRILL_PARALLEL=kind)
-    assert len(expected) == WORLD * 4
-    given = {"DRILL_PARALLEL": kind, "DRILL_DEVICE": "simulated", "DRILL_READ": "after"}
-    assert records_of(stage, tmp_path / "device", **given) == expected
-
-
-@pytest.mark.sampled(count=1)
-@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
-def test_a_run_resumes_from_a_snapshot_of_the_device_bit_for_bit(stage, tmp_path, kind):
+def test_a_run_that_resumes_on_the_device_equals_that_of_the_cpu(stage, tmp_path, kind):
     expected = records_of(stage, tmp_path / "cpu", DRILL_PARALLEL=kind, DRILL_STEPS=4)
+    assert len(expected) == WORLD * 5
     folder = tmp_path / "device"
     given = {"DRILL_PARALLEL": kind, "DRILL_DEVICE": "simulated", "DRILL_SAVE_EVERY": 2}
-    records_of(stage, folder, DRILL_STEPS=2, **given)
+    records_of(stage, folder, DRILL_STEPS=2, DRILL_READ="after", **given)
     assert records_of(stage, folder, attempt=2, DRILL_STEPS=4, **given) == expected
     assert stage.steps(folder, 2) == [{2, 3}] * WORLD
 
@@ -91,7 +83,9 @@ def test_the_command_line_chooses_the_device(tmp_path):
     env = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     done = subprocess.run(
         [sys.executable, "-c", program, "--device", "simulated"],
-        env=env | {"DRILL_STEPS": "1", "DRILL_ADDRESS": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"},
+        env=env
+        | patient()
+        | {"DRILL_STEPS": "1", "DRILL_ADDRESS": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"},
         capture_output=True,
         text=True,
         timeout=300,
@@ -134,7 +128,10 @@ def test_the_launcher_resumes_the_documented_loop_at_the_step_before_a_kill(tmp_
     given = {"OUTRIDER_JOB": "j", "OUTRIDER_SNAPSHOTS": str(tmp_path), "GLOO_SOCKET_IFNAME": "lo"}
     done = subprocess.run(
         [sys.executable, "-m", "outrider.cli.shell", *words, "train.py"],
-        env=os.environ | given | {"OUTRIDER_AGENT": "", "OUTRIDER_LOCAL_DIR": str(tmp_path)},
+        env=os.environ
+        | patient()
+        | given
+        | {"OUTRIDER_AGENT": "", "OUTRIDER_LOCAL_DIR": str(tmp_path)},
         cwd=tmp_path,
         capture_output=True,
         text=True,

@@ -11,20 +11,19 @@ import pytest
 from drills.harness.ports import free_port
 from drills.harness.settings import free_members, watch_settings
 from drills.harness.site_processes import SiteProcesses
+from tests.support.in_process import outrider
+from tests.support.launchers import PATIENT_DETECTION, patient
 
 pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 #: The loss is finite until the file BAD exists. Then a batch is NaN, and from that step on the
 #: weights.
 SCRIPT = """
-import gc
-gc.disable()  # it slows the imports
 import math, os, pathlib, time, torch, outrider
 bad = pathlib.Path(os.environ["BAD"])
 torch.manual_seed(1)
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-gc.freeze()
-gc.enable()
+os.environ["RANK"] = os.environ["LOCAL_RANK"] = "0" if os.fork() else "1"
 run = outrider.attach(model=model, optimizer=optimizer)
 while True:
     with run.step() as step:
@@ -34,7 +33,7 @@ while True:
         loss.backward()
         optimizer.step()
         step.report(loss=loss)
-        time.sleep(0.02)
+        time.sleep(0.1)
 """
 
 
@@ -58,7 +57,8 @@ run_dir = "{folder}/run"
 udp_port = {port}
 metrics_port = 0
 collect = false
-{watch_settings(folder, free_members(3), "lease_seconds = 1.0")}""")
+{watch_settings(folder, free_members(3), "lease_seconds = 60.0")}
+{PATIENT_DETECTION}""")
         (folder / "train.py").write_text(SCRIPT)
 
     def begin(self) -> None:
@@ -66,22 +66,17 @@ collect = false
         self.until(self._all_witnesses_are_seen)
         self.start_agent("n1")
         self.wait_for_agents("n1")
-        for rank in ("0", "1"):
-            job = {
-                "OUTRIDER_JOB": "j1",
-                "OUTRIDER_AGENT": str(self.agent_socket("n1")),
-                "BAD": str(self.bad),
-                "OMP_NUM_THREADS": "1",
-            }
-            self.start(
-                f"rank{rank}",
-                sys.executable,
-                str(self.folder / "train.py"),
-                RANK=rank,
-                LOCAL_RANK=rank,
-                WORLD_SIZE="2",
-                **job,
-            )
+        job = {
+            "OUTRIDER_JOB": "j1",
+            "OUTRIDER_AGENT": str(self.agent_socket("n1")),
+            "BAD": str(self.bad),
+            "OMP_NUM_THREADS": "1",
+            "WORLD_SIZE": "2",
+        }
+        self.start("ranks", sys.executable, str(self.folder / "train.py"), **job, **patient())
+
+    def output(self, *words: str) -> str:
+        return outrider(*words, "--config", self.config_path).stdout
 
     def _all_witnesses_are_seen(self) -> bool:
         status = self.ask("/v1/status")

@@ -40,7 +40,7 @@ if kind == "in_optimizer":
     # A rank that has a copy of step 2 saves it and ends, without waiting for its optimizer.
     StepCopier.step_ended = lambda self, step: None
 # A rank that waited for an order would outlast the test.
-plan = RunOptions(limits=Limits(grace_seconds=3600.0, publish_seconds=120.0))
+plan = RunOptions(limits=Limits(grace_seconds=3600.0))
 run = outrider.attach(model=model, optimizer=optimizer, plan=plan)
 workers = int(kind == "in_optimizer")
 for batch in torch.utils.data.DataLoader(torch.randn(100, 4), num_workers=workers):

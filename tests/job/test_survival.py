@@ -136,29 +136,22 @@ def test_hanging_ranks_save_and_exit_on_sigterm(stage, undisturbed, tmp_path, ag
 
 
 @pytest.mark.slow
-def test_resumes_from_a_periodic_snapshot_after_all_ranks_were_killed(
+def test_killed_ranks_resume_together_from_the_newest_periodic_snapshot_that_is_whole(
     stage, undisturbed, tmp_path, agent
 ):
-    pids = _start_and_hold(stage, tmp_path, 0, 13, agent=agent.socket, DRILL_SAVE_EVERY=5)
+    pids = stage.start(tmp_path, agent=agent.socket, DRILL_SAVE_EVERY=5, HOLD="0 7,12,17 data")
+    for saved in (4, 9, 14):
+        stage.release(tmp_path, saved - 2)
+        until(lambda saved=saved: newest_step(tmp_path / "snapshots", "j") == saved)
     until(lambda: agent.events_of("snapshot", state="committed", cause="periodic"))
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
     stage.wait(pids)
-    saved = newest_step(tmp_path / "snapshots", "j")
-    _resume(stage, tmp_path, 8, agent)
-    assert min(stage.steps(tmp_path, 2)[3]) == saved + 1
-    _all_equal(stage, tmp_path, undisturbed, saved + 1)
-
-
-@pytest.mark.slow
-def test_all_ranks_skip_a_damaged_snapshot_together(stage, undisturbed, tmp_path, agent):
-    assert (
-        stage.wait(stage.start(tmp_path, agent=agent.socket, DRILL_SAVE_EVERY=10, DRILL_STEPS=20))
-        == [0] * WORLD
-    )
-    shard = tmp_path / "snapshots/j/step-00000019/slot-00000.f0.safetensors"
+    shard = tmp_path / "snapshots/j/step-00000014/slot-00000.f0.safetensors"
     shard.write_bytes(shard.read_bytes()[:-7])
-    _resume(stage, tmp_path, 8, agent)
+    raise_fence(tmp_path / "snapshots", "j", 8)
+    # Without the agent, which has a newer copy if a rank has stalled.
+    assert stage.wait(stage.start(tmp_path, attempt=2, fence=8)) == [0] * WORLD
     assert [min(steps) for steps in stage.steps(tmp_path, 2)] == [10] * WORLD
     _all_equal(stage, tmp_path, undisturbed, 10)
 
