@@ -107,6 +107,7 @@ def _serve() -> None:
 
     import pytest  # noqa: F401
     import stub_control
+    from support.long_limits import lengthen_limits
 
     from drills.accelerator import backend
     from drills.job import preload
@@ -115,6 +116,7 @@ def _serve() -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     os.fsync = lambda _: None  # tests kill processes, not the machine
     preload()
+    lengthen_limits()
     sys.modules["torch"].default_generator.manual_seed(0)
     if not stub_control.IS_LOADED:
         backend.install()
@@ -125,5 +127,5 @@ def _serve() -> None:
 
 
 if __name__ == "__main__":
-    sys.path.insert(0, os.getcwd())
+    sys.path[:0] = [os.getcwd(), str(Path(__file__).parents[1])]
     _serve()

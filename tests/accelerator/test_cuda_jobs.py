@@ -3,7 +3,6 @@
 import itertools
 import os
 import pickle
-import socket
 import subprocess
 import sys
 import warnings
@@ -14,6 +13,7 @@ import torch
 import torch.distributed as dist
 from own_process import fork, run_ranks
 
+from drills.harness.ports import free_port
 from drills.job import train
 from outrider.system.linux import die_with_parent
 
@@ -50,8 +50,7 @@ def test_a_send_arrives_at_its_peer(tmp_path: Path) -> None:
 def test_the_drills_job_is_saved_with_a_seeded_device_and_one_context(
     tmp_path: Path, kind: str
 ) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
 
     def run_rank(rank: int) -> None:
         die_with_parent(os.getppid())
@@ -84,7 +83,8 @@ def test_the_drills_job_is_saved_with_a_seeded_device_and_one_context(
 
 
 FAILS_ONCE = """
-import os, pathlib, signal, time, torch, outrider, stub_control
+import os, pathlib, signal, time, torch, outrider.sdk.overhead, stub_control
+outrider.sdk.overhead.FIRST_SECONDS = 600.0  # each step is copied, however long that takes
 torch.distributed.init_process_group("gloo")
 rank = torch.distributed.get_rank()
 model = torch.nn.Linear(1, 1, bias=False).to(rank)

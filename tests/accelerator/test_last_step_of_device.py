@@ -82,9 +82,9 @@ class Job:
         area = self.run.copier.area
         return [self.read(label) for label in reversed(area.whole())]
 
-    def copy(self, seconds: float = 5.0):
+    def copy(self):
         """Return step and state of a copy that is made as the side thread makes it."""
-        return self.read(self.run.copier.copy("test", seconds=seconds))
+        return self.read(self.run.copier.copy("test", seconds=120))
 
     def read(self, label):
         tree = read_shard(self.run.copier.area.view(label)).tree

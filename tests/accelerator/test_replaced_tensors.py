@@ -63,7 +63,7 @@ def test_a_replacement_in_the_next_step_refuses_the_copy(kind: str) -> None:
     with control.Hold():
         job.step(kind)
         with pytest.raises(SnapshotError, match=r"after step 3 .* was replaced"):
-            job.run.copier.copy("stall", seconds=5.0)
+            job.run.copier.copy("stall", seconds=120)
     assert job.run.copier.newest() is None
 
 
@@ -89,7 +89,7 @@ def test_a_write_that_no_counter_shows_refuses_the_copy(goes_on: bool) -> None:
         if goes_on:
             job.step()
         with pytest.raises(SnapshotError, match="without a step of an attached optimizer"):
-            job.run.copier.copy("stall", seconds=5.0)
+            job.run.copier.copy("stall", seconds=120)
 
 
 @pytest.mark.parametrize("kind", ["count", "state"])
@@ -99,7 +99,7 @@ def test_counts_that_were_replaced_earlier_are_copied_as_of_the_devices_step(kin
     torch.accelerator.synchronize()
     with control.Hold():
         job.step()
-        label = job.run.copier.copy("stall", seconds=5.0)
+        label = job.run.copier.copy("stall", seconds=120)
     state = read_shard(job.run.copier.area.view(label)).tree["optimizer"]["main"]["state"]
     assert (label.step, [moments["step"].item() for moments in state.values()]) == (4, [5, 5])
 
@@ -111,7 +111,7 @@ def test_a_pause_pins_one_copy_and_only_if_it_fits(tmp_path: Path, free_bytes: f
     job = Job(1024)
     before = control.pinned_bytes()
     try:
-        size_bytes = job.run.copier.copy("stall", seconds=5.0).length
+        size_bytes = job.run.copier.copy("stall", seconds=120).length
     except SnapshotError:
         size_bytes = 0
     assert bool(size_bytes) == (free_bytes > 1e6)

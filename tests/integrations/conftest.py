@@ -3,6 +3,12 @@
 import os
 
 import pytest
+from support.long_limits import lengthen_limits
+
+
+@pytest.fixture(autouse=True)
+def _long_limits(monkeypatch):
+    lengthen_limits(monkeypatch.setattr)
 
 
 @pytest.fixture(autouse=True)
@@ -15,6 +21,10 @@ def _no_syncs(monkeypatch):
 def scripts(tmp_path_factory):
     """Import the frameworks now: every worker collects the tests, and only one runs them."""
     import framework_scripts
+
+    from outrider.integrations import lightning_checkpoints
+
+    lightning_checkpoints._HOOK_SHARE_MAX = 0  # or a stall would let a slow hook pass
 
     # What the first training of a process sets up is then not done again in each fork.
     network = framework_scripts.Network(lambda _: None, None)

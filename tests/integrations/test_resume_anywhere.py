@@ -43,7 +43,6 @@ def start(tmp_path, monkeypatch):
 
     monkeypatch.setenv("OUTRIDER_JOB", "j")
     monkeypatch.setattr("outrider.sdk.overhead.FIRST_SECONDS", 600.0)
-    monkeypatch.setattr("outrider.sdk.agent_connection._FIRST_ANSWER_SECONDS", 120.0)
     monkeypatch.setattr("outrider.sdk.log._logged", set())
     return attempt
 

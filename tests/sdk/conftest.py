@@ -6,6 +6,7 @@ import os
 import sys
 
 import pytest
+from support.long_limits import lengthen_limits
 
 from outrider.sdk import log
 
@@ -40,6 +41,11 @@ def sdk_log(caplog):
     log._logged.clear()
     caplog.set_level(logging.WARNING, "outrider")
     return lambda: [record.getMessage() for record in caplog.records]
+
+
+@pytest.fixture(autouse=True)
+def _long_limits(monkeypatch):
+    lengthen_limits(monkeypatch.setattr)
 
 
 @pytest.fixture(autouse=True)

@@ -1,12 +1,14 @@
 """Ranks that differ in few values, or only from a late step on, are not taken for replicas."""
 
 import os
+from dataclasses import replace
 
 import pytest
 import torch
 import torch.distributed as dist
 from sdk_fakes import until
 from support.forked_attempts import start
+from support.long_limits import LONG
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DistributedSampler
@@ -60,10 +62,13 @@ def attach(folder, number, kind="extra", **options):
     return run, step, table
 
 
-def job(folder, number, train, world=2):
+def job(folder, number, train, world=2, limits=LONG):
     """Run one attempt; return each rank's status, records and lines."""
     size = str(world)
-    waits = [start(folder, train, number, RANK=str(x), WORLD_SIZE=size) for x in range(world)]
+    waits = [
+        start(folder, train, number, limits=limits, RANK=str(x), WORLD_SIZE=size)
+        for x in range(world)
+    ]
     return [wait() for wait in waits]
 
 
@@ -122,9 +127,11 @@ def test_the_last_snapshot_has_the_state_of_ranks_that_have_just_diverged(tmp_pa
             run.close()
         dist.barrier()
         run.close()
+        until(lambda: not run._parts.redundancy._replica_check.is_alive())
         dist.barrier()
 
-    records(job(tmp_path, 1, train, world=3))
+    limits = replace(LONG, patience_seconds=1.0) if late else LONG
+    records(job(tmp_path, 1, train, world=3, limits=limits))
     assert restored(tmp_path, world=3) == [[6, []], [6, [7]], [6, [7]]]
 
 

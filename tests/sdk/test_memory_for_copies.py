@@ -116,10 +116,10 @@ def training(free_mb, then=lambda run, step: None, **options):
 def test_copies_at_pauses_take_as_many_halves_as_fit(tmp_path, free_mb, copies):
     def pause(run, step):
         if copies:
-            assert run.copier.copy("stall", seconds=1.0).step == step
+            assert run.copier.copy("stall", seconds=120).step == step
         else:
             with pytest.raises(SnapshotError, match="over half"):
-                run.copier.copy("stall", seconds=1.0)
+                run.copier.copy("stall", seconds=120)
 
     status, found, lines = attempt(tmp_path, training(free_mb, pause))
     assert (status, found) == (0, [[None, int(9.5 * copies)]]), lines

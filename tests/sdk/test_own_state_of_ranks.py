@@ -3,13 +3,13 @@
 import json
 import os
 import time
-from dataclasses import replace
 
 import numpy
 import pytest
 import torch
 import torch.distributed as dist
-from support.forked_attempts import PATIENT, start
+from support.forked_attempts import start
+from support.long_limits import LONG
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -184,7 +184,7 @@ def test_replicas_with_files_of_their_own_write_their_model_once(
 ):
     monkeypatch.setattr(work_lease, "STALE_SECONDS", 600.0)  # or a slow writer is replaced
     expected = records(job(tmp_path / "undisturbed", 1, kind, world, 4))
-    records(job(tmp_path, 1, kind, world, 2, limits=replace(PATIENT, patience_seconds=60)))
+    records(job(tmp_path, 1, kind, world, 2, limits=LONG))
     (snapshot,) = usable_sets(tmp_path / "snapshots", "job").sets
     shards = snapshot.manifest["shards"]
     assert sum("base" not in shard for shard in shards) == whole

@@ -20,7 +20,7 @@ from sdk_fakes import FakeAgent, other_ranks_hold_the_same, until
 
 import outrider
 from outrider.protocol.area import CopyArea
-from outrider.sdk import agent_connection, overhead
+from outrider.sdk import overhead
 from outrider.sdk.save import missing_copies
 from outrider.sdk.save.copier import StateChangingError
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
@@ -120,8 +120,7 @@ def job(monkeypatch):
 
 
 @pytest.fixture
-def agent(tmp_path, monkeypatch):
-    monkeypatch.setattr(agent_connection, "_FIRST_ANSWER_SECONDS", 120.0)
+def agent(tmp_path):
     fake = FakeAgent(tmp_path / "agent").start()
     yield fake
     fake.stop()
@@ -322,7 +321,7 @@ def test_makes_no_copy_while_the_optimizer_changes_the_state(job, tmp_path):
     with pytest.raises(outrider.snapshots.SnapshotError, match="kept changing"):
         script.run.copier.copy("test", seconds=0.05)
     script.run._progress.progress_page.motion += 1
-    assert script.run.copier.copy("test", seconds=0.05).step == 1
+    assert script.run.copier.copy("test", seconds=120).step == 1
 
 
 def test_repeats_a_copy_if_the_state_changed_meanwhile(job, tmp_path):
@@ -350,11 +349,14 @@ def test_repeats_a_copy_if_the_state_changed_meanwhile(job, tmp_path):
                 script.run._progress.progress_page.motion += 2
 
     script.run.copier._device = ChangesOnce()
-    assert script.run.copier.copy("test", seconds=1.0).step == 1
+    assert script.run.copier.copy("test", seconds=120).step == 1
     assert len(copies) == 2
 
 
-def test_the_training_thread_copies_a_state_too_large_to_be_copied_beside_it(job, agent, tmp_path):
+def test_the_training_thread_copies_a_state_too_large_to_be_copied_beside_it(
+    job, agent, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("outrider.sdk.save.snapshotter._COPY_SECONDS", 120.0)
     script = job(rank(tmp_path, agent, world=2))  # a single rank copies each step anyway
     script.train(2)
     until(lambda: agent.hellos)

@@ -47,7 +47,7 @@ class Job:
             in_the_end(self)
 
     def copy(self):
-        label = self.run.copier.copy("test", seconds=1.0)
+        label = self.run.copier.copy("test", seconds=120)
         return label.step, read_shard(self.run.copier.area.view(label)).tree
 
     @property

@@ -295,7 +295,7 @@ def test_saves_an_optimizer_inside_a_wrapper(attach, sdk_log, tmp_path):
     run = attach(model=model, optimizer=optimizer, save_every_steps=4)
     train(run, model, optimizer)
     until(lambda: newest_step(tmp_path, "j") is not None)
-    assert run.copier.copy("test", seconds=1).step == 3
+    assert run.copier.copy("test", seconds=120).step == 3
     assert sdk_log() == []
 
 
@@ -404,7 +404,7 @@ def test_saves_an_added_layer_from_the_next_step_on(attach, tmp_path):
         run.copier.copy("test", seconds=0)
     train(run, model, optimizer, steps=1)
     assert "1.weight" in run._state.tree()["model"]["main"]
-    assert run.copier.copy("test", seconds=1).step == 4
+    assert run.copier.copy("test", seconds=120).step == 4
 
 
 def test_calls_the_module_on_the_training_thread_only(attach):
@@ -427,7 +427,7 @@ def test_calls_the_module_on_the_training_thread_only(attach):
     for _ in range(20):
         train(run, model, optimizer, steps=chance.randrange(1, 4))
         other = threading.Thread(
-            target=lambda: (run.copier.required_bytes(), run.copier.copy("test", seconds=1))
+            target=lambda: (run.copier.required_bytes(), run.copier.copy("test", seconds=120))
         )
         other.start()
         other.join()
