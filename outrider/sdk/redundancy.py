@@ -105,7 +105,7 @@ class Redundancy:
         """
         limits = self._options.limits
         deadline = time.monotonic() + limits.patience_seconds
-        newest = max(map(int, self.held), default=0)
+        newest = max(map(int, self.held), default=-1)
         while self._replica_check and self._holders.found.step < newest:
             if time.monotonic() >= deadline:
                 return

@@ -3,11 +3,13 @@
 import os
 import shutil
 import stat
+from dataclasses import replace
 
 import pytest
 import torch
 from click.testing import CliRunner
 from support.forked_attempts import attempt, start
+from support.long_limits import LONG
 
 import outrider
 from outrider.cli.snapshots import snapshots
@@ -146,15 +148,17 @@ def test_two_ranks_archive_their_last_step_and_refuse_together_to_go_too_far(tmp
 
         variables = {"WORLD_SIZE": "2", "GLOO_SOCKET_IFNAME": "lo"}
         variables["OUTRIDER_ARCHIVE"] = f"file://{tmp_path}/archive"
-        return [
-            wait() for wait in [start(tmp_path, train, RANK=rank, **variables) for rank in "01"]
-        ]
+        # A run that ends without a step has no comparison to wait for.
+        limits = replace(LONG, patience_seconds=86_400)
+        waits = [start(tmp_path, train, limits=limits, RANK=rank, **variables) for rank in "01"]
+        return [wait() for wait in waits]
 
     first = job(1, 3)
     assert not any(said(lines, "not archived") for _, _, lines in first)
     assert all(said(lines, "up_to=1") for _, _, lines in job(2, 0, restore=up_to(1)))
     shutil.rmtree(tmp_path / "snapshots")
-    assert [found[0] for _, found, _ in job(3, 0)] == [found[1] for _, found, _ in first]
+    restored = [(status, found[0]) for status, found, _ in job(3, 0)]
+    assert restored == [(0, found[1]) for _, found, _ in first]
 
 
 def test_a_restore_from_an_archive_that_may_be_behind_says_so(tmp_path):
