@@ -3,13 +3,13 @@
     python bench/torn_snapshots.py [--kills 10000] [--folder /dev/shm]
 
 Four processes write, complete and prune snapshots without a pause, with the SDK's writer. One is
-killed at a random moment and the others a moment later, which counts as one kill. Then every
-snapshot that a restore would consider is read, and the next attempt goes on in the same folder.
+killed before a random one of its changes to files and the others a moment later, which counts as
+one kill. Then every snapshot that a restore would consider is read, and the next attempt goes on in
+the same folder.
 Exit status 1 if one is damaged, or if a committed step is lost.
 """
 
 import argparse
-import glob
 import itertools
 import os
 import random
@@ -29,6 +29,9 @@ from outrider.snapshots.shard import lay_out
 from outrider.snapshots.validation import why_invalid
 
 WORLD = 4
+CHANGES = (os.mkdir, os.write, os.fsync, os.link, os.rename, os.replace, os.unlink, os.rmdir)
+#: More of these calls than a rank needs to write, complete and prune one snapshot.
+CHANGES_MAX = 50
 FACTS = {
     "job": "j",
     "attempt": 1,
@@ -42,10 +45,24 @@ FACTS = {
 }
 
 
-def save_for_ever(root: Path, slot: int, fence: int, first: int) -> None:
+def die_after(changes: int) -> None:
+    """Kill this process when it is about to make more than so many changes to files."""
+    made = itertools.count()
+
+    def on_call(_frame, event: str, function) -> None:
+        if event == "c_call" and function in CHANGES and next(made) == changes:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    sys.setprofile(on_call)
+
+
+def save_for_ever(root: Path, slot: int, fence: int, first: int, kills: dict[int, int]) -> None:
+    """Save each step from `first` on. `kills`: step -> the changes that are left from there on."""
     writer._POLL_SECONDS = 0.001  # else most kills would find the ranks waiting
     area = CopyArea.private(1 << 17)
     for step in itertools.count(first):
+        if step in kills:
+            die_after(kills[step])
         shard = lay_out({}, FACTS | {"slot": slot, "rank": slot, "step": step}).head
         shard += os.urandom(16) * 4096
         label = Label(half=0, step=step, length=len(shard))
@@ -90,22 +107,21 @@ def main() -> int:
     newest = -1
     partial = 0
     halfway = 0
-    window_seconds = 0.01
     with tempfile.TemporaryDirectory(dir=options.folder) as name:
         root = Path(name)
         for fence in range(1, options.kills + 1):
             raise_fence(root, "j", fence)
-            pids = [start(root, slot, fence, newest + 1) for slot in range(WORLD)]
-            chance.shuffle(pids)
-            deadline = time.monotonic() + 60
-            begun = f"{root}/j/*/*.f{fence}.*"
-            while not glob.glob(begun, include_hidden=True) and time.monotonic() < deadline:
-                time.sleep(0.001)
-            for victims, seconds in ((pids[:1], window_seconds), (pids[1:], 0.002)):
-                time.sleep(chance.uniform(0, seconds))
-                for pid in victims:
-                    os.kill(pid, signal.SIGKILL)
-            ended = [os.waitpid(pid, 0)[1] for pid in pids]
+            victim = chance.randrange(WORLD)
+            kills = {newest + chance.choice((1, 2)): chance.randrange(CHANGES_MAX)}
+            pids = [
+                start(root, slot, fence, newest + 1, kills if slot == victim else {})
+                for slot in range(WORLD)
+            ]
+            ended = [os.waitpid(pids.pop(victim), 0)[1]]
+            time.sleep(chance.uniform(0, 0.002))  # they may complete the victim's snapshot
+            for pid in pids:
+                os.kill(pid, signal.SIGKILL)
+            ended += [os.waitpid(pid, 0)[1] for pid in pids]
             assert ended == [signal.SIGKILL] * WORLD, "a writer failed by itself"
             found = usable_sets(root, "j")
             wrong = [damaged.reason for damaged in found.damaged]
@@ -115,8 +131,6 @@ def main() -> int:
                 partial += 1
                 print(f"kill {fence}: {wrong or f'step {newest} is lost'}")
             halfway += any(root.glob(f"j/step-{step + 1:08d}/*.f{fence}.*"))
-            # On any machine, half of the attempts complete a snapshot.
-            window_seconds = max(0.001, window_seconds * (0.9 if step > newest else 1.1))
             newest = step
             if fence % 1000 == 0 or fence == options.kills:
                 print(
