@@ -28,7 +28,7 @@ CASES = [
     ("torchao-8bit", "job", MEMORY),
     ("tp", "job", MEMORY),
     ("fsdp2", "node", PARTNER),
-    ("fsdp2", "replica", ["memory", "memory", "partner", "partner"]),
+    ("fsdp2-small", "replica", ["memory", "memory", "partner", "partner"]),
 ]
 #: Numbers of ranks that load the export of the snapshot.
 LOADED_BY = {"fsdp2": (3,), "zero3": (1,), "megatron-tp-distributed": (1,)}
@@ -39,21 +39,23 @@ def cluster(tmp_path_factory):
     kinds = [kind for kind, _, _ in CASES]
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
-        with Cluster(tmp_path_factory.mktemp("jobs"), kinds, steps=12, pace=0.0) as nodes:
+        with Cluster(tmp_path_factory.mktemp("jobs"), kinds, steps=9, pace=0.0) as nodes:
             yield nodes
 
 
 @pytest.mark.parametrize(
     ("kind", "fault", "sources"), CASES, ids=["-".join(case[:2]) for case in CASES]
 )
-def test_continues_after_the_last_step(cluster, kind, fault, sources):
+def test_continues_after_the_last_step(cluster, kind, fault, sources, monkeypatch):
+    if "fp16" in kind:  # until the loss scale has changed again
+        monkeypatch.setattr(cluster, "steps", 12)
     found = cluster.trial(kind, fault, 0, settled=True, loaded_by=LOADED_BY.get(kind, ()))
     assert (found.problem, found.lost, sorted(found.sources)) == ("", 0, sources)
 
 
 @pytest.mark.parametrize("fault", ["late", "restarted"])
 def test_waits_for_the_agents_that_have_the_last_step(cluster, fault):
-    found = cluster.trial("fsdp2", fault, 0, settled=True)
+    found = cluster.trial("fsdp2-small", fault, 0, settled=True)
     assert (found.problem, found.lost) == ("", 0)
 
 
@@ -76,7 +78,7 @@ def test_goes_back_to_the_periodic_snapshot_without_usable_copies(cluster, fault
 
 @pytest.mark.parametrize(("fault", "lost"), [("rank", 0), ("node", 2), ("job+node", 2)])
 def test_a_slow_network_costs_steps_only_if_a_node_is_lost(cluster, fault, lost):
-    found = cluster.trial("fsdp2", fault, 0, settled=True, send_every=4)
+    found = cluster.trial("fsdp2-small", fault, 0, settled=True, send_every=4)
     assert (found.problem, found.lost) == ("", lost)
     assert "disk" not in found.sources
 
@@ -93,9 +95,8 @@ def test_survivors_a_step_apart_go_back_one_step_with_always_copy(cluster):
 
 
 def test_sharded_ranks_that_get_sigterm_in_different_steps_save_a_common_one(cluster):
-    with Job(cluster, "fsdp2", {"save_every_steps": None}) as job:
-        job.variables = {"GRACE_SECONDS": 0, "PUBLISH_SECONDS": 60, "STUCK": "2 0"}
-        job.variables["COPY_EVERY_STEP"] = 1
+    with Job(cluster, "fsdp2-small", {"save_every_steps": None}) as job:
+        job.variables = {"GRACE_SECONDS": 0, "ANY_SPEED": 1, "STUCK": "2 0"}
         job.start(0)
         job.until(lambda: all(len(job.lines(rank)) > 2 for rank in (1, 2, 3)), "the others")
         for process in job.ranks:

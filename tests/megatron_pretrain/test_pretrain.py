@@ -35,7 +35,7 @@ KINDS = {
         --step-batch-size-schedule '0:2 48:4' --eval-global-batch-size 2""",
 }
 OPTIONS = {"save_every_steps": None, "save_every_seconds": 0}
-VARIABLES = {"CUDA_DEVICE_MAX_CONNECTIONS": 1, "COPY_EVERY_STEP": 1}
+VARIABLES = {"CUDA_DEVICE_MAX_CONNECTIONS": 1, "ANY_SPEED": 1}
 PHASES = {"step": "train", "eval": "eval", "save": "checkpoint"}
 
 
@@ -69,6 +69,20 @@ def latest_checkpoint(job):
     return int((job.folder / "own/latest_checkpointed_iteration.txt").read_text())
 
 
+def reports_of(job, step):
+    """Return each rank's report. Agents leave out quick steps, but none after which ranks wait."""
+    signals = (x for x in list(job.cluster.witness.signals) if x.kind == "step")
+    return {x.rank: x.data for x in signals if (x.job, x.value) == (job.name, step)}
+
+
+def check_only_rank_1_is_slow(job, step, layers):
+    """`layers`: that a rank computes in this step, with all its microbatches."""
+    steps = [reports_of(job, step)[rank] for rank in range(WORLD)]
+    assert [step.get("compute_s") for step in steps] == [layers, 4 * layers, layers, layers]
+    assert steps[0]["stage"] == steps[1]["stage"]
+    assert (steps[1]["stage"] == steps[2]["stage"]) == (job.kind == "replicas")
+
+
 def run_and_kill(job, place, iteration, victim):
     """Start an attempt, and kill a rank in the step, evaluation or save of an iteration."""
     cluster = job.cluster
@@ -89,6 +103,8 @@ def run_and_kill(job, place, iteration, victim):
 
     job.until(all_copied, "the copies")
     job.until(lambda: phases() == [PHASES[place]] * WORLD, f"the phase {PHASES[place]}")
+    if place == "step":
+        job.until(lambda: len(reports_of(job, step)) == WORLD, "the reports of the step")
     job.ranks[victim].kill()
     job.kill()
     wait.unlink()
@@ -128,10 +144,11 @@ def test_is_the_same_to_the_bit_after_kills_in_steps_evaluations_and_saves(clust
     with new_job(cluster, "pipeline", WITHOUT_SDK=1) as plain:
         plain.start(0)
         expected = plain.finish()
-    with new_job(cluster, "pipeline") as job:
+    with new_job(cluster, "pipeline", SLOW_RANK=1) as job:
         attempts = [run_and_kill(job, "eval", 3, victim=0)]
         attempts.append(run_and_kill(job, "step", 6, victim=1))
         assert (restored(job), latest_checkpoint(job)) == (3, 4)
+        check_only_rank_1_is_slow(job, 4, layers=2)
         attempts.append(run_and_kill(job, "save", 8, victim=2))
         assert (restored(job), latest_checkpoint(job)) == (5, 4)
         attempts.append(run_and_kill(job, "save", ITERATIONS, victim=3))
@@ -145,13 +162,15 @@ def test_is_the_same_to_the_bit_after_kills_in_steps_evaluations_and_saves(clust
         assert content_of(job.folder / "own" / name) == content_of(plain.folder / "own" / name)
 
 
-def test_continues_with_the_samples_and_microbatches_of_its_step(cluster):
+def test_continues_with_the_samples_and_microbatches_of_its_step(cluster, monkeypatch):
+    monkeypatch.setattr(cluster, "steps", 7)
     with new_job(cluster, "replicas", WITHOUT_SDK=1) as plain:
         plain.start(0)
         expected = plain.finish()
     assert "microbatches 1 " in expected[0][0] and "microbatches 2 " in expected[0][-3]
-    with new_job(cluster, "replicas") as job:
+    with new_job(cluster, "replicas", SLOW_RANK=1) as job:
         before = run_and_kill(job, "step", 6, victim=1)
+        check_only_rank_1_is_slow(job, 4, layers=4)
         job.start(0)
         after = job.finish()
         assert restored(job) == 5
@@ -166,25 +185,3 @@ def test_a_discarded_step_is_not_saved_and_megatrons_checkpoint_wins(cluster):
         assert restored(job) is None
         assert "rescheduled on the same GPU" in log_of(job), "the rerun continues from its state"
         assert newest_step(job.root, job.name) + 1 == 2
-
-
-@pytest.mark.parametrize(("kind", "layers"), [("pipeline", 2), ("replicas", 4)])
-def test_only_the_slow_rank_reports_a_longer_compute_time(cluster, kind, layers):
-    """`layers`: that a rank computes in a late step, with all its microbatches."""
-
-    def last_steps():
-        signals = (x for x in list(cluster.witness.signals) if x.kind == "step")
-        return {x.rank: x.data for x in signals if (x.job, x.value) == (job.name, ITERATIONS - 2)}
-
-    with new_job(cluster, kind, SLOW_RANK=1) as job:
-        # Agents leave out steps that follow each other quickly, but not one after which ranks wait.
-        wait = job.folder / f"wait-step-{ITERATIONS}"
-        wait.touch()
-        job.start(0)
-        job.until(lambda: len(last_steps()) == WORLD, "the reports of the step")
-        wait.unlink()
-        job.finish()
-    steps = [last_steps()[rank] for rank in range(WORLD)]
-    assert [step.get("compute_s") for step in steps] == [layers, 4 * layers, layers, layers]
-    assert steps[0]["stage"] == steps[1]["stage"]
-    assert (steps[1]["stage"] == steps[2]["stage"]) == (kind == "replicas")

@@ -39,9 +39,10 @@ _TITAN = "torchtitan --module support.jobs.torchtitan_on_cpu --config tiny"
 KINDS = {
     **{kind: f"plain {kind}" for kind in ("ddp", "fsdp1", "fsdp2", "hsdp", "tp", "fsdp2-tp", "pp")},
     "pp-fsdp2": "plain pp-fsdp2",
+    "fsdp2-small": "plain fsdp2-small",
     "compiled": "plain compiled",
     "fused": "plain fsdp2 fused",
-    "torchao-8bit": "plain fsdp2 torchao",
+    "torchao-8bit": "plain fsdp2-small torchao",
     "bitsandbytes-8bit": "plain ddp bitsandbytes",
     "zero0-fp16": f"deepspeed --stage 0 --config {_FP16}",
     "zero1": "deepspeed --stage 1 --config {}",
@@ -101,7 +102,7 @@ class Outcome(NamedTuple):
 def until(condition, seconds=SECONDS):
     deadline = time.monotonic() + seconds
     while not (found := condition()) and time.monotonic() < deadline:
-        time.sleep(0.02)
+        time.sleep(0.05)
     return found
 
 
@@ -210,6 +211,8 @@ class Cluster:
         self.processes = multiprocessing.get_context("forkserver")
         frameworks = sorted(filter(None, map(_setup_of, kinds)))
         frameworks += [module for kind, module in _IMPORTED_BY.items() if kind in kinds]
+        if any(KINDS[kind].startswith("plain") for kind in kinds):
+            frameworks.append("support.jobs.plain_train")
         modules = ["support.jobs.preloading", *frameworks, "support.jobs.preloaded"]
         self.processes.set_forkserver_preload(modules)
         self.memory = Path(tempfile.mkdtemp(prefix="outrider-jobs-", dir="/dev/shm"))
@@ -385,6 +388,8 @@ class Cluster:
         pids = [self.agents.pid(f"agent-{node}") for node in nodes]
         pids += [child for pid in pids for child in child_pids(pid)]
         send_signal(pids, signal.SIGSTOP if is_frozen else signal.SIGKILL)
+        if is_frozen:
+            job.variables["FROZEN_AGENTS"] = 1
         job.start(0)
         logs = [job.log(rank) for rank in range(WORLD)]
         job.until(
@@ -398,7 +403,7 @@ class Cluster:
 
     def _run_until_settled(self, job, step):
         folder = job.root / job.name
-        job.variables["COPY_EVERY_STEP"] = 1
+        job.variables["ANY_SPEED"] = 1
         (job.folder / "hold-1").touch()
         job.start(self.pace)
         job.until(lambda: replicas.read_holders(folder).step >= 1, "the comparison")
@@ -470,12 +475,11 @@ class Cluster:
             self.witness.first("process_exit", SECONDS, job=job.name, rank=victim)
         if some_survive:
             others = tuple(rank for rank in range(WORLD) if rank not in victims)
-            self.order(job, "publish", ranks=others, fence=15, deadline_s=60.0)
+            self.order(job, "publish", ranks=others, fence=15, deadline_s=SECONDS)
             until(
                 lambda: any(
                     snapshot.fence == 15 for snapshot in usable_sets(job.root, job.name).sets
-                ),
-                60,
+                )
             )
             job.kill()
 

@@ -40,6 +40,17 @@ class Model(nn.Module):
         return nn.functional.cross_entropy(self.head(self.norm(x)).flatten(0, 1), targets.flatten())
 
 
+class SmallModel(nn.Sequential):
+    """Few parameters make steps cheap. These are still large enough for moments of 8 bits."""
+
+    def __init__(self):
+        layers = nn.Linear(WIDTH, 512, bias=False), nn.Dropout(0.1), nn.Linear(512, 32, bias=False)
+        super().__init__(nn.Embedding(31, WIDTH), *layers)
+
+    def forward(self, inputs, targets):
+        return nn.functional.cross_entropy(super().forward(inputs).mT, targets)
+
+
 def sharded_stages():
     mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("stage", "data"))
     number, replica = mesh.get_coordinate()
@@ -67,6 +78,10 @@ def split(kind):
         from torch.distributed.fsdp import FullyShardedDataParallel
 
         module = FullyShardedDataParallel(Model(), device_id=torch.device("cpu"))
+    elif kind == "fsdp2-small":
+        module = fully_shard(
+            SmallModel(), mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),))
+        )
     elif kind in ("ddp", "compiled"):
         module = nn.parallel.DistributedDataParallel(Model(), find_unused_parameters=True)
         if kind == "compiled":

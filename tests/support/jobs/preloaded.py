@@ -1,4 +1,7 @@
-"""What every rank would import, loaded once by the process that forks them. Import it last."""
+"""What every rank would import, loaded once by the process that forks them. Import it last.
+
+That process ignores an ImportError, and Megatron's environment has no other framework.
+"""
 
 import gc
 
@@ -7,8 +10,11 @@ import torch.distributed.checkpoint
 import torch.distributed.fsdp
 import torch.distributed.pipelining
 import torch.distributed.tensor.parallel
-from support.jobs import cluster, exported, plain_train  # noqa: F401
+import torch.utils.serialization
+from support import long_limits  # noqa: F401
+from support.jobs import cluster, exported  # noqa: F401
 
+import outrider.integrations.hooks
 import outrider.sdk.attaching  # noqa: F401
 
 with torch.autograd.profiler.record_function("imports at its first use"):

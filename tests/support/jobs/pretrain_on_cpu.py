@@ -23,7 +23,7 @@ with warnings.catch_warnings(action="ignore"):  # about each missing library for
     from megatron.core.ops.norm.torch_norm import WrappedTorchNorm
     from megatron.core.optimizer import DistributedOptimizer
     from megatron.core.transformer.moe import moe_utils
-    from megatron.training import initialize, training
+    from megatron.training import argument_utils, initialize, training
     from support.jobs import megatron_on_cpu
 
 
@@ -79,4 +79,6 @@ def prepare(print):
     DistributedOptimizer.state_dict = _state_dict
     DistributedOptimizer.load_state_dict = _load_state_dict
     WrappedTorchNorm.__new__ = _layer_norm
+    # For the texts of `--help`, each rank would parse the sources of all configurations.
+    argument_utils.ArgumentGroupFactory._get_field_docstrings = lambda *_: {}
     moe_utils.te_general_gemm = None

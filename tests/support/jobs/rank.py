@@ -24,16 +24,19 @@ def run_rank(command, setup, environment, options, pace, log):
         log: file for the output; beside it, `.steps` has what the script printed.
     """
     import torch
+    from support.long_limits import lengthen_limits
     from torch.optim.optimizer import (
         register_optimizer_step_post_hook,
     )
 
     import outrider
     from outrider.integrations.hooks import call_after
-    from outrider.sdk import attaching, overhead, settings
+    from outrider.sdk import agent_connection, attaching, overhead, settings
     from outrider.sdk.save import step_copier
 
     die_with_parent(os.getppid())
+    # Gloo's thread would preempt the one that wakes it, and then spin on a lock which that holds.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(output, 1)
     os.dup2(output, 2)
@@ -57,15 +60,18 @@ def run_rank(command, setup, environment, options, pace, log):
     )
     if setup:
         framework.prepare(record)
-    if "COPY_EVERY_STEP" in environment:  # however busy the machine is
+    if "ANY_SPEED" in environment:
+        lengthen_limits()
         overhead.FIRST_SECONDS = 600.0
         step_copier.copy_intervals.INTERVAL_MAX = 1
+    if "FROZEN_AGENTS" in environment:
+        agent_connection._FIRST_ANSWER_SECONDS = 0.1
     if "SEND_EVERY" in environment:  # as on a slow network
         step_copier.StepCopier.wanted_send_interval = lambda _: int(environment["SEND_EVERY"])
 
     if "NO_DROPOUT" in environment:
         torch.nn.functional.dropout = lambda values, *_, **__: values
-    names = {"RECONNECT_SECONDS", "GRACE_SECONDS", "PUBLISH_SECONDS"} & environment.keys()
+    names = {"RECONNECT_SECONDS", "GRACE_SECONDS"} & environment.keys()
     limits = settings.Limits(**{name.lower(): float(environment[name]) for name in names})
     attaching.RunOptions = functools.partial(settings.RunOptions, limits=limits)
 
