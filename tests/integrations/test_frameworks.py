@@ -1,16 +1,14 @@
 """The examples of `docs/frameworks.md`: a rank is killed, and the result is the same to the bit."""
 
-import contextlib
 import functools
 import importlib
 import os
+import re
 import runpy
 import shlex
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -30,6 +28,8 @@ pytestmark = [
 EXAMPLES = Path(__file__).parents[2] / "docs/examples"
 LAUNCHER = Path(sys.executable).with_name("outrider")
 SECONDS = 500.0
+#: For 32 steps in an epoch.
+SAMPLES = {"transformers_train.py": 256, "lightning_train.py": 512}
 
 
 def group_of(world):
@@ -81,15 +81,27 @@ def test_example_of_a_sharding_framework_resumes_on_one_rank(tmp_path, name, arg
     assert not any("not saved" in line or "error in" in line for line in lines[2]), lines
 
 
+def write_shortened(example: str, folder: Path, before: str = "") -> Path:
+    """Write an example with fewer samples into a new folder."""
+    text, count = re.subn(
+        r"return \d+", f"return {SAMPLES[example]}", (EXAMPLES / example).read_text()
+    )
+    assert count == 1
+    folder.mkdir()
+    (folder / example).write_text(before + text)
+    return folder / example
+
+
 def run_in_forks(example: str, folder: Path) -> None:
     """Run an example with two ranks that are forked from this process, which has the frameworks."""
     from accelerate.state import AcceleratorState
 
     def train(_):
         AcceleratorState._reset_state(reset_partial_state=True)  # earlier tests had one process
-        runpy.run_path(str(EXAMPLES / example), run_name="__main__")
+        runpy.run_path(str(script), run_name="__main__")
         torch.distributed.barrier()
 
+    script = write_shortened(example, folder)
     group = group_of(2)
     waits = [
         start(folder, train, arguments=[str(folder)], RANK=rank, LOCAL_RANK=rank, **group)
@@ -99,16 +111,31 @@ def run_in_forks(example: str, folder: Path) -> None:
     assert not any(status for status, _, _ in results), results
 
 
-@contextlib.contextmanager
-def running(example: str, folder: Path) -> Iterator[subprocess.Popen[bytes]]:
+#: Put before an example, it kills a rank once, between the first snapshot and the second.
+KILLS_A_RANK = """
+import glob, itertools, os, pathlib, signal, time
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+def kill_once(*_, steps=itertools.count()):
+    if next(steps) == 25 and os.environ["RANK"] == "1" and not os.path.exists("was-killed"):
+        while not glob.glob("snapshots/**/MANIFEST.json", recursive=True):
+            time.sleep(0.05)
+        pathlib.Path("was-killed").write_text(pathlib.Path("/proc/self/cmdline").read_text())
+        os.kill(os.getpid(), signal.SIGKILL)
+
+register_optimizer_step_pre_hook(kill_once)
+"""
+
+
+def run_with_a_kill(example: str, folder: Path) -> int:
     """Run an example with two ranks; its output, snapshots and result go to `folder`."""
-    folder.mkdir()
+    script = write_shortened(example, folder, KILLS_A_RANK)
     variables = {"OUTRIDER_JOB": "j", "OUTRIDER_SNAPSHOTS": str(folder / "snapshots")}
     variables |= only_framework(example.removesuffix("_train.py"))
     with (
         (folder / "output").open("wb") as output,
         subprocess.Popen(
-            [LAUNCHER, "run", "--nproc-per-node", "2", str(EXAMPLES / example), str(folder)],
+            [LAUNCHER, "run", "--nproc-per-node", "2", script, str(folder)],
             env=os.environ | variables | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""},
             cwd=folder,
             stdout=output,
@@ -116,25 +143,9 @@ def running(example: str, folder: Path) -> Iterator[subprocess.Popen[bytes]]:
         ) as job,
     ):
         try:
-            yield job
+            return job.wait(SECONDS)
         finally:
             job.terminate()
-
-
-def kill_a_rank(example: str, folder: Path) -> None:
-    """Kill one of the ranks after the first snapshot."""
-    deadline = time.monotonic() + SECONDS
-    while not list(folder.glob("snapshots/**/MANIFEST.json")):
-        assert time.monotonic() < deadline, "no snapshot"
-        time.sleep(0.05)
-    shown = " ".join(["python", str(EXAMPLES / example), str(folder)])
-    ranks = []
-    for path in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # the process has ended
-            if (path / "cmdline").read_bytes().rstrip(b"\0").replace(b"\0", b" ") == shown.encode():
-                ranks.append(int(path.name))
-    assert len(ranks) == 2
-    os.kill(max(ranks), signal.SIGKILL)
 
 
 def result(folder: Path) -> dict[str, torch.Tensor]:
@@ -149,14 +160,14 @@ def result(folder: Path) -> dict[str, torch.Tensor]:
 @pytest.mark.slow
 @pytest.mark.sampled(count=1)
 @pytest.mark.usefixtures("scripts")
-@pytest.mark.parametrize("example", ["transformers_train.py", "lightning_train.py"])
+@pytest.mark.parametrize("example", SAMPLES)
 def test_example_survives_a_killed_rank(example: str, tmp_path: Path) -> None:
     undisturbed, killed = tmp_path / "undisturbed", tmp_path / "killed"
     run_in_forks(example, undisturbed)
-    with running(example, killed) as job:
-        kill_a_rank(example, killed)
-        status = job.wait(SECONDS)
+    status = run_with_a_kill(example, killed)
     output = (killed / "output").read_text()
     assert status == 0, output
     assert "signal 9" in output and "train separately" not in output, output
+    shown = (killed / "was-killed").read_text().rstrip("\0").replace("\0", " ")
+    assert shown == f"python {killed / example} {killed}"
     torch.testing.assert_close(result(killed), result(undisturbed), rtol=0, atol=0)
