@@ -42,9 +42,10 @@ def pytest_collection_modifyitems(config, items):
         for item in items:
             functions[item.parent, item.originalname].append(item)
         seed = _commit(config.rootpath)
-        for cases in functions.values():
-            _check_quick_cases(cases)
-            _skip_outside_sample(cases, seed)
+        for (_, name), cases in functions.items():
+            if not any(f"::{name}[" in argument for argument in config.args):  # chosen by their ids
+                _check_quick_cases(cases)
+                _skip_outside_sample(cases, seed)
         is_slow = suite == "slow"
         config.hook.pytest_deselected(items=[item for item in items if _is_slow(item) != is_slow])
         items[:] = [item for item in items if _is_slow(item) == is_slow]
@@ -98,7 +99,8 @@ def _skip_outside_sample(cases, seed):
             sample.append(max(shuffled, key=lambda case: len(_values(case) & missing)))
             missing -= _values(sample[-1])
     left_out = [case for case in matrix if case not in sample]
-    reason = f"{LEFT_OUT} of commit {seed}: {', '.join(map(_case_id, left_out))}"
+    ids = ", ".join(map(_case_id, left_out))
+    reason = f"{LEFT_OUT} of commit {seed}: {matrix[0].originalname}[{ids}]"
     for case in left_out:
         case.add_marker(pytest.mark.skip(reason=reason))
 
