@@ -41,7 +41,7 @@ WORLD = 2
 SAVE_EVERY = 4
 STEPS = (3, 7, 11)
 NEWEST, BEFORE, OLDEST = (f"step-{step:08d}" for step in reversed(STEPS))
-LIMITS = Limits(patience_seconds=0.2, publish_seconds=5.0)
+LIMITS = Limits(patience_seconds=0.2, publish_seconds=120.0)
 
 
 class Damage:

@@ -107,7 +107,7 @@ def _serve() -> None:
 
     import pytest  # noqa: F401
     import stub_control
-    from support.long_limits import lengthen_limits
+    from support.time_limits import lengthen_sdk_limits
 
     from drills.accelerator import backend
     from drills.job import preload
@@ -116,7 +116,7 @@ def _serve() -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     os.fsync = lambda _: None  # tests kill processes, not the machine
     preload()
-    lengthen_limits()
+    lengthen_sdk_limits()
     sys.modules["torch"].default_generator.manual_seed(0)
     if not stub_control.IS_LOADED:
         backend.install()

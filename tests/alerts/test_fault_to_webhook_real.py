@@ -1,6 +1,7 @@
 """A real agent, witness and deliverer: from a line of the kernel log to signed webhooks."""
 
 import pytest
+from support.time_limits import PATIENT_DETECTION
 
 from drills.harness.emulated_node import EmulatedKernelLog
 from drills.harness.ports import free_port
@@ -22,6 +23,7 @@ async def test_a_gpu_that_falls_off_the_bus_is_reported_and_its_node_drained(
 mode = "act"
 {node_settings("n1", address="127.0.0.1")}
 {watch_settings(tmp_path, free_members(1), "lease_seconds = 60", own_credentials=True)}
+{PATIENT_DETECTION}
 [agent]
 run_dir = "run"
 udp_port = {free_port()}

@@ -17,7 +17,8 @@ from outrider.check_nodes.link_inventory import active_rates_gbps
 from outrider.check_nodes.ports import encode_ports
 from outrider.cli.shell import main
 from tests.support.in_process import outrider
-from tests.support.launchers import SECONDS, patient
+from tests.support.launchers import SECONDS
+from tests.support.time_limits import patient
 
 ANY_SPEED = ["--min-gpu-speed=0", "--min-link-speed=0", "--timeout=3600", "--join-timeout=3600"]
 FEWEST_RUNS = {"outrider.check_nodes.workloads:MEASURE_SECONDS": 0}

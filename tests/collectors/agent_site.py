@@ -11,7 +11,7 @@ from drills.harness.emulated_node import EmulatedNode
 from drills.harness.ports import free_port
 from outrider.config.security import SecuritySection, write_secret
 from testbed.fake_witness import FakeWitness
-from tests.support.launchers import patient
+from tests.support.time_limits import patient
 
 
 class Site:

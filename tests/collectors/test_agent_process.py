@@ -25,7 +25,8 @@ from outrider.launcher.agent_link import AgentLink, report_preflight
 from outrider.protocol import area, progress_page
 from outrider.restart_phases import RestartPhases
 from testbed.fake_witness import AgentClient
-from tests.support.launchers import RUN, SECONDS, patient, until
+from tests.support.launchers import RUN, SECONDS, until
+from tests.support.time_limits import patient
 
 pytestmark = pytest.mark.real
 

@@ -8,7 +8,8 @@ import pytest
 from detectors.operators.doctor import run_burn_in
 from drills.harness.emulated_node import EmulatedNode
 from outrider.config.site import read_config
-from tests.support.launchers import SECONDS, patient
+from tests.support.launchers import SECONDS
+from tests.support.time_limits import patient
 
 pytestmark = [
     pytest.mark.real,

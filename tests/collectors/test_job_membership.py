@@ -23,7 +23,8 @@ from outrider.rank_environment import (
     world_of,
 )
 from outrider.signals import Signal
-from tests.support.launchers import SECONDS, patient
+from tests.support.launchers import SECONDS
+from tests.support.time_limits import patient
 
 ELASTIC = {
     "RANK": "2",

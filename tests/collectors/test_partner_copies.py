@@ -37,7 +37,8 @@ from outrider.protocol.copy_wire import (
 )
 from outrider.protocol.credentials import issue_credential
 from outrider.snapshots.digest import digest
-from tests.support.launchers import NEVER_SECONDS, SECONDS
+from tests.support.launchers import SECONDS
+from tests.support.time_limits import NEVER_SECONDS
 
 KEY = b"k" * 16
 

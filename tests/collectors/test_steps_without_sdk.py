@@ -9,7 +9,8 @@ import pytest
 from agent_site import Site
 
 from outrider.signals import Signal
-from tests.support.launchers import RUN, SECONDS, only_framework, patient, until
+from tests.support.launchers import RUN, SECONDS, only_framework, until
+from tests.support.time_limits import patient
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

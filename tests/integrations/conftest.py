@@ -3,12 +3,12 @@
 import os
 
 import pytest
-from support.long_limits import lengthen_limits
+from support.time_limits import lengthen_sdk_limits
 
 
 @pytest.fixture(autouse=True)
 def _long_limits(monkeypatch):
-    lengthen_limits(monkeypatch.setattr)
+    lengthen_sdk_limits(monkeypatch.setattr)
 
 
 @pytest.fixture(autouse=True)

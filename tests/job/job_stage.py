@@ -16,7 +16,8 @@ from typing import Any
 
 from drills.harness.ports import free_port
 from outrider.system.linux import die_with_parent
-from tests.support.launchers import NEVER_SECONDS, SECONDS, patient, plain_environment, until
+from tests.support.launchers import SECONDS, plain_environment, until
+from tests.support.time_limits import NEVER_SECONDS, patient
 
 WORLD = 4
 STEPS = 24

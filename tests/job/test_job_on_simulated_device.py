@@ -11,7 +11,8 @@ from job_stage import WORLD
 from drills.job.control import ScriptFault, order
 from drills.job.parallel import KINDS
 from outrider.snapshots import raise_fence
-from tests.support.launchers import patient, until
+from tests.support.launchers import until
+from tests.support.time_limits import patient
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.xdist_group("stage")]
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.launchers import NO_AGENT, RUN, Start, patient, plain_environment
+from tests.support.launchers import RUN, Start, plain_environment
+from tests.support.time_limits import NO_AGENT, patient
 
 
 @pytest.fixture

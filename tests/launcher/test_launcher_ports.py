@@ -13,16 +13,8 @@ import pytest
 from drills.harness.ports import free_port
 from outrider.config.security import write_secret
 from tests.collectors.agent_site import Site
-from tests.support.launchers import (
-    NO_AGENT,
-    RUN,
-    SECONDS,
-    end,
-    is_open,
-    patient,
-    plain_environment,
-    until,
-)
+from tests.support.launchers import RUN, SECONDS, end, is_open, plain_environment, until
+from tests.support.time_limits import NO_AGENT, patient
 
 pytestmark = pytest.mark.real
 

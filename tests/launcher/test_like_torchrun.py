@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.launchers import RUN, SECONDS, Start, end, patient, plain_environment
+from tests.support.launchers import RUN, SECONDS, Start, end, plain_environment
+from tests.support.time_limits import patient
 
 INTERACTIVE = """
 import os, signal, time

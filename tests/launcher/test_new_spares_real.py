@@ -13,7 +13,8 @@ import pytest
 
 from drills.harness.ports import free_port
 from drills.harness.slurm import SlurmCluster
-from tests.support.launchers import SECONDS, patient
+from tests.support.launchers import SECONDS
+from tests.support.time_limits import patient
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.launchers import NEVER_SECONDS, Start, end
+from tests.support.launchers import Start, end
+from tests.support.time_limits import NEVER_SECONDS
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

@@ -15,16 +15,15 @@ from drills.harness.ports import free_port
 from outrider.cli.shell import main
 from outrider.launcher.coordinator_link import SILENT_SECONDS
 from tests.support.launchers import (
-    NEVER_SECONDS,
     SECONDS,
     Start,
     end,
     is_open,
-    patient,
     plain_environment,
     read_until,
     until,
 )
+from tests.support.time_limits import NEVER_SECONDS, patient
 
 pytestmark = pytest.mark.real
 

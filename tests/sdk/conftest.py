@@ -6,7 +6,7 @@ import os
 import sys
 
 import pytest
-from support.long_limits import lengthen_limits
+from support.time_limits import lengthen_sdk_limits
 
 from outrider.sdk import log
 
@@ -45,7 +45,7 @@ def sdk_log(caplog):
 
 @pytest.fixture(autouse=True)
 def _long_limits(monkeypatch):
-    lengthen_limits(monkeypatch.setattr)
+    lengthen_sdk_limits(monkeypatch.setattr)
 
 
 @pytest.fixture(autouse=True)

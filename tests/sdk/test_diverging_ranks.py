@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from sdk_fakes import until
 from support.forked_attempts import start
-from support.long_limits import LONG
+from support.time_limits import LONG
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DistributedSampler
@@ -118,7 +118,7 @@ def diverge_after_last_comparison(folder, **options):
     return run
 
 
-@pytest.mark.slow(quick=["late0"])
+@pytest.mark.slow(quick=["late0", "late1"])
 @pytest.mark.parametrize("late", [(), (0,), (1, 2)])
 def test_the_last_snapshot_has_the_state_of_ranks_that_have_just_diverged(tmp_path, late):
     def train(_):

@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.forked_attempts import start
-from support.long_limits import LONG
+from support.time_limits import LONG
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard

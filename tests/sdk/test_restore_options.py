@@ -9,7 +9,7 @@ import pytest
 import torch
 from click.testing import CliRunner
 from support.forked_attempts import attempt, start
-from support.long_limits import LONG
+from support.time_limits import LONG
 
 import outrider
 from outrider.cli.snapshots import snapshots

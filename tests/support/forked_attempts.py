@@ -15,15 +15,14 @@ from pathlib import Path
 
 import torch
 import torch._dynamo  # the first optimizer imports it; not once for each fork
+from support.time_limits import LONG
 
 from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from outrider.sdk import attaching, log, overhead
-from outrider.sdk.settings import Limits, RunOptions
+from outrider.sdk.settings import RunOptions
 
 #: Ends an attempt that hangs.
 HANG_SECONDS = 500
-#: A busy machine does not make the SDK give up a snapshot.
-PATIENT = Limits(publish_seconds=60)
 
 with torch.autograd.profiler.record_function("imports at its first use"):
     pass
@@ -50,7 +49,7 @@ def fork(child):
     return pids[0]
 
 
-def start(folder: Path, train, number=1, copies="", arguments=(), limits=PATIENT, **variables):
+def start(folder: Path, train, number=1, copies="", arguments=(), limits=LONG, **variables):
     """Start `train(record)`; return a function that waits for it.
 
     That returns the exit status, the recorded values, and the SDK's lines with any traceback.

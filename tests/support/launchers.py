@@ -7,60 +7,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
+
+from support.time_limits import path_with_startup
 
 SECONDS = 300.0
 RUN = (sys.executable, "-m", "outrider.cli.shell", "run")
-#: Longer than a test may take, so one that needs such a limit to expire fails on every machine.
-NEVER_SECONDS = 3600
-#: Module -> the limits after which the product gives up on a process that is merely slow.
-LIMITS = {
-    "collectors.agent.base.metrics_server": "REQUEST_SECONDS",
-    "collectors.agent.base.state": "LAST_SAVE_SECONDS",
-    "collectors.agent.copies.partner_messages": "KEY_SECONDS",
-    "collectors.agent.once": "LIMIT_SECONDS",
-    "collectors.agent.uplink.launcher_keys": "ANSWER_SECONDS",
-    "collectors.agent.uplink.transport": "BUSY_SECONDS",
-    "outrider.check_nodes.idle": "NVML_SECONDS",
-    "outrider.check_nodes.messages": "GRACE_SECONDS",
-    "outrider.check_nodes.workers": "EXIT_SECONDS",
-    "outrider.launcher.agent_link": "ANSWER_SECONDS",
-    "outrider.launcher.command": "START_SECONDS END_SECONDS",
-    "outrider.launcher.coordinator": (
-        "KILL_SECONDS ORDER_OF_NODES_SECONDS SILENT_SECONDS TAKEOVER_SECONDS JobPlan.order_seconds"
-    ),
-    "outrider.launcher.coordinator_link": (
-        "ANSWER_SECONDS CONNECT_SECONDS FENCE_SECONDS LAST_SECONDS SILENT_SECONDS TAKEOVER_SECONDS "
-        "TIMEOUT_SECONDS UNPROVEN_SECONDS"
-    ),
-    "outrider.launcher.job_secrets": "AGENT_SECONDS",
-    "outrider.launcher.node": "INSPECT_SECONDS",
-    "outrider.launcher.output": "CONSOLE_SECONDS PROMPT_SECONDS",
-    "outrider.launcher.rank_memory": "STALLED_SECONDS",
-    "outrider.launcher.spare_requests": "WITHDRAW_SECONDS",
-    "outrider.launcher.step_pauses": "PAUSE_SECONDS",
-    "outrider.sdk.agent_connection": "_FIRST_ANSWER_SECONDS",
-    "outrider.sdk.overhead": "FIRST_SECONDS",
-    "outrider.sdk.save.early_copies": "_QUEUE_SECONDS",
-    "outrider.sdk.save.memory_claims": "_LOCK_SECONDS",
-    "outrider.sdk.save.periodic": "_QUEUE_SECONDS",
-    "outrider.sdk.settings": "Limits.publish_seconds",
-    "outrider.sdk.side_thread": "_CLOSE_SECONDS _LAST_EVENTS_SECONDS",
-    "outrider.snapshots.writer_claim": "STORAGE_SECONDS",
-    "outrider.system.site_commands": "SCONTROL_SECONDS",
-}
-#: For a launcher whose `OUTRIDER_AGENT` names a socket at which nothing listens.
-NO_AGENT = {"outrider.launcher.agent_link:ANSWER_SECONDS": 0}
-#: For a site that is to take no stall of the machine for a lost node, a hang or a slow job.
-PATIENT_DETECTION = """
-[detection]
-heartbeat_timeout = 600.0
-heartbeat_timeout_max = 600.0
-hard_limit_seconds = 3600.0
-hang_seconds_min = 3600.0
-slow_steps_seconds_min = 3600.0
-"""
 
 Start = Callable[..., subprocess.Popen[str]]
 
@@ -74,32 +26,10 @@ def plain_environment() -> dict[str, str]:
     }
 
 
-def patient(limits: dict[str, float] | None = None, startup: str = "") -> dict[str, str]:
-    """Return variables with which `LIMITS` do not expire in a process or its children.
-
-    Args:
-        limits: `MODULE:NAME` -> seconds, for those that the test exercises.
-        startup: code that each Python runs first.
-    """
-    names = (f"{module}:{name}" for module, words in LIMITS.items() for name in words.split())
-    seconds = dict.fromkeys(names, NEVER_SECONDS) | (limits or {})
-    return {
-        "PYTHONPATH": _path_with_startup(),
-        "TIME_LIMITS": " ".join(f"{name}:{value}" for name, value in seconds.items()),
-        "STARTUP_CODE": startup,
-        "PET_SHUTDOWN_TIMEOUT": str(NEVER_SECONDS),
-    }
-
-
 def only_framework(name: str) -> dict[str, str]:
     """Return variables that hide the other frameworks, which a rank would import for seconds."""
     others = {"transformers", "matplotlib", "datasets", "deepspeed", "torchao"} - {name}
-    return {"PYTHONPATH": _path_with_startup(), "HIDDEN_PACKAGES": " ".join(sorted(others))}
-
-
-def _path_with_startup() -> str:
-    folders = [str(Path(__file__).with_name("startup")), os.environ.get("PYTHONPATH")]
-    return os.pathsep.join(filter(None, folders))
+    return {"PYTHONPATH": path_with_startup(), "HIDDEN_PACKAGES": " ".join(sorted(others))}
 
 
 def is_open(port: int) -> bool:

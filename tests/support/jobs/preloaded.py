@@ -11,7 +11,7 @@ import torch.distributed.fsdp
 import torch.distributed.pipelining
 import torch.distributed.tensor.parallel
 import torch.utils.serialization
-from support import long_limits  # noqa: F401
+from support import time_limits  # noqa: F401
 from support.jobs import cluster, exported  # noqa: F401
 
 import outrider.integrations.hooks

@@ -24,7 +24,7 @@ def run_rank(command, setup, environment, options, pace, log):
         log: file for the output; beside it, `.steps` has what the script printed.
     """
     import torch
-    from support.long_limits import lengthen_limits
+    from support.time_limits import lengthen_sdk_limits
     from torch.optim.optimizer import (
         register_optimizer_step_post_hook,
     )
@@ -61,7 +61,7 @@ def run_rank(command, setup, environment, options, pace, log):
     if setup:
         framework.prepare(record)
     if "ANY_SPEED" in environment:
-        lengthen_limits()
+        lengthen_sdk_limits()
         overhead.FIRST_SECONDS = 600.0
         step_copier.copy_intervals.INTERVAL_MAX = 1
     if "FROZEN_AGENTS" in environment:

@@ -1,4 +1,4 @@
-"""Prepare each Python that has this folder on its path, as `support.launchers` has asked."""
+"""Prepare each Python that has this folder on its path, as its variables ask."""
 
 import gc
 import os
