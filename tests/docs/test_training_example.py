@@ -8,12 +8,18 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.time_limits import patient
 
 pytestmark = pytest.mark.real
 
 ROOT = Path(__file__).parents[2]
 OUTRIDER = Path(sys.executable).with_name("outrider")
 STEP = re.compile(r"^step (\d+) loss (\S+)$", re.MULTILINE)
+#: Ends the loop's body, so that the job cannot finish before a late kill.
+WAITS_FOR_THE_KILL = """\
+        if run.finished == 70 and os.environ["OUTRIDER_ATTEMPT"] == "1":
+            time.sleep(3600)
+"""
 
 
 def example(page: str) -> str:
@@ -53,14 +59,17 @@ def test_both_pages_show_the_same_script():
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [["--watch"], []], ids=["watched", "launcher alone"])
 def test_it_resumes_at_its_last_step_with_the_same_losses(tmp_path, without_outrider, options):
-    pid = "import os\nopen('pid', 'w').write(str(os.getpid()))\n"
-    (tmp_path / "train.py").write_text(shortened().replace("run = ", pid + "run = "))
+    script = shortened().replace(
+        "    scheduler.step()", WAITS_FOR_THE_KILL + "    scheduler.step()"
+    )
+    pid = "import os, time\nopen('pid', 'w').write(str(os.getpid()))\n"
+    (tmp_path / "train.py").write_text(script.replace("run = ", pid + "run = "))
     variables = {"OUTRIDER_JOB": "doc", "OUTRIDER_SNAPSHOTS": "snapshots", "OMP_NUM_THREADS": "1"}
     output = ""
     with subprocess.Popen(
         ["timeout", "200", OUTRIDER, "run", *options, "train.py"],
         cwd=tmp_path,
-        env=os.environ | variables,
+        env=os.environ | variables | patient(),
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

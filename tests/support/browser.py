@@ -11,8 +11,9 @@ from testbed.console_site import CHROMIUM_FLAGS
 def open_chromium() -> Any:
     """Start a headless Chromium with console logging; skip the test if there is none."""
     webdriver = pytest.importorskip("selenium.webdriver", reason="selenium is not installed")
-    # The shell has the same engine, and spends no time on a browser's own window.
-    program = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+    # The shell has the same engine, and spends no time on a browser's own window. Started by
+    # Debian's script on the PATH, it would outlive the driver.
+    program = shutil.which("/usr/lib/chromium/chromium-headless-shell") or shutil.which("chromium")
     driver = shutil.which("chromedriver")
     if program is None or driver is None:
         pytest.skip("chromium or its driver is not installed")
