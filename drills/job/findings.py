@@ -24,6 +24,8 @@ ASSUMPTIONS: Final = {
 }
 #: Longest time of one probe.
 PROBE_SECONDS: Final = 120.0
+#: Longest time of a copy beside a hanging step.
+COPY_SECONDS: Final = 5.0
 
 
 class ProbeFinding(msgspec.Struct, frozen=True):

@@ -27,7 +27,13 @@ import torch.distributed as dist
 import outrider
 from drills.accelerator import BACKEND, DEVICE_TYPE
 from drills.job import devices, preload
-from drills.job.findings import PROBE_SECONDS, ProbeFinding, read_finding, write_finding
+from drills.job.findings import (
+    COPY_SECONDS,
+    PROBE_SECONDS,
+    ProbeFinding,
+    read_finding,
+    write_finding,
+)
 from outrider.protocol.area import CopyArea
 from outrider.sdk.devices.pinning import Pinning
 from outrider.sdk.settings import Limits, RankIdentity, RunOptions
@@ -115,7 +121,7 @@ class Rank:
             self.note(False, f"{words}the copy did not return")
             began = time.monotonic()
             try:
-                label = self.run.copier.copy("probe", seconds=5.0)
+                label = self.run.copier.copy("probe", seconds=COPY_SECONDS)
             except SnapshotError as error:
                 self.note(False, f"{words}{error}")
                 return

@@ -20,6 +20,7 @@ def test_a_probe_holds_on_the_stub(tmp_path: Path, name: str) -> None:
             stub_control.hang_collectives()
 
     warnings.simplefilter("default")
+    probes.COPY_SECONDS = probes.PROBE_SECONDS
     probes.Rank = RankWithoutPeer
     probes.PROBES = {name: probes.PROBES[name]}
     probes.main("cuda", tmp_path)

@@ -55,12 +55,12 @@ class Site:
         self.slots = folder / "run" / "n1" / "slots"
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    def start(self, startup: str = "") -> subprocess.Popen[bytes]:
+    def start(self, startup: str = "", limits=None) -> subprocess.Popen[bytes]:
         with open(self.folder / "agent.log", "ab") as log:
             command = [sys.executable, "-m", "collectors.agent", str(self.config), "n1"]
             environment = (
                 os.environ
-                | patient(startup=startup)
+                | patient(limits, startup)
                 | (self.node.environment() if self.node else {})
                 | {"PYTHONWARNINGS": "error"}
             )

@@ -19,9 +19,14 @@ pytestmark = [
 
 
 @pytest.fixture
-def site(make_site: Callable[..., Site], tmp_path: Path) -> Site:
+def limits():
+    return {}
+
+
+@pytest.fixture
+def site(make_site: Callable[..., Site], tmp_path: Path, limits) -> Site:
     made = make_site(1, node=EmulatedNode(tmp_path / "node", gpus=4, ports=2, exporter=True))
-    made.start()
+    made.start(limits=limits)
     made.witnesses[0].first("gpu_state", gpu=3)
     made.witnesses[0].first("link", nic="mlx5_1")
     return made
@@ -57,6 +62,7 @@ def test_faults_reach_the_witness(site: Site) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("limits", [{"collectors.runtime.types:Collector.deadline_seconds": 8}])
 def test_reports_hung_driver_call_without_blocking_heartbeats(site: Site) -> None:
     assert site.node is not None
     witness = site.witnesses[0]

@@ -104,9 +104,10 @@ def test_invalid_files_give_no_values(tmp_path: Path, junk: str) -> None:
 def test_counts_steps_of_the_wall_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     proc, sys = host_tree(tmp_path)
     host = Host(make_context(tmp_path, proc_root=str(proc), sysfs_root=str(sys)), CallTracker())
+    monkeypatch.setattr(time, "monotonic", lambda: 5.0)
+    monkeypatch.setattr(time, "time", lambda: 1000.0)
     assert samples(host.read(1.0))["outrider_host_clock_steps_total",] == 0.0
-    real = time.time
-    monkeypatch.setattr(time, "time", lambda: real() + 300.0)
+    monkeypatch.setattr(time, "time", lambda: 1300.0)
     assert samples(host.read(2.0))["outrider_host_clock_steps_total",] == 1.0
     assert samples(host.read(3.0))["outrider_host_clock_steps_total",] == 1.0
 

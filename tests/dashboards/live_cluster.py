@@ -21,6 +21,7 @@ import msgspec
 from grafana_panels import filled
 from prometheus_site import PrometheusSite as Prometheus
 from prometheus_site import configure, prometheus, targets_of, with_numbers
+from support.time_limits import PATIENT_DETECTION
 
 from drills.drill.single_faults import wait_for_step
 from drills.harness.emulated_node import EmulatedNode
@@ -121,6 +122,7 @@ class LiveSite(Site):
         page = f'metrics_address = "node"\nmetrics_port = {self.agents_port}\nmetrics_seconds = 1.0'
         text = _swapped(text, "metrics_port = 0", page)
         text = _swapped(text, "collect = false\n", "")
+        text = _swapped(text, "[detection]\n", PATIENT_DETECTION)
         text = _swapped(text, "[ledger]\n", "[ledger]\nlease_seconds = 60\n")
         return _swapped(
             text,

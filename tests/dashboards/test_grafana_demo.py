@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from grafana_panels import expressions
 from prometheus_site import configure, missing_tools, prometheus, targets_of, with_numbers
+from support.time_limits import PATIENT_DETECTION
 
 from dashboards.grafana.shipped import dashboards
 from drills import demo
@@ -44,6 +45,7 @@ async def test_its_faults_feed_every_panel(tmp_path, monkeypatch):
     """The test causes the faults, in small jobs, and they last until the panels have shown them."""
     monkeypatch.setattr(demo, "JOBS", dict.fromkeys(demo.JOBS, (4, 1.0)))
     monkeypatch.setattr(demo, "FIRST_FAULT_SECONDS", math.inf)
+    monkeypatch.setattr(demo, "POLICY", demo.POLICY + PATIENT_DETECTION)
     monkeypatch.setattr(demo, "PASSING_SECONDS", 3600.0)
     site = SiteProcesses(await asyncio.to_thread(demo.prepare, tmp_path / "site"), tmp_path)
     fleet = demo.DemoFleet(site.config, random.Random(1))

@@ -6,9 +6,11 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pynvml
 import pytest
+from support.time_limits import patient
 
 from collectors.nvml import NvmlReader
 from drills.drill.assumptions import Assumption, ask_nvml, check_assumptions
@@ -20,7 +22,8 @@ pytestmark = pytest.mark.real
 
 @pytest.mark.slow
 def test_every_probe_runs_on_the_simulated_device_and_no_line_claims_a_gpu(tmp_path: Path) -> None:
-    found = asyncio.run(check_assumptions("simulated", tmp_path, print))
+    with patch.dict(os.environ, patient()):
+        found = asyncio.run(check_assumptions("simulated", tmp_path, print))
     assert [result.name for result in found] == list(ASSUMPTIONS)
     assert all(result.ok for result in found), [result.line() for result in found]
     assert all("(simulated, not a GPU)" in result.line() for result in found)

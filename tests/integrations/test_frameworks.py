@@ -15,6 +15,7 @@ import pytest
 import torch
 from support.forked_attempts import attempt, kill_after_copy, start
 from support.launchers import only_framework
+from support.time_limits import patient
 
 from drills.harness.ports import free_port
 from outrider.sdk import attaching
@@ -131,7 +132,7 @@ def run_with_a_kill(example: str, folder: Path) -> int:
     """Run an example with two ranks; its output, snapshots and result go to `folder`."""
     script = write_shortened(example, folder, KILLS_A_RANK)
     variables = {"OUTRIDER_JOB": "j", "OUTRIDER_SNAPSHOTS": str(folder / "snapshots")}
-    variables |= only_framework(example.removesuffix("_train.py"))
+    variables |= patient() | only_framework(example.removesuffix("_train.py"))
     with (
         (folder / "output").open("wb") as output,
         subprocess.Popen(

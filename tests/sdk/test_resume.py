@@ -5,19 +5,17 @@ import math
 import pytest
 import torch
 from sdk_fakes import FakeAgent, until
+from support.time_limits import LONG
 
 import outrider
 from outrider.integrations.hooks import LoopSteps
 from outrider.sdk.save import periodic
-from outrider.sdk.settings import Limits, RankIdentity, RunOptions
+from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.snapshots import RestoreError
 from outrider.snapshots.archive import Archive
 from outrider.snapshots.export import _cut
 from outrider.snapshots.manifest import Fragment
 from outrider.snapshots.restore import newest_step
-
-#: On a busy machine a slow step must not count as a stall.
-PATIENT = Limits(stall_seconds=600, publish_seconds=60)
 
 
 class Job:
@@ -36,7 +34,7 @@ class Job:
             place=RankIdentity(root=root, agent=agent, archive=archive),
             plan=RunOptions(
                 probe=self.probe if probed else None,
-                limits=PATIENT,
+                limits=LONG,
                 **{"save_every_steps": 10, **options},
             ),
         )

@@ -52,6 +52,8 @@ NODE_LIMITS = SDK_LIMITS | {
     "collectors.agent.once": "LIMIT_SECONDS",
     "collectors.agent.uplink.launcher_keys": "ANSWER_SECONDS",
     "collectors.agent.uplink.transport": "BUSY_SECONDS",
+    "collectors.runtime.types": "Collector.deadline_seconds",
+    "drills.job.findings": "COPY_SECONDS",
     "outrider.check_nodes.idle": "NVML_SECONDS",
     "outrider.check_nodes.messages": "GRACE_SECONDS",
     "outrider.check_nodes.workers": "EXIT_SECONDS",

@@ -21,14 +21,14 @@ def hide(packages):
 
 
 def set_limit(module, name, seconds):
-    """Replace a constant, or with `CLASS.FIELD` the default of a dataclass."""
-    owner, _, name = name.rpartition(".")
-    values = vars(module)
-    if owner:
-        init = values[owner].__init__
-        values = getattr(init, "__wrapped__", init).__kwdefaults__
-    assert name in values, f"{module.__name__} has no limit {name}"
-    values[name] = float(seconds)
+    """Replace a constant, or with `CLASS.FIELD` a class's attribute or default."""
+    kind, _, name = name.rpartition(".")
+    owner = getattr(module, kind) if kind else module
+    assert hasattr(owner, name), f"{module.__name__} has no limit {name}"
+    if hasattr(owner, "__dataclass_fields__"):
+        getattr(owner.__init__, "__wrapped__", owner.__init__).__kwdefaults__[name] = float(seconds)
+    else:
+        setattr(owner, name, float(seconds))
 
 
 class LimitSetter:
