@@ -240,13 +240,14 @@ def pair() -> Iterator[str]:
 
 
 @pytest.mark.real
-def test_reports_real_link_down_at_once(pair: str) -> None:
+def test_reports_real_link_down_at_once(pair: str, request) -> None:
     ports = Ports(
         CollectorContext(
             node="n1", boot="b", state_dir="/", section=CollectorsSection(interfaces=(pair,))
         ),
         CallTracker(),
     )
+    request.addfinalizer(ports.close)
     assert ports.supported() is None
     until(lambda: (pair, "up") in [link[:2] for link in links(ports.read(1.0))])
     assert "peer_ifindex" in read_statistics(pair)
@@ -254,7 +255,6 @@ def test_reports_real_link_down_at_once(pair: str) -> None:
     # The kernel passes the loss of the carrier on in a worker of its own (net/core/link_watch.c).
     until(lambda: b"state UP" not in subprocess.check_output(["ip", "link", "show", pair]))
     assert (pair, "down", None, None) in links(ports.read(1.0))
-    ports.close()
 
 
 def test_counters_that_stay_open_follow_their_files(tmp_path: Path) -> None:
