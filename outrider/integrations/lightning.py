@@ -40,14 +40,18 @@ class OutriderCallback(Callback):  # type: ignore[misc]
     Args:
         call_save_hooks: classes of the module and of callbacks whose `on_save_checkpoint` is called
             after each step, so that snapshots have its state; True: all. It must write no files.
+            False: that state starts over. None: a resume that would lose it is refused.
         options: as `outrider.attach` takes them, except model, optimizer, scheduler and data.
 
     Raises:
         TypeError: `call_save_hooks` is neither a bool nor a list of classes.
     """
 
-    def __init__(self, *, call_save_hooks: bool | Sequence[type] = False, **options: Any) -> None:
-        if isinstance(call_save_hooks, bool):
+    def __init__(
+        self, *, call_save_hooks: bool | Sequence[type] | None = None, **options: Any
+    ) -> None:
+        self._has_chosen_hooks = call_save_hooks is not None
+        if call_save_hooks is None or isinstance(call_save_hooks, bool):
             call_save_hooks = [object] if call_save_hooks else []
         if not isinstance(call_save_hooks, list | tuple) or not all(
             isinstance(kind, type) for kind in call_save_hooks
@@ -113,18 +117,20 @@ class OutriderCallback(Callback):  # type: ignore[misc]
         )
         self._run.loop.framework = self._run.loop.repeats_gap = True
         self._run.unsaved.covered += states.covered()
-        if self._run.place.root is not None and not self._run.not_saved:
-            states.name_uncalled_hooks()
         for observer in self._early:
             self._run.loop.observe(observer)
         if trainer.ckpt_path:
             info("fit was given a checkpoint, so no snapshot is restored")
         elif self._run.restore() is not None:
+            if not self._has_chosen_hooks:
+                self._run.unsaved.covered += states.continue_hooks()
             states.load()
             self._epoch_end.load()
             loops.reload_early_loaders()
             for reason, certain in states.caveats():
                 self._report_inexact_resume(reason, certain=certain)
+        if self._run.place.root is not None and not self._run.not_saved:
+            states.name_uncalled_hooks(refuses=not self._has_chosen_hooks)
         self._captured_at = trainer.global_step
 
     def _report_inexact_resume(self, reason: str, *, certain: bool = False) -> None:

@@ -28,6 +28,7 @@ from outrider.sdk.state.captured_state import CapturedState
 from outrider.sdk.state.frozen import thaw
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX
 from outrider.sdk.state.sharding import has_sharded_parameters
+from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.shard import StateDict
 
 #: An owner's hooks may take this much processor time in a step, or this share of the step's time.
@@ -198,15 +199,37 @@ class CheckpointStates:
             if owner.has_state_dict or owner.has_hooks
         ]
 
-    def name_uncalled_hooks(self) -> None:
+    def continue_hooks(self) -> list[object]:
+        """Keep calling the hooks whose state the restored snapshot has, and return their owners.
+
+        Raises:
+            RestoreError: it lacks a state that the script loads in `on_load_checkpoint`.
+        """
+        owners = [owner for owner in self._owners.values() if owner.needs_request]
+        if lost := [owner for owner in owners if not owner.has_hook_state()]:
+            names = ", ".join(type(owner.owner).__name__ for owner in lost)
+            raise RestoreError(
+                f"the snapshot lacks what `on_save_checkpoint` of {names} saves. To resume without "
+                f"it, pass OutriderCallback(call_save_hooks=[{names}]), which saves it from now "
+                "on, or call_save_hooks=False if the hook writes files. To keep it, resume from a "
+                "checkpoint with fit(ckpt_path=..)"
+            )
+        for owner in owners:
+            owner.has_hooks = True
+            owner.needs_request = False
+        return [owner.owner for owner in owners]
+
+    def name_uncalled_hooks(self, *, refuses: bool) -> None:
         """Log what to pass so that the state of the script's checkpoint hooks is saved."""
+        effect = "a resume will be refused" if refuses else "it starts over after a restart"
         for owner in self._owners.values():
             if owner.needs_request and self._trainer.is_global_zero:
                 warn_once(
                     f"hook of {owner.title}",
-                    f"what {owner.title} saves in `on_save_checkpoint` starts over after a "
-                    "restart. If that hook writes no files, pass OutriderCallback(call_save_hooks="
-                    f"[{type(owner.owner).__name__}]) to have it called after each step",
+                    f"what {owner.title} saves in `on_save_checkpoint` is in no snapshot, so "
+                    f"{effect}. If that hook writes no files, pass OutriderCallback("
+                    f"call_save_hooks=[{type(owner.owner).__name__}]) to have it called after each "
+                    "step" + refuses * "; call_save_hooks=False resumes without it",
                 )
 
     def change_after_own_hook(self) -> bool:

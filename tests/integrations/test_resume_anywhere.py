@@ -458,14 +458,19 @@ def test_lightning_calls_no_save_hook_unless_it_is_asked_to_and_says_so(start, c
 
 
 @pytest.mark.slow
-def test_lightning_restores_a_saved_hook_state_once_and_never_a_stale_one(start):
+def test_lightning_restores_a_saved_hook_state_and_loses_it_only_on_request(start):
+    from outrider.snapshots import RestoreError
+
     calls = []
     for name in ("once", "twice"):
         start(with_save_hooks, name, 2, calls=calls, call_save_hooks=True)
     assert set(calls) == {"module"}
+    start(with_save_hooks, "once", 4, calls=[])
     assert start(with_save_hooks, "once", calls=[])[0] == 5
-    start(with_save_hooks, "twice", 4, calls=[])
-    assert start(with_save_hooks, "twice", calls=[])[0] == 1
+    start(with_save_hooks, "twice", 4, calls=[], call_save_hooks=False)
+    with pytest.raises(RestoreError, match=r"call_save_hooks=\[Module\]"):
+        start(with_save_hooks, "twice", calls=[])
+    assert start(with_save_hooks, "twice", calls=[], call_save_hooks=False)[0] == 1
 
 
 def test_lightning_refuses_a_checkpoint_that_a_rollback_has_abandoned(start, tmp_path):
