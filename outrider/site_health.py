@@ -40,3 +40,13 @@ class SiteHealth(msgspec.Struct, frozen=True):
     def state_of(self, check: HealthCheck) -> HealthState:
         """Return the result of one check."""
         return next((found.state for found in self.problems if found.check is check), "healthy")
+
+
+def unreached_problem(severity: str) -> HealthProblem:
+    """Return the finding that the site file sends one severity to nobody."""
+    return HealthProblem(
+        HealthCheck.PAGER,
+        "degraded",
+        f"alerts of severity {severity} reach nobody",
+        f'list "{severity}" in the severities of an [[alerts.receivers]] or [[alerts.notify]]',
+    )

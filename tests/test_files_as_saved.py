@@ -128,7 +128,9 @@ BEAT = '{{"t": {}, "kind": "heartbeat", "node": "n1"}}\n'
         ("config check --config", "a = " + "[" * 2000 + "]" * 2000, 2, "too deeply nested"),
         (
             "config check --config",
-            NODE.format("n1") + '[policy.groups.lab]\nnodes = ["N*"]\nmode = "observe"\n',
+            "[site]\nformat = 2\n"
+            + NODE.format("n1")
+            + '[policy.groups.lab]\nnodes = ["N*"]\nmode = "observe"\n',
             0,
             "'N*' matches no node",
         ),

@@ -154,7 +154,7 @@ SELF: Final = {
     "OutriderNoQuorum": ('max(outrider_site_health{check="quorum"}) > 1', "1m"),
     "OutriderTwoLeaders": ("sum(outrider_witness_leader) > 1", "2m"),
     "OutriderDelivererDown": ('max(outrider_site_health{check="deliverer"}) > 0', "1m"),
-    "OutriderPagerDown": ('max(outrider_site_health{check="pager"}) > 0', "5m"),
+    "OutriderPagerDown": ('max(outrider_site_health{check="pager"}) > 1', "5m"),
     "OutriderConfigurationChanged": ('max(outrider_site_health{check="configuration"}) > 0', "30m"),
     "OutriderWitnessStalls": ("max_over_time(outrider_witness_lag_seconds[5m]) > 0.5", "5m"),
     "OutriderBrake": ('max by (brake) (outrider_brake{brake="mass"}) > 0', "2m"),

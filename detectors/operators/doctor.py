@@ -280,9 +280,8 @@ def check_paging(checked: CheckedNode) -> Iterator[CheckResult]:
     policy = site_policy(checked.config)
     mode = policy.mode
     if mode == "observe" and not policy.notify:
-        yield CheckResult(
-            "pages", "warn", "mode observe sends no incident", "set [site] notify = true"
-        )
+        fix = f"set [site] notify = true and format = {policy.format}"
+        yield CheckResult("pages", "warn", "mode observe sends no incident", fix)
         return
     alerts = checked.config.get(AlertsConfig)
     names = [

@@ -82,7 +82,7 @@ from detectors.witness.sources.bmc_sensors import BmcSensors
 from detectors.witness.sources.node_probes import NodeProbes
 from detectors.witness.sources.power import PowerProbes
 from detectors.witness.sources.prometheus_watch import PrometheusWatch
-from detectors.witness.status.alert_states import NOTIFY
+from detectors.witness.status.alert_states import NOTIFY, urgent_alerts
 from detectors.witness.status.health import DirectPath, ServiceFacts, judge_health
 from detectors.witness.status.metrics import (
     Metrics,
@@ -283,6 +283,7 @@ class Witness:
             self.follower = FleetFollower(config.path, engine.cluster, self._set_fleet)
         self._policy = policy
         self._services = ServiceFacts()
+        self._unreached = config.get(AlertsConfig).unreached_severities(policy.format)
         self._reports: dict[str, ServiceReport] = {}
         self._direct_path = DirectPath(config.get(AlertsConfig), counts_notify=bool(policy.notify))
         self._reporter = ServiceReporter(
@@ -624,6 +625,7 @@ class Witness:
             has_leader=await self.ledger.holder("leader") is not None,
             has_deliverer=await self.ledger.holder("deliverer") is not None,
             reports=self._reports,
+            unreached_severities=self._unreached,
         )
         self._direct_path.follow(self._services, self.clock.monotonic())
 
@@ -652,7 +654,7 @@ class Witness:
             for record in records.values()
             if record.state in CONFIRMED and record.response in NOTIFY
         ]
-        alerts = (alert for record in notable for alert in record.alerts or ())
+        alerts = (alert for record in notable for alert in urgent_alerts(record))
         return judge_health(self._services, coverage, jobs.values(), len(notable), alerts)
 
     def _job_statuses(self, council: CouncilView) -> dict[str, JobStatus]:

@@ -63,6 +63,11 @@ class Receiver(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     name = "oncall"
     severities = ["critical"]
     pagerduty_key_file = "/etc/alertmanager/pagerduty.key"
+
+    [[alerts.receivers]]
+    name = "tickets"
+    severities = ["warning"]
+    email = "gpu@example.org"
     ```
     """
 
@@ -82,6 +87,11 @@ class Receiver(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     channel: str = ""
     #: Mail address. `[alerts] alertmanager_global` names the mail server.
     email: str = ""
+
+    @property
+    def has_address(self) -> bool:
+        """Whether what it receives is sent anywhere."""
+        return any((self.webhook_url, self.pagerduty_key_file, self.slack_url_file, self.email))
 
     def __post_init__(self) -> None:
         if self.name in ("", "nobody", "deadman"):
@@ -190,6 +200,39 @@ class AlertsConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             owner for pattern, owner in self.owners.items() if job and fnmatchcase(job, pattern)
         )
         return next(owners, "")
+
+    def default_severities(self, site_format: int) -> tuple[str, ...]:
+        """Return the severities that go to the first receiver if no receiver matches an alert."""
+        if site_format < 2 or all("warning" in first.severities for first in self.receivers[:1]):
+            return ("critical", "warning")
+        return ("critical",)
+
+    def unreached_severities(self, site_format: int) -> list[str]:
+        """Return the severities with which an alert about a node reaches nobody.
+
+        Nothing is known of a site whose routes are not in this file.
+        """
+        if not self.receivers and (self.alertmanagers or not self.notify):
+            return []
+        # A target of all types is a scheduler's, which need not tell anyone.
+        others = (self.targets, self.commands, self.extensions)
+        if any("incident.confirmed" in target.types for group in others for target in group):
+            return []
+        return [name for name in ("critical", "warning") if not self._reaches(name, site_format)]
+
+    def _reaches(self, severity: str, site_format: int) -> bool:
+        matching = tuple(
+            receiver
+            for receiver in self.receivers
+            if severity in receiver.severities and not receiver.owners
+        )
+        if not matching and severity in self.default_severities(site_format):
+            matching = self.receivers[:1]
+        return any(receiver.has_address for receiver in matching) or any(
+            not target.why_unwanted(severity, "")
+            for target in self.notify
+            if not target.types or "incident.confirmed" in target.types
+        )
 
     def __post_init__(self) -> None:
         groups = (

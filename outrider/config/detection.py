@@ -126,7 +126,8 @@ class DetectionSection(ReadingLimits, frozen=True, kw_only=True, forbid_unknown_
     #: keys.
     init_seconds: float = 1800.0
     #: The same for the phase `compile`. If it is longer than their own limit, it also applies to
-    #: the first five steps of each attempt, and to the start of a job that reports no phases.
+    #: the first five steps of each attempt, and to the start of a job that reports no phases. In
+    #: format 1, it replaces only a default limit.
     compile_seconds: float = 3600.0
     #: The same for the phase `train`.
     train_seconds: float = 600.0

@@ -12,6 +12,7 @@ import msgspec
 
 from outrider.catalogue.faults import FAULTS
 from outrider.config.detection import DetectionSection, ReadingLimits, check_positive
+from outrider.config.site_format import FORMAT
 from outrider.errors import InputError
 from outrider.signals import JobOwner
 
@@ -51,7 +52,8 @@ class ScopeRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     #: notified earlier, after `hang_steps` usual steps. A node that sends no heartbeats is also
     #: replaced after this time, if the time is shorter than `hard_limit_seconds` and every job on
     #: the node has reached its own `hang_seconds`. Rate limits and circuit breakers can still block
-    #: the restart. The first five steps of an attempt have at least `compile_seconds`. More than 0.
+    #: the restart. In format 2, the first five steps of an attempt have at least
+    #: `compile_seconds`. More than 0.
     hang_seconds: float | None = None
     #: Jobs only: `hung_after_seconds` of this job.
     hung_after_seconds: float | None = None
@@ -265,6 +267,11 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
                 if getattr(rule, key) is not None:
                     raise ValueError(f'groups."{name}".{key}: only jobs have it')
 
+    @property
+    def format(self) -> int:
+        """The format of the site file whose meaning it has."""
+        return FORMAT
+
     def unused_patterns(self, nodes: Collection[str]) -> list[str]:
         """Return a warning for each pattern of a group that matches none of these nodes."""
         return [
@@ -305,6 +312,15 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
         """Return this policy with other limits for readings and metrics, and the same time-outs."""
         changed = {name: getattr(limits, name) for name in ReadingLimits.__struct_fields__}
         return msgspec.structs.replace(self, **changed)
+
+
+class Format1Policy(PolicySection, frozen=True, kw_only=True):
+    """The policy of a site file of format 1; `site_format` lists the differences."""
+
+    @property
+    def format(self) -> int:
+        """Always 1."""
+        return 1
 
 
 #: The name that the detector's core uses.

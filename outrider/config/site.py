@@ -12,13 +12,13 @@ from outrider.config.agent import AgentSection
 from outrider.config.detection import DetectionSection
 from outrider.config.loader import load_sections
 from outrider.config.paths import resolve_paths
-from outrider.config.policy import Policy, PolicySection
+from outrider.config.policy import Format1Policy, Policy, PolicySection
+from outrider.config.site_format import FORMAT, with_implied_format
 from outrider.formats import refusal
 from outrider.signals import JobOwner
 from outrider.timeout_order import SiteTimeouts
 
 S = TypeVar("S", bound=msgspec.Struct)
-FORMAT = 1
 
 
 class SiteSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -33,8 +33,9 @@ class SiteSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     #: Prometheus's rules also leave out the alerts that `[[alerts.notify]]` sends. `config init`
     #: sets it.
     notify: bool = False
-    #: Format version of this file. Outrider rejects a file with a higher version than it supports.
-    format: int = FORMAT
+    #: Format of this file, which fixes its meaning: `outrider config check` lists what a newer one
+    #: changes. A file that names none has 2 if it sets `notify` or `selected_jobs`.
+    format: int = 1
 
     def __post_init__(self) -> None:
         if reason := refusal(self.format, FORMAT):
@@ -64,6 +65,8 @@ def site_policy(config: Config) -> Policy:
     """
     site = config.get(SiteSection)
     policy = config.get(PolicySection).combined(site.mode, config.get(DetectionSection))
+    if site.format < 2:
+        policy = Format1Policy(**msgspec.structs.asdict(policy))
     return (
         msgspec.structs.replace(policy, notify=True)
         if site.notify and policy.notify is None
@@ -111,7 +114,7 @@ def read_config(path: str | Path | None) -> Config:
         ConfigError: the file has errors; the exception lists all of them.
     """
     file = Path(path) if path is not None else None
-    sections = load_sections(file, section_types())
+    sections = load_sections(file, section_types(), with_implied_format)
     if file is not None:
         folder = file.absolute().parent
         sections = {name: resolve_paths(section, folder) for name, section in sections.items()}

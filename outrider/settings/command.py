@@ -12,12 +12,15 @@ import msgspec
 from outrider.cli.options import config_option, require_config, subcommand_config_option
 from outrider.cli.plurals import counted
 from outrider.cli.warnings import warn
+from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.loader import KeyPath, key_name, line_of, read_toml
 from outrider.config.site import SiteSection, read_config, site_policy
+from outrider.config.site_format import CHANGES
 from outrider.config.witness import WitnessSection
 from outrider.errors import InputError
 from outrider.settings.first_file import init, warn_of_missing_addresses
+from outrider.site_health import unreached_problem
 from outrider.unknown_keys import hint
 
 
@@ -48,8 +51,8 @@ config.add_command(init)
 def check(config: Path | None) -> int:
     """Read the configuration file as every service does, and report all errors in it.
 
-    `outrider doctor` also checks the resources that the settings refer to: files, ports, addresses,
-    schedulers.
+    It lists what a newer `[site] format` would change. `outrider doctor` also checks the resources
+    that the settings refer to: files, ports, addresses, schedulers.
     """
     path = require_config(config)
     loaded = read_config(path)
@@ -63,10 +66,23 @@ def check(config: Path | None) -> int:
     for warning in policy.unused_patterns(names) if names else ():
         warn(warning)
     warn_of_missing_addresses([node.node for node in fleet.nodes if not node.address])
+    alerts = loaded.get(AlertsConfig)
+    for problem in map(unreached_problem, alerts.unreached_severities(site.format)):
+        warn(f"{problem.text}: {problem.fix}")
     nodes = counted(len(fleet.nodes), "node")
     witnesses = counted(len(loaded.get(WitnessSection).members), "witness", "witnesses")
     click.echo(f"{path}: valid; {site.name}, {nodes}, {witnesses}, {site.mode}")
+    _list_newer_formats(site.format, alerts)
     return 0
+
+
+def _list_newer_formats(present: int, alerts: AlertsConfig) -> None:
+    for number, changes in CHANGES.items():
+        if number > present:
+            click.echo(f"It has format {present}. With `[site] format = {number}`:", err=True)
+            unreached = map(unreached_problem, alerts.unreached_severities(number))
+            for change in (*changes, *(problem.text for problem in unreached)):
+                click.echo(f"  - {change}", err=True)
 
 
 @config.command()

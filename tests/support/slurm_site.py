@@ -109,6 +109,7 @@ class SlurmSite:
         )
         return f"""
 [site]
+format = 2
 name = "week"
 mode = "act"
 [fleet]

@@ -4,14 +4,18 @@ import asyncio
 import contextlib
 
 import pytest
+from msgspec.structs import replace
+from witness_doubles import record
 
 from alerts.page_text import incident_pages
 from alerts.redact import Redactor
 from detectors.ledger.protocol import CommandOrigin
 from detectors.witness.api.operators import _window
 from detectors.witness.operator_input import put_command
+from detectors.witness.status.alert_states import next_alerts
 from drills.harness.settings import node_settings
 from outrider.config.alerts import AlertsConfig
+from outrider.incident_alerts import IncidentAlert
 from outrider.protocol.wire import STOPPING_LAG, Heartbeat
 from outrider.signals import Signal
 from testbed.stepped_witness import SteppedClock, SteppedWitness
@@ -22,14 +26,17 @@ PAGER = '[[alerts.alertmanagers]]\nname = "am"\nurls = ["http://127.0.0.1:9"]\n'
 class Site:
     """Nodes with agents, and one job. `silent`: node -> its answer to probes."""
 
-    def __init__(self, folder, size, mode, more):
+    def __init__(self, folder, size, mode, more, site_format=2):
         self.nodes = [f"n{number}" for number in range(size)]
         fleet = "".join(
             node_settings(name, gpus=1, rack=f"r{at // 8}") for at, name in enumerate(self.nodes)
         )
         self.clock = SteppedClock()
         self.witness = SteppedWitness(
-            folder, f'[site]\nmode = "{mode}"\n{more}\n{fleet}', self.clock, 10_000
+            folder,
+            f'[site]\nformat = {site_format}\nmode = "{mode}"\n{more}\n{fleet}',
+            self.clock,
+            10_000,
         )
         self.silent, self.boots, self.probed = {}, {}, set()
         self.witness.engine.on_unprobed = self.probed.add
@@ -133,8 +140,8 @@ class Site:
 @pytest.fixture
 def running(tmp_path):
     @contextlib.asynccontextmanager
-    async def run(size=3, mode="act", more="", job=("n0",)):
-        site = Site(tmp_path, size, mode, more)
+    async def run(size=3, mode="act", more="", job=("n0",), site_format=2):
+        site = Site(tmp_path, size, mode, more, site_format)
         async with site.witness.leading():
             if job:
                 site.start_job(*job)
@@ -156,6 +163,28 @@ async def test_a_recovered_fault_is_one_warning_that_lasts_until_the_release(run
         await site.wait(3)
         assert site.alerts == ["gpu.fallen_off_bus warning firing over"]
         assert "Next:" not in site.page.body
+
+
+@pytest.mark.parametrize(("site_format", "severity"), [(1, "critical"), (2, "warning")])
+async def test_a_broken_node_reaches_a_lone_pager_or_the_health_says_that_it_does_not(
+    running, site_format, severity
+):
+    oncall = '[[alerts.receivers]]\nname = "a"\nseverities = ["critical"]\nemail = "a@example.org"'
+    async with running(more=PAGER + oncall, job=(), site_format=site_format) as site:
+        site.report("xid", 79, "n0", gpu=0)
+        await site.wait(5)
+        assert site.alerts == [f"gpu.fallen_off_bus {severity} firing"]
+        unreached = {("pager",): 1} if site_format == 2 else {}
+        assert site.metric("outrider_site_health") == {("incidents",): 1, **unreached}
+
+
+def test_the_open_alert_of_release_0_3_stays_the_only_one_of_its_broken_node():
+    broken = record(state="resolved", fault="node.lost", out_of_service=("n1",))
+    posted = IncidentAlert(
+        incident=broken.incident, fault=broken.fault, severity="critical", standing="no_node"
+    )
+    broken = replace(broken, alerts=(posted,))
+    assert next_alerts(broken, {}, 9.0, is_ongoing=False, by_class=True) == (posted,)
 
 
 async def test_a_job_that_stays_down_is_critical_until_it_trains_whatever_the_reason_becomes(

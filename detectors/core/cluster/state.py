@@ -59,6 +59,7 @@ STEP_TIME_WINDOW = 5
 #: An attempt may compile in so many steps: in the first, again for other shapes, and when it
 #: captures graphs after a warm-up.
 FIRST_STEPS = 5
+_DEFAULT_POLICY = Policy()
 #: Larger attempt numbers are ignored as errors: all later ones would look old.
 ATTEMPT_MAX = 1_000_000
 #: So long after one rank has started over, the others may still report their last steps before.
@@ -483,12 +484,17 @@ class JobState:
         """
         # Only the SDK writes snapshots, and it reports a phase before the first step.
         is_unannounced = self.phase is None and self.committed_step < 0
-        if in_first_steps and (phase == "train" or is_unannounced) and not self.exits:
-            return max(self.phase_limit(phase, policy), self.phase_limit("compile", policy))
+        may_compile = in_first_steps and (phase == "train" or is_unannounced) and not self.exits
+        key = f"{phase}_seconds" if hasattr(policy, f"{phase}_seconds") else "init_seconds"
+        limit = self.limit(phase, getattr(policy, key))
+        is_default = limit == getattr(_DEFAULT_POLICY, key)
         own = policy.jobs.get(self.name)
         if own is not None and own.hang_seconds is not None and phase in ("train", "data"):
-            return own.hang_seconds
-        return self.limit(phase, getattr(policy, f"{phase}_seconds", policy.init_seconds))
+            limit = own.hang_seconds
+            is_default = False
+        if may_compile and (is_default or policy.format >= 2):
+            return max(limit, self.phase_limit("compile", policy))
+        return limit
 
     def life_of(self, node: str) -> float:
         """Return the latest time at which the job's ranks on `node` were certainly alive, or NEVER.

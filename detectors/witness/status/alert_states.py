@@ -1,6 +1,7 @@
 """Derive which alerts an incident has, and their severities, from the controllers' states. No I/O.
 
 Critical means that a person must act now. Pagers and Prometheus's rules only pass the result on.
+In a site file of format 1, a critical fault class and every reported outage are critical too.
 """
 
 from collections.abc import Iterator, Mapping
@@ -26,27 +27,37 @@ def is_notable(record: IncidentRecord) -> bool:
 
 
 def next_alerts(
-    record: IncidentRecord, conditions: Mapping[str, JobCondition], wall: float, *, is_ongoing: bool
+    record: IncidentRecord,
+    conditions: Mapping[str, JobCondition],
+    wall: float,
+    *,
+    is_ongoing: bool,
+    by_class: bool,
 ) -> tuple[IncidentAlert, ...]:
     """Return an incident's alerts, with those that have ended.
 
     Args:
         conditions: the job controller's, by key.
         is_ongoing: it is open, or the incident that it is a consequence of.
+        by_class: the severities are those of format 1.
     """
     jobs = [conditions.get(key) for key in _job_keys(record)]
     has_job_down = any(map(_is_not_back, jobs))
 
+    def is_of_fault(alert: IncidentAlert) -> bool:
+        # Releases up to 0.3 had one alert for a fault and its outage, and stored no start.
+        return not alert.standing or (by_class and not alert.since and not alert.is_over)
+
     def lasts(alert: IncidentAlert) -> bool:
-        if alert.standing == PROGRAM_FAILED:
-            return record.state in OPEN
-        if alert.standing:
+        if not is_of_fault(alert):
+            if alert.standing == PROGRAM_FAILED:
+                return record.state in OPEN
             return is_ongoing and has_job_down and not alert.is_over
         is_ticket = alert.incident == record.incident and bool(record.out_of_service)
         return is_ongoing or is_ticket
 
     alerts = [replace(alert, is_over=not lasts(alert)) for alert in record.alerts or ()]
-    for severity, standing in _escalations(record, conditions):
+    for severity, standing in _escalations(record, conditions, by_class=by_class):
         alike = (
             at for at, alert in enumerate(alerts) if alert.standing and alert.severity == severity
         )
@@ -54,14 +65,20 @@ def next_alerts(
             alerts.append(_new_alert(record, severity, standing, wall))
         elif alerts[at].is_over:
             alerts[at] = replace(alerts[at], is_over=False, since=wall)
-    has_own = any(alert.incident == record.incident and not alert.standing for alert in alerts)
-    severity = _severity_of_fault(record)
+    has_own = any(alert.incident == record.incident and is_of_fault(alert) for alert in alerts)
+    severity = _severity_of_fault(record, by_class=by_class)
     if not has_own and (
         not alerts or record.out_of_service or (is_ongoing and severity == "critical")
     ):
         alert = _new_alert(record, severity, "", wall)
         alerts.insert(0, replace(alert, is_over=not lasts(alert)))
     return tuple(alerts)
+
+
+def urgent_alerts(record: IncidentRecord) -> Iterator[IncidentAlert]:
+    """Return the alerts that can make the site's health `failing`; a fault's class cannot."""
+    is_urgent = _severity_of_fault(record, by_class=False) == "critical"
+    return (alert for alert in record.alerts or () if alert.standing or is_urgent)
 
 
 def is_next_diagnosis(earlier: IncidentRecord, later: IncidentRecord) -> bool:
@@ -75,7 +92,7 @@ def is_next_diagnosis(earlier: IncidentRecord, later: IncidentRecord) -> bool:
     return is_same_stall or earlier.details.merged_into == later.incident
 
 
-def _severity_of_fault(record: IncidentRecord) -> Severity:
+def _severity_of_fault(record: IncidentRecord, *, by_class: bool) -> Severity:
     """Return `critical` if Outrider is blind, or a job trains on with a corrupted state."""
     entry = FAULTS.get(record.fault)
     if entry is None:
@@ -86,17 +103,20 @@ def _severity_of_fault(record: IncidentRecord) -> Severity:
     )
     if is_blind or is_wasted:
         return "critical"
-    return "info" if entry.severity == "info" else "warning"
+    return entry.severity if by_class or entry.severity == "info" else "warning"
 
 
 def _escalations(
-    record: IncidentRecord, conditions: Mapping[str, JobCondition]
+    record: IncidentRecord, conditions: Mapping[str, JobCondition], *, by_class: bool
 ) -> Iterator[tuple[Severity, str]]:
     """Yield a severity and a reason for each of its jobs that Outrider does not bring back."""
+    warned = {alert.standing for alert in record.alerts or () if alert.severity == "warning"}
     for outage in record.standstills.values() if record.state in OPEN else ():
         condition = conditions.get(job_key(outage.job, outage.launch))
         if condition is not None and condition.needs_person:
             yield "critical", condition.reason_code
+        elif by_class and outage.reason_code == record.stood and record.stood not in warned:
+            yield "critical", outage.reason_code
         elif outage.reason_code == PROGRAM_FAILED and not record.details.left_to_owner:
             yield "warning", PROGRAM_FAILED  # its owner expects it to be restarted
 

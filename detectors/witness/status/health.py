@@ -14,7 +14,13 @@ from outrider.coverage import Coverage
 from outrider.incident_alerts import IncidentAlert
 from outrider.incidents import Lifecycle
 from outrider.shell_commands import outrider_command
-from outrider.site_health import HEALTH_STATES, HealthCheck, HealthProblem, SiteHealth
+from outrider.site_health import (
+    HEALTH_STATES,
+    HealthCheck,
+    HealthProblem,
+    SiteHealth,
+    unreached_problem,
+)
 
 #: A deliverer or a pager that is away for less is being restarted, seconds.
 FALLBACK_SECONDS: Final = 30.0
@@ -28,6 +34,8 @@ class ServiceFacts:
     has_leader: bool = True
     has_deliverer: bool = True
     reports: Mapping[str, ServiceReport] = field(default_factory=dict)
+    #: Those that the site file sends to nobody.
+    unreached_severities: Collection[str] = ()
 
     @property
     def failing_pagers(self) -> dict[str, str]:
@@ -86,6 +94,7 @@ def _of_services(services: ServiceFacts) -> Iterator[HealthProblem]:
     for name, error in services.failing_pagers.items():
         fix = f"correct it, and try it with `{outrider_command('test', name)}`"
         yield HealthProblem(HealthCheck.PAGER, "failing", f"{name} gets no alerts ({error})", fix)
+    yield from map(unreached_problem, services.unreached_severities)
 
 
 def _of_configuration(services: ServiceFacts) -> Iterator[HealthProblem]:

@@ -140,6 +140,7 @@ class Site:
         )
         return f"""# Written by `outrider drill`.
 [site]
+notify = true  # implies format 2, and release 0.4.0 reads it
 name = "drill"
 mode = "act"
 

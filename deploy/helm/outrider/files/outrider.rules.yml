@@ -1003,7 +1003,7 @@ groups:
           summary: "No deliverer runs: no order reaches a scheduler, and Prometheus's rules send the alerts."
           runbook: "outrider explain OutriderDelivererDown"
       - alert: "OutriderPagerDown"
-        expr: "max(outrider_site_health{check=\"pager\"}) > 0"
+        expr: "max(outrider_site_health{check=\"pager\"}) > 1"
         for: "5m"
         labels:
           severity: "critical"

@@ -13,6 +13,9 @@ data:
     [site]
     name = {{ .Values.site.name | toJson }}
     mode = {{ .Values.site.mode | toJson }}
+    {{- with .Values.site.format }}
+    format = {{ int . }}
+    {{- end }}
     {{- if .Values.site.notify }}
     notify = true
     {{- end }}

@@ -228,7 +228,8 @@ class JobController:
         policy = self._policy
         rule = policy.faults.get(incident.fault)
         return (
-            not state.is_adopted
+            policy.format < 2
+            or not state.is_adopted
             or self._known.job(state.key).is_attached
             or state.name in policy.jobs
             or policy.selected_mode(state.name, state.user, state.owner) is not None

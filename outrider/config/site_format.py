@@ -1,0 +1,36 @@
+"""The formats of the site file: which one a file has, and what the later ones change.
+
+A file keeps its meaning in every later release. A release that behaves differently for the same
+keys adds a format here, and the code asks `Policy.format`.
+"""
+
+from typing import Final
+
+from outrider.protocol.wire import JsonObject
+
+#: Format -> how it differs from the one before.
+CHANGES: Final = {
+    2: (
+        "a recovered fault and a broken node are warnings; critical means that a person must act",
+        "a warning that no receiver lists is not sent to the first receiver",
+        "Alertmanager also groups alerts by name and severity, and PagerDuty gets the severity",
+        "a job without the SDK or `outrider run` is restarted after its own error only if the "
+        "policy names or selects it",
+        "the start and the first five steps of an attempt have at least `compile_seconds`, also "
+        "where a shorter limit is set",
+    ),
+}
+FORMAT: Final = max(CHANGES)
+#: Release 0.4.0 had the behaviour of format 2, but not its number. No earlier one read these keys.
+_KEYS_OF_FORMAT_2: Final = (("site", "notify"), ("policy", "notify"), ("policy", "selected_jobs"))
+
+
+def with_implied_format(table: JsonObject) -> JsonObject:
+    """Return a file's content, with format 2 if it names none and has a key of release 0.4.0."""
+    site = table.get("site", {})
+    is_implied = any(
+        isinstance(table.get(name), dict) and key in table[name] for name, key in _KEYS_OF_FORMAT_2
+    )
+    if is_implied and isinstance(site, dict):
+        return {**table, "site": {"format": 2, **site}}
+    return table
