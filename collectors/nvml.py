@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from collectors.runtime.gpu_inventory import GpuInventory, GpuNames, InstalledGpu
+from collectors.runtime.gpu_users import GpuUsers
 from collectors.runtime.nvlink_fabric import fabric_problems, read_fabric
 from collectors.runtime.types import (
     CallTracker,
@@ -23,7 +24,6 @@ from collectors.runtime.types import (
     Collector,
     CollectorContext,
     CollectorError,
-    LocalRank,
     MetricSample,
     NotSupported,
     Outcome,
@@ -392,10 +392,10 @@ class Nvml(Collector):
         self._links_down: dict[int, tuple[int, list[int]]] = {}
         self._read_at = float("-inf")
         self._samples: list[MetricSample] = []
-        self._ranks: list[LocalRank] = []
+        self._users = GpuUsers()
 
     def on_update(self, update: RankUpdate) -> None:
-        self._ranks = update.ranks
+        self._users.set_ranks(update)
 
     @classmethod
     def preload(cls) -> None:
@@ -473,8 +473,6 @@ class Nvml(Collector):
         samples: list[MetricSample] = []
         answering = 0
         lost = []
-        #: Pid -> the most memory that it has on one GPU, and that GPU.
-        largest_by_pid: dict[int, tuple[int, str]] = {}
         for index, gpu in self._gpus.items():
             self.track_call("NVML readings", gpu=index, uuid=gpu.uuid, pci=gpu.pci)
             try:
@@ -486,9 +484,10 @@ class Nvml(Collector):
                 continue
             answering += 1
             samples += gpu_samples(gpu, reading)
-            for pid, size in reading.process_bytes.items():
-                largest_by_pid[pid] = max(largest_by_pid.get(pid, (0, "")), (size, gpu.uuid))
-        signals += self._rank_signals({pid: uuid for pid, (_, uuid) in largest_by_pid.items()}, now)
+            if reading.processes is not None:
+                self._users.set_processes(gpu.uuid, reading.process_bytes)
+        if self._changes.is_due("ranks", reports := self._users.reports(), now):
+            signals += [self.signal(now, "rank_gpus", job=job, data=data) for job, data in reports]
         self.track_call("nvmlDeviceGetCount")
         shown = reader.count()
         seen = min(answering, shown)
@@ -499,21 +498,6 @@ class Nvml(Collector):
         if expected := self._expected():
             self._samples.append(MetricSample("outrider_gpus_expected", float(expected)))
         return signals
-
-    def _rank_signals(self, uuids: dict[int, str], now: float) -> list[Signal]:
-        """Report the GPUs of ranks whose SDK does not name them. `uuids`: by pid."""
-        signals = []
-        for job in sorted(
-            {rank.job for rank in self._ranks if not rank.gpu_uuid and rank.pid in uuids}
-        ):
-            pairs = sorted(
-                (rank.rank, uuid)
-                for rank in self._ranks
-                if rank.job == job and (uuid := rank.gpu_uuid or uuids.get(rank.pid))
-            )
-            signals.append(self.signal(now, "rank_gpus", job=job, data={"uuids": pairs}))
-        found = [(signal.job, signal.data) for signal in signals]
-        return signals if self._changes.is_due("ranks", found, now) else []
 
     def _count_signals(self, seen: int, lost: list[str], now: float) -> list[Signal]:
         expected = self._expected()

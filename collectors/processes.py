@@ -391,7 +391,8 @@ class Processes(Collector):
             launcher = self._tree.launcher_of(root)
             if launcher is not None and launcher.user != rank.user:
                 yield FoundRank(rank.job_key, launcher.user, root)  # the job's owner has started it
-            yield FoundRank(rank.job_key, rank.user, root)
+            program = 0 if root in self._sdk_pids else rank.pid
+            yield FoundRank(rank.job_key, rank.user, root, rank.rank, program)
 
     def _may_have_new_ranks(self) -> bool:
         """Return whether a rank may have started since the last call."""
@@ -480,15 +481,19 @@ class Processes(Collector):
         selected = {
             rank.root: rank for rank in of_first_user(tree.ranks, before, self._update.users)
         }
-        ended = {descriptor for descriptor, _ in self._epoll.poll(0)}
         for root in before.keys() - selected.keys():
             # Such as torchrun's own process, now that it has workers. An exit is reported later.
-            if self._pidfds[root] not in ended and not tree.is_between_programs(before[root]):
+            if not (self._is_ending(root) or tree.is_between_programs(before[root])):
                 self._unwatch(root)
         for rank in selected.values():
             self._watch(rank)
         self._note_sdk_ranks()
         return any(before.get(root) != rank for root, rank in self._ranks.items())
+
+    def _is_ending(self, pid: int) -> bool:
+        """Return whether a process has exited. Its pidfd shows that only after its last thread."""
+        stat = parse_stat(read_text(f"{self._proc}/{pid}/stat") or "")
+        return stat is None or stat[1] in "ZX"
 
     def _exclude(self, pids: Iterable[int]) -> None:
         for pid in list(pids):
@@ -523,8 +528,7 @@ class Processes(Collector):
             return None
         command, state, parent, start_ticks = stat
         if state in "ZX":
-            # Its exit has been reported. Without an environment it cannot become a rank again,
-            # even if its parent never reaps it.
+            # Without an environment it cannot become a rank again, even if it is never reaped.
             return ProcessInfo(pid, parent, start_ticks, command, {}, ENVIRONMENT_READS_MAX)
         before = self._known.get(pid)
         if before is not None and (before.start_ticks, before.command) != (start_ticks, command):

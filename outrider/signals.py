@@ -785,9 +785,10 @@ class StacksPayload(Payload):
 
 
 class RankGpusPayload(Payload):
-    """`uuids`: ranks of one node, each with the UUID of its GPU."""
+    """`uuids`: ranks of one node, each with the UUID of its GPU; `others`: more that they use."""
 
     uuids: tuple[tuple[int, Annotated[str, msgspec.Meta(max_length=80)]], ...] = ()
+    others: tuple[Annotated[str, msgspec.Meta(max_length=80)], ...] = ()
 
 
 class SuspensionPayload(Payload):

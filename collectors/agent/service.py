@@ -138,6 +138,8 @@ class Agent:
             self._on_collector_signal,
         )
         self.supervisor.on_rank = self._on_rank_found
+        self._plain_ranks: list[FoundRank] = []
+        self.supervisor.on_plain_ranks = self._on_plain_ranks
         self.supervisor.on_pods = self._on_pods_found
         self.reports = CollectorReports(
             node, self.supervisor.states, self.spool.add, self.server.users
@@ -301,6 +303,11 @@ class Agent:
     def _on_rank_found(self, rank: FoundRank) -> None:
         self.ranks.claim_job(rank.job, rank.uid, rank.pid, is_rank=True)
 
+    def _on_plain_ranks(self, ranks: list[FoundRank]) -> None:
+        if ranks != self._plain_ranks:
+            self._plain_ranks = ranks
+            self._on_ranks_changed()
+
     def _on_pods_found(self, pods: list[str]) -> None:
         if self._pods.update(pods):
             self._on_ranks_changed()
@@ -315,8 +322,18 @@ class Agent:
         self.jobs.observe(signal)
 
     def _on_ranks_changed(self) -> None:
+        self._update_collectors()
+
+    def _update_collectors(self, suspected_job: str | None = None, *, stalled: bool = True) -> None:
         self.supervisor.notify(
-            RankUpdate(ranks=self.ranks.local(), users=self._users, pods=self._pods.jobs)
+            RankUpdate(
+                ranks=self.ranks.local(),
+                users=self._users,
+                pods=self._pods.jobs,
+                found=self._plain_ranks,
+                suspected_job=suspected_job,
+                stalled=stalled,
+            )
         )
 
     def _refresh_owners(self) -> None:
@@ -373,15 +390,7 @@ class Agent:
         if order.order == "stop" and order.job is None:
             self.server.notify_out_of_service()
         if order.order == "copy":
-            self.supervisor.notify(
-                RankUpdate(
-                    ranks=self.ranks.local(),
-                    users=self._users,
-                    pods=self._pods.jobs,
-                    suspected_job=order.job,
-                    stalled=order.stalled,
-                )
-            )
+            self._update_collectors(order.job, stalled=order.stalled)
         self.log.info(
             "order",
             witness=witness,

@@ -39,11 +39,16 @@ class MetricSample(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FoundRank(msgspec.Struct, frozen=True, array_like=True):
-    """A process that a collector takes for a rank of the job with a key, and its user."""
+    """A process that a collector takes for a rank of the job with a key, and its user.
+
+    `program`: the pid of what it runs, perhaps below a wrapper; 0: unknown, or it uses the SDK.
+    """
 
     job: str
     uid: int
     pid: int
+    rank: int = 0
+    program: int = 0
 
 
 class Readings(msgspec.Struct, frozen=True, kw_only=True, tag="readings"):
@@ -104,6 +109,7 @@ class RankUpdate(msgspec.Struct, frozen=True, kw_only=True):
     `stalled`: False if the job may well be running, and only one of its nodes is late.
     `users`: job -> the users whose processes may be its ranks; a job that is missing has no owner.
     `pods`: uid -> job, for those of `Readings.pods` that a witness has answered about.
+    `found`: the ranks without the SDK.
     """
 
     ranks: list[LocalRank] = []
@@ -111,6 +117,7 @@ class RankUpdate(msgspec.Struct, frozen=True, kw_only=True):
     stalled: bool = True
     users: dict[str, list[int]] = {}
     pods: dict[str, PodJob] = {}
+    found: list[FoundRank] = []
 
 
 class CollectorContext(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from collectors.runtime.gpu_inventory import GpuInventory
 from collectors.runtime.types import (
     CallTracker,
     CollectorContext,
+    FoundRank,
     LocalRank,
     NotSupported,
     Outcome,
@@ -333,5 +334,13 @@ def test_a_rank_that_names_no_gpu_is_on_the_one_where_it_has_most_memory(bench: 
     rank = LocalRank(job="j1", rank=9, slot=9, attempt=1, pid=77)
     bench.collector.on_update(RankUpdate(ranks=[rank]))
     (signal,) = bench.of(bench.read(), "rank_gpus")
-    assert (signal.job, signal.data) == ("j1", {"uuids": [(9, UUID)]})
+    assert (signal.job, signal.data) == ("j1", {"uuids": [(9, UUID)], "others": [f"{UUID[:-1]}0"]})
     assert not bench.of(bench.read(), "rank_gpus")
+
+
+def test_jobs_without_the_sdk_get_their_gpus_by_their_ids(bench: Bench) -> None:
+    bench.gpus.set(3, pid=78, pid_memory=1 << 30)
+    found = [FoundRank("a@1", 0, 76, 0, 77), FoundRank("a@2", 0, 75, 0, 78)]
+    bench.collector.on_update(RankUpdate(found=found))
+    (signal,) = bench.of(bench.read(), "rank_gpus")
+    assert (signal.job, signal.data) == ("a", {"uuids": [(0, UUID)], "launch": "2"})

@@ -8,6 +8,7 @@ import sys
 import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -305,6 +306,18 @@ def test_reports_exit_once_if_another_rank_starts_before_it_is_reaped(bench: Ben
     until(lambda: bench.read(0.0))
     bench.rank("odjob2", 0)
     assert bench.read(0.0) + bench.read(0.0) + bench.read(10.0) == []
+
+
+@pytest.mark.real
+def test_reports_the_exit_of_a_rank_whose_last_thread_ends_after_a_search(bench: Bench) -> None:
+    child = bench.rank("odjob1", 3)
+    assert bench.read() == []
+    child.kill()
+    os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+    epoll = bench.collector._epoll
+    with patch.object(bench.collector, "_epoll", Mock(wraps=epoll, poll=lambda seconds: [])):
+        assert bench.read(10.0) == []
+    assert [(found.kind, found.value) for found in bench.read(0.1)] == [("process_exit", -9)]
 
 
 @pytest.mark.real
