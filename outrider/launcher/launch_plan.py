@@ -16,6 +16,7 @@ from outrider.errors import InputError
 from outrider.launcher.coordinator import JobPlan
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
 from outrider.launcher.messages import Preflight
+from outrider.launcher.parent_job import PARENT_VARIABLE, parent_name
 from outrider.parsers.text.hostlist import expand
 from outrider.rank_environment import OWNER_VARIABLES, number_of, start_of_attempt
 from outrider.system.site_commands import scontrol
@@ -239,6 +240,7 @@ def spare_script(
         f"OUTRIDER_ATTEMPT={start_of_attempt(plan.first_attempt)}",
         f"OUTRIDER_SNAPSHOTS={options.snapshots}",
         f"{SECRET_VARIABLE}={(options.secret_file or AUTO) if has_secret else NONE}",
+        f"{PARENT_VARIABLE}={parent_name(os.environ)}",
         # The site selects a job's mode by these, and the spare's own allocation may have others.
         *(f"{name}={os.environ[name]}" for name in _OWNER_IN_SLURM if name in os.environ),
     ]

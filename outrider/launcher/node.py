@@ -20,6 +20,7 @@ from typing import Any, Final, assert_never
 from msgspec.structs import replace
 
 from outrider import timeout_order
+from outrider.launcher import parent_job
 from outrider.launcher.agent_link import AgentLink
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.code_changes import CodeWatch
@@ -187,9 +188,10 @@ class Launcher:
             if self._agent is not None:
                 self._node = await self._agent.connect(self._options.plan.job) or self._node
             await self._warm.open()
-            if not await self._link.open(self._node):
+            if await parent_job.has_ended(os.environ) or not await self._link.open(self._node):
                 self._log("the job that asked for this spare has ended")
                 return 0
+            self._spawn(parent_job.follow(os.environ, self._on_parent_ended))
             if (config := self._options.watched_config) is None:
                 return await self._exit_code
             from outrider.launcher.incident_report import IncidentReport
@@ -644,6 +646,10 @@ class Launcher:
         self._log("\n".join([*found, heading, *lines]))
 
     # --- signals ---
+
+    def _on_parent_ended(self) -> None:
+        self._log("the job that asked for this spare has ended")
+        self._on_signal(signal.SIGTERM)
 
     def _on_signal(self, number: int) -> None:
         """Leave the job: the scheduler or a person ends this launcher.
