@@ -32,10 +32,11 @@ from alerts.disabled_targets import CircuitBreaker, DisabledTargets
 from alerts.node_checks import NodeCheckRunner
 from alerts.redact import Redactor
 from alerts.registry import make_senders
-from alerts.schedulers.base import SchedulerSender
+from alerts.schedulers import watch
+from alerts.schedulers.base import Scheduler, SchedulerSender
 from alerts.schedulers.launcher import RESTART, LauncherRestarts
 from alerts.schedulers.outdated import LateOrders
-from alerts.schedulers.watch import SchedulerWatch
+from alerts.schedulers.unpin import pinned_jobs, unpin
 from alerts.schedulers.witness_client import Report, SignalSender
 from alerts.sender import Attempt, Pager, Sender
 from alerts.webhook_schema import read_message
@@ -123,16 +124,16 @@ class ActionPause:
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._on = False
+        self.is_on = False
 
     async def refresh(self) -> None:
         """Read the ledger."""
         controls = await self._ledger.controls(_NO_JOBS)
-        self._on = any(control.kind == "pause" for control in controls)
+        self.is_on = any(control.kind == "pause" for control in controls)
 
     def holds(self, row: OutboxRow) -> bool:
         """Return whether the row may not be sent now."""
-        return self._on and row.type in PAUSED_TYPES and not row.dry_run
+        return self.is_on and row.type in PAUSED_TYPES and not row.dry_run
 
     def may_send_later(self, row: OutboxRow) -> bool:
         """Return whether the row is held back and its deadline is still ahead."""
@@ -314,9 +315,7 @@ class Deliverer:
                     group.create_task(self.node_checks.run(self._may_send))
                 for sender in self.senders:
                     if isinstance(sender, SchedulerSender):
-                        seconds = self.settings.node_reports_seconds
-                        watch = SchedulerWatch(self.ledger, sender.scheduler, seconds)
-                        group.create_task(watch.run(self._may_send))
+                        group.create_task(self._follow_scheduler(sender.scheduler))
                 await self._deliver_forever()
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
@@ -328,6 +327,21 @@ class Deliverer:
                 await sender.close()
             with contextlib.suppress(LedgerError):
                 await self.ledger.resign("deliverer", self.holder)
+
+    async def _follow_scheduler(self, scheduler: Scheduler) -> None:
+        """Read a scheduler and take the steps that the jobs' records ask for, until cancelled."""
+        reader = watch.SchedulerWatch(self.ledger, scheduler, self.settings.node_reports_seconds)
+        while True:
+            await asyncio.sleep(watch.POLL_SECONDS)
+            try:
+                for job in pinned_jobs(await reader.once()) if self._may_send() else ():
+                    await self.pause.refresh()
+                    if self._may_send() and not self.pause.is_on:
+                        await unpin(scheduler, job, self.ledger)
+            except LedgerError as error:
+                log.warning("ledger_unreachable", error=str(error))
+            except Exception:  # an answer in an unknown format must not end the deliveries
+                log.exception("scheduler_watch_bug", target=scheduler.name)
 
     async def _deliver_forever(self) -> None:
         while True:

@@ -42,6 +42,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     - `replace`: slots that move to another node; ranks keep their slots.
     - `slots`: the node of each slot in the next attempt, in rank order. Null: the scheduler
       chooses. Empty: unknown.
+    - `environment`: of a restart, the variables to set for all processes of the next attempt.
     - `placement`: its `avoided` and `suspects` are nodes that the job leaves although they are not
       quarantined. The rest is for the launchers of `outrider run`.
     - `checked`: spares of a restart that the site tests while they wait, so that they need no check
@@ -72,6 +73,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     ranks: tuple[int, ...] | None = None
     replace: tuple[Replace, ...] = ()
     slots: tuple[str | None, ...] = ()
+    environment: dict[str, str] = {}
     resume: Resume | None = None
     placement: Placement | None = None
     checked: tuple[str, ...] = ()

@@ -130,6 +130,7 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
         nodes: affected nodes, where the subject names none.
         members: nodes of a lost rack or switch that must be replaced together.
         jobs: affected jobs, where the subject names none.
+        bystanders: keys of the jobs on a broken GPU's node that are not known to use that GPU.
         clients: number of nodes that a file system does not answer.
         dead_ranks: job -> ranks whose memory is lost.
         codes: Xid codes of the fault; `root` is the one that explains the others.
@@ -149,6 +150,7 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
     nodes: list[str] | None = None
     members: list[str] | None = None
     jobs: list[str] | None = None
+    bystanders: list[str] | None = None
     clients: int | None = None
     dead_ranks: dict[str, list[int]] | None = None
     codes: list[int] | None = None
@@ -337,6 +339,7 @@ class Lifecycle(StrEnum):
 
     QUEUED = "queued"
     STARTING = "starting"
+    RUNNING = "running"
     TRAINING = "training"
     STALLED = "stalled"
     SAVING = "saving"
@@ -346,6 +349,16 @@ class Lifecycle(StrEnum):
     FINISHING = "finishing"
     FINISHED = "finished"
     FAILED = "failed"
+
+
+class Turn(StrEnum):
+    """Who has to make the next move for a job."""
+
+    NOBODY = "nobody"
+    SITE = "site"
+    LAUNCHERS = "launchers"
+    SCHEDULER = "scheduler"
+    PERSON = "person"
 
 
 class JobCondition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -358,6 +371,8 @@ class JobCondition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         since: when it last trained, or started; `until`: the end of this state's time limit, None:
             it has none. Seconds; on the leader's clock in the council, since 1970 in answers.
         needs_person: it is down, and will not come back by itself.
+        turn: who has to move before `until`.
+        wanted_attempt: an attempt with at least this number is to run; None: `attempt` may stay.
     """
 
     state: Lifecycle
@@ -369,6 +384,8 @@ class JobCondition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     since: float = 0.0
     until: float | None = None
     needs_person: bool = False
+    turn: Turn = Turn.NOBODY
+    wanted_attempt: int | None = None
 
 
 class JobOutage(msgspec.Struct, frozen=True, kw_only=True):
@@ -436,6 +453,8 @@ class WitnessView(msgspec.Struct, frozen=True, kw_only=True):
         jobs: running job -> its attempt and newest step.
         moving: jobs that make progress; `stops`: those that do not. Of others nothing is known.
         job_keys: as in `VoteDetails`.
+        epochs: key of a job -> how often it has started again without a new attempt number, unless
+            that is 0. None from a witness up to 0.4.
     """
 
     witness: str
@@ -451,6 +470,7 @@ class WitnessView(msgspec.Struct, frozen=True, kw_only=True):
     jobs: dict[str, tuple[int, int]] = {}
     moving: tuple[str, ...] = ()
     stops: dict[str, JobStop] = {}
+    epochs: dict[str, int] | None = None
     job_keys: dict[str, str] = {}
 
     @property
@@ -875,6 +895,11 @@ def not_released(incident: Incident, nodes: Iterable[str]) -> list[str]:
 def still_faulty(incident: Incident) -> list[str]:
     """Return the machines that an incident drains or quarantines, unless they were released."""
     return not_released(incident, nodes_to_remove(incident))
+
+
+def is_bystander(incident: Incident, job: str) -> bool:
+    """Return whether a job only shares a node with an incident's broken part."""
+    return job in (incident.details.bystanders or ()) and job not in incident.jobs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

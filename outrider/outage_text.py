@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from outrider.incidents import PROGRAM_FAILED, UNSEEN, JobCondition, JobOutage
+from outrider.incidents import PROGRAM_FAILED, UNSEEN, JobCondition, JobOutage, Lifecycle
 from outrider.job_keys import name_of
 from outrider.maintenance import split_key
 from outrider.refusals import ActionRefusal, RefusalKind
@@ -45,7 +45,8 @@ def headline(outage: JobOutage) -> str:
     """Return which job is down, how many GPUs are idle, and since when."""
     since = utc_text(outage.since)
     if outage.reason_code == PROGRAM_FAILED:
-        return f"Job {outage.job} has failed at {since}."
+        what = "A program of job" if outage.state == Lifecycle.RUNNING else "Job"
+        return f"{what} {outage.job} has failed at {since}."
     return f"Job {outage.job} is down: {idle_gpus(outage.gpus)} since {since}."
 
 

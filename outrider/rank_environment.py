@@ -9,7 +9,7 @@ Kubernetes' Indexed Jobs (JOB_COMPLETION_INDEX), the documentation of JobSet and
 (JOBSET_NAME, PET_NNODES).
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 #: Default folder of the agents' sockets.
 RUN_DIR = "/run/outrider"
@@ -145,6 +145,21 @@ def launch_of(environment: Mapping[str, str]) -> str:
     distinguishes it from the job before. `OUTRIDER_LAUNCH` if it is set, else Slurm's job ID.
     """
     return environment.get("OUTRIDER_LAUNCH") or environment.get("SLURM_JOB_ID", "")
+
+
+def start_environment(
+    job: str, launch: str | None, attempt: int, fence: int, slots: Sequence[str | None]
+) -> dict[str, str]:
+    """Return the variables that all ranks of a start share, as far as they are known."""
+    variables = {
+        "OUTRIDER_JOB": job,
+        "OUTRIDER_ATTEMPT": str(attempt),
+        "OUTRIDER_FENCE": str(fence),
+        "WORLD_SIZE": str(len(slots)) if slots else None,
+        "MASTER_ADDR": slots[0] if slots else None,
+        "OUTRIDER_LAUNCH": launch,
+    }
+    return {name: value for name, value in variables.items() if value}
 
 
 def owner_of(environment: Mapping[str, str]) -> dict[str, str]:

@@ -6,7 +6,7 @@ changes nothing, and one that was already carried out succeeds. The contract tes
 `tests/alerts/test_schedulers.py` apply to every scheduler.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Final, Literal, Protocol, runtime_checkable
@@ -140,6 +140,24 @@ class JobReader(Protocol):
 
     async def job(self, name: str, launch: str) -> ScheduledJob | None:
         """Return the state of a submission; None: it is unknown, or of another scheduler."""
+        ...
+
+
+@runtime_checkable
+class JobLister(Protocol):
+    """A scheduler that can check any number of jobs at a fixed cost. This is optional."""
+
+    async def running(self, jobs: Collection[str]) -> set[str]:
+        """Return those of these jobs, by key, that run. Any other is then read by itself."""
+        ...
+
+
+@runtime_checkable
+class PinnedJobs(Protocol):
+    """A scheduler that reports `ScheduledJob.is_pinned`. This is optional."""
+
+    async def unpin(self, name: str, launch: str) -> bool:
+        """Let a job have other nodes than at its last restart. Return whether it was changed."""
         ...
 
 

@@ -23,7 +23,7 @@ from detectors.core.leader.scheduler_view import JobObject
 from outrider.protocol.wire import JsonObject
 
 #: Submissions whose objects are remembered. The leader's state has those of all its jobs.
-KNOWN_MAX: Final = 4096
+KNOWN_MAX: Final = 32768
 #: A name that no object had is read again after this time, seconds.
 MISSED_SECONDS: Final = 60.0
 

@@ -16,7 +16,7 @@ import asyncio
 import math
 import re
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, TypeVar
@@ -55,12 +55,15 @@ from alerts.schedulers.kube_states import (
     scheduled_job,
     why_ended,
 )
+from alerts.schedulers.kube_workloads import Workloads
 from alerts.schedulers.kueue import Kueue
 from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import JobObject, ScheduledJob, SchedulerState
+from detectors.witness.api.pod_jobs import pod_collections
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
+from outrider.job_keys import id_of
 from outrider.protocol.wire import JsonObject
 
 #: Creation time of the newest pod of the attempt that is being ended.
@@ -100,6 +103,7 @@ class KubernetesScheduler(KubeNodes):
         self._kueue = Kueue(self._api, self._owners)
         self._job_pods = JobPods(self._api, self._owners, target.job_label)
         self._jobs = JobFinder(self._api, self._owners, self._job_pods, target.job_label)
+        self._workloads = Workloads(self._api, pod_collections(target))
         #: The namespaces in which the last probe found the role, and its time.
         self._permitted: tuple[str, ...] = ()
         self._probed_t = -math.inf
@@ -114,7 +118,30 @@ class KubernetesScheduler(KubeNodes):
     async def job(self, name: str, launch: str) -> ScheduledJob | None:
         if not LABEL_VALUE.fullmatch(name):
             return None
-        return await self._where_permitted(partial(self._job_in, name, launch))
+        try:
+            if self._target.read_all_namespaces and (known := self._jobs.known(name, launch)):
+                job = await self._job_in(name, launch, (known.namespace,))
+            else:
+                job = await self._where_permitted(partial(self._job_in, name, launch))
+        except SchedulerError as error:
+            if error.code != "not_supported":
+                raise
+            job = ScheduledJob(state="unknown")
+        if job == ScheduledJob(state="unknown"):  # its owner cannot be read, so its pods decide
+            await self._workloads.refresh()
+            if self._workloads.is_gone(launch):
+                return ScheduledJob(state="cancelled", reason="it has no pods left")
+        return job
+
+    async def running(self, jobs: Collection[str]) -> set[str]:
+        await self._workloads.refresh()
+        return {key for key in jobs if self._workloads.runs(id_of(key))}
+
+    def _may_read(self, namespace: str) -> bool:
+        is_name = LABEL_VALUE.fullmatch(namespace) is not None  # a job reports it itself
+        return namespace in self._target.namespaces or (
+            self._target.read_all_namespaces and is_name
+        )
 
     async def _job_in(
         self, name: str, launch: str, namespaces: tuple[str, ...]
@@ -137,12 +164,12 @@ class KubernetesScheduler(KubeNodes):
     async def locate(
         self, name: str, launch: str, namespace: str, jobset: str = ""
     ) -> JobObject | None:
-        if namespace not in self._target.namespaces or not LABEL_VALUE.fullmatch(name):
+        if not self._may_read(namespace) or not LABEL_VALUE.fullmatch(name):
             return None
         return await self._jobs.locate(namespace, name, launch, jobset)
 
     def remember(self, name: str, launch: str, found: JobObject) -> None:
-        if found.namespace in self._target.namespaces and not self._jobs.known(name, launch):
+        if self._may_read(found.namespace) and not self._jobs.known(name, launch):
             self._jobs.remember(name, launch, found)
 
     async def _where_permitted(self, read: Callable[[tuple[str, ...]], Awaitable[_T]]) -> _T:

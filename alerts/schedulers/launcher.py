@@ -61,7 +61,9 @@ class LauncherRestarts:
         if known is None or order.attempt is None or not known.launcher:
             return row
         # Schedulers count the starts of the allocation, not the attempts within.
-        data = msgspec.structs.replace(order, attempt=start_of_attempt(order.attempt))
+        start = start_of_attempt(order.attempt)
+        environment = order.environment | {"OUTRIDER_ATTEMPT": str(start + 1)}
+        data = msgspec.structs.replace(order, attempt=start, environment=environment)
         body = msgspec.json.encode(msgspec.structs.replace(message, data=data)).decode()
         for_scheduler = msgspec.structs.replace(row, body=body)
         if not known.is_addressed(order):

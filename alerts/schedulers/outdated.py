@@ -50,8 +50,8 @@ def outcome_if_outdated(row: OutboxRow, council: CouncilView) -> Attempt | None:
         return None  # the sender reports it
     if row.action == "restart" and order.job is not None:
         job = job_key(order.job, order.launch)
-        if council.is_training(job):
-            return _dropped("old_attempt", f"{order.job} trains again")
+        if council.needs_no_restart(job, order.attempt or 0):
+            return _dropped("old_attempt", f"{order.job} is back")
         newest = council.ordered_restart(job)
         if newest is not None and newest.decision_id not in ("", row.decision_id):
             return _dropped("old_fence", f"another restart of {order.job} was ordered")

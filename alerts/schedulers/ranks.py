@@ -22,6 +22,7 @@ from alerts.schedulers.base import SchedulerError
 from alerts.webhook_schema import Data
 from outrider.incidents import Replace
 from outrider.protocol.wire import UNREADABLE
+from outrider.rank_environment import start_environment
 from outrider.system.atomic_files import replace_file
 
 
@@ -73,15 +74,7 @@ class RankMap(msgspec.Struct, frozen=True, kw_only=True):
 
     def common_environment(self) -> dict[str, str]:
         """Return the variables that are equal for all ranks."""
-        nodes = self.nodes
-        variables = {
-            "OUTRIDER_JOB": self.job,
-            "OUTRIDER_ATTEMPT": str(self.attempt),
-            "OUTRIDER_FENCE": str(self.fence),
-            "WORLD_SIZE": str(len(nodes)),
-            "MASTER_ADDR": nodes[0],
-        }
-        return variables | ({"OUTRIDER_LAUNCH": self.launch} if self.launch else {})
+        return start_environment(self.job, self.launch, self.attempt, self.fence, self.nodes)
 
     def environment(self, rank: int) -> dict[str, str]:
         """Return all variables of one rank.

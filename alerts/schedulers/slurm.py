@@ -14,7 +14,8 @@ it belongs to the same submission, and sets `OUTRIDER_ATTEMPT` to `$((SLURM_REST
 import asyncio
 import re
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Set
+import zlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Set
 from pathlib import Path
 from typing import Final
 
@@ -61,11 +62,12 @@ from alerts.schedulers.slurm_states import (
 )
 from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import ScheduledJob
+from outrider.catalogue import FAULTS
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import ResultDetail
 from outrider.job_keys import id_of, name_of
 
-#: How long steps on healthy nodes may take to end, seconds. After that the faulty nodes are set
+#: How long steps on healthy nodes may take to end, seconds. After that, silent nodes are set
 #: DOWN, so that the job can leave them.
 STEPS_END_SECONDS: Final = 3.0
 #: How long a job's placement is not saved again, seconds: when all nodes of a switch are drained.
@@ -83,6 +85,7 @@ CREDENTIAL_SECONDS: Final = 1.1
 _OUT: Final = frozenset(
     {"DRAIN", "DOWN", "FAIL", "MAINT", "MAINTENANCE", "POWERED_DOWN", "NOT_RESPONDING", "FUTURE"}
 )
+_SILENT: Final = frozenset({"NOT_RESPONDING", "NO_RESPOND"})
 
 
 class SlurmScheduler:
@@ -143,14 +146,33 @@ class SlurmScheduler:
             if error.code != "no_such_job":
                 raise
             return ScheduledJob(state="gone")
-        # A pre-emption queues a job again with the nodes that its last restart asked for.
-        if _is_released(job) and _is_passed_over(job):
-            users = _excluded_by_user(job)
-            excluded = users | await self._not_drained(set(job.excluded) - users)
-            is_ordered = any(job.job_id == ordered for ordered, _ in self._under_way)
-            if (job.required or excluded != set(job.excluded)) and not is_ordered:
-                await self._take_any_nodes(job, excluded)
-        return _scheduled(job)
+        is_pinned = await self._exclusions_without_pins(job) is not None
+        return msgspec.structs.replace(_scheduled(job), is_pinned=is_pinned)
+
+    async def running(self, jobs: Collection[str]) -> set[str]:
+        numbers = await self._polls.running()
+        return {key for key in jobs if self._number(name_of(key), id_of(key)) in numbers}
+
+    async def unpin(self, name: str, launch: str) -> bool:
+        if (number := self._number(name, launch)) is None:
+            return False
+        job = await self._api.job(number)
+        if (excluded := await self._exclusions_without_pins(job)) is not None:
+            await self._take_any_nodes(job, excluded)
+        return excluded is not None
+
+    async def _exclusions_without_pins(self, job: SlurmJob) -> set[str] | None:
+        """Return the nodes that a job must still avoid; None: no pin of Outrider's holds it up.
+
+        Slurm changes the lists only of a pending job, so a pre-emption queues a job with those of
+        its last restart.
+        """
+        is_ordered = any(job.job_id == ordered for ordered, _ in self._under_way)
+        if is_ordered or not (_is_released(job) and _is_passed_over(job)):
+            return None
+        users = _excluded_by_user(job)
+        excluded = users | await self._not_drained(set(job.excluded) - users)
+        return excluded if _has_our_pins(job) or excluded != set(job.excluded) else None
 
     def _number(self, name: str, launch: str) -> int | None:
         number = job_id_of(launch) or str(self._target.jobs.get(name, name))
@@ -438,18 +460,26 @@ class SlurmScheduler:
         Raises:
             SchedulerError: they did not end in time; the next attempt continues from here.
         """
-        was_set_down = False
         async for waited, now in self._follow(job, self._target.settle_seconds):
             if "COMPLETING" not in now.states and now.states & {"PENDING", *ENDED, *FAILED}:
                 return now
-            if waited >= STEPS_END_SECONDS and not was_set_down:
-                was_set_down = True
-                reason = f"Reason={reason_text(order)}"
-                for name in sorted(order.faulty_nodes()):
-                    await self._api.update(f"NodeName={name}", "State=DOWN", reason)
+            if waited >= STEPS_END_SECONDS:
+                await self._set_silent_nodes_down(order)
             job = now
         reason = f"job {job.job_id} is still {'+'.join(sorted(job.states))}"
         raise SchedulerError(reason, "busy", again=True)
+
+    async def _set_silent_nodes_down(self, order: Data) -> None:
+        """Let a job leave the faulty nodes that will never report the end of its steps.
+
+        DOWN kills all jobs of a node, so it is not for one that only runs a long Epilog.
+        """
+        fault = FAULTS.get(order.fault or "")
+        for node in await self._read_nodes(order.faulty_nodes()):
+            is_lost = fault and fault.loses_host and order.subject.node in (None, node.name)
+            if "DOWN" not in node.states and (is_lost or node.states & _SILENT):
+                reason = node.reason or reason_text(order)
+                await self._api.update(f"NodeName={node.name}", "State=DOWN", f"Reason={reason}")
 
     async def _follow(self, job: SlurmJob, seconds: float) -> AsyncIterator[tuple[float, SlurmJob]]:
         """Yield a job as it is given and then ever more rarely, each time with the wait so far."""
@@ -475,13 +505,13 @@ class SlurmScheduler:
             name,
             f"ReqNodeList={required}",
             _exclusion(users | ours),
-            f"Comment={_comment(job, order, 'placed', ours)}",
+            f"Comment={_comment(job, order, 'placed', ours, nodes)}",
         )
         await self._sleep(CREDENTIAL_SECONDS)  # while it is held: once released it may start
         async with self._releasing:
             if self._has_later_order(job, order):
                 return False
-            await self._release(job, f"Comment={_comment(job, order, 'released', ours)}")
+            await self._release(job, f"Comment={_comment(job, order, 'released', ours, nodes)}")
         return True
 
     async def _not_drained(self, names: set[str]) -> set[str]:
@@ -535,7 +565,7 @@ class SlurmScheduler:
                     left = {item.from_ for item in order.replace}
                     has_others = not order.suspects() <= left
                     kept = never | (kept & left) if has_others and not is_late else never
-                if job.required or job.held or kept != set(job.excluded):
+                if _has_our_pins(job) or job.held or kept != set(job.excluded):
                     await self._take_any_nodes(job, kept)
         if "PENDING" not in job.states:
             return ()  # its nodes are booting, or it was requeued again
@@ -546,7 +576,9 @@ class SlurmScheduler:
 
     async def _take_any_nodes(self, job: SlurmJob, excluded: Set[str]) -> None:
         """Let a job that waits have any nodes but the excluded ones."""
-        changes = ("ReqNodeList=", _exclusion(excluded))
+        changes = [_exclusion(excluded)]
+        if _has_our_pins(job):
+            changes += ["ReqNodeList=", f"Comment={_without_pins(job.comment)}"]
         try:
             await self._api.update(f"JobId={job.reference}", *changes)
             if job.held:
@@ -584,7 +616,7 @@ def _may_be_released(job: SlurmJob) -> bool:
 
     Each failed Prolog drains a node, so a job that fails on nodes of Slurm's choice stays held.
     """
-    is_pinned = bool(job.required) and _is_released(job)
+    is_pinned = _has_our_pins(job) and _is_released(job)
     return job.held and (job.reason == UNFIT_NODES or (job.reason == FAILED_PROLOG and is_pinned))
 
 
@@ -678,18 +710,38 @@ def _block_distribution(job: SlurmJob) -> list[str]:
 
 _COMMENT: Final = re.compile(
     r"outrider fence=\d+ incident=(?P<incident>\S*) (?:without=(?P<without>\S+) )?"
-    r"(?P<stage>\w+)(?:; (?P<own>.*))?",
+    r"(?P<pins>(?:pins=\w+ )?)(?P<stage>\w+)(?:; (?P<own>.*))?",
     re.DOTALL,
 )
 
 
-def _comment(job: SlurmJob, order: Data, stage: str, excluded: set[str]) -> str:
-    """Return a job's comment: fence, the nodes that Outrider excludes, stage, the user's text."""
+def _comment(
+    job: SlurmJob, order: Data, stage: str, excluded: set[str], required: list[str]
+) -> str:
+    """Return a job's comment: fence, Outrider's lists of nodes, stage, and the user's text."""
     before = _COMMENT.fullmatch(job.comment)
     own = before["own"] if before else job.comment
     without = f"without={','.join(sorted(excluded))} " if excluded else ""
-    text = f"outrider fence={order.fence} incident={order.incident} {without}{stage}"
+    text = f"outrider fence={order.fence} incident={order.incident} {without}"
+    text += _pins(required) + stage
     return f"{text}; {own}" if own else text
+
+
+def _pins(nodes: Iterable[str]) -> str:
+    """Return the word by which a comment identifies required nodes; there may be thousands."""
+    return f"pins={zlib.crc32(','.join(sorted(set(nodes))).encode()):x} "
+
+
+def _has_our_pins(job: SlurmJob) -> bool:
+    """Return whether Outrider has set a job's required nodes. Releases up to 0.4 do not say."""
+    found = _COMMENT.fullmatch(job.comment)
+    return bool(job.required and found and found["pins"] in ("", _pins(job.required)))
+
+
+def _without_pins(comment: str) -> str:
+    found = _COMMENT.fullmatch(comment)
+    assert found is not None
+    return comment[: found.start("pins")] + _pins(()) + comment[found.end("pins") :]
 
 
 def _is_released(job: SlurmJob) -> bool:
@@ -727,7 +779,7 @@ def _scheduled(job: SlurmJob) -> ScheduledJob:
 
 def _node_state(node: SlurmNode) -> NodeState:
     out = node.states & _OUT
-    is_silent = bool(node.states & {"NOT_RESPONDING", "NO_RESPOND"})
+    is_silent = bool(node.states & _SILENT)
     # As after an unexpected reboot: with `ReturnToService` below 2, only a person resumes it.
     is_kept_down = "DOWN" in node.states and not is_silent
     return NodeState(

@@ -153,6 +153,10 @@ class SlurmApi(Protocol):
 
     async def jobs(self) -> list[SlurmJob]: ...
 
+    async def running(self) -> set[int]:
+        """Return the ids of all jobs that run, from one request."""
+        ...
+
     async def update(self, *words: str) -> None:
         """Run `scontrol update` with words such as `NodeName=n1`."""
         ...
@@ -202,6 +206,15 @@ class ScontrolApi:
     async def jobs(self) -> list[SlurmJob]:
         return [parse_job(record) for record in await self._show("job", "jobs")]
 
+    async def running(self) -> set[int]:
+        if not self._program:
+            return {job.job_id for job in await self.jobs() if "RUNNING" in job.states}
+        await self._wait_for_turn(_own_user(), 2)
+        squeue = os.path.join(os.path.dirname(self._program), "squeue")
+        words = ("--all", "--noheader", "--states=RUNNING", "--format=%A")
+        text = await self._call(*words, program=squeue)
+        return {int(word) for word in text.split() if word.isdecimal()}
+
     async def update(self, *words: str) -> None:
         await self._run("update", *words)
 
@@ -242,21 +255,22 @@ class ScontrolApi:
         await self._wait_for_turn(_own_user(), 2)
         return await self._call(*words)
 
-    async def _call(self, *words: str) -> str:
+    async def _call(self, *words: str, program: str = "") -> str:
         """Run scontrol with our time-out; its own is far longer if slurmctld is down."""
         if not self._program:
             reason = f"slurmrestd does not support {words[0]!r}, and scontrol is not configured"
             raise SchedulerError(reason, "not_supported", again=False)
+        program = program or self._program
         try:
             process = await asyncio.create_subprocess_exec(
-                self._program,
+                program,
                 *words,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,
             )
         except OSError as error:
-            reason = f"{self._program}: {error.strerror}"
+            reason = f"{program}: {error.strerror}"
             raise SchedulerError(reason, "unreachable", again=True) from None
         try:
             async with asyncio.timeout(self._seconds):
@@ -264,7 +278,7 @@ class ScontrolApi:
         except TimeoutError:
             process.kill()
             await process.wait()
-            reason = f"scontrol did not answer within {self._seconds:g} s"
+            reason = f"{os.path.basename(program)} did not answer within {self._seconds:g} s"
             raise SchedulerError(reason, "unreachable", again=True) from None
         text = output.decode("utf-8", "replace")
         if process.returncode != 0:

@@ -1,17 +1,18 @@
-"""Poll a scheduler for the state of its nodes and of non-training jobs; store it in the ledger.
+"""Read the state of a scheduler's nodes and jobs, and store it in the ledger. It only reads.
 
-The jobs' controller reads that (`detectors.core.leader.scheduler_view`). While all jobs train, the
-scheduler only gets a request for its nodes now and then, and is asked once where a new job is.
+The jobs' controller reads that (`detectors.core.leader.scheduler_view`). All jobs are checked
+together at intervals. Only one that is in trouble, or that does not run, is read by itself.
 """
 
-import asyncio
-from collections.abc import Callable
+from collections.abc import Set
+from math import inf
 from typing import Final
 
 import msgspec
 import structlog
 
 from alerts.schedulers.base import (
+    JobLister,
     JobLocator,
     JobReader,
     NodeState,
@@ -20,7 +21,7 @@ from alerts.schedulers.base import (
     UnstartedWork,
 )
 from detectors.core.leader.scheduler_view import JobObject, ScheduledJob, SchedulerView
-from detectors.ledger.protocol import SCHEDULER_VIEW, Control, Ledger, LedgerError
+from detectors.ledger.protocol import SCHEDULER_VIEW, Control, Ledger
 from detectors.ledger.views import CouncilView, read_leader_state
 from outrider.errors import InputError
 from outrider.incidents import PROGRAM_FAILED, JobCondition, Lifecycle
@@ -28,17 +29,20 @@ from outrider.job_keys import by_key, by_name, id_of, name_of
 
 #: Interval of the questions about jobs, seconds.
 POLL_SECONDS: Final = 5.0
+#: Interval of the checks of all jobs together, seconds.
+LIST_SECONDS: Final = 30.0
 #: Interval of the readings of all nodes while a job waits for one, seconds.
 WAITING_SECONDS: Final = 15.0
 #: How long an answer counts if no deliverer renews it, seconds.
 KEPT_SECONDS: Final = 300.0
-#: Jobs asked about in one turn, those with most idle GPUs first.
+#: Jobs that are read by themselves in one turn.
 JOBS_MAX: Final = 32
 #: Drained nodes asked for their jobs in one turn, and the interval while they have some.
 NODES_MAX: Final = 32
 BOUND_SECONDS: Final = 60.0
 #: A job that was stopped is asked about for this long: it may be queued again, seconds.
 STOPPED_SECONDS: Final = 120.0
+_STEADY: Final = (Lifecycle.TRAINING, Lifecycle.RUNNING)
 
 log = structlog.get_logger()
 
@@ -60,25 +64,19 @@ class SchedulerWatch:
         self._bound: dict[str, tuple[float, dict[str, bool]]] = {}
         #: The jobs for which the last question had an answer.
         self._answered: set[str] = set()
+        #: Job -> when it was last read by itself.
+        self._asked_t: dict[str, float] = {}
+        #: The jobs that it has ever listed as running, and those that its last list lacked.
+        self._listed: set[str] = set()
+        self._missing: set[str] = set()
+        self._listed_t = -inf
         #: The jobs that were looked for, until the leader has their objects; None: not found.
         self._located: dict[str, JobObject | None] = {}
         #: The last view in the ledger, and when it was written. One of another deliverer may be.
         self._written = (SchedulerView(), float("-inf"))
 
-    async def run(self, is_leading: Callable[[], bool]) -> None:
-        """Read until cancelled, whenever this deliverer holds the lease."""
-        while True:
-            await asyncio.sleep(POLL_SECONDS)
-            try:
-                if is_leading():
-                    await self.once()
-            except LedgerError as error:
-                log.warning("ledger_unreachable", error=str(error))
-            except Exception:  # an answer in an unknown format must not end the deliveries
-                log.exception("scheduler_watch_bug", target=self._scheduler.name)
-
-    async def once(self) -> None:
-        """Read what is due, and write the view if it has changed or will expire."""
+    async def once(self) -> CouncilView:
+        """Read what is due, store the view if need be, and return the records that were used."""
         council = read_leader_state((await self._ledger.leader_state()).council)
         now = self._ledger.clock.monotonic()
         is_waiting = any(job.reason_code == "no_node" for job in council.conditions.values())
@@ -112,6 +110,7 @@ class SchedulerWatch:
                 Control(kind=SCHEDULER_VIEW, key=name, body=body, seconds_left=KEPT_SECONDS)
             )
             self._written = (view, now)
+        return council
 
     async def _read_nodes(self, now: float) -> None:
         """Read all nodes; if the scheduler does not answer, its last report still holds."""
@@ -149,9 +148,9 @@ class SchedulerWatch:
             return {}
         new = []
         for key, record in council.jobs.items():
-            if record.object is not None and key in council.conditions:
+            if record.object is not None:
                 scheduler.remember(name_of(key), id_of(key), record.object)
-            elif record.object is None and record.namespace:
+            elif record.namespace:
                 new.append(key)
         located = self._located = {key: self._located[key] for key in new if key in self._located}
         due = [key for key in new if key not in located]
@@ -162,10 +161,25 @@ class SchedulerWatch:
                 located[key] = await scheduler.locate(name_of(key), id_of(key), *place)
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
-                if isinstance(error, InputError) or error.code in ("unreachable", "busy"):
+                if _concerns_all_jobs(error):
                     break
                 located[key] = None  # it must not hold up the others
         return {key: found for key, found in located.items() if found is not None}
+
+    async def _check_steady_jobs(self, steady: Set[str], now: float) -> None:
+        """Find the jobs that seem to run, and that their scheduler does not list as running."""
+        self._listed &= steady
+        self._missing &= steady
+        is_due = now >= self._listed_t + LIST_SECONDS
+        if steady and is_due and isinstance(self._scheduler, JobLister):
+            self._listed_t = now
+            try:
+                running = await self._scheduler.running(steady)
+            except (SchedulerError, InputError) as error:
+                log.warning("scheduler_unreadable", target=self._scheduler.name, error=str(error))
+                return
+            self._listed |= running
+            self._missing = set(steady - running)
 
     async def _read_jobs(self, council: CouncilView, now: float) -> dict[str, ScheduledJob]:
         scheduler = self._scheduler
@@ -174,27 +188,49 @@ class SchedulerWatch:
         down = council.down_jobs(now, now)
         before = by_key(self._written[0].jobs, lambda job: job.launch)
         self._answered &= council.conditions.keys()
-        asked = [
-            (key, condition)
+        troubled = {
+            key: condition
             for key, condition in council.conditions.items()
             if _needs_scheduler_state(condition, now, is_answered=key in self._answered)
             and (key in down or condition.reason_code != PROGRAM_FAILED)
-        ]
+        }
+        steady = {
+            key: record.condition
+            for key, record in council.jobs.items()
+            if record.condition and record.condition.state in _STEADY and key not in troubled
+        }
+        await self._check_steady_jobs(steady.keys(), now)
+        asked = troubled | {key: steady[key] for key in sorted(self._missing)}
+        self._asked_t = {key: t for key, t in self._asked_t.items() if key in council.jobs}
 
-        def urgency(item: tuple[str, JobCondition]) -> tuple[bool, int, float]:
-            key, condition = item
-            is_starting = condition.state is Lifecycle.STARTING
-            return is_starting, -down[key].gpus if key in down else 0, -condition.since
+        def urgency(key: str) -> tuple[bool, bool, int, float]:
+            is_starting = asked[key].state is Lifecycle.STARTING
+            return (
+                key in steady,
+                is_starting,
+                -down[key].gpus if key in down else 0,
+                -asked[key].since,
+            )
 
-        found = {}
-        problem = ""
-        for key, condition in sorted(asked, key=urgency)[:JOBS_MAX]:
+        # Half of a turn is for the most urgent jobs, and half for those that have waited longest.
+        keys = sorted(asked, key=urgency)
+        keys[JOBS_MAX // 2 :] = sorted(
+            keys[JOBS_MAX // 2 :], key=lambda key: self._asked_t.get(key, -inf)
+        )
+        found = {key: before[key] for key in keys[JOBS_MAX:] if key in before}
+        outage = ""
+        for key in keys[:JOBS_MAX]:
+            condition = asked[key]
             job = None
+            problem = outage
+            self._asked_t[key] = now
             try:
-                job = None if problem else await scheduler.job(name_of(key), condition.launch)
+                job = None if outage else await scheduler.job(name_of(key), id_of(key))
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
                 problem = str(error)
+                outage = problem if _concerns_all_jobs(error) else ""
+            self._missing.discard(key)
             if not problem:
                 self._answered.add(key)
             else:  # its last report of this attempt still holds
@@ -202,12 +238,25 @@ class SchedulerWatch:
                 job = before.get(key)
                 if job is None or job.attempt != condition.attempt:
                     job = ScheduledJob(state="unknown")
-            # Of a job that starts, its ranks show all but an end that takes them by surprise.
-            if job and (condition.state is not Lifecycle.STARTING or job.state == "failed"):
+            if job and self._is_news(key, condition, job):
                 found[key] = msgspec.structs.replace(
-                    job, launch=condition.launch, attempt=condition.attempt, problem=problem
+                    job, launch=id_of(key), attempt=condition.attempt, problem=problem
                 )
         return by_name(found)
+
+    def _is_news(self, key: str, condition: JobCondition, job: ScheduledJob) -> bool:
+        """Return whether an answer says more about a job than its ranks do."""
+        if condition.state is Lifecycle.STARTING:
+            return job.state == "failed"
+        if condition.reason_code or condition.state not in _STEADY:
+            return True
+        is_foreign = job.state == "gone" and not (job.reason or key in self._listed)
+        return not is_foreign and job.state not in ("running", "unknown")
+
+
+def _concerns_all_jobs(error: SchedulerError | InputError) -> bool:
+    """Return whether the scheduler does not answer. Any other error stays with its object."""
+    return isinstance(error, InputError) or error.code in ("unreachable", "busy")
 
 
 def _needs_scheduler_state(condition: JobCondition, now: float, *, is_answered: bool) -> bool:

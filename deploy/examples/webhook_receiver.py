@@ -3,7 +3,10 @@
 It verifies the signature, ignores repeated and outdated messages, and then acts.
 
     pip install aiohttp standardwebhooks
-    python webhook_receiver.py /path/to/webhook.key
+    python webhook_receiver.py /path/to/webhook.key [COMMAND ..]
+
+Each message is printed. For a restart, COMMAND is run: it must end the job, start it again and
+return. It gets the variables of the next attempt, and the order as JSON on its standard input.
 
 Store `seen` and `fences` in your database, in the same transaction as the work. Then each message
 takes effect once, however often it is delivered.
@@ -11,11 +14,14 @@ takes effect once, however often it is delivered.
 
 import asyncio
 import json
+import os
 import sys
+import uuid
 from collections import defaultdict
+from datetime import UTC, datetime
 from pathlib import Path
 
-from aiohttp import web
+from aiohttp import ClientSession, web
 from standardwebhooks.webhooks import Webhook, WebhookVerificationError
 
 
@@ -68,9 +74,39 @@ async def show(kind: str, data: dict) -> None:
     print(kind, json.dumps(data), flush=True)
 
 
+def restart_with(command: list[str]):
+    """Return an `act` that runs a command for each restart."""
+
+    async def act(kind: str, data: dict) -> None:
+        await show(kind, data)
+        if command and kind == "job.restart.requested":
+            process = await asyncio.create_subprocess_exec(
+                *command, env=os.environ | data["environment"], stdin=asyncio.subprocess.PIPE
+            )
+            await process.communicate(json.dumps(data).encode())
+            if process.returncode:
+                raise web.HTTPInternalServerError(text=f"exit status {process.returncode}")
+
+    return act
+
+
+async def report_state(witness: str, secret: str, job: str, launch: str | None, state: str) -> None:
+    """Tell a witness that a job is pending, running, suspended, cancelled, completed or failed."""
+    body = json.dumps({"job": job, "launch": launch, "state": state})
+    name = uuid.uuid4().hex
+    now = datetime.now(UTC)
+    headers = {
+        "webhook-id": name,
+        "webhook-timestamp": str(int(now.timestamp())),
+        "webhook-signature": Webhook(secret).sign(name, now, body),
+    }
+    async with (
+        ClientSession() as session,
+        session.post(f"{witness}/v1/job-state", data=body, headers=headers) as answer,
+    ):
+        answer.raise_for_status()
+
+
 if __name__ == "__main__":
-    web.run_app(
-        make_receiver(Path(sys.argv[1]).read_text(encoding="ascii").strip(), show),
-        host="127.0.0.1",
-        port=8808,
-    )
+    key = Path(sys.argv[1]).read_text(encoding="ascii").strip()
+    web.run_app(make_receiver(key, restart_with(sys.argv[2:])), host="127.0.0.1", port=8808)

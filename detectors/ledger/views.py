@@ -447,6 +447,7 @@ class _JobOutage(msgspec.Struct):
 
 
 class _JobRecord(msgspec.Struct):
+    condition: JobCondition | None = None
     is_attached: bool = False
     namespace: str = ""
     jobset: str = ""
@@ -463,15 +464,16 @@ _PLANNED_STATES: Final = {
 }
 
 
-#: The state of a job in which its controller has found nothing to do, by what its ranks show.
-_UNTROUBLED_STATES: Final = {"running": Lifecycle.TRAINING, "ended": Lifecycle.FINISHED}
-
-
 def _with_state(
     job: JobStatus, condition: JobCondition | None, outage: JobOutage | None
 ) -> JobStatus:
     """Return a job with its controller's state, and the older field that follows from it."""
-    lifecycle: str = _UNTROUBLED_STATES.get(job.state, job.state)
+    by_ranks = {"running": job.lifecycle or Lifecycle.RUNNING, "ended": Lifecycle.FINISHED}
+    lifecycle = by_ranks.get(job.state, job.state)
+    if condition is not None and not condition.reason_code:
+        # Its ranks may have shown more since the controller's last pass.
+        lifecycle = condition.state if lifecycle == Lifecycle.RUNNING else lifecycle
+        condition = None
     state = job.state
     if outage is not None:
         is_restarting = outage.reason_code == RESTARTING
@@ -507,6 +509,9 @@ class CouncilView(msgspec.Struct):
 
     def __post_init__(self) -> None:
         self.conditions = by_key(self.conditions, lambda condition: condition.launch)
+        for key, record in self.jobs.items():
+            if record.condition is not None and record.condition.reason_code:
+                self.conditions[key] = record.condition
         self.standstills = by_key(
             self.standstills, lambda outage: outage.incarnation.rpartition("/")[0]
         )
@@ -541,12 +546,18 @@ class CouncilView(msgspec.Struct):
         """Whether the leader stores the conditions of jobs; one of an earlier release does not."""
         return self.version >= 4
 
-    def is_training(self, job: str) -> bool:
-        """Return whether a job makes steps, and needs nothing from its controller."""
+    def condition_of(self, job: str) -> JobCondition | None:
+        """Return a job's condition. A leader up to 0.4 has none of a job that needs nothing."""
+        record = self.jobs.get(job)
+        return (record and record.condition) or self.conditions.get(job)
+
+    def needs_no_restart(self, job: str, attempt: int) -> bool:
+        """Return whether a job makes steps, runs a later attempt than this one, or is forgotten."""
+        keys = (key for key in (*self.jobs, *self.conditions) if may_be_same(key, job))
         return all(
-            condition.state is Lifecycle.TRAINING and condition.reason_code != UNSEEN
-            for key, condition in self.conditions.items()
-            if may_be_same(key, job)
+            (found.state is Lifecycle.TRAINING and found.reason_code != UNSEEN)
+            or (found.state is Lifecycle.RUNNING and found.attempt > attempt)
+            for found in filter(None, map(self.condition_of, keys))
         )
 
     def down_jobs(self, now: float, wall: float) -> dict[str, JobOutage]:
@@ -564,7 +575,7 @@ class CouncilView(msgspec.Struct):
         down = self.down_jobs(now, wall)
         found = {}
         for label, job in jobs.items():
-            condition, outage = self.conditions.get(job.key), down.get(job.key)
+            condition, outage = self.condition_of(job.key), down.get(job.key)
             found[label] = _with_state(
                 job,
                 shifted(condition, wall - now)

@@ -232,6 +232,8 @@ def _saving_text(costs: SavingCosts) -> str:
 
 def _job_state(line: JobStatus) -> str:
     """Return a job's state; if unknown, since when. Witnesses of older versions omit it."""
+    if line.lifecycle == "running":
+        return "running, steps not reported"
     if (state := line.lifecycle or line.state) != "unknown":
         return "down" if state == "standing" else state
     if line.heard_s is None:

@@ -83,7 +83,7 @@ class QuietTime:
         recovery = self._council.state.recovery
         yield from recovery.safety.approvals.values()
         yield recovery.guard.hold_until or inf
-        conditions = self._council.jobs.conditions.values()
+        conditions = self._council.state.conditions.values()
         yield from (condition.until for condition in conditions if condition.until is not None)
 
     def _settle_seconds(self) -> float:

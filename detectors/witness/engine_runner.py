@@ -308,7 +308,7 @@ class EngineRunner:
                 self._add_vote(vote)
                 self._ready.set()
         for whole in self._assembler.due(now):
-            self._observe_job(whole, now)
+            self._observe_job(self._assembled(whole), now)
         try:
             decisions = self._engine.advance(now)
         except Exception:  # as in `_observe`
@@ -389,7 +389,19 @@ class EngineRunner:
             return None
         if part.data.get("listed"):  # the same, but torchrun may count a restart on this node alone
             return restarted_in_place(self._job_signals.get(reported_key(part)), part)
-        return self._assembler.add(part)
+        whole = self._assembler.add(part)
+        return whole and self._assembled(whole)
+
+    def _assembled(self, whole: Signal) -> Signal:
+        """Add the epoch that only a whole description shows: the job runs on other nodes."""
+        job = reported_key(whole)
+        data = {key: value for key, value in whole.data.items() if key != "epoch"}
+        epoch = self._engine.epoch_of(msgspec.structs.replace(whole, data=data))
+        if epoch <= self._epochs.get(job, 0):
+            return whole
+        self._epochs[job] = epoch
+        self._precedence.forget(job)
+        return msgspec.structs.replace(whole, data=data | {"epoch": epoch})
 
     def _is_echo(self, signal: Signal) -> bool:
         """Return whether one more node sends the description of a large job that is known."""

@@ -47,6 +47,7 @@ from detectors.witness.api import (
     agents,
     coverage,
     enrollment,
+    job_states,
     operators,
     pod_jobs,
     reports,
@@ -425,6 +426,7 @@ class Witness:
         reports.add_routes(self.routes)
         coverage.add_route(self.routes)
         pod_jobs.add_route(self.routes, self.routes.config.get(AlertsConfig).kubernetes)
+        job_states.add_route(self.routes, self.routes.config.get(AlertsConfig).targets)
         trial_heartbeats.add_route(self.routes, self._trial_outcome)
         account = self.config.get(SecuritySection).enroll_account
         if account and self.node_keys is not None:

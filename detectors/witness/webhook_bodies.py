@@ -24,6 +24,7 @@ from outrider.job_keys import id_of, name_of
 from outrider.node_conditions import NodeChange
 from outrider.outage_text import full_text
 from outrider.protocol.wire import JsonObject, Order, rank_ranges
+from outrider.rank_environment import start_environment
 from outrider.signals import Subject
 
 #: Action -> webhook type (docs/reference/contracts.md).
@@ -69,6 +70,11 @@ def action_row(
     target = msgspec.to_builtins(action.target)
     if job is not None and job.slots and action.action == "restart":
         target["slots"] = next_slots(action.replace, job)
+    if isinstance(restart := action.target, RestartTarget):
+        slots = target.get("slots", ())
+        target["environment"] = start_environment(
+            restart.job, restart.launch, restart.attempt + 1, action.fence, slots
+        )
     if action.action in ("quarantine", "drain") and incident and incident.details.jobs:
         target["job_keys"] = incident.details.job_keys or incident.details.jobs
     body = webhook_body(

@@ -219,7 +219,7 @@ class Judge:
             self._add(HEALTHY_UNTOUCHED, "the scheduler is changed in mode observe")
         for training in cluster.trainings.values():
             is_restarted = training.attempt_count > 1 and not training.has_met_flaw
-            if is_restarted and not training.spec.has_sdk:
+            if is_restarted and training.spec.has_bug and not training.spec.has_sdk:
                 self._add(HEALTHY_UNTOUCHED, f"{training.label} has not asked for its restart")
 
     def _can_recover_alone(self, job: str) -> bool:
@@ -296,7 +296,7 @@ class Judge:
         """Return whether nothing but its own bug has kept a job from running."""
         is_free = self._cluster.story.mode == "act" and self._hindered_t == _NEVER
         has_other_cause = training.has_met_flaw or training.has_met_hung_storage
-        return is_free and not (has_other_cause or training.spec.has_sdk)
+        return is_free and training.spec.has_bug and not (has_other_cause or training.spec.has_sdk)
 
     def _check_outage(self, job: str, down: DownJob, decided_t: float) -> None:
         training = self._cluster.trainings[job]

@@ -22,6 +22,14 @@ _SHARED_CLUSTER_EVENTS: Final = (
 #: How often an event of a job's own week is drawn; others: 1.
 _WEIGHTS: Final = {Kind.RANK_KILLED: 3.0, Kind.GPU_LOST: 4.0, Kind.POWER_LOST: 2.0}
 _NOT_DRAWN: Final = (*_SHARED_CLUSTER_EVENTS, Kind.LATE_XID, Kind.JITTER)
+#: Without steps no hang is seen, and after a crash without a cause the job is left to its owner.
+_NEED_THE_SDK: Final = (
+    Kind.JOB_HANGS,
+    Kind.SAVE,
+    Kind.RANK_KILLED,
+    Kind.NODE_CRASHES_RANKS,
+    Kind.SPARE_BREAKS,
+)
 #: The limit of a cluster this small, which a sweep's restarts would use up if they counted.
 _SMALL_LIMIT: Final = "[policy]\ncluster_actions_per_hour = 12\n"
 
@@ -29,6 +37,14 @@ _SMALL_LIMIT: Final = "[policy]\ncluster_actions_per_hour = 12\n"
 def make_week(seed: int) -> Story:
     """Draw a week."""
     return _with_others(make_own_week(seed))
+
+
+def make_plain_week(seed: int) -> Story:
+    """Draw a week on Slurm whose jobs have neither the SDK nor launchers."""
+    story = make_week(seed)
+    jobs = (replace(job, has_sdk=False, has_launchers=False) for job in story.jobs)
+    events = (event for event in story.events if event.kind not in _NEED_THE_SDK)
+    return replace(story, scheduler="slurm", jobs=tuple(jobs), events=tuple(events))
 
 
 def make_own_week(seed: int) -> Story:

@@ -176,6 +176,9 @@ class KubernetesTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     ca_file: SitePath = ""
     #: Namespaces in which jobs run.
     namespaces: tuple[str, ...] = ("default",)
+    #: Whether to read the pods and jobs of all other namespaces too, for their names, owners and
+    #: ends. Nothing is changed there.
+    read_all_namespaces: bool = False
     #: Label of pods that contains the job's name.
     job_label: str = "outrider.dev/job"
     #: Whether a quarantined node gets the taint effect `NoExecute`, which ends pods that do not

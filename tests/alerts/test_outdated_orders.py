@@ -49,6 +49,14 @@ def test_a_restart_is_dropped_once_another_has_replaced_it(newest, is_dropped):
     assert (outcome_if_outdated(RESTART, state) is not None) is is_dropped
 
 
+@pytest.mark.parametrize(("attempt", "is_dropped"), [(1, False), (2, True)])
+def test_a_job_without_steps_is_back_only_in_a_later_attempt(attempt, is_dropped):
+    order = row("a", "job.restart.requested", job="llm", attempt=1)
+    state = council(jobs={"llm": {"condition": {"state": "running", "attempt": attempt}}})
+    outcome = outcome_if_outdated(msgspec.structs.replace(order, action="restart"), state)
+    assert (outcome is not None) is is_dropped
+
+
 @pytest.mark.parametrize("order", [RESTART, DRAIN])
 def test_nothing_is_dropped_under_a_leader_of_an_earlier_release(order):
     assert outcome_if_outdated(order, council(version=3)) is None

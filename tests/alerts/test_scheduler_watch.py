@@ -1,4 +1,4 @@
-"""The deliverer keeps what a scheduler says in the ledger, and asks only about jobs in doubt."""
+"""The deliverer keeps what a scheduler says in the ledger, and reads only jobs in doubt singly."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -8,11 +8,12 @@ import msgspec
 import pytest
 from support.idle_program import machines, sleeping_job
 
-from alerts.schedulers import watch
+from alerts.schedulers import kube_workloads, watch
+from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.schedulers.slurm_api import parse_node
 from alerts.webhook_schema import Data
-from detectors.core.leader.scheduler_view import SchedulerView
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW
 from detectors.ledger.views import CouncilView
 from drills.chaos.models.slurm_model import SlurmModel
@@ -155,3 +156,78 @@ async def test_of_a_job_that_starts_only_a_failure_is_passed_on(leader, council,
     failed = replace(await slurm.job(1), states=frozenset({"FAILED"}))
     slurm.job = AsyncMock(return_value=failed)
     assert (await view_after_a_turn(leader, slurm)).jobs["llm"].state == "failed"
+
+
+class ListingScheduler:
+    """Has the state of each job by its id, or an error."""
+
+    name = "s"
+
+    def __init__(self, states):
+        self.states = states
+        self.asked = []
+
+    async def running(self, jobs):
+        return {key for key in jobs if self.states.get(key.partition("@")[2]) == "running"}
+
+    async def job(self, name, launch):
+        self.asked.append(launch)
+        if isinstance(state := self.states.get(launch, "gone"), Exception):
+            raise state
+        return ScheduledJob(state=state)
+
+
+def records(count, **condition):
+    jobs = {f"j@{number}": {"condition": condition} for number in range(count)}
+    return msgspec.convert({"jobs": jobs}, CouncilView)
+
+
+async def test_of_many_jobs_only_one_that_has_left_the_list_is_read_and_reported():
+    scheduler = ListingScheduler({str(number): "running" for number in range(1, 10_000)})
+    reader = watch.SchedulerWatch(None, scheduler, 0.0)
+    council = records(10_000, state="running")
+    assert await reader._read_jobs(council, 0.0) == {}  # job 0 may be another scheduler's
+    del scheduler.states["7"]
+    assert await reader._read_jobs(council, 5.0) == {}
+    (job,) = (await reader._read_jobs(council, watch.LIST_SECONDS)).values()
+    assert (job.launch, job.state, scheduler.asked) == ("7", "gone", ["0", "0", "7"])
+
+
+@pytest.mark.parametrize(
+    ("code", "state"), [("unauthorised", "failed"), ("unreachable", "unknown")]
+)
+async def test_an_error_about_one_job_stays_with_that_job(code, state):
+    scheduler = ListingScheduler({"0": SchedulerError("no", code, again=True), "1": "failed"})
+    council = records(2, state="stalled", reason_code="quiet")
+    found = await watch.SchedulerWatch(None, scheduler, 0.0)._read_jobs(council, 0.0)
+    assert (found["j@0"].problem, found["j@1"].state) == ("no", state)
+
+
+async def test_every_job_in_trouble_gets_its_turn():
+    scheduler = ListingScheduler({})
+    reader = watch.SchedulerWatch(None, scheduler, 0.0)
+    for turn in range(6):
+        await reader._read_jobs(records(100, state="queued", reason_code="queued"), turn)
+    assert len(set(scheduler.asked)) == 100
+
+
+@pytest.mark.parametrize("ending", ["", "410", "410 event"])
+async def test_a_workload_without_a_label_runs_for_as_long_as_it_has_pods(
+    start_kube, monkeypatch, ending
+):
+    monkeypatch.setattr(kube_workloads, "FRESH_SECONDS", 0.0)
+    monkeypatch.setattr(kube_workloads, "WATCH_SECONDS", 60.0)  # the fake ends a watch itself
+    kube, _, scheduler = await start_kube("Job")
+    uid = "0b1e0b1e-0000-4000-8000-000000000001"
+    for pod in kube.pods.values():
+        pod["metadata"]["labels"] = {}
+        pod["metadata"]["ownerReferences"][0].update(kind="StatefulSet", name="web", uid=uid)
+    keys = {f"web@{uid}", "web@other"}
+    assert await scheduler.running(keys) == {f"web@{uid}"}
+    assert (await scheduler.job("web", uid)).state == "unknown"
+    kube.events += [(10**6, "pods", "DELETED", pod) for pod in kube.pods.values()]
+    kube.pods.clear()
+    kube.watch_ends.append(ending)
+    assert await scheduler.running(keys) == set()
+    assert (await scheduler.job("web", uid)).state == "cancelled"
+    assert {method for method, _, _ in kube.requests} == {"GET", "WATCH"}

@@ -8,6 +8,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -879,6 +880,8 @@ async def test_only_a_prologs_hold_of_a_restart_is_ended(tmp_path, reason, is_re
     job = await scheduler.job("j1", "7")
     assert job.state == shown
     assert job.is_by_scheduler == (shown == "held" and "state_reason" not in reason)
+    assert world.one.held
+    assert await scheduler.unpin("j1", "7") == job.is_pinned
     assert world.one.held == (shown == "held")
 
 
@@ -1016,3 +1019,44 @@ async def test_slurm_reports_why_a_job_ended_and_which_start_runs(tmp_path, word
     scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
     job = await scheduler.job("j1", "7")
     assert (job.reason, job.start) == (reason, start)
+
+
+@pytest.mark.parametrize("reason", ["", "NHC: do not resume"])
+@pytest.mark.parametrize(
+    ("fault", "flags", "is_set_down"),
+    [
+        ("gpu.fallen_off_bus", set(), False),
+        ("gpu.fallen_off_bus", {"NOT_RESPONDING"}, True),
+        ("node.lost", set(), True),
+    ],
+)
+async def test_only_a_silent_node_is_set_down_and_it_keeps_its_reason(
+    tmp_path, reason, fault, flags, is_set_down
+):
+    world = FakeSlurm(tmp_path)
+    world.one = replace(world.one, states=frozenset({"COMPLETING"}), held=True)
+    world.states["n2"] |= flags
+    world.reasons["n2"] = reason
+    target = SlurmTarget(name="slurm", rank_map_dir=str(tmp_path))
+    with pytest.raises(SchedulerError, match="still COMPLETING"):
+        await SlurmScheduler(target, world, AsyncMock()).restart(
+            msgspec.structs.replace(RESTART, fault=fault)
+        )
+    assert ("DOWN" in world.states["n2"]) is is_set_down
+    assert not reason or world.reasons["n2"] == reason
+
+
+@pytest.mark.parametrize(("required", "is_ours"), [(("n1", "n3", "n9"), True), (("n1",), False)])
+async def test_a_preempted_job_loses_only_the_pins_of_its_restart_and_never_by_a_read(
+    tmp_path, required, is_ours
+):
+    world = FakeSlurm(tmp_path)
+    scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
+    await scheduler.quarantine(order(4, node="n2"))
+    await scheduler.restart(RESTART)
+    world.one = replace(world.one, states=frozenset({"PENDING"}), required=required)
+    assert (await scheduler.job("j1", "7")).is_pinned is is_ours
+    assert world.asked
+    assert await scheduler.unpin("j1", "7") is is_ours
+    assert bool(world.asked) is not is_ours
+    assert not await scheduler.unpin("j1", "7")  # whoever requires these nodes now

@@ -39,7 +39,7 @@ def is_restarted(cluster):
 def assert_restarted_after(cluster, seconds):
     cluster.run(seconds - 3)
     assert not is_restarted(cluster)
-    condition = cluster.council.jobs.conditions[cluster.council.cluster.find_key("j1")]
+    condition = cluster.council.state.conditions[cluster.council.cluster.find_key("j1")]
     assert condition.state in (Lifecycle.STARTING, Lifecycle.STALLED)
     cluster.run(6)
     assert is_restarted(cluster)

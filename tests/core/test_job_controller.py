@@ -32,7 +32,7 @@ def running(spares=2, **policy):
 
 
 def condition(cluster):
-    return cluster.council.jobs.conditions.get(cluster.council.cluster.find_key("j1"))
+    return cluster.council.state.conditions.get(cluster.council.cluster.find_key("j1"))
 
 
 def restarts(cluster):

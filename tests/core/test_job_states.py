@@ -30,13 +30,21 @@ SLOW_START_SECONDS = 180.0
 PARTIAL_SECONDS = 300.0
 POLICY = Policy(wait_seconds=1000.0, queue_seconds=2000.0, hang_seconds_min=30.0, hang_steps=4.0)
 BASE = JobFacts(
-    job="j1", launch="7", attempt=2, now=NOW, since=SINCE, policy=POLICY, phase_seconds=600.0
+    job="j1",
+    launch="7",
+    attempt=2,
+    now=NOW,
+    since=SINCE,
+    policy=POLICY,
+    phase_seconds=600.0,
+    has_steps=True,
 )
 
 # Each of these returns some facts, and a case joins them with `|`.
 DOWN = {"is_down": True, "fault": "node.lost"}
 LAUNCHERS = {"has_launchers": True}
-STARTING = {"is_starting": True}
+NO_STEPS = {"has_steps": False}
+STARTING = {"is_starting": True} | NO_STEPS
 STORAGE = {"storage": "/shared"}
 NO_QUEUE_LIMIT = {"policy": Policy(queue_seconds=0.0)}
 
@@ -230,7 +238,10 @@ STATES = {
     ),
     "quiet": (stop("quiet"), "training", "quiet", None),
     "starts": (STARTING | stop("quiet"), "starting", "starting", PHASE_END),
-    "start is over": (STARTING | at(PHASE_END), "training", "", None),
+    "start is over": (STARTING | at(PHASE_END), "running", "", None),
+    "no steps": (NO_STEPS, "running", "", None),
+    "no steps, failed unheard": (NO_STEPS | scheduler("failed"), "failed", "job_failed", None),
+    "no steps, order failed": (NO_STEPS | order("failed") | wanted(), "failed", "failed", None),
 }
 
 
@@ -239,11 +250,36 @@ def test_the_facts_give_the_state_with_its_reason_and_limit(case):
     facts, *expected = STATES[case]
     condition, step = derive(replace(BASE, **facts))
     assert [condition.state, condition.reason_code, condition.until] == expected
-    assert (condition.launch, condition.attempt, condition.since) == ("7", 2, SINCE)
+    assert condition.attempt == 2
+    assert not condition.reason_code or (condition.launch, condition.since) == ("7", SINCE)
+    assert condition.turn != "nobody" or not facts.get("is_down") or condition.state == "finished"
     assert step is ControllerStep.NOTHING
     assert isinstance(condition.advice, str) and bool(condition.why) == bool(condition.reason_code)
     needs_a_person = condition.state in ("failed", "suspended", "queued", "stalled", "finishing")
     assert condition.advice or not needs_a_person
+
+
+PINNED = {"scheduled": ScheduledJob(state="pending", is_pinned=True)}
+
+
+@pytest.mark.parametrize(
+    ("facts", "turn", "wanted_attempt"),
+    [
+        ({}, "nobody", None),
+        (DOWN | stop("hang"), "site", None),
+        (DOWN | order() | {"is_saving": True}, "site", 3),
+        (DOWN | order(in_allocation=True), "launchers", 3),
+        (DOWN | order(), "scheduler", 3),
+        (DOWN | wanted("limit: j1") | refused("limit: j1"), "person", 3),
+        (scheduler("pending"), "scheduler", 3),
+        (scheduler("pending") | at(QUEUE_END + 60), "person", 3),
+        (PINNED, "site", 3),
+        (PINNED | {"holds": parse_refusal("mode observe")}, "person", 3),
+    ],
+)
+def test_the_record_says_what_is_wanted_and_whose_turn_it_is(facts, turn, wanted_attempt):
+    condition = condition_of(facts)
+    assert (condition.turn, condition.wanted_attempt) == (turn, wanted_attempt)
 
 
 RESTARTS = {

@@ -370,3 +370,37 @@ def test_a_job_that_stands_is_not_forgotten(clock: ManualClock) -> None:
     clock.advance(10 * KEPT_SECONDS["failed"])
     assert state.pop_ended({"j"}) == [] and shown(state) == [("j", 1, "failed")]
     assert state.pop_ended() == ["j"]
+
+
+@pytest.mark.parametrize(
+    ("exits", "nodes", "more", "epoch"),
+    [
+        ((), ("n1", "n2"), {}, 0),
+        ((0,), ("n1", "n2"), {}, 0),
+        ((0, 1), ("n1", "n2"), {}, 1),
+        pytest.param((0, 1), ("n1", "n2"), {"observed_s": 1.5}, 0, id="from the spool"),
+        pytest.param((0, 1), ("n1", "n2"), {"base": 1}, 0, id="torchrun counts it"),
+        pytest.param((0,), ("n1", "n3"), {}, 1, id="a lost node reports no exit"),
+        pytest.param((0,), ("n3", "n1"), {}, 1, id="two ranks move"),
+    ],
+)
+def test_new_processes_are_a_new_start_whatever_their_number(
+    ledger, journal, clock, exits, nodes, more, epoch
+):
+    engine = Engine(FLEET, Policy(), "w1", ("w1",))
+    runner = EngineRunner(engine, FLEET, ledger, journal, clock, (9471, 9479))
+
+    def report(nodes, **more):
+        for rank, node in enumerate(nodes):
+            clock.advance(5.0)
+            data = {"attempt": 1, "world": 2, "members": [[rank, 0]], **more}
+            runner.observe(
+                msgspec.structs.replace(job(), t=clock.monotonic(), node=node, data=data)
+            )
+
+    report(("n1", "n2"))
+    for rank in exits:
+        runner.observe(ended(rank, -9))
+    report(nodes, **more)
+    state = engine.cluster.jobs["j"]
+    assert (state.epoch, tuple(state.node_ranks), runner.errors) == (epoch, nodes, 0)

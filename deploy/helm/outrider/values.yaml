@@ -63,6 +63,8 @@ agent:
 # Namespaces with training jobs that Outrider may restart. Empty: it restarts none.
 jobs:
   namespaces: []
+  # Read the pods and jobs of all namespaces, for their names, owners and ends.
+  readAllNamespaces: true
   # More owners of pods that Outrider may read and patch, as {group: kubeflow.org, resource: mpijobs}.
   otherKinds: []
 

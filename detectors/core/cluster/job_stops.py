@@ -23,7 +23,7 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
     if state.outcome is not None:
         kind = state.outcome
         since = state.failed_t if kind == "dead" and state.failed_t is not None else state.ended_t
-    elif state.failed_t is not None and state.synchronous:
+    elif state.failed_t is not None and (state.synchronous or not state.reported):
         kind = "failed"
         since = state.failed_t
     elif hangs or state.recalled_hang:

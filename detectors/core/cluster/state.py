@@ -66,6 +66,8 @@ ATTEMPT_MAX = 1_000_000
 STARTING_OVER_SECONDS = 60.0
 #: Sources that read steps from a log or a scrape, possibly after the rank has ended.
 INDIRECT_SOURCES: Final = frozenset({"logs", "trainer"})
+#: Sources that report a job by its running ranks.
+RANK_SOURCES: Final = frozenset({"processes", "agent"})
 #: Jobs kept at once; ended ones are dropped first, and then the smallest.
 JOBS_MAX = 1024
 
@@ -113,6 +115,17 @@ class Gpu:
     def is_unnamed(self) -> bool:
         """Return whether nothing but the node is known."""
         return self.index is None and self.pci is None and self.uuid is None
+
+
+@dataclass(frozen=True, slots=True)
+class JobGpus:
+    """The UUIDs of a job's GPUs on one node: that of each rank, and further ones that they use."""
+
+    of_rank: dict[int, str]
+    others: tuple[str, ...] = ()
+
+
+_NO_GPUS: Final = JobGpus({})
 
 
 class GpuIndex:
@@ -450,6 +463,23 @@ class JobState:
         is_next = follows_an_end(self.described, outcome, attempt, payload, t)
         return self.epoch + (is_again or is_next)
 
+    def has_new_processes(self, report: Signal, payload: JobPayload, t: float) -> bool:
+        """Return whether ranks that ran at `t` have replaced the known ones, under no new number.
+
+        So it is with the next step of an allocation, and with a scheduler that counts no attempts.
+        """
+        if report.source not in RANK_SOURCES or t <= self.began_t or self.job.launcher:
+            return False
+        # With `base`, another node of the same torchrun is about to report the next number.
+        if self.has_no_ranks and self.outcome == "dead" and "base" not in report.data:
+            return t > self.ended_t
+        nodes = {node for node, _ in payload.slots or ()}
+        if not (nodes and self.size) or report.value != self.attempt:
+            return False
+        # Nodes report one by one. Only the first change finds steps or exits.
+        has_run = self.stepping or bool(self.exits) or nodes.isdisjoint(self.node_ranks)
+        return has_run and nodes != self.node_ranks.keys()
+
     def recall(self, known: KnownJob, now: float) -> None:
         """Continue with the progress that the engine before this one had recorded."""
         self.phase, self.phase_t, self.moved_t = known.phase, now, now
@@ -535,8 +565,8 @@ class ClusterState:
         #: Reason -> number of signals that could not be used; exported as a metric.
         self.counted: dict[str, int] = {}
         self._attempt_began: Callable[[str, bool], None] = lambda job, is_new_launch: None
-        #: Node -> job -> rank -> UUID of its GPU. It may precede the job's members.
-        self._rank_uuids: dict[str, dict[str, dict[int, str]]] = {}
+        #: Node -> job -> its GPUs there. They may precede the job's members.
+        self._job_gpus: dict[str, dict[str, JobGpus]] = {}
 
     @cached_property
     def gpus(self) -> GpuIndex:
@@ -564,8 +594,8 @@ class ClusterState:
         before = self.row
         self._index_nodes(fleet)
         self.gpus.set_fleet(fleet)
-        for name in self._rank_uuids.keys() - self.row.keys():
-            del self._rank_uuids[name]
+        for name in self._job_gpus.keys() - self.row.keys():
+            del self._job_gpus[name]
         return [before.get(name) for name in self.nodes]
 
     def split_change(self, change: FleetChange) -> tuple[FleetChange, FleetChange]:
@@ -634,18 +664,24 @@ class ClusterState:
         running = (state for state in states if not (state.ended or state.is_inactive))
         return {node for state in running for node in state.job.spares}
 
-    def set_rank_gpus(self, node: str, job: str, uuids: Iterable[tuple[int, str]]) -> None:
+    def set_rank_gpus(
+        self, node: str, job: str, uuids: Iterable[tuple[int, str]], others: tuple[str, ...] = ()
+    ) -> None:
         """Note on which GPUs a job's ranks on a node train."""
         if node in self.row:
-            jobs = self._rank_uuids.setdefault(node, {})
-            jobs.pop(job, None)
-            jobs[job] = dict(list(uuids)[:GPUS_MAX])
+            jobs = self._job_gpus.setdefault(node, {})
+            before = jobs.pop(job, _NO_GPUS)  # a rank's own report names no further GPUs
+            jobs[job] = JobGpus(dict(list(uuids)[:GPUS_MAX]), others[:GPUS_MAX] or before.others)
             if len(jobs) > NODE_JOBS_MAX:
                 del jobs[next(iter(jobs))]
 
+    def gpus_of(self, state: JobState, node: str) -> JobGpus:
+        """Return the GPUs of a node that a job is known to use."""
+        jobs = self._job_gpus.get(node, {})
+        return jobs.get(state.key) or jobs.get(state.name, _NO_GPUS)  # older agents: no id
+
     def _uuid_of(self, state: JobState, rank: int) -> str | None:
-        jobs = self._rank_uuids.get(state.slots[rank][0], {})
-        return (jobs.get(state.key) or jobs.get(state.name, {})).get(rank)  # older agents: no id
+        return self.gpus_of(state, state.slots[rank][0]).of_rank.get(rank)
 
     def slot_of(self, state: JobState, rank: int) -> tuple[str, int | None]:
         """Return a rank's node and its GPU's index: by the UUID, else from the job's slots."""

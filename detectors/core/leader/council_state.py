@@ -21,7 +21,7 @@ from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.signals import CheckOccasion
 
 #: `stored_state` reads the earlier versions.
-STATE_VERSION: Final = 5
+STATE_VERSION: Final = 6
 
 
 # --- orders ---
@@ -191,7 +191,7 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
         decided_t, outcome_t: when it was decided, and when its `outcome` came.
         error: why it failed; `error_code`: the same as one word.
         causes: the incidents for which a restart of this attempt was ordered, now or before.
-        moves, shrinks: what the last order for this attempt does.
+        moves, shrinks, in_allocation: what the last order for this attempt does.
         lacks_nodes: no scheduler had enough nodes for an order for this attempt.
         repeats: how often the same order was given before without effect.
     """
@@ -208,6 +208,7 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
     causes: tuple[str, ...] = ()
     moves: tuple[Replace, ...] = ()
     shrinks: bool = False
+    in_allocation: bool = False
     lacks_nodes: bool = False
     repeats: int = 0
 
@@ -236,9 +237,10 @@ class Outage(Struct, kw_only=True):
 
 
 class JobRecord(Struct, kw_only=True, omit_defaults=True):
-    """The history of one job.
+    """The state and the history of one job.
 
     Attributes:
+        condition: what runs, what is wanted, and whose turn it is; None: it was not derived yet.
         described, epoch: the attempt of its last description, and its epoch; -1: unknown.
         attempt, began_t: its newest attempt, and when that was first heard of.
         is_starting, is_inactive: of that attempt, at the controller's last look.
@@ -250,6 +252,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
         restart_times, snapshot_times: of recent orders.
     """
 
+    condition: JobCondition | None = None
     described: int = 0
     epoch: int = 0
     attempt: int = 0
@@ -283,7 +286,7 @@ class CouncilState(Struct, kw_only=True):
         dissenters: witness that alone finds many nodes late -> since when.
         node_faults: node -> the incidents that have broken it, oldest first.
         nodes: the state of each node, unless it is simply in service.
-        conditions: the state of each job, unless it simply trains.
+        older_conditions: only in the stored form; see `stored_state`.
         start_seconds: run -> how long the slowest start of its jobs took.
         commands: kind, key and body of the operators' commands in force. The leader keeps them.
     """
@@ -302,7 +305,7 @@ class CouncilState(Struct, kw_only=True):
     repairs: dict[str, WantedRepair] = {}
     releases: dict[str, WantedRelease] = {}
     jobs: dict[str, JobRecord] = {}
-    conditions: dict[str, JobCondition] = {}
+    older_conditions: dict[str, JobCondition] = field(name="conditions", default_factory=dict)
     outages: dict[str, Outage] = field(name="standstills", default_factory=dict)
     start_seconds: dict[str, float] = {}
     commands: list[tuple[str, str, Any]] = field(name="standing", default_factory=list)
@@ -310,6 +313,16 @@ class CouncilState(Struct, kw_only=True):
     def job(self, key: str) -> JobRecord:
         """Return the history of a job, which begins with this call if it has none."""
         return self.jobs.get(key) or self.jobs.setdefault(key, JobRecord())
+
+    def trouble_of(self, key: str) -> JobCondition | None:
+        """Return the condition of a job, unless it simply trains or runs."""
+        condition = record.condition if (record := self.jobs.get(key)) else None
+        return condition if condition is not None and condition.reason_code else None
+
+    @property
+    def conditions(self) -> dict[str, JobCondition]:
+        """The conditions of all jobs that do not simply train or run."""
+        return {key: found for key in self.jobs if (found := self.trouble_of(key))}
 
     def orders_of(self, incident: str) -> IncidentOrders:
         """Return the requests on behalf of an incident."""

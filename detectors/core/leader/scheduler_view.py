@@ -52,6 +52,9 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
         problem: why the scheduler cannot be asked now; the state is then its last answer.
         is_by_scheduler: it is held because it failed to start, and not by a person.
         is_blocked: it is pending for a reason that no free node would remove.
+        is_pinned: it is pending, and still tied to the nodes that its last restart asked for.
+        reported_t: when a webhook receiver reported this, on the ledger's clock. It is about
+            whichever attempt ran then. None: the scheduler was asked.
         start: how often the scheduler has started it; 0: it replaces launchers without counting.
     """
 
@@ -62,6 +65,8 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
     is_by_scheduler: bool = False
     is_blocked: bool = False
+    is_pinned: bool = False
+    reported_t: float | None = None
     start: int = 0
 
     @property
@@ -108,7 +113,7 @@ class SchedulerViews:
             self.down.update(view.down)
             self.bound |= view.bound
             self.objects |= view.objects
-            self.has_scheduler = True
+            self.has_scheduler |= all(job.reported_t is None for job in view.jobs.values())
             for form, job in view.jobs.items():
                 key = from_short_form(form, job.launch)
                 is_found = job.state not in ("gone", "unknown")  # it may be another scheduler's
@@ -118,4 +123,6 @@ class SchedulerViews:
     def job(self, state: JobState) -> ScheduledJob | None:
         """Return what its scheduler reports of a job's present attempt; None: nothing."""
         job = self._jobs.get(state.key)
+        if job is not None and job.reported_t is not None:
+            return job if job.reported_t >= state.began_t else None
         return job if job is not None and job.attempt == state.attempt else None

@@ -22,7 +22,16 @@ from detectors.core.leader.council_state import (
 )
 from detectors.core.leader.crash_loops import FailureCount
 from outrider.formats import check_format
-from outrider.incidents import CONFIRMED, WITHOUT_EFFECT, Incident, Replace, State
+from outrider.incidents import (
+    CONFIRMED,
+    PROGRAM_FAILED,
+    WITHOUT_EFFECT,
+    Incident,
+    JobCondition,
+    Lifecycle,
+    Replace,
+    State,
+)
 from outrider.job_keys import by_key, by_name, job_key
 from outrider.protocol.wire import JsonObject
 from outrider.recovery.failure_record import FailureRecord
@@ -35,19 +44,32 @@ class _Header(msgspec.Struct):
 
 def encode_state(state: CouncilState) -> bytes:
     """Return the JSON that the ledger stores."""
-    short = replace(state, conditions=by_name(state.conditions), outages=by_name(state.outages))
+    older = {key: _as_in_version_5(condition) for key, condition in state.conditions.items()}
+    short = replace(state, older_conditions=by_name(older), outages=by_name(state.outages))
     return msgspec.json.encode(short)
+
+
+def _as_in_version_5(condition: JobCondition) -> JobCondition:
+    """Return what witnesses and deliverers up to 0.4 can read during an upgrade."""
+    if condition.state is not Lifecycle.RUNNING:
+        return condition
+    has_failed = condition.reason_code == PROGRAM_FAILED
+    return replace(condition, state=Lifecycle.FAILED if has_failed else Lifecycle.TRAINING)
 
 
 def decode_state(stored: bytes) -> CouncilState:
     """Return a stored state. Raises LaterFormatError."""
     version = msgspec.json.decode(stored, type=_Header).version
     check_format(version, STATE_VERSION, "the council's state in the ledger")
-    if version < STATE_VERSION:
+    if version < 5:
         state = _migrated(msgspec.json.decode(stored), version)
     else:
         state = msgspec.json.decode(stored, type=CouncilState)
-    state.conditions = by_key(state.conditions, lambda condition: condition.launch)
+    if version < 6:
+        for key, condition in by_key(state.older_conditions, lambda found: found.launch).items():
+            state.job(key).condition = condition
+    state.older_conditions = {}
+    state.version = STATE_VERSION
     state.outages = by_key(state.outages, lambda outage: outage.incarnation.rpartition("/")[0])
     return state
 

@@ -18,6 +18,7 @@ from detectors.core.cluster.thresholds import HINDSIGHT, LIVE, Thresholds
 from detectors.core.rules.base import Deadline, Handler, RuleContext
 from detectors.core.rules.hosts.heartbeats import HeartbeatRule
 from detectors.core.rules.suspicions import SuspicionTable
+from detectors.core.witness.bystanders import with_bystanders
 from detectors.core.witness.rule_list import RuleList
 from detectors.core.witness.rulebook import add_rules
 from outrider.catalogue.codes import CodeBook
@@ -108,7 +109,11 @@ class Engine:
             return 0
         if state is None:
             return payload.epoch or 0
-        return state.epoch_of(report.value, payload, observed_t(report, payload, report.t))
+        t = observed_t(report, payload, report.t)
+        is_uncounted = payload.epoch is None and report.value <= state.attempt
+        if is_uncounted and state.has_new_processes(report, payload, t):
+            return state.epoch + 1
+        return state.epoch_of(report.value, payload, t)
 
     def unusual_heartbeats(self, beats: Iterable[Heartbeat], now: float) -> Iterator[Heartbeat]:
         """Record routine heartbeats, and yield those that the caller must `observe` at once."""
@@ -182,7 +187,9 @@ class Engine:
             self.suspicions.abstain(False)
         decisions: list[Decision] = []
         if now >= self.suspicions.due:
-            decisions += self.suspicions.votes(now)
+            decisions += (
+                with_bystanders(vote, self.cluster) for vote in self.suspicions.votes(now)
+            )
         if self.suspicions.dirty or self._requests:
             decisions += self._collect_decisions(now)
         decisions += self._views.on_time(decisions, now)
@@ -236,7 +243,8 @@ class Engine:
         self._deadline.t = due if due > 0.0 else 0.0
 
     def _collect_decisions(self, now: float) -> list[Decision]:
-        decisions: list[Decision] = [*self.suspicions.changed(now), *self._requests]
+        votes = (with_bystanders(vote, self.cluster) for vote in self.suspicions.changed(now))
+        decisions: list[Decision] = [*votes, *self._requests]
         self._requests.clear()
         return decisions
 

@@ -117,6 +117,7 @@ class WitnessViews(Rule):
             },
             moving=tuple(moving),
             stops=self._stops,
+            epochs={key: state.epoch for key, state in self.cluster.jobs.items() if state.epoch},
         )
 
     def _outsiders(self, now: float) -> list[str]:

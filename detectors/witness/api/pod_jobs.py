@@ -39,7 +39,7 @@ class _NodePods:
 
 
 class PodJobs:
-    """The pods of the namespaces in which Outrider restarts jobs, listed for one node at a time."""
+    """The pods that Outrider may read, listed for one node at a time."""
 
     def __init__(self, targets: tuple[KubernetesTarget, ...]) -> None:
         self._targets = targets
@@ -69,13 +69,18 @@ class PodJobs:
             "resourceVersion": "0",
         }
         for target in self._targets:
-            for namespace in target.namespaces:
-                path = f"/api/v1/namespaces/{namespace}/pods"
+            for path in pod_collections(target):
                 try:
                     for pod in pod_api.read_list(path, "`list` on pods", Listing(running)):
                         yield pod["metadata"]["uid"], job_of(pod["metadata"], target.job_label)
                 except InputError:
                     continue  # this witness runs outside the cluster, or lacks the right
+
+
+def pod_collections(target: KubernetesTarget) -> list[str]:
+    """Return the paths of the pods that Outrider reads."""
+    paths = [f"/api/v1/namespaces/{namespace}/pods" for namespace in target.namespaces]
+    return ["/api/v1/pods"] if target.read_all_namespaces else paths
 
 
 def job_of(metadata: dict[str, Any], label: str) -> PodJob:

@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from detectors.core.cluster.state import RANK_SOURCES
 from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.witness.intake.job_descriptions import MEMBERS_MAX, WORLD_MAX, Slots
 from outrider.fleet import Job
@@ -26,8 +27,6 @@ REFRESH_SECONDS = 300.0
 #: 10,000 ranks costs a witness about 15 ms, and a restart can be a thousand changes within seconds.
 PAUSE_SECONDS_PER_RANK = 2e-4
 PAUSE_RANKS_FREE = 500
-#: Sources that report a job by its ranks.
-RANK_SOURCES = frozenset({"processes", "agent"})
 
 
 _DECLARED = frozenset(JobPayload.__struct_fields__)

@@ -129,7 +129,7 @@ def _job_keys(record: IncidentRecord) -> set[str]:
 def _is_not_back(condition: JobCondition | None) -> bool:
     return (
         condition is not None
-        and condition.state not in (Lifecycle.TRAINING, Lifecycle.FINISHED)
+        and condition.state not in (Lifecycle.TRAINING, Lifecycle.RUNNING, Lifecycle.FINISHED)
         and condition.reason_code != PROGRAM_FAILED
     )
 

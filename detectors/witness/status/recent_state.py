@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import msgspec
 
+from detectors.core.cluster.state import RANK_SOURCES
 from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.ledger.views import JobStatus, read_view
 from detectors.witness.intake.job_descriptions import Slots
-from detectors.witness.intake.job_membership import RANK_SOURCES
 from detectors.witness.status.chart_data import (
     ErrorSeries,
     GaugeSeries,
@@ -362,6 +362,7 @@ class RecentState:
                 ended=history.ended,
                 spares=history.spares,
                 state=history.state,
+                lifecycle=Lifecycle.TRAINING if history.step >= 0 else Lifecycle.RUNNING,
                 name=name_of(history.key),
                 id=id_of(history.key),
                 user=history.user,

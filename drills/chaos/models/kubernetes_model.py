@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator
 from typing import Any, Final
 
 from alerts.schedulers.base import Scheduler, SchedulerError
-from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
+from alerts.schedulers.kube_api import Conflict, Expired, KubeApi, Missing
 from alerts.schedulers.kube_objects import map_name
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from drills.chaos.models.machines import Machine, ProcessModel, TaskEnvironment
@@ -361,6 +361,8 @@ class _ModelApi(KubeApi):
     ) -> AsyncIterator[tuple[str, JsonObject]]:
         """End soon, as a server may: the client lists again."""
         await asyncio.sleep(0.5)
+        if "labelSelector" not in query:
+            raise Expired  # the model keeps no events
         yield "BOOKMARK", {}
 
     async def _request(

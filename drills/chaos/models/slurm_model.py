@@ -333,6 +333,10 @@ class SlurmModel:
         await asyncio.sleep(LIST_SECONDS)
         raise parse_error("Socket timed out on send/recv operation")
 
+    async def running(self) -> set[int]:
+        await self._ask()
+        return {job.number for job in self._jobs.values() if job.state == "RUNNING"}
+
     async def job(self, job_id: int) -> SlurmJob:
         await self._ask()
         return self._show_job(self._numbered(str(job_id)))

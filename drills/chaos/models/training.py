@@ -233,7 +233,7 @@ class TrainingModel:
         if step < held:
             text = f"{self.label} resumes after step {step}, though a process held step {held}"
             self.violations.append(Violation(NO_STEP_LOST, text))
-        for rank in attempt.ranks.values():
+        for rank in attempt.ranks.values() if self.spec.has_sdk else ():
             rank.machine.copies[self.label] = step  # until the next one replaces it
         self.discarded = 0
         attempt.step = step
@@ -241,7 +241,7 @@ class TrainingModel:
 
 
 class RankModel(ProcessModel):
-    """A rank with the SDK. `on_exit`: its launcher, which then reports the exit."""
+    """A rank. `on_exit`: its launcher, which then reports the exit."""
 
     def __init__(
         self,
@@ -282,7 +282,9 @@ class RankModel(ProcessModel):
         return self._attempt.step is not None and self._training.step_t > self.began_t
 
     def report(self, kind: str, value: int | str | None, **data: object) -> None:
-        """Send a signal about itself."""
+        """Send a signal about itself. Without the SDK, only its exit is seen."""
+        if not self._training.spec.has_sdk and kind != "process_exit":
+            return
         data |= {"attempt": self.key.attempt, "launch": self.key.launch, "slot": self.index}
         job = self._training.spec.name
         self.machine.report(
@@ -339,6 +341,8 @@ class RankModel(ProcessModel):
     def report_again(self) -> None:
         if self.is_alive and self._is_announced:
             self.report_membership("agent")
+        elif self.is_alive and not self._training.spec.has_sdk:
+            self.report_membership("processes")
 
     def report_membership(self, source: str) -> None:
         """Report that this node has a rank of the job."""
@@ -386,7 +390,7 @@ class RankModel(ProcessModel):
             and order.launch in (None, self.key.launch)
             and order.attempt in (None, self.key.attempt)
         )
-        if not is_addressed or self.is_lost:
+        if not is_addressed or self.is_lost or not self._training.spec.has_sdk:
             return
         if order.order == "stop" and self.is_alive:
             self._training.check_end(self._attempt)
@@ -417,7 +421,7 @@ class RankModel(ProcessModel):
 
     def _step_held(self) -> int | None:
         is_readable = self.is_alive and self.machine.flaw not in (Flaw.GPU_LOST, Flaw.GPU_HANGS)
-        return self._attempt.step if is_readable else None
+        return self._attempt.step if is_readable and self._training.spec.has_sdk else None
 
     def _copy(self) -> None:
         if (step := self._step_held()) is not None:

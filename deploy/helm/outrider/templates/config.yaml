@@ -85,6 +85,9 @@ data:
     name = "kubernetes"
     ca_file = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt"
     namespaces = {{ toJson .Values.jobs.namespaces }}
+    {{- if .Values.jobs.readAllNamespaces }}
+    read_all_namespaces = true
+    {{- end }}
     {{- if not .Values.jobs.namespaces }}
     types = ["test"]  # it only reads what other tools report of the nodes
     {{- end }}

@@ -171,7 +171,7 @@ class IncidentStore:
         return [
             job
             for job in (incident.jobs if incident.response == "restart" else ())
-            if (condition := known.conditions.get(job)) and condition.reason_code == STORAGE_HANGS
+            if (condition := known.trouble_of(job)) and condition.reason_code == STORAGE_HANGS
             if (outage := known.outages.get(job)) and outage.kind != "hang"
         ]
 
@@ -234,9 +234,13 @@ class IncidentStore:
         if named_job is not None and self.thresholds.sees_jobs and _has_left(named_job, incident):
             names.discard(named_job.key)
         # A fault of one job on a machine does not touch another job's ranks there.
+        if vote.culprit != "gpu":  # several GPUs have failed, so it is a part that all jobs use
+            incident.details.bystanders = None
+        # A bystander stays one when the job that was hit has left, and it has the node to itself.
+        bystanders = {*(vote.details.bystanders or ()), *(incident.details.bystanders or ())}
         if not is_about_job(vote):
             for name in incident.nodes:
-                on_node = self.cluster.jobs_on(name)
+                on_node = (job for job in self.cluster.jobs_on(name) if job.key not in bystanders)
                 names |= {job.key for job in on_node if not self._was_over_before(job, incident)}
                 names |= {state.key for state in self.moving_to(name)}
         attempt = vote.details.attempt
@@ -330,6 +334,9 @@ class IncidentStore:
         if needs_part and incident.decisive and is_on_its_node and self.thresholds.is_ongoing:
             cause.repair = "replace_part"
             cause.details.has_faulty_part = True
+        if incident.asked == "restart" and nodes_to_remove(incident):
+            for job in sorted(incident.jobs.keys() & (cause.details.bystanders or ())):
+                self.add_job(cause, job, incident.jobs[job])
         for key in incident.keys:
             self.add_key(cause, key)
         cause.add(incident.evidence)

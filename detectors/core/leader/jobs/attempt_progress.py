@@ -22,6 +22,15 @@ class AttemptProgress:
         shown = filter(None, (seen.view.jobs.get(state.key) for seen in self._views.values()))
         return max((step for attempt, step in shown if attempt == state.attempt), default=None)
 
+    def has_steps(self, state: JobState) -> bool:
+        """Return whether any witness has seen an attempt finish a step."""
+        first = self._known.job(state.key).failures.first_step
+        return first is not None and first.attempt == state.attempt
+
+    def is_moving(self, state: JobState) -> bool:
+        """Return whether any witness sees a job make progress."""
+        return any(state.key in seen.view.moving for seen in self._views.values())
+
     def is_starting(self, state: JobState) -> bool:
         """Return whether steps are expected of an attempt, and it has finished none."""
         return (state.reported or state.job.launcher) and self._newest_step(state) is None

@@ -158,6 +158,5 @@ class JobArrivals:
         reason = f"{name_of(job)} {how}"
         decisions = self._jobs.outages.job_over(job, reason, now)
         decisions += self._store.leave_job(job, reason, now, successor)
-        self._known.conditions.pop(job, None)
         self._known.jobs.pop(job, None)
         return decisions

@@ -25,7 +25,7 @@ from detectors.core.leader.jobs.job_facts import FactFinder
 from detectors.core.leader.jobs.job_orders import JobOrders
 from detectors.core.leader.jobs.job_states import ControllerStep, JobFacts, derive, is_outage
 from detectors.core.leader.jobs.node_suspects import NodeSuspects
-from detectors.core.leader.jobs.outages import STOP_FAULTS, Outages, first_view_t
+from detectors.core.leader.jobs.outages import STOP_FAULTS, Outages
 from detectors.core.leader.jobs.restart_needs import RestartNeeds
 from detectors.core.leader.jobs.successors import Successors
 from detectors.core.leader.nodes.node_table import NodeTable
@@ -41,6 +41,7 @@ from outrider.incidents import (
     Decision,
     Incident,
     JobCondition,
+    Lifecycle,
     Replace,
     State,
     WitnessView,
@@ -62,15 +63,10 @@ RUNNING_SECONDS: Final = 60.0
 
 
 class JobController:
-    """Follows all jobs of a council.
-
-    Attributes:
-        conditions: job -> its state, unless it simply trains.
-    """
+    """Follows all jobs of a council, and keeps their records."""
 
     def __init__(self, lifecycle: IncidentLifecycle, gate: OrderGate, nodes: NodeTable) -> None:
         store = self._store = lifecycle.store
-        self.conditions = store.known.conditions
         self.outages = Outages(lifecycle, nodes)
         self.needs = RestartNeeds(lifecycle, gate, nodes, self.outages)
         self.successors = Successors(store, nodes, self.outages)
@@ -109,7 +105,8 @@ class JobController:
             if self._has_told_owner(state, condition, facts):
                 decisions += self.give_up(state.key, f"{state.name} has ended", now)
             elif step is ControllerStep.GIVE_UP:
-                decisions += self.give_up(state.key, f"{state.name} was cancelled", now)
+                how = "has ended" if facts.has_ended_in_scheduler else "was cancelled"
+                decisions += self.give_up(state.key, f"{state.name} {how}", now)
             self._set_condition(state, condition, facts)
             decisions += self.outages.show(state, condition, now)
         return decisions
@@ -117,19 +114,34 @@ class JobController:
     def _in_trouble(self) -> list[JobState]:
         """Return the jobs that do not simply train, but for those that were given up before."""
         stopped = {key for seen in self._quorum.views.values() for key in seen.view.stops}
-        found = stopped.union(self.conditions, self.outages.jobs)
+        found = stopped.union(self.outages.jobs)
         return [
             state
             for key, state in sorted(self._store.cluster.jobs.items())
             if key in found
+            or not self._is_steady(state)
             or self.needs.planner.newest_restart(state)
             or self._store.is_open_on(key)
             or self.progress.is_starting(state)
             if not (state.is_inactive and self._is_final(state))
         ]
 
+    def _is_steady(self, state: JobState) -> bool:
+        """Return whether a job's record says that it trains or runs, and nothing says otherwise."""
+        condition = self._known.job(state.key).condition
+        if condition is None or condition.reason_code or condition.attempt != state.attempt:
+            return False
+        is_training = condition.state is Lifecycle.TRAINING
+        return is_training == self.progress.has_steps(state) and not self._has_left_nodes(state)
+
+    def _has_left_nodes(self, state: JobState) -> bool:
+        scheduled = self._nodes.schedulers.job(state)
+        return scheduled is not None and scheduled.state not in ("running", "unknown")
+
     def _is_final(self, state: JobState) -> bool:
-        condition = self.conditions.get(state.key)
+        condition = self._known.trouble_of(state.key)
+        if condition and condition.state is Lifecycle.RUNNING and self._has_left_nodes(state):
+            return False
         is_shown = condition is not None and condition.reason_code in ("cancelled", PROGRAM_FAILED)
         return is_shown and self.outages.is_given_up(state)
 
@@ -154,10 +166,7 @@ class JobController:
             is_wanted = facts.is_down or facts.restart is not None or facts.keeps_launchers
             is_over = facts.is_given_up or condition.reason_code == PROGRAM_FAILED or not is_wanted
             state.is_inactive = self._known.job(state.key).is_inactive = is_over
-        if condition.reason_code:
-            self.conditions[state.key] = condition
-        else:
-            self.conditions.pop(state.key, None)
+        self._known.job(state.key).condition = condition
 
     def give_up(
         self, job: str, reason: str, now: float, successor: JobState | None = None
@@ -288,7 +297,8 @@ class JobController:
     def note_view(self, view: WitnessView, now: float) -> list[Decision]:
         """Resolve the incidents whose jobs train again."""
         for key, (attempt, step) in view.jobs.items():
-            if (state := self._store.cluster.jobs.get(key)) and state.attempt == attempt:
+            state = self._store.cluster.jobs.get(key)
+            if state and state.attempt == attempt and _is_of_this_start(view, state):
                 self._known.job(key).failures.note_step(attempt, step, now)
         decisions: list[Decision] = []
         for incident in list(self._store.open.values()):
@@ -313,9 +323,9 @@ class JobController:
             return False
         if incident.details.awaits_verdict and ballot and ballot.is_suspected(now):
             return False  # the job is in its rerun
-        states = filter(None, map(self._store.cluster.jobs.get, incident.jobs))
-        if any(now <= first_view_t(state) for state in states):
-            return False
+        for state in filter(None, map(self._store.cluster.jobs.get, incident.jobs)):
+            if not _is_of_this_start(view, state):
+                return False
         # Steps prove that a host and its network work, but not that a GPU will keep working.
         on_gpus = still_faulty(incident) if incident.fault.startswith("gpu.") else ()
         final = (Removal.OBSERVED, Removal.NOT_APPROVED)  # no order will move the job
@@ -332,7 +342,7 @@ class JobController:
         state = self._store.cluster.jobs.get(job)
         if state is None or state.attempt <= attempt or self._known.job(job).is_attached:
             return False
-        return job not in self.conditions and now >= state.began_t + RUNNING_SECONDS
+        return not self._known.trouble_of(job) and now >= state.began_t + RUNNING_SECONDS
 
     # --- results ---
 
@@ -414,6 +424,13 @@ def _request_text(state: JobState) -> str:
     user = state.owner.user or state.user
     command = shlex.join(["squeue", "--states=PD", *([] if user is None else [f"--user={user}"])])
     return f"its launchers have requested one; `{command}` shows why that request waits"
+
+
+def _is_of_this_start(view: WitnessView, state: JobState) -> bool:
+    """Return whether a view's steps are not those of an earlier start with the same number."""
+    if view.epochs is not None:
+        return view.epochs.get(state.key, 0) >= state.epoch
+    return not state.epoch or state.key not in view.stops
 
 
 def _has_progressed(view: WitnessView, incident: Incident) -> bool:

@@ -76,6 +76,7 @@ class FactFinder:
             is_given_up=is_given_up,
             was_hung=outage is not None and outage.kind == "hang",
             is_starting=is_starting,
+            has_steps=self._progress.has_steps(state),
             should_step=state.phase in (None, "init", "compile", "train", "data"),
             lacks_nodes_until=description_due_t(state),
             phase_seconds=self._phase_seconds(state, stop, is_starting),
@@ -125,7 +126,7 @@ class FactFinder:
         """Return when a job last trained, or started. It must not move with each view."""
         if (outage := self._outages.of(state)) is not None:
             return outage.since
-        known = self._known.conditions.get(state.key)
+        known = self._known.trouble_of(state.key)
         is_same_attempt = known is not None and known.attempt == state.attempt
         if known and is_same_attempt and (known.state is Lifecycle.STARTING) == (stop is None):
             return known.since

@@ -74,7 +74,8 @@ class JobOrders:
             for key, attempt in incident.jobs.items()
             if key in cluster.jobs and cluster.jobs[key].attempt <= attempt
         }
-        keys.update(state.key for node in still_faulty(incident) for state in cluster.jobs_on(node))
+        on_nodes = (state for node in still_faulty(incident) for state in cluster.jobs_on(node))
+        keys.update(state.key for state in on_nodes if not self._needs.may_stay(incident, state))
         return [cluster.jobs[key] for key in sorted(keys)]
 
     def wanted(self, incident: Incident, now: float) -> list[WantedOrder]:
@@ -164,7 +165,8 @@ class JobOrders:
         if restart is not None and self._gate.limiter.refusal(restart.request, now) is None:
             answer = self._gate.answer_to(request)  # it is missed if its job was suspended
             is_missed = answer is not None and answer.outcome in ("failed", "timed_out")
-            if not (is_missed or self._needs.is_new(incident, restart.request, now)):
+            is_outdated = self._progress.is_moving(state) and not (answer and answer.is_under_way)
+            if not (is_missed or is_outdated or self._needs.is_new(incident, restart.request, now)):
                 return None
         elif incident.jobs.get(state.key, -1) < state.attempt or not self._gate.is_open(
             request, now
@@ -233,6 +235,7 @@ class JobOrders:
         restart.decision_id = action.decision_id
         restart.moves = target.replace
         restart.shrinks = bool(target.placement and target.placement.shrinks)
+        restart.in_allocation = bool(target.placement and target.placement.in_allocation)
         restart.repeats = before.repeats + 1 if before and is_repeated else 0
         self._known.incidents[action.incident].restarted[state.key] = state.attempt
         spares = self._nodes.spares

@@ -24,6 +24,7 @@ from outrider.incidents import (
     JobCondition,
     JobStop,
     Lifecycle,
+    Turn,
 )
 from outrider.order_failures import OrderFailure, fails_as
 from outrider.outage_text import SUBMIT_AGAIN, restart_advice
@@ -100,7 +101,8 @@ class JobFacts:
         stop: why it makes no progress, as most witnesses see it; None: they see no reason.
         is_down: it has an outage; `is_given_up`: no one wants this attempt back.
         was_hung: its outage was a hang when the witnesses last reported it.
-        is_starting: it has not finished a step yet.
+        is_starting: steps are expected of it, and it has not finished one yet.
+        has_steps: it has finished one.
         should_step: it is in no phase that pauses its steps, such as an evaluation.
         lacks_nodes_until: until when the description that names its nodes is waited for.
         phase_seconds: the limit of its present phase.
@@ -131,6 +133,7 @@ class JobFacts:
     is_given_up: bool = False
     was_hung: bool = False
     is_starting: bool = False
+    has_steps: bool = False
     should_step: bool = False
     lacks_nodes_until: float = 0.0
     phase_seconds: float = 0.0
@@ -263,8 +266,19 @@ class JobAssessment:
     advice: str = ""
     until: float | None = None
     step: ControllerStep = ControllerStep.NOTHING
+    #: None: the one whose turn it usually is in this state.
+    turn: Turn | None = None
 
 
+_USUAL_TURNS: Final = {
+    Lifecycle.QUEUED: Turn.SCHEDULER,
+    Lifecycle.STALLED: Turn.SITE,
+    Lifecycle.SAVING: Turn.SITE,
+    Lifecycle.RECOVERING: Turn.SITE,
+    Lifecycle.WAITING: Turn.PERSON,
+    Lifecycle.SUSPENDED: Turn.PERSON,
+    Lifecycle.FAILED: Turn.PERSON,
+}
 _ORDER: Final = JobAssessment(
     Lifecycle.RECOVERING, RESTARTING, "A restart is under way", step=ControllerStep.RESTART
 )
@@ -281,7 +295,7 @@ _PROGRAM_FAILED: Final = JobAssessment(
 
 def _cancelled(facts: JobFacts) -> JobAssessment | None:
     if facts.is_given_up and facts.is_left_to_owner:
-        return _PROGRAM_FAILED
+        return _left_to_owner(facts)
     job = facts.scheduled
     if job is not None and job.state == "cancelled":
         why = f"Its scheduler has ended it ({job.reason})" if job.reason else "It was cancelled"
@@ -338,8 +352,18 @@ def _program_has_failed(facts: JobFacts) -> JobAssessment | None:
     # Such as a step that was killed in an interactive allocation, which outlives it.
     is_refused = facts.order and facts.order.error_code == "not_supported" and not facts.has_pods
     if is_refused and facts.stop is not None and facts.stop.kind == "dead":
+        return _left_to_owner(facts)
+    return _left_to_owner(facts) if has_ended or facts.is_left_to_owner else None
+
+
+def _left_to_owner(facts: JobFacts) -> JobAssessment:
+    """Return the state after a program's own error. A notebook or a script may start another."""
+    has_ranks = facts.stop is not None and facts.stop.kind != "dead"
+    if facts.scheduler_state != "running" or has_ranks:
         return _PROGRAM_FAILED
-    return _PROGRAM_FAILED if has_ended or facts.is_left_to_owner else None
+    why = "A program in it has failed or was killed, and its scheduler still runs the job"
+    advice = "remove the cause that its log or incident shows, and start the program again"
+    return JobAssessment(Lifecycle.RUNNING, PROGRAM_FAILED, why, advice, turn=Turn.PERSON)
 
 
 def _observed_only(facts: JobFacts) -> JobAssessment | None:
@@ -372,14 +396,21 @@ def _restart_under_way(facts: JobFacts) -> JobAssessment | None:
     wanted = facts.wanted
     if not _is_under_way(facts) or (wanted and _supersedes(wanted, facts) and not wanted.refusal):
         return None
+    turn = Turn.LAUNCHERS if facts.order and facts.order.in_allocation else Turn.SCHEDULER
     if facts.order is not None and facts.order.repeats:  # operators were paged for the first
         why = "Its restart has had no effect, and is ordered again"
-        return JobAssessment(Lifecycle.RECOVERING, "no_effect", why, until=facts.effect_due_t)
+        return JobAssessment(
+            Lifecycle.RECOVERING, "no_effect", why, until=facts.effect_due_t, turn=turn
+        )
     if facts.is_saving:
         why = "A restart is under way, and waits for the snapshot"
         return JobAssessment(Lifecycle.SAVING, RESTARTING, why, until=facts.effect_due_t)
     return JobAssessment(
-        Lifecycle.RECOVERING, RESTARTING, "A restart is under way", until=facts.effect_due_t
+        Lifecycle.RECOVERING,
+        RESTARTING,
+        "A restart is under way",
+        until=facts.effect_due_t,
+        turn=turn,
     )
 
 
@@ -467,7 +498,9 @@ def _pods_are_starting(facts: JobFacts) -> JobAssessment | None:
         return None
     why = f"Its pods are starting ({job.reason})"
     advice = "wait, or see what holds them up with `kubectl describe`"
-    return JobAssessment(Lifecycle.RECOVERING, PODS_STARTING, why, advice, _wait_limit(facts))
+    return JobAssessment(
+        Lifecycle.RECOVERING, PODS_STARTING, why, advice, _wait_limit(facts), turn=Turn.SCHEDULER
+    )
 
 
 def _no_node_is_free(facts: JobFacts) -> JobAssessment | None:
@@ -489,12 +522,16 @@ def _no_node_is_free(facts: JobFacts) -> JobAssessment | None:
         why = f"It has given all its nodes back, and waits in its scheduler's queue ({error})"
         return JobAssessment(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
     why = f"It keeps its other nodes, and waits for a free one ({error})"
-    return JobAssessment(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
+    return JobAssessment(
+        Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts), turn=Turn.SCHEDULER
+    )
 
 
 def _order_has_failed(facts: JobFacts) -> JobAssessment | None:
     order = facts.order
-    if order is None or not facts.is_down:
+    # Without steps, nothing shows that it has survived its fault.
+    may_be_down = facts.wanted is not None and facts.stop is None and not facts.has_steps
+    if order is None or not (facts.is_down or may_be_down):
         return None
     advice = facts.advice
     if order.outcome in ("failed", "timed_out"):
@@ -522,7 +559,9 @@ def _waits_in_scheduler(facts: JobFacts) -> JobAssessment | None:
         why = f"It waits in its scheduler's queue{reason}"
         return JobAssessment(Lifecycle.QUEUED, "queued", why, advice, _queue_limit(facts))
     why = f"It keeps its other nodes, and waits for a free one{reason}"
-    return JobAssessment(Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts))
+    return JobAssessment(
+        Lifecycle.WAITING, "no_node", why, advice, _wait_limit(facts), turn=Turn.SCHEDULER
+    )
 
 
 def _ends(facts: JobFacts) -> JobAssessment | None:
@@ -563,7 +602,11 @@ def _is_down(facts: JobFacts) -> JobAssessment | None:
     ):
         why = "Its launchers decide whether to try again"
         return JobAssessment(
-            Lifecycle.RECOVERING, RESTARTING, why, until=facts.since + LAUNCHER_SECONDS
+            Lifecycle.RECOVERING,
+            RESTARTING,
+            why,
+            until=facts.since + LAUNCHER_SECONDS,
+            turn=Turn.LAUNCHERS,
         )
     why = f"No restart is ordered for {facts.fault}" if facts.fault else ""
     return JobAssessment(
@@ -576,7 +619,13 @@ def _was_stopped(facts: JobFacts) -> JobAssessment | None:
         return None
     if facts.stop.kind == "stopped" and facts.keeps_launchers:
         why = "Its ranks were stopped, and its scheduler still runs it"
-        return JobAssessment(Lifecycle.WAITING, "stopped", why, until=facts.since + PARTIAL_SECONDS)
+        return JobAssessment(
+            Lifecycle.WAITING,
+            "stopped",
+            why,
+            until=facts.since + PARTIAL_SECONDS,
+            turn=Turn.LAUNCHERS,
+        )
     return JobAssessment(Lifecycle.FINISHED, "stopped", "Its scheduler or a person has stopped it")
 
 
@@ -586,7 +635,7 @@ def _is_quiet(facts: JobFacts) -> JobAssessment | None:
         return None
     if facts.stop.is_unseen:
         return JobAssessment(
-            Lifecycle.TRAINING, UNSEEN, "Its agents are silent, so its steps cannot be seen"
+            Lifecycle.RUNNING, UNSEEN, "Its agents are silent, so its steps cannot be seen"
         )
     state = Lifecycle.STALLED if facts.should_step else Lifecycle.TRAINING
     return JobAssessment(state, "quiet", "It has made no step for a while")
@@ -599,6 +648,21 @@ def _starts(facts: JobFacts) -> JobAssessment | None:
     return JobAssessment(
         Lifecycle.STARTING, "starting", "It has not finished a step yet", until=limit_t
     )
+
+
+def _has_ended_silently(facts: JobFacts) -> JobAssessment | None:
+    """Believe the scheduler if neither steps nor exits are heard. A failed job can be requeued."""
+    if facts.has_steps or not facts.has_ended_in_scheduler:
+        return None
+    if facts.scheduler_state == "failed":
+        why = "Its scheduler reports that it has failed"
+        return JobAssessment(Lifecycle.FAILED, "job_failed", why, SUBMIT_AGAIN)
+    why = "Its scheduler reports that it has ended"
+    return JobAssessment(Lifecycle.FINISHED, "cancelled", why, step=ControllerStep.GIVE_UP)
+
+
+def _trains(facts: JobFacts) -> JobAssessment | None:
+    return JobAssessment(Lifecycle.TRAINING) if facts.has_steps else None
 
 
 RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
@@ -623,12 +687,16 @@ RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _was_stopped,
     _is_quiet,
     _starts,
+    _has_ended_silently,
+    _trains,
 )
 
 
 def derive(facts: JobFacts) -> tuple[JobCondition, ControllerStep]:
     """Return the state of a job and its next step. A state that outlasts its limit is `failed`."""
-    found = next(filter(None, (rule(facts) for rule in RULES)), JobAssessment(Lifecycle.TRAINING))
+    found = next(filter(None, (rule(facts) for rule in RULES)), JobAssessment(Lifecycle.RUNNING))
+    if not found.reason_code:
+        return JobCondition(state=found.state, attempt=facts.attempt), found.step
     is_overdue = found.until is not None and facts.now > found.until + TEARDOWN_SECONDS
     condition = JobCondition(
         state=Lifecycle.FAILED if is_overdue else found.state,
@@ -640,8 +708,23 @@ def derive(facts: JobFacts) -> tuple[JobCondition, ControllerStep]:
         since=facts.since,
         until=None if is_overdue else found.until,
         needs_person=_needs_person(facts, found, is_overdue),
+        turn=_turn(facts, found, is_overdue),
+        wanted_attempt=facts.attempt + 1 if _is_wanted_again(facts, found) else None,
     )
     return condition, found.step
+
+
+def _turn(facts: JobFacts, found: JobAssessment, is_overdue: bool) -> Turn:
+    """Return whose turn it is. One that has lapsed goes to a person."""
+    if facts.scheduled and facts.scheduled.is_pinned and found.state is Lifecycle.QUEUED:
+        return Turn.PERSON if facts.holds else Turn.SITE
+    otherwise = Turn.PERSON if facts.is_down and found.advice else Turn.NOBODY
+    return Turn.PERSON if is_overdue else found.turn or _USUAL_TURNS.get(found.state, otherwise)
+
+
+def _is_wanted_again(facts: JobFacts, found: JobAssessment) -> bool:
+    is_over = found.state is Lifecycle.FINISHED or found.reason_code == PROGRAM_FAILED
+    return not is_over and bool(facts.wanted or facts.order or found.state is Lifecycle.QUEUED)
 
 
 def _needs_person(facts: JobFacts, found: JobAssessment, is_overdue: bool) -> bool:

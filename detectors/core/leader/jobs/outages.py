@@ -36,6 +36,7 @@ from outrider.incidents import (
     vote_key,
 )
 from outrider.job_keys import name_of
+from outrider.node_conditions import ServiceState
 from outrider.rank_environment import attempt_text
 from outrider.signals import Subject
 
@@ -214,7 +215,15 @@ class Outages:
             and stop.incarnation == state.incarnation
             and received.arrived > since
             and self._quorum.is_up(witness, now)
+            and (stop.kind != "failed" or self._needs_all_ranks(state))
         ]
+
+    def _needs_all_ranks(self, state: JobState) -> bool:
+        """Return whether one failed rank is an outage, although the others may be independent."""
+        if state.synchronous or self._known.job(state.key).restart_of(state.attempt):
+            return True
+        rows = self._nodes.among(state.node_ranks.keys()).values()
+        return any(row.state is ServiceState.BROKEN for row in rows)
 
     def _why_over(self, state: JobState, outage: Outage, is_outage: StopTest, now: float) -> str:
         """Return why a job's outage is over; empty: it is not, or nothing is known."""
@@ -397,11 +406,6 @@ class Outages:
                 text = f"{incident.explanation.rstrip('.')}{f' ({error})' if error else ''}"
                 return f". Attempt {attempt_text(state.attempt)} has failed too: {text}"
         return ""
-
-
-def first_view_t(state: JobState) -> float:
-    """Return from when views are of a job's present attempt, if an earlier one had its number."""
-    return state.began_t + VIEW_LAG_SECONDS if state.epoch else float("-inf")
 
 
 def _withdrawn(job: str, outage: Outage, now: float) -> list[Decision]:

@@ -12,7 +12,7 @@ from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.catalogue import FAULTS
-from outrider.incidents import CONFIRMED, Incident, nodes_to_remove, still_faulty
+from outrider.incidents import CONFIRMED, Incident, is_bystander, nodes_to_remove, still_faulty
 from outrider.node_conditions import ServiceState
 from outrider.refusals import ActionRefusal, RefusalKind, parse_refusal
 
@@ -47,6 +47,7 @@ class RestartNeeds:
         if (
             not calls_for_restart(incident)
             or state.is_inactive
+            or self.may_stay(incident, state)
             or self._may_have_left(state, incident, now)
         ):
             return False
@@ -57,6 +58,11 @@ class RestartNeeds:
             return False
         is_out = not self._quarantined.keys().isdisjoint(held)
         return is_out or self.refusal(self.request(incident, state), now) is None
+
+    def may_stay(self, incident: Incident, state: JobState) -> bool:
+        """Return whether a job runs on beside a broken GPU. A pause is no sign that it was hit."""
+        outage = self._outages.of(state)
+        return is_bystander(incident, state.key) and (outage is None or outage.kind == "hang")
 
     def asking_incident(self, state: JobState, now: float) -> Incident | None:
         """Return an incident that `asks`, if possible that of the last decision."""

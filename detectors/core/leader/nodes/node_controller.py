@@ -32,6 +32,7 @@ from outrider.incidents import (
     Incident,
     NodeTarget,
     State,
+    is_bystander,
     nodes_to_remove,
     not_released,
 )
@@ -95,7 +96,8 @@ class NodeController:
         ordered = self._ordered
         jobs = cluster.jobs_on(node)
         # A quarantine stops the node's ranks. Jobs that came after the incident may finish.
-        stops_ranks = incident.response == "restart" and (incident.state in CONFIRMED or not jobs)
+        is_unusable = incident.response == "restart" and (incident.state in CONFIRMED or not jobs)
+        stops_ranks = is_unusable and not any(is_bystander(incident, job.key) for job in jobs)
         action: ActionName = "quarantine" if stops_ranks or node in ordered.quarantined else "drain"
         removed_by = (ordered.quarantined if action == "quarantine" else ordered.drained).get(node)
         answer = self._gate.answer(incident.id, action, node)
@@ -111,7 +113,7 @@ class NodeController:
         ):
             return None
         is_new = incident.id not in (ordered.quarantined.get(node), ordered.drained.get(node))
-        still_works = any(job.key not in self._known.outages for job in jobs)
+        still_works = not is_unusable and any(job.key not in self._known.outages for job in jobs)
         needs_spare = action == "drain" and still_works and is_new
         request = OrderRequest(
             action=action,

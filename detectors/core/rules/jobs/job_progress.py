@@ -56,7 +56,7 @@ class JobProgressRule(Rule):
 
     def _rank_gpus(self, signal: Signal, payload: RankGpusPayload, now: float) -> None:
         if signal.node is not None and signal.job is not None:
-            self.cluster.set_rank_gpus(signal.node, signal.job, payload.uuids)
+            self.cluster.set_rank_gpus(signal.node, signal.job, payload.uuids, payload.others)
 
     def _job(self, signal: Signal, payload: JobPayload, now: float) -> None:
         state = self.cluster.update_job(signal, payload, now)

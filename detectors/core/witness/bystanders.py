@@ -1,0 +1,48 @@
+"""Find the jobs that run beside a broken GPU, and are not known to use it.
+
+Taking a node out of service and ending a job are two decisions. Such a job may finish on its
+drained node, and is restarted only if it fails.
+"""
+
+from msgspec.structs import replace
+
+from detectors.core.cluster.state import ClusterState, JobState
+from outrider.incidents import Vote
+from outrider.signals import Subject
+
+
+def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
+    """Return a vote that names the jobs which its fault must not end."""
+    gpu = vote.subject
+    is_named = gpu.gpu is not None or gpu.pci or gpu.uuid
+    if vote.culprit != "gpu" or not is_named or gpu.node not in cluster.row:
+        return vote
+    jobs = cluster.jobs_on(str(gpu.node))
+    uses = [(state, _uses(state, gpu, cluster)) for state in jobs]
+    unknown = [state for state, is_used in uses if is_used is None and len(jobs) > 1]
+    spared = unknown + [state for state, is_used in uses if is_used is False]
+    if not spared:
+        return vote
+    reason = vote.reason
+    if unknown and vote.response == "restart":
+        names = ", ".join(map(_with_owner, unknown))
+        reason += f"; check whether {names} can still work: it is not known which GPUs they use"
+    details = replace(vote.details, bystanders=sorted(state.key for state in spared))
+    return replace(vote, reason=reason, details=details)
+
+
+def _uses(state: JobState, gpu: Subject, cluster: ClusterState) -> bool | None:
+    """Return whether a job uses a GPU of one of its nodes; None: that is unknown."""
+    node = str(gpu.node)
+    ranks = state.node_ranks[node]
+    known = cluster.gpus_of(state, node)
+    if gpu.job == state.key or gpu.uuid in (*known.of_rank.values(), *known.others):
+        return True
+    if gpu.uuid and known.of_rank.keys() >= set(ranks):
+        return False
+    return True if len(ranks) >= cluster.node[node].gpus > 0 else None
+
+
+def _with_owner(state: JobState) -> str:
+    owner = state.owner.namespace or state.owner.user
+    return f"{state.name} of {owner}" if owner else state.name

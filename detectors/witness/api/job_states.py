@@ -1,0 +1,93 @@
+"""`POST /v1/job-state`: a receiver of webhooks reports a job's state, as a scheduler would.
+
+It signs the request with the secret of its webhooks. The report is stored as a `SchedulerView`.
+"""
+
+import time
+from collections.abc import Sequence
+from typing import Annotated, Final, Literal
+
+import msgspec
+from aiohttp import web
+from standardwebhooks.webhooks import WebhookVerificationError
+
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
+from detectors.ledger.incident_record import iso
+from detectors.ledger.protocol import SCHEDULER_VIEW, AuditRecord, Control
+from detectors.ledger.views import read_leader_state
+from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer
+from detectors.witness.webhook_bodies import TYPES
+from detectors.witness.webhook_signatures import read_secrets, verify
+from outrider.config.targets import Target
+from outrider.errors import InputError
+from outrider.job_keys import by_name, job_key
+from outrider.protocol.wire import UNREADABLE
+
+PATH: Final = "/v1/job-state"
+BODY_BYTES_MAX: Final = 4096
+#: How long a report of a job that waits holds, and any other, seconds.
+WAITING_SECONDS: Final = 7 * 86_400.0
+KEPT_SECONDS: Final = 3600.0
+_WAITING: Final = ("pending", "suspended")
+
+
+class ReportedState(msgspec.Struct, frozen=True, kw_only=True):
+    """The body of the request. `job` and `launch` are those of the job's webhooks."""
+
+    job: str
+    state: Literal["pending", "running", "suspended", "cancelled", "completed", "failed"]
+    launch: str | None = None
+    reason: Annotated[str, msgspec.Meta(max_length=300)] = ""
+
+
+def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
+    """Add the route. Only a target that gets restart orders may use it."""
+    schedulers = [
+        target for target in targets if not target.types or TYPES["restart"] in target.types
+    ]
+
+    async def report_state(request: web.Request) -> web.Response:
+        if not 0 < (request.content_length or 0) <= BODY_BYTES_MAX:
+            raise Refusal(413, "size", f"the body needs a Content-Length of 1 to {BODY_BYTES_MAX}")
+        body = await request.read()
+        signer = _signer(schedulers, body, request)
+        try:
+            report = msgspec.json.decode(body, type=ReportedState)
+        except UNREADABLE as error:
+            raise Refusal(400, "body", str(error)) from None
+        ledger = routes.ledger
+        key = job_key(report.job, report.launch)
+        if key not in read_leader_state((await ledger.leader_state()).council).jobs:
+            raise Refusal(404, "job", f"no job {key!r} is known")
+        job = ScheduledJob(
+            state=report.state,
+            reason=" ".join(report.reason.split()),
+            launch=report.launch or "",
+            reported_t=ledger.clock.monotonic(),
+        )
+        view = msgspec.Raw(msgspec.json.encode(SchedulerView(jobs=by_name({key: job}))))
+        seconds = WAITING_SECONDS if report.state in _WAITING else KEPT_SECONDS
+        await ledger.put_control(
+            Control(kind=SCHEDULER_VIEW, key=f"job/{key}", body=view, seconds_left=seconds)
+        )
+        why = f"{key} is {report.state}"
+        entry = AuditRecord(who=signer, what="job_state", wall=iso(time.time()), why=why)
+        await ledger.put_audit([entry])
+        return answer({"job": key, "state": report.state})
+
+    routes.add("POST", PATH, report_state, Role.ANYONE)
+
+
+def _signer(targets: Sequence[Target], body: bytes, request: web.Request) -> str:
+    """Return the name of the target whose secret has signed a request. Raises Refusal."""
+    why = "this needs the signature of a target that gets restart orders"
+    for target in targets:
+        try:
+            verify(read_secrets(target.secret_files), body, request.headers)
+        except WebhookVerificationError:
+            continue
+        except InputError:
+            why = f"this witness cannot read the `secret_files` of the target {target.name}"
+        else:
+            return target.name
+    raise Refusal(401, "token", why)

@@ -1,0 +1,169 @@
+"""Jobs that report no steps, and that share their nodes."""
+
+import msgspec
+import pytest
+
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
+from detectors.core.leader.stored_state import decode_state, encode_state
+from drills.harness.core_cluster import Cluster, small_fleet
+from outrider.config.policy import Policy
+
+
+@pytest.fixture
+def cluster():
+    fleet = small_fleet(gpus=4)
+    nodes = tuple(
+        msgspec.structs.replace(node, uuids=tuple(f"GPU-{node.node}-{gpu}" for gpu in range(4)))
+        for node in fleet.nodes
+    )
+    cluster = Cluster(msgspec.structs.replace(fleet, nodes=nodes, jobs=()), Policy(mode="act"))
+    cluster.stepping = False
+    cluster.run(5)
+    return cluster
+
+
+def send(cluster, kind, job, value=None, rank=None, **data):
+    data |= {"launch": "7", "attempt": 1}
+    cluster.signal(kind, job=job, node="n1", value=value, rank=rank, source="processes", data=data)
+
+
+def start(cluster, job, *gpus):
+    send(cluster, "job", job, 1, slots=[["n1", 0]], synchronous=False, owner={"user": "ada"})
+    if uuids := [f"GPU-n1-{gpu}" for gpu in gpus]:
+        send(cluster, "rank_gpus", job, uuids=[[0, uuids[0]]], others=uuids[1:])
+
+
+def lose_gpu(cluster, gpu):
+    cluster.signal("xid", node="n1", gpu=gpu, value=79)
+    cluster.run(3)
+
+
+def orders(cluster):
+    done = (action for action in cluster.actions() if not action.refusal)
+    return {f"{action.action} {action.job_key or action.node}" for action in done}
+
+
+def restarted(cluster):
+    return sorted(order[8:-2] for order in orders(cluster) if order.startswith("restart"))
+
+
+def report(cluster, state, **more):
+    job = ScheduledJob(state=state, launch="7", attempt=1, **more)
+    cluster.council.observe(SchedulerViews([SchedulerView(jobs={"a": job})]), cluster.now)
+    cluster.run(2)
+
+
+def state_of(cluster):
+    return cluster.council.state.jobs["a@7"].condition.state
+
+
+@pytest.mark.parametrize(
+    ("gpus", "ended"),
+    [
+        ({"a": [2], "b": [1]}, ["a"]),
+        ({"a": [2], "b": []}, ["a"]),
+        ({"a": [2], "b": [2]}, ["a", "b"]),
+        ({"a": [0, 2], "b": [1]}, ["a"]),
+        ({"a": [0], "b": [1]}, []),
+        ({"a": [], "b": []}, []),
+        ({"a": [0]}, []),
+        ({"a": []}, ["a"]),
+    ],
+)
+def test_a_broken_gpu_ends_only_the_jobs_that_use_it(cluster, gpus, ended):
+    for job, own in gpus.items():
+        start(cluster, job, *own)
+    lose_gpu(cluster, 2)
+    cluster.run(30)
+    assert restarted(cluster) == ended
+    removal = "quarantine n1" if ended == list(gpus) else "drain n1"  # the first stops all ranks
+    assert {order for order in orders(cluster) if order.endswith("n1")} == {removal}
+
+
+def test_jobs_with_unknown_gpus_are_named_and_the_one_that_fails_is_restarted(cluster):
+    start(cluster, "a")
+    start(cluster, "b")
+    lose_gpu(cluster, 2)
+    (incident,) = cluster.council.open.values()
+    assert "check whether a of ada, b of ada can still work" in incident.explanation
+    send(cluster, "process_exit", "b", 1, rank=0)
+    cluster.run(15)
+    assert restarted(cluster) == ["b"]
+
+
+def test_a_neighbour_stays_when_it_has_the_node_to_itself_until_its_own_gpu_fails(cluster):
+    start(cluster, "a", 2)
+    start(cluster, "b")
+    lose_gpu(cluster, 2)
+    send(cluster, "job", "a", 2, slots=[["n2", 0]])
+    cluster.run(200)
+    assert restarted(cluster) == ["a"] and "quarantine n1" not in orders(cluster)
+    start(cluster, "b", 1)
+    lose_gpu(cluster, 1)
+    assert restarted(cluster) == ["a", "b"]
+
+
+def test_two_gpus_that_fail_together_are_a_fault_of_the_whole_node(cluster):
+    start(cluster, "a", 2)
+    start(cluster, "b", 1)
+    lose_gpu(cluster, 2)
+    lose_gpu(cluster, 1)
+    assert restarted(cluster) == ["a", "b"]
+
+
+def test_a_job_trains_only_when_a_step_was_seen(cluster):
+    start(cluster, "a")
+    cluster.run(60)
+    assert state_of(cluster) == "running"
+    send(cluster, "step", "a", 5, rank=0)
+    cluster.run(3)
+    assert state_of(cluster) == "training"
+
+
+@pytest.mark.parametrize("end", ["cancelled", "completed", "gone"])
+def test_a_job_whose_exits_were_lost_ends_by_its_scheduler_and_is_hit_no_more(cluster, end):
+    start(cluster, "a")
+    cluster.run(2)
+    report(cluster, end)
+    lose_gpu(cluster, 0)
+    assert (state_of(cluster), restarted(cluster)) == ("finished", [])
+
+
+def test_a_failed_program_does_not_end_a_job_that_its_scheduler_still_runs(cluster):
+    start(cluster, "a")
+    send(cluster, "process_exit", "a", 1, rank=0)
+    report(cluster, "running")
+    cluster.run(90)
+    assert (state_of(cluster), cluster.council.open) == ("running", {})
+    stored = encode_state(cluster.council.state)
+    assert decode_state(stored).jobs == cluster.council.state.jobs
+    assert msgspec.json.decode(stored)["conditions"]["a"]["state"] == "failed"  # for release 0.4
+    report(cluster, "failed")
+    assert state_of(cluster) == "failed"
+
+
+def test_a_receivers_report_is_not_about_an_attempt_that_began_later(cluster):
+    reported_t = cluster.now
+    cluster.run(1)
+    start(cluster, "a")
+    report(cluster, "cancelled", reported_t=reported_t)
+    assert state_of(cluster) == "running"
+    report(cluster, "cancelled", reported_t=cluster.now)
+    assert state_of(cluster) == "finished"
+
+
+def test_the_conditions_of_state_5_move_into_the_records():
+    condition = {"state": "queued", "launch": "7", "reason_code": "queued"}
+    old = {"version": 5, "jobs": {"a@7": {"attempt": 3}}, "conditions": {"a": condition}}
+    (record,) = decode_state(msgspec.json.encode(old)).jobs.values()
+    assert (record.attempt, record.condition.state) == (3, "queued")
+
+
+@pytest.mark.parametrize("has_fault", [True, False])
+def test_a_job_whose_other_ranks_wait_is_down_if_a_fault_has_killed_one(cluster, has_fault):
+    send(cluster, "job", "a", 1, slots=[["n1", 0], ["n2", 0]], synchronous=False)
+    if has_fault:
+        lose_gpu(cluster, 0)
+    send(cluster, "process_exit", "a", 1, rank=0)
+    cluster.run(15)
+    assert ("a@7" in cluster.council.state.outages) is has_fault
