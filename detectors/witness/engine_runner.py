@@ -14,6 +14,7 @@ import msgspec
 import structlog
 
 from detectors.core.cluster.stored_votes import to_stored
+from detectors.core.cluster.table_quotas import job_capacity
 from detectors.ledger.protocol import (
     Control,
     Ledger,
@@ -66,6 +67,7 @@ class EngineLike(Protocol):
 
     def key_of(self, signal: Signal) -> str: ...
     def has_job(self, key: str) -> bool: ...
+    def job_count(self) -> int: ...
     def epoch_of(self, report: Signal) -> int: ...
 
     def unusual_heartbeats(self, beats: list[Heartbeat], now: float) -> Iterator[Heartbeat]: ...
@@ -133,6 +135,7 @@ class EngineRunner:
         self._ports = ports
         self._assembler = JobAssembler()
         self._precedence = LauncherPrecedence(fleet.jobs)
+        self._assembler.capacity = self._precedence.capacity = job_capacity(fleet)
         self._job_signals: dict[str, Signal] = {}
         #: Job -> its epoch, unless that is 0; see `detectors.core.cluster.job_starts`.
         self._epochs: dict[str, int] = {}
@@ -331,6 +334,7 @@ class EngineRunner:
         """Give the engine a changed fleet. `change`: its difference to the one before."""
         now = self._clock.monotonic()
         self._fleet = fleet
+        self._assembler.capacity = self._precedence.capacity = job_capacity(fleet)
         self._journal.fleet_changed(fleet, change, now)
         if decisions := self._engine.set_fleet(fleet, now):
             self._add_decisions(decisions, now, of_signal=False)
@@ -417,11 +421,13 @@ class EngineRunner:
 
     def _observe_job(self, whole: Signal, now: float) -> None:
         signal = self._precedence.filter(whole)
+        count = self._engine.job_count()
         if signal is None or not self._observe(signal, now):
             return
         if not self._engine.has_job(key := reported_key(signal)):
             return
-        others = [] if key in self.jobs else list(self.jobs)
+        has_made_way = key not in self.jobs and self._engine.job_count() <= count
+        others = list(self.jobs) if has_made_way else []
         self._remember_job(key, signal)
         for other in others:
             if not self._engine.has_job(other):

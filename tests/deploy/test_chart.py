@@ -177,7 +177,10 @@ def test_chart_grants_the_rights_of_the_plain_manifests() -> None:
 
     plain = list(yaml.safe_load_all((ROOT / "deploy/kubernetes/rbac.yaml").read_text()))
     read_nodes = {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list", "watch"]}
-    assert rules(render(ALL)) == rules(plain) | {json.dumps(read_nodes, sort_keys=True)}
+    least = rules(render(ALL | {"jobs": ALL["jobs"] | {"readAllNamespaces": False}}))
+    assert least == rules(plain) | {json.dumps(read_nodes, sort_keys=True)}
+    more = map(json.loads, rules(render(ALL)) - least)
+    assert {verb for rule in more for verb in rule["verbs"]} == {"get", "list", "watch"}
 
 
 def test_chart_grants_rights_for_other_kinds_of_jobs() -> None:

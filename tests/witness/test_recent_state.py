@@ -99,7 +99,8 @@ def test_jobs_events_and_readings_are_bounded(
         state.on_signal(Signal(t=1.0, kind="gpu_state", node=f"stranger{number}", gpu=0))
         state.on_signal(Signal(t=1.0, kind="heartbeat", node=f"stranger{number}"))
         state.on_heartbeat(f"stranger{number}")
-    assert len(state.jobs) == 5 and len(state.watch("n1")) == 3 and state.heard == {}
+    assert len(state.jobs) == 2 * 3, "two for each GPU of the fleet"
+    assert len(state.watch("n1")) == 3 and state.heard == {}
 
 
 def test_keeps_the_readings_of_a_watched_node_beyond_the_limit(

@@ -62,6 +62,9 @@ class FakeEngine:
     def has_job(self, key: str) -> bool:
         return True
 
+    def job_count(self) -> int:
+        return 0
+
     def epoch_of(self, report: Signal) -> int:
         return 0
 

@@ -25,7 +25,7 @@ from detectors.core.cluster.job_starts import (
     has_later_fence,
     incarnation_of,
 )
-from detectors.core.cluster.table_quotas import eviction_candidates
+from detectors.core.cluster.table_quotas import eviction_candidates, job_capacity
 from detectors.core.cluster.topology import Topology, topology_of
 from detectors.core.cluster.window import NEVER, Median
 from outrider.config.policy import Policy
@@ -68,7 +68,7 @@ STARTING_OVER_SECONDS = 60.0
 INDIRECT_SOURCES: Final = frozenset({"logs", "trainer"})
 #: Sources that report a job by its running ranks.
 RANK_SOURCES: Final = frozenset({"processes", "agent"})
-#: Jobs kept at once; ended ones are dropped first, and then the smallest.
+#: Jobs kept at once, or more in a large fleet. Ended ones are dropped first, then the smallest.
 JOBS_MAX = 1024
 
 #: Jobs of one node whose ranks' GPUs are kept.
@@ -582,6 +582,7 @@ class ClusterState:
 
     def _index_nodes(self, fleet: Fleet) -> None:
         self.fleet = fleet
+        self._capacity = job_capacity(fleet)
         self.nodes = [node.node for node in fleet.nodes]
         self.row = {name: row for row, name in enumerate(self.nodes)}
         self.node.update(zip(self.nodes, fleet.nodes, strict=True))
@@ -863,7 +864,7 @@ class ClusterState:
     def _make_room(self) -> None:
         while len(self.replaced) > JOBS_MAX:
             del self.replaced[next(iter(self.replaced))]
-        if len(self.jobs) >= JOBS_MAX:
+        if len(self.jobs) >= max(JOBS_MAX, self._capacity):
             keys = eviction_candidates({key: job.reporter for key, job in self.jobs.items()})
             states = [self.jobs[key] for key in keys]
             ended = [state for state in states if state.ended or state.is_inactive]

@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Hashable, Mapping
 from typing import Final, TypeVar
 
+from outrider.fleet import Fleet
+
 #: A node with more than this part of a full table loses its own entries first.
 LARGE_SHARE: Final = 1 / 16
 #: Entries that one node may add to a table that is half full.
@@ -42,3 +44,8 @@ class TableReserve:
         if len(added) < RESERVED_ENTRIES:
             added.add(key)
         return key in added
+
+
+def job_capacity(fleet: Fleet) -> int:
+    """Return how many jobs a fleet can have: one on each GPU, and one that has ended there."""
+    return 2 * sum(node.gpus for node in fleet.nodes)

@@ -101,6 +101,10 @@ class Engine:
         """Return whether a job is known, and neither over nor replaced."""
         return key in self.cluster.jobs
 
+    def job_count(self) -> int:
+        """Return how many jobs are known."""
+        return len(self.cluster.jobs)
+
     def epoch_of(self, report: Signal) -> int:
         """Return the epoch of a `job` signal, before it is observed; see `job_starts`."""
         _, payload, _ = validate(report)

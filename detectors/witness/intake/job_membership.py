@@ -18,7 +18,7 @@ from detectors.witness.intake.job_descriptions import MEMBERS_MAX, WORLD_MAX, Sl
 from outrider.fleet import Job
 from outrider.signals import JobPayload, Signal, reported_key, validate
 
-#: Jobs remembered; the one reported least recently is dropped first.
+#: Jobs remembered, or the `capacity` of a large fleet. The one reported least recently goes first.
 JOBS_MAX = 1024
 ATTEMPT_MAX = 1 << 30
 #: How often an unchanged job is published again, seconds; its nodes report as often.
@@ -125,6 +125,7 @@ class JobAssembler:
     """Turns reports of single nodes into signals of whole jobs."""
 
     def __init__(self) -> None:
+        self.capacity = 0
         self._jobs: OrderedDict[str, _Membership] = OrderedDict()
 
     @property
@@ -167,7 +168,7 @@ class JobAssembler:
             counts_on = job is not None and job.total and "base" in signal.data
             floor = job.attempt + 1 if job is not None and counts_on else 0
             job = self._jobs[key] = _Membership(world, start, floor, signal.node)
-            while len(self._jobs) > JOBS_MAX:
+            while len(self._jobs) > max(JOBS_MAX, self.capacity):
                 reporters = {name: job.reporter for name, job in self._jobs.items()}
                 del self._jobs[eviction_candidates(reporters)[0]]
         self._jobs.move_to_end(key)
@@ -271,6 +272,7 @@ class LauncherPrecedence:
     """
 
     def __init__(self, jobs: Iterable[Job]) -> None:
+        self.capacity = 0
         #: Job -> the attempt that was described last.
         self._starts = OrderedDict((job.key, job.attempt) for job in jobs)
         self._reporters: dict[str, str | None] = {}
@@ -295,7 +297,7 @@ class LauncherPrecedence:
                 self._starts[job] = attempt
                 self._reporters[job] = signal.node
             self._starts.move_to_end(job)
-            while len(self._starts) > JOBS_MAX:
+            while len(self._starts) > max(JOBS_MAX, self.capacity):
                 reporters = {name: self._reporters.get(name) for name in self._starts}
                 self.forget(eviction_candidates(reporters)[0])
         return signal

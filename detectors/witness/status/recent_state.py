@@ -10,11 +10,12 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 import msgspec
 
 from detectors.core.cluster.state import RANK_SOURCES
-from detectors.core.cluster.table_quotas import eviction_candidates
+from detectors.core.cluster.table_quotas import eviction_candidates, job_capacity
 from detectors.ledger.views import JobStatus, read_view
 from detectors.witness.intake.job_descriptions import Slots
 from detectors.witness.status.chart_data import (
@@ -35,7 +36,7 @@ from outrider.system.clock import Clock
 
 #: Steps kept of one job: enough for a plot as wide as a screen; older ones are thinned out.
 POINTS_MAX = 2_000
-#: Jobs kept; the one without news for the longest time is dropped first.
+#: Jobs kept, or more in a large fleet, with fewer steps each. The longest silent one goes first.
 JOBS_MAX = 1024
 #: Events of all nodes together, about 1 kB each.
 EVENTS_MAX = 20_000
@@ -99,7 +100,7 @@ class JobEvent(msgspec.Struct, kw_only=True):
     count: int = 1
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True)
 class JobHistory:
     """Steps, starts and state of one job. Times are the witness's clock, seconds.
 
@@ -203,12 +204,15 @@ class RecentState:
     ) -> None:
         self._key_of = key_of
         self.fleet = fleet
+        self._capacity = job_capacity(fleet)
         self.started_t = clock.monotonic()
         self.heard: dict[str, float] = {}
         self.agentless: Mapping[str, Collection[str]] = {}
         self.jobs: OrderedDict[str, JobHistory] = OrderedDict()
         for job in fleet.jobs:
             self.jobs[job.key] = JobHistory(job.key, job.job, job.attempt, job.slots)
+        #: Name -> the job that was last listed by it.
+        self._named = WeakValueDictionary({job.job: job for job in self.jobs.values()})
         self.on_step: Callable[[JobHistory, StepPoint], None] = lambda history, point: None
         self._clock = clock
         #: Dropped for want of room: jobs for `pop_ended`, and when a running one was last.
@@ -233,6 +237,7 @@ class RecentState:
     def set_fleet(self, fleet: Fleet) -> None:
         """Take other nodes, and drop what is kept of those that have left."""
         self.fleet = fleet
+        self._capacity = job_capacity(fleet)
         before, self._known = self._known, frozenset(node.node for node in fleet.nodes)
         for node in before - self._known:
             self._readings_count -= len(self._readings.pop(node, ()))
@@ -333,8 +338,9 @@ class RecentState:
 
     def find(self, job: str) -> JobHistory | None:
         """Return the job that lists show by this word, or whose key it is."""
-        listed = (history for history in self.jobs.values() if history.job == job and history.slots)
-        return next(listed, self.jobs.get(job))
+        named = self._named.get(job)
+        is_listed = named and named.job == job and named.slots and self.jobs.get(named.key) is named
+        return named if is_listed else self.jobs.get(job)
 
     def pass_on_names(self, finished: Container[str]) -> None:
         """List another job by the name of one that its controller has as finished.
@@ -346,6 +352,7 @@ class RecentState:
         for history in (history for history in histories if history.key in finished):
             if heir := others.get(history.job):
                 heir.job, history.job = history.job, history.key
+                self._named[heir.job] = heir
 
     def drop(self, key: str) -> None:
         """Stop showing a job that has made way for another."""
@@ -477,7 +484,7 @@ class RecentState:
         key = self._key_of(signal)
         history = self.jobs.get(key)
         if history is None:
-            if len(self.jobs) >= JOBS_MAX:
+            if len(self.jobs) >= max(JOBS_MAX, self._capacity):
                 self._evict()
             history = self.jobs[key] = JobHistory(key, key, reporter=signal.node)
         self.jobs.move_to_end(key)
@@ -521,6 +528,7 @@ class RecentState:
             if holder.forgotten:
                 del self.jobs[holder.key]
         history.job = name
+        self._named[name] = history
         if before is not None and (name_of(before.key), before.user) == (name, history.user):
             history.points[:0], history.shed = before.points, before.shed
             history.events.extendleft(reversed(before.events))
@@ -606,8 +614,8 @@ class RecentState:
         history.phase = "train"
         history.points.append(StepPoint(wall, step, loss, finite(signal.data.get("step_s"))))
         self.on_step(history, history.points[-1])
-        if len(history.points) > POINTS_MAX:
-            half = POINTS_MAX // 2
+        if len(history.points) > min(POINTS_MAX, POINTS_MAX * JOBS_MAX // len(self.jobs)):
+            half = len(history.points) // 2
             history.points[:half] = history.points[:half:2]
             history.shed += half - half // 2
 
