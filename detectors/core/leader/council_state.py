@@ -191,7 +191,7 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
         decided_t, outcome_t: when it was decided, and when its `outcome` came.
         error: why it failed; `error_code`: the same as one word.
         causes: the incidents for which a restart of this attempt was ordered, now or before.
-        moves, shrinks, in_allocation: what the last order for this attempt does.
+        moves, shrinks, in_allocation, can_stay: what the last order for this attempt does.
         lacks_nodes: no scheduler had enough nodes for an order for this attempt.
         repeats: how often the same order was given before without effect.
     """
@@ -209,6 +209,7 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
     moves: tuple[Replace, ...] = ()
     shrinks: bool = False
     in_allocation: bool = False
+    can_stay: bool = False
     lacks_nodes: bool = False
     repeats: int = 0
 

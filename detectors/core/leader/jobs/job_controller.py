@@ -118,18 +118,21 @@ class JobController:
         return [
             state
             for key, state in sorted(self._store.cluster.jobs.items())
-            if key in found
-            or not self._is_steady(state)
-            or self.needs.planner.newest_restart(state)
-            or self._store.is_open_on(key)
-            or self.progress.is_starting(state)
+            if key in found or not self._is_steady(state)
             if not (state.is_inactive and self._is_final(state))
         ]
 
     def _is_steady(self, state: JobState) -> bool:
         """Return whether a job's record says that it trains or runs, and nothing says otherwise."""
-        condition = self._known.job(state.key).condition
+        record = self._known.job(state.key)
+        condition = record.condition
         if condition is None or condition.reason_code or condition.attempt != state.attempt:
+            return False
+        if (
+            record.restart_of(state.attempt)
+            or self._store.is_open_on(state.key)
+            or self.progress.is_starting(state)
+        ):
             return False
         is_training = condition.state is Lifecycle.TRAINING
         return is_training == self.progress.has_steps(state) and not self._has_left_nodes(state)

@@ -236,6 +236,7 @@ class JobOrders:
         restart.moves = target.replace
         restart.shrinks = bool(target.placement and target.placement.shrinks)
         restart.in_allocation = bool(target.placement and target.placement.in_allocation)
+        restart.can_stay = bool(target.placement and target.placement.can_stay)
         restart.repeats = before.repeats + 1 if before and is_repeated else 0
         self._known.incidents[action.incident].restarted[state.key] = state.attempt
         spares = self._nodes.spares

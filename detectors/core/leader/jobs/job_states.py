@@ -444,11 +444,14 @@ def _needs_an_order(facts: JobFacts) -> JobAssessment | None:
     if (order := facts.order) is None:
         return _ORDER
     differs = wanted.has_lost_spare if order.outcome == "done" else wanted.differs
-    # It was resumed, or has lost the allocation in which it waited for a node.
+    # It was resumed, or has lost the allocation in which it waited for a node. Only launchers can
+    # use an allocation whose ranks have stopped.
+    is_idle = facts.is_down and not facts.has_launchers and facts.scheduler_state == "running"
     waits_in_vain = (
         facts.scheduler_state in ("running", "pending", "failed")
         if order.error_code == "suspended"
-        else order.error_code == "no_spare" and facts.scheduler_state == "failed"
+        else order.error_code == "no_spare"
+        and (facts.scheduler_state == "failed" or (is_idle and order.can_stay))
     )
     is_due = waits_in_vain and facts.now >= order.outcome_t + REPEAT_SECONDS
     return _ORDER if differs or is_due or is_repeat_due(facts) else None

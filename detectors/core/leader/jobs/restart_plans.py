@@ -187,6 +187,7 @@ class RestartPlanner:
             )
             only_suspects = has_launchers and unusable.isdisjoint(moves)
             only_vacated = (vacated & unusable & allocation) - unfit - rows.keys()
+            can_go_on = has_launchers or state.key not in self._known.outages
             placement = Placement(
                 moves={node: spare for node, spare in moves.items() if spare},
                 avoided=tuple(sorted((unusable & allocation) - quarantined)),
@@ -196,7 +197,7 @@ class RestartPlanner:
                 shrinks=shrinks,
                 has_launchers=has_launchers and (not gives_up or self._lacks_pods(state)),
                 can_stay=not in_allocation
-                and (may_shrink or is_planned(incident) or only_suspects),
+                and (may_shrink or (is_planned(incident) and can_go_on) or only_suspects),
                 failures=self.failure_count(state.key),
                 graceful=is_planned(incident),
                 attempt_fence=state.described.fence
