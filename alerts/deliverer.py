@@ -131,6 +131,16 @@ class ActionPause:
         controls = await self._ledger.controls(_NO_JOBS)
         self.is_on = any(control.kind == "pause" for control in controls)
 
+    async def wait(self, seconds: float) -> None:
+        """Wait between two steps of an order: for so long, and then until no pause holds."""
+        while True:
+            await asyncio.sleep(seconds)
+            with contextlib.suppress(LedgerError):  # no pause can begin or end without the ledger
+                await self.refresh()
+            if not self.is_on:
+                return
+            seconds = STANDBY_SECONDS
+
     def holds(self, row: OutboxRow) -> bool:
         """Return whether the row may not be sent now."""
         return self.is_on and row.type in PAUSED_TYPES and not row.dry_run
@@ -315,6 +325,7 @@ class Deliverer:
                     group.create_task(self.node_checks.run(self._may_send))
                 for sender in self.senders:
                     if isinstance(sender, SchedulerSender):
+                        sender.wait = self.pause.wait
                         group.create_task(self._follow_scheduler(sender.scheduler))
                 await self._deliver_forever()
         except ExceptionGroup as errors:

@@ -6,7 +6,9 @@ changes nothing, and one that was already carried out succeeds. The contract tes
 `tests/alerts/test_schedulers.py` apply to every scheduler.
 """
 
-from collections.abc import Collection, Iterable
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Final, Literal, Protocol, runtime_checkable
@@ -134,6 +136,27 @@ class Scheduler(Protocol):
         ...
 
 
+#: Takes the next step of a restart. Returns its result, or the seconds to wait before the next.
+RestartStep = Callable[[], Awaitable[Done | float]]
+#: Waits for at least so many seconds.
+StepPause = Callable[[float], Awaitable[None]]
+
+
+@runtime_checkable
+class SteppedRestarts(Protocol):
+    """A scheduler that leaves the waits of a restart to its caller. This is optional."""
+
+    def restart_steps(self, order: Data) -> AbstractContextManager[RestartStep]: ...
+
+
+async def take_steps(scheduler: SteppedRestarts, order: Data, wait: StepPause) -> Done:
+    """Carry out a restart. `wait` is called between any two steps."""
+    with scheduler.restart_steps(order) as step:
+        while not isinstance(result := await step(), Done):
+            await wait(result)
+    return result
+
+
 @runtime_checkable
 class JobReader(Protocol):
     """A scheduler that can also report what has become of a job. This is optional."""
@@ -195,6 +218,8 @@ class SchedulerSender:
         self.types = types or TYPES
         self.attempts_max = attempts_max
         self.scheduler = scheduler
+        #: Called between the steps of a restart. The deliverer also waits there during a pause.
+        self.wait: StepPause = asyncio.sleep
         self._check = check
 
     async def open(self) -> None:
@@ -213,7 +238,10 @@ class SchedulerSender:
         if is_restart and (refusal := await refuse_unfit_spares(self._check, message.data)):
             return refusal
         try:
-            done = await carry_out(self.scheduler, message)
+            if is_restart and isinstance(self.scheduler, SteppedRestarts):
+                done = await take_steps(self.scheduler, message.data, self.wait)
+            else:
+                done = await carry_out(self.scheduler, message)
         except SchedulerError as error:
             return Attempt(
                 outcome="retry" if error.again else "refused",

@@ -12,10 +12,12 @@ it belongs to the same submission, and sets `OUTRIDER_ATTEMPT` to `$((SLURM_REST
 """
 
 import asyncio
+import contextlib
 import re
 import time
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Set
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Set
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -24,10 +26,12 @@ import msgspec
 from alerts.schedulers.base import (
     Done,
     NodeState,
+    RestartStep,
     SchedulerError,
     order_job,
     order_node,
     still_needed,
+    take_steps,
 )
 from alerts.schedulers.drain_reason import read_fence, reason_text
 from alerts.schedulers.ranks import (
@@ -88,6 +92,44 @@ _OUT: Final = frozenset(
 _SILENT: Final = frozenset({"NOT_RESPONDING", "NO_RESPOND"})
 
 
+@dataclass(slots=True, eq=False)
+class _Requeue:
+    """How far one order has come. Each step reads the job again: a pause may lie between two.
+
+    Attributes:
+        waited: the pauses so far within `step`, seconds.
+        restarts: the job's count when the order was checked, and later when the job was placed.
+        nodes: of each slot; `required`, `excluded`: what Slurm is asked for.
+        earlier_result: the order was carried out before, and only its start is still watched.
+    """
+
+    order: Data
+    step: Callable[["_Requeue"], Awaitable[Done | float]]
+    waited: float = 0.0
+    number: int = 0
+    restarts: int = 0
+    nodes: list[str] = field(default_factory=list)
+    required: list[str] = field(default_factory=list)
+    excluded: set[str] = field(default_factory=set)
+    problem: str = ""
+    has_run: bool = False
+    earlier_result: Done | None = None
+
+    def go_to(
+        self, step: Callable[["_Requeue"], Awaitable[Done | float]], pause: float = 0.0
+    ) -> float:
+        """Choose the next step, and return the pause before it."""
+        self.step = step
+        self.waited = pause
+        return pause
+
+    def again(self) -> float:
+        """Return the pause before the same step is taken again. It grows."""
+        pause = min(max(POLL_SECONDS, self.waited / 5), 10 * POLL_SECONDS)
+        self.waited += pause
+        return pause
+
+
 class SlurmScheduler:
     """See `alerts.schedulers.base.Scheduler`.
 
@@ -113,8 +155,7 @@ class SlurmScheduler:
         self._folder = Path(target.rank_map_dir)
         #: Job -> when its placement was last saved.
         self._saved_t: dict[str, float] = {}
-        #: Job and fence of each restart that is being carried out.
-        self._under_way: list[tuple[int, int]] = []
+        self._under_way: list[_Requeue] = []
         #: Held from the last look for a later order until a job is released.
         self._releasing = asyncio.Lock()
 
@@ -167,7 +208,7 @@ class SlurmScheduler:
         Slurm changes the lists only of a pending job, so a pre-emption queues a job with those of
         its last restart.
         """
-        is_ordered = any(job.job_id == ordered for ordered, _ in self._under_way)
+        is_ordered = any(job.job_id == requeue.number for requeue in self._under_way)
         if is_ordered or not (_is_released(job) and _is_passed_over(job)):
             return None
         users = _excluded_by_user(job)
@@ -211,7 +252,22 @@ class SlurmScheduler:
         return Done(status="done", note=f"{node.name} is in service again")
 
     async def restart(self, order: Data) -> Done:
+        return await take_steps(self, order, self._sleep)
+
+    @contextlib.contextmanager
+    def restart_steps(self, order: Data) -> Iterator[RestartStep]:
         order = msgspec.structs.replace(order, launch=order.launch and job_id_of(order.launch))
+        requeue = _Requeue(order, self._check_order)
+        # Two nodes that fail together cause two orders; the later one replaces both nodes.
+        self._under_way.append(requeue)
+        try:
+            yield lambda: requeue.step(requeue)
+        finally:
+            self._under_way.remove(requeue)
+
+    async def _check_order(self, requeue: _Requeue) -> Done | float:
+        """Find the job, and what is left to do for it. This step changes nothing."""
+        order = requeue.order
         job = await self._find_job(order_job(order), order)
         if job is None or (order.launch == str(job.job_id) and job.states & ENDED):
             state = "+".join(sorted(job.states)) if job is not None else "forgotten by Slurm"
@@ -220,23 +276,24 @@ class SlurmScheduler:
             reason = f"{order.job} runs as user {order.user}, who did not submit job {job.job_id}"
             raise SchedulerError(reason, "foreign_job", again=False)
         if (done := _already_done(job, order)) is not None:
-            if done.status == "already" and "PENDING" in job.states:
-                await self._watch_start(job, order)
-            return done
+            if done.status != "already" or "PENDING" not in job.states:
+                return done
+            requeue.number = job.job_id
+            requeue.earlier_result = done
+            return requeue.go_to(self._check_start, POLL_SECONDS)
         if _is_elsewhere(job, order) and not self._has_run_there(job, order):
             reason = f"job {job.job_id} has none of the nodes on which {order.job} ran"
             if job.states & RUNNING and job.restarts >= (order.attempt or 1):
                 return Done(status="old_attempt", note=reason)  # Slurm has moved it by itself
             raise SchedulerError(reason, "foreign_job", again=False)
-        # Two nodes that fail together cause two orders; the later one replaces both nodes.
-        entry = (job.job_id, order.fence)
-        self._under_way.append(entry)
-        try:
-            async with self._releasing:  # an earlier order may have released the job since
-                job = await self._api.job(job.job_id)
-            return await self._requeue(job, order)
-        finally:
-            self._under_way.remove(entry)
+        requeue.number = job.job_id
+        async with self._releasing:  # an earlier order may have released the job since
+            job = await self._api.job(job.job_id)
+        _check_can_be_requeued(job)
+        requeue.restarts = job.restarts
+        requeue.nodes, requeue.problem = self._next_slots(job, order)
+        await self._check_nodes(job, order)
+        return requeue.go_to(self._end_attempt)
 
     def _has_run_there(self, job: SlurmJob, order: Data) -> bool:
         """Return whether the rank map ties a job to an order whose nodes it no longer has.
@@ -252,43 +309,77 @@ class SlurmScheduler:
             return False
         return saved.fence > 0 or not set(saved.nodes).isdisjoint(nodes_before(order))
 
-    async def _requeue(self, job: SlurmJob, order: Data) -> Done:
-        _check_can_be_requeued(job)
-        nodes, problem = self._next_slots(job, order)
-        await self._check_nodes(job, order)
-        if job.states & RUNNING:
+    async def _end_attempt(self, requeue: _Requeue) -> Done | float:
+        """Bring the job into the queue and hold it there, until its steps have ended."""
+        job = await self._api.job(requeue.number)
+        if "RUNNING" in job.states and job.restarts > requeue.restarts:
+            return _moved_on(job)
+        # COMPLETING hides that a person has cancelled the job, and a requeue would undo that.
+        may_be_over = not _is_requeued(job) and job.states & {"COMPLETING", *ENDED}
+        if not (may_be_over or (_is_requeued(job) and job.held)):
+            if done := self._if_superseded(job, requeue.order):
+                return done
+            _check_can_be_requeued(job)
             job = await self._hold(job)  # has no effect if the job has ended since it was read
-        if "COMPLETING" in job.states and not _is_requeued(job):
-            # This state hides that a person cancelled the job, and a requeue would undo that.
-            job = await self._wait_ended(job, order)
-        if not job.states & ENDED and not (_is_requeued(job) and job.held):
-            job = await self._hold(job)
-        job = await self._wait_ended(job, order)
-        if job.states & ENDED and "PENDING" not in job.states:
-            return Done(status="job_over", note=f"job {job.job_id} has ended meanwhile")
-        superseded = Done(status="old_fence", note=f"a later order restarts job {job.job_id}")
-        if self._has_later_order(job, order):
-            return superseded
-        attempt = job.restarts + 1
+        if "COMPLETING" not in job.states and job.states & {"PENDING", *ENDED}:
+            return requeue.go_to(self._place)
+        if requeue.waited >= STEPS_END_SECONDS:
+            await self._set_silent_nodes_down(requeue.order)
+        if requeue.waited >= self._target.settle_seconds:  # the next delivery continues from here
+            reason = f"job {job.job_id} is still {'+'.join(sorted(job.states))}"
+            raise SchedulerError(reason, "busy", again=True)
+        return requeue.again()
+
+    async def _place(self, requeue: _Requeue) -> Done | float:
+        """Write the rank map, and ask for the order's nodes."""
+        order = requeue.order
+        job = await self._api.job(requeue.number)
+        if done := self._if_overtaken(job, order):
+            return done
+        requeue.restarts = job.restarts
         # Open slots keep their former node in the rank map, until Slurm has chosen.
-        left = order.suspects().union(item.from_ for item in order.replace if item.to is None)
-        ranks = make_map(order_job(order), attempt, order.fence, nodes, str(job.job_id))
+        vacant = order.suspects().union(item.from_ for item in order.replace if item.to is None)
+        self._write_map(requeue, requeue.nodes, is_final=vacant.isdisjoint(requeue.nodes))
+        requeue.required = [node for node in dict.fromkeys(requeue.nodes) if node not in vacant]
+        users = _excluded_by_user(job)
+        left = order.suspects().union(item.from_ for item in order.replace)
+        requeue.excluded = await self._not_drained(left - set(requeue.required) - users)
+        await self._api.update(
+            f"JobId={job.reference}",
+            f"ReqNodeList={','.join(requeue.required)}",
+            _exclusion(users | requeue.excluded),
+            f"Comment={_comment(job, requeue, 'placed')}",
+        )
+        return requeue.go_to(self._let_start, CREDENTIAL_SECONDS)
+
+    async def _let_start(self, requeue: _Requeue) -> Done | float:
+        """Release the job, unless that is left to a later order."""
+        async with self._releasing:
+            job = await self._api.job(requeue.number)
+            if done := self._if_overtaken(job, requeue.order):
+                return done
+            await self._release(job, f"Comment={_comment(job, requeue, 'released')}")
+        return requeue.go_to(self._check_start, POLL_SECONDS)
+
+    def _write_map(self, requeue: _Requeue, nodes: list[str], *, is_final: bool = True) -> None:
+        order = requeue.order
         if nodes:
-            write_map(self._folder, ranks, is_final=left.isdisjoint(nodes))
-        if not await self._start(job, order, [node for node in nodes if node not in left]):
-            return superseded
-        nodes = _placed_on(nodes, await self._watch_start(job, order))
-        if nodes:
-            write_map(self._folder, make_map(ranks.job, attempt, order.fence, nodes, ranks.launch))
-        placement = ",".join(nodes) or "nodes that Slurm chooses"
-        note = f"job {job.job_id} starts attempt {attempt} on {placement}{problem}"
-        return Done(
-            status="done", note=note, detail=ResultDetail(attempt=attempt, nodes=tuple(nodes))
+            ranks = make_map(
+                order_job(order), requeue.restarts + 1, order.fence, nodes, str(requeue.number)
+            )
+            write_map(self._folder, ranks, is_final=is_final)
+
+    def _if_overtaken(self, job: SlurmJob, order: Data) -> Done | None:
+        """Return the result if a later order or a person has taken over a job that was held."""
+        return self._if_superseded(job, order) or (
+            None if "PENDING" in job.states else _moved_on(job)
         )
 
-    def _has_later_order(self, job: SlurmJob, order: Data) -> bool:
-        fences = [fence for number, fence in self._under_way if number == job.job_id]
-        return max([read_fence(job.comment) or 0, *fences]) > order.fence
+    def _if_superseded(self, job: SlurmJob, order: Data) -> Done | None:
+        fences = [other.order.fence for other in self._under_way if other.number == job.job_id]
+        if max([read_fence(job.comment) or 0, *fences]) > order.fence:
+            return Done(status="old_fence", note=f"a later order restarts job {job.job_id}")
+        return None
 
     async def _save_rank_maps(self, order: Data) -> str:
         """Save the placement of the jobs that a drain concerns, before Slurm requeues them.
@@ -454,21 +545,6 @@ class SlurmScheduler:
                 await self._api.command("hold", number)
         return await self._api.job(job.job_id)
 
-    async def _wait_ended(self, job: SlurmJob, order: Data) -> SlurmJob:
-        """Wait until the steps of the old attempt have ended; set lost nodes DOWN if they hang.
-
-        Raises:
-            SchedulerError: they did not end in time; the next attempt continues from here.
-        """
-        async for waited, now in self._follow(job, self._target.settle_seconds):
-            if "COMPLETING" not in now.states and now.states & {"PENDING", *ENDED, *FAILED}:
-                return now
-            if waited >= STEPS_END_SECONDS:
-                await self._set_silent_nodes_down(order)
-            job = now
-        reason = f"job {job.job_id} is still {'+'.join(sorted(job.states))}"
-        raise SchedulerError(reason, "busy", again=True)
-
     async def _set_silent_nodes_down(self, order: Data) -> None:
         """Let a job leave the faulty nodes that will never report the end of its steps.
 
@@ -480,39 +556,6 @@ class SlurmScheduler:
             if "DOWN" not in node.states and (is_lost or node.states & _SILENT):
                 reason = node.reason or reason_text(order)
                 await self._api.update(f"NodeName={node.name}", "State=DOWN", f"Reason={reason}")
-
-    async def _follow(self, job: SlurmJob, seconds: float) -> AsyncIterator[tuple[float, SlurmJob]]:
-        """Yield a job as it is given and then ever more rarely, each time with the wait so far."""
-        waited = 0.0
-        yield waited, job
-        while waited < seconds:
-            pause = min(max(POLL_SECONDS, waited / 5), 10 * POLL_SECONDS)
-            await self._sleep(pause)
-            waited += pause
-            yield waited, await self._api.job(job.job_id)
-
-    async def _start(self, job: SlurmJob, order: Data, nodes: list[str]) -> bool:
-        """Ask for these nodes and release the job; False: that is left to a later order.
-
-        The comment is written before each step, so that a repeat continues where this call ended.
-        """
-        name = f"JobId={job.reference}"
-        required = ",".join(dict.fromkeys(nodes))
-        users = _excluded_by_user(job)
-        left = order.suspects().union(item.from_ for item in order.replace)
-        ours = await self._not_drained(left - set(nodes) - users)
-        await self._api.update(
-            name,
-            f"ReqNodeList={required}",
-            _exclusion(users | ours),
-            f"Comment={_comment(job, order, 'placed', ours, nodes)}",
-        )
-        await self._sleep(CREDENTIAL_SECONDS)  # while it is held: once released it may start
-        async with self._releasing:
-            if self._has_later_order(job, order):
-                return False
-            await self._release(job, f"Comment={_comment(job, order, 'released', ours, nodes)}")
-        return True
 
     async def _not_drained(self, names: set[str]) -> set[str]:
         """Return the nodes that need an exclusion. A drained one would keep it after its repair."""
@@ -530,49 +573,50 @@ class SlurmScheduler:
             if changes:
                 await self._api.update(name, *changes)  # it has started already
 
-    async def _watch_start(self, job: SlurmJob, order: Data) -> tuple[str, ...]:
-        """Watch the job until it runs, and return its nodes; none if they are not known.
+    async def _check_start(self, requeue: _Requeue) -> Done | float:
+        """See whether the job runs, and let it have more nodes the longer it waits.
 
         Raises:
-            SchedulerError: it stays in the queue; or its nodes refused it, and the next attempt
+            SchedulerError: it stays in the queue; or its nodes refused it, and the next delivery
                 requeues it again.
         """
-        number = job.job_id
-        seconds = max(3 * POLL_SECONDS, self._target.start_seconds)
-        has_run = False
-        async for waited, now in self._follow(job, seconds):
-            if not waited:
-                continue  # as it was before its release
-            job = now
-            if job.states & FAILED:
-                reason = f"job {number} did not start: {'+'.join(sorted(job.states))}"
-                raise SchedulerError(reason, "busy", again=True)
-            if job.states & ENDED:
-                reason = f"job {number} has ended meanwhile: {'+'.join(sorted(job.states))}"
-                raise SchedulerError(reason, "job_over", again=False)
-            if read_fence(job.comment) != order.fence:
-                return ()
-            if has_run and "RUNNING" in job.states:  # nodes refuse a job within milliseconds
-                return job.nodes
-            has_run = "RUNNING" in job.states
-            if waited >= seconds / 3 and _is_passed_over(job):
-                # It gives up the nodes that it asked for first, and takes suspects last: the one
-                # on which it has just failed after all others.
-                kept = set(job.excluded)
-                is_late = waited >= seconds * 2 / 3
-                if is_late or not job.required:
-                    never = _never_taken(job, order)
-                    left = {item.from_ for item in order.replace}
-                    has_others = not order.suspects() <= left
-                    kept = never | (kept & left) if has_others and not is_late else never
-                if _has_our_pins(job) or job.held or kept != set(job.excluded):
-                    await self._take_any_nodes(job, kept)
+        order = requeue.order
+        number = requeue.number
+        job = await self._api.job(number)
+        if job.states & FAILED:
+            reason = f"job {number} did not start: {'+'.join(sorted(job.states))}"
+            raise SchedulerError(reason, "busy", again=True)
+        if job.states & ENDED:
+            reason = f"job {number} has ended meanwhile: {'+'.join(sorted(job.states))}"
+            raise SchedulerError(reason, "job_over", again=False)
+        if read_fence(job.comment) != order.fence:
+            return self._started(requeue, ())
+        if requeue.has_run and "RUNNING" in job.states:  # nodes refuse a job within milliseconds
+            return self._started(requeue, job.nodes)
+        requeue.has_run = "RUNNING" in job.states
+        share = requeue.waited / max(3 * POLL_SECONDS, self._target.start_seconds)
+        if share >= 1 / 3 and _is_passed_over(job):
+            kept = _still_excluded(job, order, is_late=share >= 2 / 3)
+            if _has_our_pins(job) or job.held or kept != set(job.excluded):
+                await self._take_any_nodes(job, kept)
+        if share < 1:
+            return requeue.again()
         if "PENDING" not in job.states:
-            return ()  # its nodes are booting, or it was requeued again
+            return self._started(requeue, ())  # its nodes are booting, or it was requeued again
         if job.held and (kept := _never_taken(job, order)) != set(job.excluded):
             await self._api.update(f"JobId={job.reference}", _exclusion(kept))
         reason = f"job {number} waits in the queue for any nodes: {job.reason or 'no reason given'}"
         raise SchedulerError(reason, "pending", again=False)
+
+    def _started(self, requeue: _Requeue, allocation: tuple[str, ...]) -> Done:
+        """Write where the ranks are, if that is known, and return the result."""
+        nodes = _placed_on(requeue.nodes, allocation)
+        self._write_map(requeue, nodes)
+        attempt = requeue.restarts + 1
+        placement = ",".join(nodes) or "nodes that Slurm chooses"
+        note = f"job {requeue.number} starts attempt {attempt} on {placement}{requeue.problem}"
+        detail = ResultDetail(attempt=attempt, nodes=tuple(nodes))
+        return requeue.earlier_result or Done(status="done", note=note, detail=detail)
 
     async def _take_any_nodes(self, job: SlurmJob, excluded: Set[str]) -> None:
         """Let a job that waits have any nodes but the excluded ones."""
@@ -599,6 +643,25 @@ def _check_can_be_requeued(job: SlurmJob) -> None:
     if job_state(job.states) is None:
         reason = f"job {job.job_id} has the unknown state {'+'.join(sorted(job.states))}"
         raise SchedulerError(reason, "strange_answer", again=True)
+
+
+def _moved_on(job: SlurmJob) -> Done:
+    if job.states & ENDED:
+        return Done(status="job_over", note=f"job {job.job_id} has ended meanwhile")
+    return Done(status="old_attempt", note=f"job {job.job_id} was started meanwhile")
+
+
+def _still_excluded(job: SlurmJob, order: Data, *, is_late: bool) -> set[str]:
+    """Return the nodes that a waiting job still avoids.
+
+    It gives up the nodes that it asked for first, and takes suspects last: the one on which it has
+    just failed after all others.
+    """
+    if job.required and not is_late:
+        return set(job.excluded)
+    left = {item.from_ for item in order.replace}
+    avoids_left = not (is_late or order.suspects() <= left)
+    return _never_taken(job, order) | (left.intersection(job.excluded) if avoids_left else set())
 
 
 def _exclusion(nodes: Set[str]) -> str:
@@ -715,15 +778,13 @@ _COMMENT: Final = re.compile(
 )
 
 
-def _comment(
-    job: SlurmJob, order: Data, stage: str, excluded: set[str], required: list[str]
-) -> str:
+def _comment(job: SlurmJob, requeue: _Requeue, stage: str) -> str:
     """Return a job's comment: fence, Outrider's lists of nodes, stage, and the user's text."""
     before = _COMMENT.fullmatch(job.comment)
     own = before["own"] if before else job.comment
-    without = f"without={','.join(sorted(excluded))} " if excluded else ""
-    text = f"outrider fence={order.fence} incident={order.incident} {without}"
-    text += _pins(required) + stage
+    without = f"without={','.join(sorted(requeue.excluded))} " if requeue.excluded else ""
+    text = f"outrider fence={requeue.order.fence} incident={requeue.order.incident} {without}"
+    text += _pins(requeue.required) + stage
     return f"{text}; {own}" if own else text
 
 

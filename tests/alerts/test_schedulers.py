@@ -8,13 +8,14 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 from aiohttp.test_utils import TestServer
 from kube_fake import TOKEN, Kube
 
+from alerts.deliverer import ActionPause
 from alerts.schedulers.base import Scheduler, SchedulerError, SchedulerSender, still_needed
 from alerts.schedulers.drain_reason import read_fence, reason_text
 from alerts.schedulers.hosts import HostsScheduler
@@ -39,6 +40,7 @@ from alerts.schedulers.slurm_api import (
     parse_node,
 )
 from alerts.webhook_schema import Data
+from detectors.ledger.protocol import LedgerError
 from outrider.config.alerts import SpareCheck
 from outrider.config.targets import HostsTarget, KubernetesTarget, SlurmTarget
 from outrider.incidents import Replace
@@ -1060,3 +1062,27 @@ async def test_a_preempted_job_loses_only_the_pins_of_its_restart_and_never_by_a
     assert await scheduler.unpin("j1", "7") is is_ours
     assert bool(world.asked) is not is_ours
     assert not await scheduler.unpin("j1", "7")  # whoever requires these nodes now
+
+
+@pytest.mark.parametrize("steps", [2, 3])
+@pytest.mark.parametrize(
+    ("state", "status"), [("RUNNING", "old_attempt"), ("CANCELLED", "job_over")]
+)
+async def test_what_a_person_does_between_two_steps_of_a_restart_stays(
+    tmp_path, steps, state, status
+):
+    world = FakeSlurm(tmp_path)
+    scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
+    with scheduler.restart_steps(RESTART) as step:
+        for _ in range(steps):
+            await step()
+        assert world.one.held
+        changed = world.one = replace(world.one, states=frozenset({state}), held=False)
+        assert ((await step()).status, world.one) == (status, changed)
+
+
+async def test_the_next_step_waits_for_the_end_of_a_pause(monkeypatch):
+    monkeypatch.setattr("alerts.deliverer.STANDBY_SECONDS", 0.0)
+    controls = AsyncMock(side_effect=[[Mock(kind="pause")], LedgerError("down"), []])
+    await ActionPause(Mock(controls=controls)).wait(0.0)
+    assert controls.await_count == 3
