@@ -99,7 +99,7 @@ async def run_kill_loop(
         for number in range(kills + 1):
             before = len(receiver.got)
             fork_server.stdin.write(b"\n")
-            pid = int(await fork_server.stdout.readline())
+            pid = int(await asyncio.wait_for(fork_server.stdout.readline(), 120))
             if number < kills:
                 await _put_chain(leader, number, outcome)
                 # Counted in requests, so that a slow machine kills deliverers at work too.
@@ -110,7 +110,7 @@ async def run_kill_loop(
             else:
                 await _finish(leader, receiver, outcome)
                 os.kill(pid, signal.SIGTERM)
-            assert await fork_server.stdout.readline() == b"ended\n"
+            assert await asyncio.wait_for(fork_server.stdout.readline(), 120) == b"ended\n"
             await _confirm_snapshots(leader)
             if (holder := await leader.ledger.holder("deliverer")) is not None:
                 await leader.ledger.resign(
