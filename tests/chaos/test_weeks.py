@@ -22,7 +22,7 @@ from drills.chaos.judge import Judge
 from drills.chaos.models import kubernetes_model, launchers
 from drills.chaos.run import play_virtual
 from drills.chaos.story import shrink
-from drills.chaos.weeks import make_own_week, make_week
+from drills.chaos.weeks import make_own_week, make_plain_week, make_week
 from outrider.launcher.coordinator import Coordinator, JobPlan
 from outrider.node_conditions import NodeCondition, Removal, ServiceState
 from outrider.recovery.failure_record import FailureRecord
@@ -359,3 +359,7 @@ def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
     story = make_own_week(62)
     needed = {story.events[1], story.events[4]}
     assert set(shrink(story, lambda shorter: needed <= set(shorter.events)).events) == needed
+
+
+def test_a_job_without_the_sdk_comes_back_after_a_fault_during_its_move(tmp_path):
+    assert play_virtual(make_plain_week(900017), tmp_path).violations == []

@@ -89,7 +89,7 @@ export const zh = {
   "restarting": "重启中",
   "queued": "排队中",
   "suspended": "已挂起",
-  "training": "训练中", "starting": "启动中", "stalled": "停滞", "saving": "保存中", "waiting": "等待中", "finishing": "收尾中", "finished": "已完成",
+  "training": "训练中", "running": "运行中", "starting": "启动中", "stalled": "停滞", "saving": "保存中", "waiting": "等待中", "finishing": "收尾中", "finished": "已完成",
   "broken": "故障", "no new jobs": "不接新作业",
   "share": "占比",
   "since": "起始时间",
