@@ -200,7 +200,12 @@ class SchedulerWatch:
             if record.condition and record.condition.state in _STEADY and key not in troubled
         }
         await self._check_steady_jobs(steady.keys(), now)
-        asked = troubled | {key: steady[key] for key in sorted(self._missing)}
+        # Steps outweigh a scheduler that has never listed their job: the id may mean another.
+        asked = troubled | {
+            key: steady[key]
+            for key in sorted(self._missing)
+            if key in self._listed or steady[key].state is not Lifecycle.TRAINING
+        }
         self._asked_t = {key: t for key, t in self._asked_t.items() if key in council.jobs}
 
         def urgency(key: str) -> tuple[bool, bool, int, float]:

@@ -77,7 +77,7 @@ def print_status(status: StatusView) -> None:
         why = f": {pause.reason}" if pause.reason else ""
         console.print(Text(plain(f"paused by {pause.who or 'an operator'}{since}{why}")))
     if status.jobs:
-        console.print(_training_text(TrainingTotals.of(status.jobs.values())))
+        console.print(_training_text(list(status.jobs.values())))
     witnesses = Table("witness", "up", "leader", box=None)
     for name, seen in status.witnesses.items():
         up = {True: "yes", False: "no", None: "unknown"}[seen.up]
@@ -180,12 +180,16 @@ def _print_whole(line: Text) -> None:
     Terminal().print(line, soft_wrap=True)
 
 
-def _training_text(training: TrainingTotals) -> Text:
+def _training_text(jobs: Sequence[JobStatus]) -> Text:
+    unreported = sum(job.lifecycle == "running" for job in jobs)
+    training = TrainingTotals.of(job for job in jobs if job.lifecycle != "running")
     text = "training: " + (
         f"{counted(training.jobs_running, 'job')} on {counted(training.gpus_running, 'GPU')}"
         if training.jobs_running
         else "no job"
     )
+    if unreported:
+        text += f"; {counted(unreported, 'job')} running without reported steps"
     if training.jobs_idle:
         text += (
             f"; {counted(training.gpus_idle, 'GPU')} idle in {counted(training.jobs_idle, 'job')}"

@@ -203,6 +203,11 @@ async def test_an_error_about_one_job_stays_with_that_job(code, state):
     assert (found["j@0"].problem, found["j@1"].state) == ("no", state)
 
 
+async def test_a_job_that_trains_is_not_ended_for_another_with_its_id():
+    reader = watch.SchedulerWatch(None, ListingScheduler({"0": "cancelled"}), 0.0)
+    assert await reader._read_jobs(records(1, state="training"), 0.0) == {}
+
+
 async def test_every_job_in_trouble_gets_its_turn():
     scheduler = ListingScheduler({})
     reader = watch.SchedulerWatch(None, scheduler, 0.0)

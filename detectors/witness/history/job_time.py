@@ -194,6 +194,13 @@ class JobTime:
         """Return whether a job has an account with steps, its own or those of one before it."""
         return job in self.accounts and self.accounts[job].step >= 0
 
+    def may_continue_a_run(self, job: str) -> bool:
+        """Return whether a job has no steps yet, and another of its name has."""
+        if self.has_steps(job):
+            return False
+        name = name_of(job)
+        return any(other.job == name and other.step >= 0 for other in self.accounts.values())
+
     def pass_on(self, jobs: Mapping[str, JobNow]) -> None:
         """Give the account of each run that has stopped to a job that has begun since."""
         stopped = {

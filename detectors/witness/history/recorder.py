@@ -167,7 +167,7 @@ class HistoryRecorder:
     def _on_step(self, history: JobHistory, point: StepPoint) -> None:
         if history.slots:
             self._follow_clock()
-            if not self.time.has_steps(history.key):
+            if self.time.may_continue_a_run(history.key):
                 self.time.pass_on(self._jobs_now())
             now = self._job_now(history)
             self.time.add_step(history.key, now, point.wall, point.step, point.step_s)
