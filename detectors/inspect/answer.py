@@ -1,10 +1,11 @@
 """The result of `inspect`, from which all its outputs and its exit status are made."""
 
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import NamedTuple
 
 from detectors.inspect.file_batch import FileBatch
-from detectors.inspect.findings import Finding, strongest_first
+from detectors.inspect.findings import CountedError, Finding, strongest_first
 from detectors.inspect.input.kinds import program_report, reason_for_uncertainty
 from detectors.inspect.kernel.program_xids import is_open_gpu_error
 from outrider.errors import InputError
@@ -17,13 +18,25 @@ class FilesVerdict(NamedTuple):
     abstention: InputError | None
 
 
+class RunOutcome(StrEnum):
+    """What has become of a run. A log that only stops looks like that of a running job."""
+
+    ENDED_WELL = "ended well"
+    RUNNING = "running, as far as its log goes"
+    FAILED = "failed"
+    STOPPED = "stopped on request"
+    UNKNOWN = "not known"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobOutcome:
     """What one job's logs show. `batches` has one entry for each attempt."""
 
     name: str
     verdict: FilesVerdict
-    has_finished: bool
+    #: Of its newest attempt, and the errors that have not ended that.
+    outcome: RunOutcome
+    survived: list[CountedError]
     batches: list[FileBatch]
 
     @property

@@ -379,7 +379,12 @@ def _parts(rows: Any, file: str) -> list[InventoryPart]:
                 where = f"inventory.{number}.{key}"
                 raise InputError("must be a text or a number", file=file, key=where)
         pci = str(row.get("pci") or "")
-        shown = {key: row[key] for key in known if row.get(key) is not None}
+        shown: JsonObject = {key: str(row[key]) for key in known if row.get(key) is not None}
+        if (index := shown.get("index")) is not None:
+            if not (index.isdecimal() and len(index) <= 4):
+                where = f"inventory.{number}.index"
+                raise InputError("must be a number from 0 to 9999", file=file, key=where)
+            shown["index"] = int(index)
         parts.append(
             InventoryPart(
                 **shown,

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -48,6 +48,13 @@ class EvidenceLine:
         """Return the public JSON object."""
         shown: JsonObject = {"line": self.line, "text": self.text[:TEXT_MAX]}
         return shown if self.file is None else shown | {"file": self.file}
+
+
+class CountedError(NamedTuple):
+    """How often a log has an error. Without a `first` line, it stands for several others."""
+
+    first: EvidenceLine | None
+    times: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -60,7 +60,7 @@ def analyze_flight_records(
     unread = damaged - latest.keys() | {None for dump_file in dumps if dump_file.dump.rank is None}
     progress, groups = _read_groups(latest)
     waits = find_waits(progress, groups, len(latest))
-    head = head_of(waits)
+    head = _past_waiting_ranks(head_of(waits), waits)
     if head is None:
         waits = _without_matched_transfers(waits, latest)
     if not waits:
@@ -77,7 +77,22 @@ def analyze_flight_records(
         return [_desync(head, waits, latest, context)]
     if head.missing:
         return [_without_dump(head, waits, latest, context)]
-    return [_blame(head, waits, latest, context)]
+    found = _blame(head, waits, latest, context)
+    members = {rank for instances in groups.values() for ranks in instances for rank in ranks}
+    if missing := sorted(members - latest.keys()):
+        why = f"{found.explanation} There is no dump of {list_ranks(missing)}."
+        found = replace(found, explanation=why)
+    return [found]
+
+
+def _past_waiting_ranks(head: Head | None, waits: list[CollectiveWait]) -> Head | None:
+    """Follow the chain to the ranks without a dump, if the late ranks wait for those."""
+    if head is None or head.desync or head.missing or head.stuck:
+        return head
+    late = set(head.ranks)
+    own = [wait for wait in waits if wait.unknown and not wait.absent and late & set(wait.waiting)]
+    is_waiting = late <= {rank for wait in own for rank in wait.waiting}
+    return (head_of(own) if is_waiting else None) or head
 
 
 def _newest(dumps: Iterable[DumpFile]) -> tuple[dict[int, DumpFile], bool]:

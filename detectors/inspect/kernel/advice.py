@@ -43,6 +43,20 @@ def _by_entry(
     return None
 
 
+def after_useless_reboots(found: Finding, boots: int) -> Finding:
+    """Say that a fault has occurred in several boots, and advise no further reset."""
+    why = f"{found.explanation.rstrip('.')}. It has occurred in {boots} boots."
+    lasting = [step for step in found.next_steps if step.startswith(_RECURRENCE_ADVICE_PREFIXES)]
+    if found.repair not in ("reboot_node", "reset_gpu") or not lasting:
+        return replace(found, explanation=why)
+    advice = lasting[0].partition(", ")[2] or lasting[0]
+    steps = (
+        advice[:1].upper() + advice[1:],
+        *(step for step in found.next_steps if step != lasting[0]),
+    )
+    return replace(found, explanation=why, repair="investigate", next_steps=steps)
+
+
 def _with_lasting_repair(found: Finding) -> Finding:
     """Add what to do if a reset does not last, after the first commands."""
     known = FAULTS[found.fault]

@@ -1,6 +1,6 @@
 """Analyze kernel logs (kind `kmsg`): ring buffer or journal text, of one machine or of many."""
 
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -19,8 +19,10 @@ from detectors.inspect.input.unread import Unread
 from detectors.inspect.kernel.advice import with_advice
 from detectors.inspect.kernel.boots import (
     Boots,
+    all_starts,
     outer_stamps,
     report_date,
+    unannounced_starts,
     without_explained_reboots,
 )
 from detectors.inspect.kernel.gpu_faults import (
@@ -68,6 +70,8 @@ _FORMS: Final = 10_000
 _FORMS_IN_ALL: Final = 200_000
 #: Syslog gives the first lines of a boot nearly the same time.
 _BOOT_LINES_SECONDS: Final = 60.0
+#: Unannounced boots of a file that are told apart, and lines of an event that are dated by them.
+_BOOTS_MAX: Final = 50
 #: Lines that show when a log begins, and in which direction it runs.
 _FIRST_LINES: Final = 100
 #: Events below which the kernel prints where it was.
@@ -100,6 +104,8 @@ class _Machine:
     #: Whether the lines are of a bug report, which quotes one boot from several logs.
     is_report: bool = False
     report_date: Stamp | None = None
+    #: The first lines of boots that only an uptime or a heading shows.
+    starts: Sequence[EvidenceLine] = ()
     #: The files that have its lines.
     sources: set[Source] = field(default_factory=set)
     #: Whether they are a few chosen lines, which do not show how often something happens.
@@ -175,9 +181,11 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
         is_chosen = isinstance(source, Source) and is_excerpt(source)
         times = _first_times(source)
         host = None
+        starts: deque[EvidenceLine] = deque(maxlen=_BOOTS_MAX)
         known = new_filter(context.messages)
         for number, block in source.numbered_blocks():
             has_pcie = False
+            starts += unannounced_starts(block, number, source.file, is_report=is_report)
             labels.begin_block(number, block)
             # A short text was chosen by somebody who misses these links.
             by_design = set() if is_chosen else set(lines_without_bridge(block, number))
@@ -226,6 +234,11 @@ def analyze_kernel_logs(sources: Sequence[Source], context: Context) -> FileBatc
             ]
             if len(machines) == 1 and has_pcie:
                 next(iter(machines.values())).gpus |= gpu_addresses(block)
+        of_file = (
+            [found for found in machines.values() if source in found.sources] if starts else []
+        )
+        if len(of_file) == 1 and not of_file[0].is_newest_first:  # or uptimes cannot be compared
+            of_file[0].starts = [*of_file[0].starts, *starts]
     is_one_report = len(sources) == 1 and is_report  # its headings name logs, not machines
     for note in labels.notes(is_node_known=context.node is not None or is_one_report):
         sources[0].note(note)
@@ -268,7 +281,9 @@ def _analyze_machine(node: str | None, machine: _Machine, context: Context) -> l
     starts = [line for signal, line in signals if signal.data.get("event") == "boot"]
     is_in_order = not (machine.is_report or machine.is_newest_first)
     ends = [end for source in machine.sources for end in outer_stamps(source)]
-    boots = Boots(starts, machine.report_date, ends, is_in_order=is_in_order)
+    boots = Boots(
+        all_starts(starts, machine.starts), machine.report_date, ends, is_in_order=is_in_order
+    )
     found = [
         _with_detail(found, machine, context)
         for period in _split_report(signals, boots)
@@ -305,13 +320,17 @@ def _by_boot(
     findings: list[Finding], boots: Boots, machine: _Machine, context: Context
 ) -> list[Finding]:
     """Mark the findings whose events have not occurred since the newest boot."""
-    repeated = {
-        line: machine.newest.get(_event_key(signal), line) for signal, line in machine.signals
-    }
-    findings = [
-        boots.mark_age(found, [repeated.get(line, line) for line in found.evidence], context)
-        for found in findings
-    ]
+    keys = {line: _event_key(signal) for signal, line in machine.signals}
+    alike: dict[str, list[EvidenceLine]] = defaultdict(list)
+    for line, key in keys.items():
+        alike[key].append(line)
+
+    def repeats(found: Finding) -> list[EvidenceLine]:
+        own = {keys[line] for line in found.evidence if line in keys}
+        newest = [machine.newest[key] for key in own if key in machine.newest]
+        return newest + [line for key in own for line in alike[key][:_BOOTS_MAX]]
+
+    findings = [boots.mark_age(found, repeats(found), context) for found in findings]
     return without_explained_reboots(findings, context)
 
 

@@ -4,14 +4,16 @@ The rules see all boots, because a reboot clears some faults and not others.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import Final
 
+from detectors.core.rules.network.port_links import BOOT_SECONDS
 from detectors.inspect.context import Context
 from detectors.inspect.findings import EvidenceLine, Finding
 from detectors.inspect.input.sources import Source
+from detectors.inspect.kernel.advice import after_useless_reboots
 from detectors.inspect.ranking import drop, lower
 from outrider.parsers.text.prefixes import Stamp, seconds_between, stamp
 
@@ -21,6 +23,54 @@ _OUTER_LINES: Final = 5
 _STAMP_CHARS: Final = 36
 #: As date(1) prints it. The time zone before the year is left out.
 _REPORT_DATE: Final = re.compile(r"^Date: (.{8,40}?\d:\d\d:\d\d)(?: \S+){0,2}?( \d{4})?\s*$", re.M)
+_UPTIME: Final = re.compile(rb"\[ {0,4}(\d{1,10})\.\d{6}\]")
+_EARLY_UPTIME: Final = re.compile(rb"\[   {0,2}(\d{1,3})\.\d{6}\]")
+#: A bug report's heading above the driver's lines of one boot.
+_JOURNAL_HEADING: Final = re.compile(rb"journalctl -b -?\d{1,3}:\s*\n(?=\S)")
+#: `Linux version` is among the first lines of a boot.
+_BANNER_LINES: Final = 20
+
+
+def unannounced_starts(
+    block: bytes, first: int, file: str | None, *, is_report: bool
+) -> Iterator[EvidenceLine]:
+    """Yield the lines that follow a boot's heading, or at which the uptime starts again."""
+    offsets = [match.end() for match in _JOURNAL_HEADING.finditer(block)] if is_report else []
+    counted = 0
+    for offset in offsets or _uptime_resets(block):
+        first += block.count(b"\n", counted, offset)
+        counted = offset
+        text = block[offset : offset + 200].partition(b"\n")[0].decode("utf-8", "replace")
+        if not is_report or stamp(text[:_STAMP_CHARS]):  # its logs are in no order
+            yield EvidenceLine(line=first, text=text, file=file)
+
+
+def _uptime_resets(block: bytes) -> Iterator[int]:
+    for match in _EARLY_UPTIME.finditer(block):
+        if int(match[1]) < BOOT_SECONDS and (end := block.rfind(b"\n", 0, match.start())) > 0:
+            above = _UPTIME.search(block, block.rfind(b"\n", 0, end) + 1, end)
+            if above and int(above[1]) > int(match[1]) + BOOT_SECONDS:
+                yield end + 1
+
+
+def all_starts(
+    banners: list[EvidenceLine], unannounced: Sequence[EvidenceLine]
+) -> list[EvidenceLine]:
+    """Return the first line of each boot, once. `banners`: the lines `Linux version`."""
+
+    def is_same(line: EvidenceLine, banner: EvidenceLine) -> bool:
+        if (seconds := seconds_between(stamp(line.text), stamp(banner.text))) is not None:
+            return abs(seconds) < BOOT_SECONDS
+        is_dated = stamp(line.text) is not None
+        return (
+            not is_dated
+            and line.file == banner.file
+            and 0 <= banner.line - line.line < _BANNER_LINES
+        )
+
+    return banners + [
+        line for line in unannounced if not any(is_same(line, banner) for banner in banners)
+    ]
 
 
 def report_date(head: str) -> Stamp | None:
@@ -60,6 +110,9 @@ class Boots:
         self._ends = [date] if date else ends
         self._has_whole_dmesg = date is not None and not all(stamp(line.text) for line in starts)
         self._is_in_order = is_in_order
+        dated = [line for line in self._starts if stamp(line.text)]
+        if date and not all(map(self.is_before_dmesg, dated)):
+            self._starts = dated  # the present boot is among them
 
     def mark_age(
         self, found: Finding, repeats: Sequence[EvidenceLine], context: Context
@@ -67,7 +120,7 @@ class Boots:
         """Return a finding, marked with its age if it is of an earlier boot or day.
 
         Args:
-            repeats: the last lines of the same events as its evidence.
+            repeats: lines of the same events, with the last ones, as its evidence.
         """
         lines = {*found.evidence, *repeats}
         later = [
@@ -75,6 +128,10 @@ class Boots:
         ]
         if not lines:
             return found
+        hit = {sum(self._follows(start, line) for start in self._starts) for line in lines}
+        is_recurring = len(hit) > 1 and found.needs_operator and found.fault != "node.reboot"
+        if is_recurring:
+            found = after_useless_reboots(found, len(hit))
         ends = [*self._ends, *(stamp(start.text) for start in later)]
         age_seconds = min(
             max([0.0, *(seconds_between(stamp(line.text), end) or 0.0 for end in ends)])
@@ -88,7 +145,7 @@ class Boots:
         age = f"{len(later)} boot{'s' * (len(later) > 1)}"
         if days:
             age += f" and at least {days} day{'s' * (days > 1)}"
-        if found.response == "restart" and (days or len(later) > 1):
+        if found.response == "restart" and (days or len(later) > 1 or is_recurring):
             found = lower(found, "drain", "the job of that boot has long ended", context)
         why = f"{found.explanation.rstrip('.')}. That was {age} before {end}."
         return replace(found, explanation=why).with_data(earlier=f"{age} ago")

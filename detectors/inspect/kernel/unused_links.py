@@ -30,13 +30,15 @@ def lines_without_bridge(block: bytes, first: int) -> Iterator[int]:
 def without_unused_ports(
     signals: Iterable[tuple[Signal, EvidenceLine]],
 ) -> Iterator[tuple[Signal, EvidenceLine]]:
-    """Leave out further reports of a port that has been down since a boot that the log shows.
+    """Leave out further reports of a port that has been down since the boot.
 
     Drivers repeat them whenever the interface is opened, such as after a suspend.
     """
-    boot_t = float("-inf")
+    boot_t = 0.0  # where uptimes begin
     is_unused: dict[str, bool] = {}
+    has_boot = False
     for signal, line in signals:
+        has_boot |= signal.data.get("event") == "boot" or 0 < signal.t < BOOT_SECONDS
         if signal.data.get("event") == "boot":
             boot_t = signal.t
             is_unused.clear()
@@ -45,5 +47,5 @@ def without_unused_ports(
                 is_unused[signal.nic] = False
             elif is_unused.get(signal.nic):
                 continue
-            is_unused.setdefault(signal.nic, 0 <= signal.t - boot_t <= BOOT_SECONDS)
+            is_unused.setdefault(signal.nic, has_boot and 0 <= signal.t - boot_t <= BOOT_SECONDS)
         yield signal, line

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from detectors.inspect.answer import JobOutcome, is_unhealthy
+from detectors.inspect.answer import JobOutcome, RunOutcome, is_unhealthy
 from detectors.inspect.findings import strongest_first
 from outrider.host_names import HostNames
 
@@ -53,7 +53,6 @@ def outcome_of(job: JobOutcome) -> str:
         return f"{problem.title} ({problem.fault}, {problem.response})"
     if job.verdict.abstention is not None:
         return f"unknown: {job.verdict.abstention}"
-    if job.has_finished:
+    if job.outcome is RunOutcome.ENDED_WELL:
         return "finished"
-    is_stopped = any(found.fault == "job.planned_stop" for found in findings)
-    return "stopped on request" if is_stopped else "no failure in its log"
+    return job.outcome if job.outcome is RunOutcome.STOPPED else "no failure in its log"

@@ -5,11 +5,12 @@ from typing import Final
 
 import click
 
-from detectors.inspect.answer import Answer
+from detectors.inspect.answer import Answer, JobOutcome, RunOutcome
 from detectors.inspect.findings import Finding
 from detectors.inspect.kernel.program_xids import is_open_gpu_error
 from detectors.inspect.output.jobs_table import jobs_table, outcome_of
 from outrider.catalogue import FAULTS
+from outrider.cli.plurals import counted
 from outrider.node_conditions import REPAIRS
 from outrider.shell_commands import fill_in, outrider_command
 from outrider.signals import Subject
@@ -19,6 +20,7 @@ _COLOURS: Final = {"restart": "red", "drain": "red", "page": "yellow", "watch": 
 #: Lines of evidence and next steps that are printed; the JSON output has all lines that are kept.
 _LINES_SHOWN: Final = 3
 _STEPS_SHOWN: Final = 3
+_SURVIVED_SHOWN: Final = 5
 #: Files for which a caveat about the answer is printed.
 _CAVEATS_SHOWN: Final = 5
 #: Control characters of a log must not reach the terminal.
@@ -45,6 +47,10 @@ def print_answer(answer: Answer, *, show_all: bool) -> None:
             click.echo(on_one_line(f"The newest run: {outcome_of(answer.jobs[0])}."))
         print_harmless([found for found in answer.findings if not found.data.earlier])
     _print_findings(shown)
+    for job in answer.jobs:
+        _print_survived(job, f"job {job.name}" if answer.jobs[1:] else "the run", show_all=show_all)
+    if len(answer.jobs) == 1 and answer.jobs[0].outcome is not RunOutcome.UNKNOWN:
+        click.echo(f"Outcome: {answer.jobs[0].outcome}.")
     if len(answer.jobs) > 1:
         for line in jobs_table(answer.jobs):
             click.echo(on_one_line(line.translate(_CONTROL)))
@@ -57,6 +63,21 @@ def print_answer(answer: Answer, *, show_all: bool) -> None:
     if len(caveats) > _CAVEATS_SHOWN:
         more = len(caveats) - _CAVEATS_SHOWN
         click.echo(f"outrider: note: the same holds for {more} more files", err=True)
+
+
+def _print_survived(job: JobOutcome, name: str, *, show_all: bool) -> None:
+    if not job.survived:
+        return
+    click.echo(on_one_line(f"Errors that {name} survived:".translate(_CONTROL)))
+    rest = sum(error.times for error in job.survived)
+    for line, times in job.survived[: None if show_all else _SURVIVED_SHOWN]:
+        if line is not None:
+            text = f"{line.location}  {line.text[:200]}".translate(_CONTROL)
+            _print_field(counted(times, "time"), text, dim=True)
+            rest -= times
+    if rest:
+        _print_field("", f".. {rest} more{'' if show_all else ': --all'}", dim=True)
+    click.echo()
 
 
 def _print_findings(findings: list[Finding]) -> None:

@@ -30,7 +30,6 @@ from detectors.inspect.train_log.records import (
     LogRecord,
     TrainingLog,
     last_lines,
-    rank_of_file,
 )
 from outrider.catalogue import Culprit, Repair
 from outrider.parsers.training.nccl_rules import IB_STATUS, LOCAL_PROTECTION, RETRIES_EXCEEDED
@@ -184,13 +183,11 @@ def _collective_waits(
         for name in names
     }
     found = find_waits(progress, groups, len(progress))
-    printed = {event.record.rank for event in waits}
-    filed = {rank for source in log.sources if (rank := rank_of_file(source.name)) is not None}
-    # Files may be named after local ranks, which are not the ones that their lines name.
-    ranks = set(context.ranks) or (filed if printed <= filed else set())
+    printed = set(records)
+    ranks = log.members(printed, context)
     silent = sorted(ranks - printed)
     if silent and len(printed) >= len(ranks) * PRINTED_PART_MIN:
-        waiting = tuple(sorted(rank for rank in printed if rank is not None))
+        waiting = tuple(sorted(printed))
         found.append(
             CollectiveWait(group="the job", number=0, op="", waiting=waiting, unknown=tuple(silent))
         )
@@ -301,6 +298,9 @@ def _no_suspect(
         1
     } and not log.metrics.has_steps()
     inside = f" They waited in {operations.most_common(1)[0][0]}." if operations else ""
+    printed = {event.record.rank for event in waits if event.record.rank is not None}
+    if printed and (silent := log.silent_ranks(printed, context)):
+        inside += f" These logs have no time-out of {list_ranks(silent)}."
     name = "first_collective_timed_out" if is_first else "collective_timed_out"
     return outcome_finding(name, context.job_subject, evidence, context, inside)
 

@@ -264,11 +264,15 @@ def _survived(
     causes = [event for event in trouble if cause_strength(event) > CauseStrength.OWN_EXIT]
     if not causes:
         return None
-    cause = cause_finding(first_cause(causes), episode, log, context)
+    first = first_cause(causes)
+    # Errors that a run survives are not each other's consequences.
+    repeats = {id(event) for event in causes if event is not first and event.is_program_error}
+    own = [event for event in episode.records if id(event) not in repeats]
+    cause = cause_finding(first, replace(episode, records=own), log, context)
     why = f"{cause.explanation} The job went on all the same."
     if cause.fault in ("storage.full", "job.snapshot_failed"):  # the next save fails too
         return replace(cause, response="page", explanation=why)
-    if ends_its_process(first_cause(causes)) and log.ends_soon_after(episode):
+    if ends_its_process(first) and log.ends_soon_after(episode):
         late = "No process survives that, so the last steps were printed late or by another one."
         return replace(cause, explanation=f"{cause.explanation} {late}")
     if (

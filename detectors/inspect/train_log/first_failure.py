@@ -1,9 +1,10 @@
 """The stage `work back`: give every failure the same evidence, whichever entry explains it.
 
 That is the last exception of its chain or the signal, the innermost frames outside the runtime, and
-the error lines just above.
+the error lines just above. A process that died without a reason also gets its last lines.
 """
 
+import re
 from dataclasses import replace
 from itertools import islice
 from typing import Final
@@ -32,6 +33,9 @@ _QUOTED_CHARS_MAX: Final = 200
 _ERRORS_SHOWN: Final = 3
 #: Lines above and below the report of a death in which its stack is looked for.
 _STACK_LINES_MAX: Final = 300
+_PID: Final = re.compile(r"\bpid(?:\(s\))?[:= ]{1,2}(\d{1,9})", re.IGNORECASE)
+#: Frames of a native or a Python stack.
+_FRAME: Final = re.compile(r'@ +(?:0x|\.\.\.)|frame #|File "|Extension modules|most recent call')
 #: Kinds of records that report how a process died, and not why.
 _DEATHS: Final = frozenset({"segfault", "loader_killed", "loader_exited", "killed", *EXITS})
 
@@ -50,10 +54,14 @@ def work_back(found: Finding, log: TrainingLog) -> Finding:
         found = _with_traceback(found, chain)
     found = _with_stack(found, death, source, log, lacks_reason=lacks_reason)
     errors = _errors_above(death, found.subject, source, log)
+    own = _lines_of_process(death, found.subject, source, log) if lacks_reason else []
+    if not any(line in own for line in errors):
+        errors = _unknown_errors(own, log) or errors
     if errors and lacks_reason:
-        found = _led_by(errors, found)
+        is_own = errors[0] in own or _is_printed_by(errors[0], found.subject)
+        found = _led_by(errors, found, is_own=is_own and found.fault == "job.rank_exit")
     warning = _warning_above(death, source, log) if lacks_reason else []
-    lines = (*errors, *warning, chain[-1].evidence() if chain else death)
+    lines = (*errors, *warning, *own[-_ERRORS_SHOWN:], chain[-1].evidence() if chain else death)
     evidence = dict.fromkeys((*found.evidence[: EVIDENCE_MAX - len(lines)], *lines))
     return replace(found, evidence=tuple(evidence), failure=replace(found.failure, lines=lines))
 
@@ -133,6 +141,38 @@ def _errors_above(
     return list(islice(of_process, _ERRORS_SHOWN))[::-1] or nearby[:_ERRORS_SHOWN]
 
 
+def _lines_of_process(
+    death: EvidenceLine, process: Subject, source: Source, log: TrainingLog
+) -> list[EvidenceLine]:
+    """Return what a dead process printed after the last step; its launcher may copy that late."""
+    pids = _PID.findall(death.text)
+    progress = min(log.last_progress_in(source), death.line)
+    lines: list[EvidenceLine] = []
+    for number, text in source.last_lines():
+        if number <= progress or len(lines) >= _STACK_LINES_MAX:
+            break
+        printer = origin(text)
+        is_on_node = None in (printer.node, process.node) or printer.node == process.node
+        has_pid = str(printer.pid) in pids[-1:] and is_on_node
+        has_rank = printer.rank is not None and printer.rank == process.rank
+        if (has_pid or has_rank) and number != death.line and not _FRAME.search(text):
+            lines.append(
+                EvidenceLine(line=number, text=text[:LINE_CHARS_MAX].strip(), file=source.file)
+            )
+    return lines[::-1]
+
+
+def _unknown_errors(lines: list[EvidenceLine], log: TrainingLog) -> list[EvidenceLine]:
+    """Return the errors among a process's last lines."""
+    return [
+        line
+        for line in lines[-LINES_AFTER_MAX:]
+        if is_own_failure(line.text)
+        and not reports_signal(line.text)
+        and parse_line(line.text, book=log.messages) is None
+    ][:_ERRORS_SHOWN]
+
+
 def _warning_above(death: EvidenceLine, source: Source, log: TrainingLog) -> list[EvidenceLine]:
     """Return the error directly above a death, if an entry calls it harmless.
 
@@ -147,9 +187,8 @@ def _warning_above(death: EvidenceLine, source: Source, log: TrainingLog) -> lis
     return []
 
 
-def _led_by(errors: list[EvidenceLine], found: Finding) -> Finding:
-    """Put the errors above a death before the usual reasons for it."""
-    is_own = _is_printed_by(errors[0], found.subject) and found.fault == "job.rank_exit"
+def _led_by(errors: list[EvidenceLine], found: Finding, *, is_own: bool) -> Finding:
+    """Put the errors around a death before the usual reasons for it."""
     # The usual reason for such a death is less specific than what the process itself has printed.
     why = f"{found.headline}." if is_own and found.decisive else found.explanation
     return replace(

@@ -4,19 +4,20 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from detectors.inspect.answer import FilesVerdict, JobOutcome
+from detectors.inspect.answer import FilesVerdict, JobOutcome, RunOutcome
 from detectors.inspect.context import Context
 from detectors.inspect.file_batch import FileBatch
-from detectors.inspect.findings import Finding
+from detectors.inspect.findings import CountedError, Finding
 from detectors.inspect.input.result_lines import continues_after
 from detectors.inspect.input.sources import Progress
 from detectors.inspect.ranking import lower, report
 from detectors.inspect.train_log.analysis import analyze_attempt
 from detectors.inspect.train_log.attempts import period_of
 from detectors.inspect.train_log.jobs import AttemptLog, JobLogs
+from detectors.inspect.train_log.late_errors import with_late_errors
 from detectors.inspect.train_log.loss_regressions import RunEnding
-from detectors.inspect.train_log.records import LATE_STEPS_MAX, TrainingLog
-from detectors.inspect.train_log.trouble import CONTEXT_LOST
+from detectors.inspect.train_log.records import FATAL, LATE_STEPS_MAX, WAITS, TrainingLog
+from detectors.inspect.train_log.trouble import CONTEXT_LOST, ends_its_process, has_continued
 from detectors.inspect.verdict import judge
 from outrider.parsers.text.prefixes import seconds_between
 
@@ -45,6 +46,10 @@ def judge_job(
         batch, log = analyze_attempt(attempt.sources, context, log)
         batches.append(batch)
     newest = judge([*beside, batches[-1]], context, is_kind_guessed=is_kind_guessed)
+    outcome = RunOutcome.UNKNOWN
+    if log is not None:
+        newest = with_late_errors(newest, log, context)
+        outcome = _decide(log, batches[-1].findings, newest)
     earlier = [
         found.with_data(earlier=_with_age(attempt, job.attempts[-1]))
         for attempt, batch in reversed(list(zip(job.attempts[:-1], batches, strict=False)))
@@ -52,14 +57,65 @@ def judge_job(
         if found.fault != "job.planned_stop"
     ]
     findings = _without_repetitions(newest.findings, earlier, context)
-    if log is not None and _has_trained(log, newest.findings):
+    if log is not None and _has_trained(log, outcome, newest.findings):
         findings = [_as_fixed(found, context) for found in findings]
     return JobOutcome(
         name=job.name,
         verdict=FilesVerdict(findings, newest.abstention),
-        has_finished=log is not None and log.end() is RunEnding.REACHED,
+        outcome=outcome,
+        survived=_survived(log, outcome) if log else [],
         batches=batches,
     )
+
+
+def _decide(log: TrainingLog, own: list[Finding], verdict: FilesVerdict) -> RunOutcome:
+    """Return a run's outcome. `own`: the findings of its logs alone."""
+    if any(found.needs_operator and _has_ended_run(found, log) for found in own):
+        return RunOutcome.FAILED
+    if verdict.abstention or any(found.data.unread_lines for found in verdict.findings):
+        return RunOutcome.UNKNOWN
+    if log.end() is RunEnding.REACHED:
+        return RunOutcome.ENDED_WELL
+    if any(found.fault == "job.planned_stop" for found in own):
+        return RunOutcome.STOPPED
+    is_running = bool(log.errors.late) and all(map(has_continued, log.episodes))
+    return RunOutcome.RUNNING if is_running else RunOutcome.UNKNOWN
+
+
+def _has_ended_run(found: Finding, log: TrainingLog) -> bool:
+    """Return whether a finding rests on a failure that no progress has followed."""
+    if found.fault.startswith(("job.loss", "job.straggler", "job.dataloader_stall")):
+        return any(
+            episode.counts.keys() & (FATAL | WAITS)
+            for episode in log.episodes[-1:]
+            if not has_continued(episode)
+        )
+    continued: dict[tuple[str | None, int], bool] = {}
+    for episode in log.episodes:
+        places = ((event.file, event.line) for event in episode.records)
+        continued |= dict.fromkeys(places, has_continued(episode))
+    return not all(
+        continued.get((line.file, line.line), line.line <= log.metrics.last_line(line.file))
+        for line in found.evidence
+    )
+
+
+def _survived(log: TrainingLog, outcome: RunOutcome) -> list[CountedError]:
+    """Return the errors that have not ended a run. Steps below its failure were printed late."""
+    if outcome in (RunOutcome.ENDED_WELL, RunOutcome.RUNNING):
+        return log.errors.counted(with_late=True)
+    fatal = {
+        (event.file, event.line)
+        for episode in log.episodes
+        for has_ended in [not has_continued(episode)]
+        for event in episode.records
+        if has_ended or ends_its_process(event)
+    }
+    return [
+        error
+        for error in log.errors.counted(with_late=False)
+        if error.first is None or (error.first.file, error.first.line) not in fatal
+    ]
 
 
 def _with_age(attempt: AttemptLog, newest: AttemptLog) -> str:
@@ -69,7 +125,7 @@ def _with_age(attempt: AttemptLog, newest: AttemptLog) -> str:
     return f"{attempt.name}, {days} day{'s' * (days > 1)} ago" if days > 0 else attempt.name
 
 
-def _has_trained(log: TrainingLog, findings: list[Finding]) -> bool:
+def _has_trained(log: TrainingLog, outcome: RunOutcome, findings: list[Finding]) -> bool:
     """Return whether an attempt has trained to its end, to a planned stop, or for long."""
     if any(found.needs_operator for found in findings):
         return False
@@ -77,7 +133,7 @@ def _has_trained(log: TrainingLog, findings: list[Finding]) -> bool:
         return True
     if not log.metrics.has_steps():
         return continues_after(log.sources[0], 0) and not log.has_work_left()
-    is_stopped = any(found.fault == "job.planned_stop" for found in findings)
+    is_stopped = outcome is RunOutcome.STOPPED
     return is_stopped or (end is RunEnding.UNKNOWN and log.records >= LATE_STEPS_MAX)
 
 

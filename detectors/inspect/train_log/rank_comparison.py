@@ -1,7 +1,7 @@
 """Compare how the ranks failed: all in the same way, one differently, or one without output."""
 
 from collections import defaultdict
-from collections.abc import Sequence, Set
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -49,18 +49,12 @@ def compare_ranks(
         return found
     if len(by_size) == 2 and len(by_size[1]) == 1:
         return _with_suspects(found, by_size[1], "failed in another way than the others", context)
-    silent = _silent_ranks(firsts.keys(), log, context)
+    silent = log.silent_ranks(firsts.keys(), context)
     has_own_errors = any(cause_strength(record) for record in firsts.values())
     if not has_own_errors and 0 < len(silent) <= len(firsts) // _MAJORITY_MIN:
         return _with_suspects(found, silent, "reported no error, unlike the others", context)
     is_alike = len(by_size) == 1 and has_own_errors and not silent
     return _with_all_alike(found, f"{len(firsts)} ranks") if is_alike else found
-
-
-def _silent_ranks(reporting: Set[int], log: TrainingLog, context: Context) -> list[int]:
-    """Return the ranks that are known to exist, and have reported no trouble."""
-    below = range(min(max(reporting, default=0), 2 * len(reporting)))
-    return sorted({*context.ranks, *log.ranks, *below} - reporting)
 
 
 def signature(record: LogRecord) -> tuple[str, ...]:

@@ -9,7 +9,7 @@ episodes; the rest is counted.
 
 import re
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
@@ -28,6 +28,7 @@ from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unread import LineSample
 from detectors.inspect.kernel.embedded_lines import AS_KERNEL
 from detectors.inspect.train_log.epochs import is_next_epoch, with_epoch_headings
+from detectors.inspect.train_log.logged_errors import LoggedErrors
 from detectors.inspect.train_log.loss_regressions import RunEnding
 from detectors.inspect.train_log.machines import Machines
 from detectors.inspect.train_log.step_metrics import FILES_MAX, LogStepMetrics, is_of_last_epoch
@@ -63,7 +64,9 @@ NODES_MAX = 50_000
 #: Step lines with growing step after the last sign of trouble that prove that the job continues.
 #: One alone may be a line that was printed late.
 STEPS_TO_RECOVER: Final = 2
-#: The same for losses without a growing step, of which one step or epoch may print several.
+#: An error that a step has followed so often is one that the program catches.
+ROUNDS_TO_RECOVER: Final = 3
+#: Losses without a growing step that prove the same. One step or epoch may print several.
 LOSSES_TO_RECOVER: Final = 10
 #: Step lines that a launcher may print after a line that came after them.
 LATE_STEPS_MAX: Final = 200
@@ -185,6 +188,9 @@ _EPOCH_OF: Final = re.compile(r"(?i)\bepoch\W{0,4}(\d{1,9}) ?/ ?(\d{1,9})")
 _AFTER_ANY_END: Final = " on hooks)"
 #: PyTorch's hook prints an exception that nothing caught; other ranks may still reach their end.
 _UNCAUGHT: Final = re.compile(r"\[rank\d{1,7}\]: [\w.]{1,200}(?:Error|Exception)\b")
+_WORLD_SIZE: Final = re.compile(
+    rb"(?:n[rR]anks|world[_ ]size|WORLD_SIZE)[ =:.'\"]{1,60}(\d{1,6})\b"
+)
 _STRAYS_MAX: Final = 20_000
 _EPOCH_LINES_MAX: Final = 2000
 #: Classes of faults that matter wherever in a program they are met.
@@ -207,6 +213,7 @@ class LogRecord(msgspec.Struct, gc=False):
     `frames`: those of the traceback that it ends, the innermost first.
     `root`: the exception with which the chain of that traceback begins, if it is another one.
     `is_ignored`: it is in a traceback that Python reports as ignored.
+    `is_recurring`: the run has continued after this error several times before.
     """
 
     line: int
@@ -219,6 +226,7 @@ class LogRecord(msgspec.Struct, gc=False):
     frames: Sequence[TracebackFrame] = ()
     root: RaisedException | None = None
     is_ignored: bool = False
+    is_recurring: bool = False
 
     @property
     def kind(self) -> str:
@@ -303,6 +311,8 @@ class TrainingLog:
     kernel: list[tuple[int, str | None, str | None, str]] = field(default_factory=list)
     machines: Machines = field(default_factory=Machines)
     ranks: set[int] = field(default_factory=set)
+    #: The largest number of ranks that a line names; 0: none does.
+    world_size: int = 0
     nodes: set[str] = field(default_factory=set)
     #: Serious lines that no rule reads, since the job last made progress.
     unread: list[LogRecord] = field(default_factory=list)
@@ -327,6 +337,23 @@ class TrainingLog:
     strays: dict[str | None, list[range]] = field(default_factory=dict)
     #: Whether the script reports its regular end in its own words, below its last progress.
     has_own_end: bool = False
+    errors: LoggedErrors = field(default_factory=LoggedErrors)
+
+    def members(self, printed: Set[int], context: Context) -> set[int]:
+        """Return the job's ranks, given some that have printed; empty: they are not known."""
+        if context.ranks:
+            return set(context.ranks)
+        filed = {rank for source in self.sources if (rank := rank_of_file(source.name)) is not None}
+        # Files may be named after local ranks, and a size may be that of one group.
+        for ranks in (filed, set(range(self.world_size))):
+            if ranks and printed <= ranks:
+                return ranks
+        return set()
+
+    def silent_ranks(self, reporting: Set[int], context: Context) -> list[int]:
+        """Return the ranks that are known to exist, and are not among the `reporting` ones."""
+        below = range(min(max(reporting, default=0), 2 * len(reporting)))
+        return sorted({*self.members(reporting, context), *self.ranks, *below} - reporting)
 
     def has_ended_well(self) -> bool:
         """Return whether the run has made its last step, or has printed its regular end."""
@@ -468,6 +495,10 @@ class _Builder:
         self._steps_unread = 0
         self._has_advanced = False
         self._last_progress = ""
+        #: How often a step has followed the open episode's trouble, and each error of the program.
+        self._rounds = 0
+        self._outlived: Counter[str] = Counter()
+        self._since_step: set[str] = set()
 
     def add(self, event: LogRecord) -> None:
         """Sort in the next record."""
@@ -614,8 +645,12 @@ class _Builder:
             if self._steps_unread >= STEPS_TO_RECOVER:
                 self._log.unread.clear()  # whatever it was, the job continued
         if self._open is not None:
+            if len(self._outlived) < KEPT_PER_KIND:
+                self._outlived.update(self._since_step)
+            self._rounds += bool(self._since_step)
+            self._since_step.clear()
             self._steps_since += 1
-            if self._steps_since >= STEPS_TO_RECOVER:
+            if self._steps_since >= STEPS_TO_RECOVER or self._rounds >= ROUNDS_TO_RECOVER:
                 self._recover()
 
     def _finished(self, event: LogRecord) -> None:
@@ -663,7 +698,11 @@ class _Builder:
         if self._open is None:
             self._open = ErrorEpisode(is_at_start=not self._has_advanced)
             log.metrics.trouble_began()
-        self._steps_since = 0
+        if (error := _catchable_error(event)) and len(self._since_step) < KEPT_PER_KIND:
+            self._since_step.add(error)
+            event.is_recurring = self._outlived[error] >= ROUNDS_TO_RECOVER
+        if not event.is_recurring:
+            self._steps_since = 0
         self._losses_since = 0
         self._chars_since = 0
         self._open.add(event)
@@ -695,6 +734,7 @@ class _Builder:
             del episodes[next((at for at in middle if not episodes[at].names_hardware), middle[0])]
         self._open = None
         self._steps_since = 0
+        self._rounds = 0
 
     def close(self) -> None:
         """End the last episode with the log."""
@@ -703,6 +743,16 @@ class _Builder:
             fatal = bool(FATAL & set(self._open.counts))
             self._open.recovered = self._steps_since > 0 and not fatal
             self._finish()
+
+
+def _catchable_error(event: LogRecord) -> str:
+    """Return what the repetitions of a program's exception share; empty: it is none."""
+    if event.kind != "exception" and not event.is_program_error:
+        return ""
+    if event.names_hardware or _UNCAUGHT.match(event.record.text):
+        return ""
+    # An exception that nothing catches has more frames.
+    return f"{event.details.type} {event.cause and event.cause.name} {len(event.frames)}"
 
 
 def last_lines(log: TrainingLog, rank: int, first_wait: LogRecord) -> list[EvidenceLine]:
@@ -781,6 +831,7 @@ def _read(
     file = source.file
     hint = rank_of_file(source.name) if file else None
     log.machines.labels.begin_file(source.name)
+    log.errors.begin_file()
     for number, block in source.numbered_blocks():
         log.machines.begin_block(number, block, before)
         records = scanner.feed(block, before)
@@ -797,6 +848,12 @@ def _read(
             for offset in raised.lines
         }
         ignored = {offset for traceback in tracebacks for offset in traceback.ignored_lines}
+        start = EvidenceLine(line=number, text="", file=file)
+        inside = {offset for traceback in tracebacks for offset in traceback.lines}
+        log.errors.add_block(block, outline, start, dict(records), inside, ignored)
+        if not before or b"nranks" in outline:
+            sizes = [size for size in map(int, _WORLD_SIZE.findall(block)) if size <= RANKS_MAX]
+            log.world_size = max([log.world_size, *sizes])
         before = block
         for offset, record in with_epoch_headings(block, outline, records):
             wall = record.wall

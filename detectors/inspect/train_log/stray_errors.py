@@ -11,6 +11,7 @@ from detectors.inspect.input.sources import Source
 from detectors.inspect.train_log.causes import (
     CauseStrength,
     cause_strength,
+    exit_code,
 )
 from detectors.inspect.train_log.records import (
     EXITS,
@@ -31,7 +32,23 @@ _UNCAUGHT: Final = re.compile(
 def settle_episodes(log: TrainingLog, context: Context) -> None:
     """Complete the episodes of a log that has been read to its end."""
     _drop_stray_errors(log, context)
+    if log.episodes and not log.episodes[-1].recovered:
+        _settle_recurring_errors(log.episodes[-1])
     _join_across_late_steps(log.episodes)
+
+
+def _settle_recurring_errors(last: ErrorEpisode) -> None:
+    """Blame an error that the run has often survived only for a plain exit that follows it."""
+    others = [event for event in last.records if not event.is_recurring]
+    if len(others) == len(last.records):
+        return
+    if all(event.kind in FRAMES for event in others):
+        last.recovered = True
+    elif not any(exit_code(event) == 1 for event in others) or any(
+        cause_strength(event) == CauseStrength.NAMES_CAUSE for event in others
+    ):
+        last.counts -= Counter(event.kind for event in last.records if event.is_recurring)
+        last.records = others
 
 
 def _drop_stray_errors(log: TrainingLog, context: Context) -> None:

@@ -81,6 +81,15 @@ def test_subgroups_are_matched_by_name_in_files_and_live(
     assert (head.ranks, head.missing, head.stuck) == ((5,), silent, not silent)
 
 
+def test_a_rank_that_waits_for_one_without_a_dump_is_not_blamed(tmp_path: Path) -> None:
+    waiting = (9, -1, 8)
+    dumps = {
+        0: dump((1, range(2), waiting)),
+        1: dump((1, range(2), (8, -1, 8)), (2, range(1, 3), waiting)),
+    }
+    assert blamed(tmp_path, pickles(dumps)) == [("node", 2)]
+
+
 def test_names_the_only_gpu_that_has_not_finished(tmp_path: Path) -> None:
     assert blamed(tmp_path, pickles(world(RUNNING, AHEAD))) == [("gpu", 5)]
 

@@ -55,7 +55,6 @@ def of_rank(rank: int, text: str) -> str:
         STEPS + SUMMARY + LEAK,
         STEPS + LEAK + SUMMARY,
         COUNTED + LEAK,
-        STEPS + TRACEBACK + "KeyError: 'a'\n" + SUMMARY,
     ],
     ids=lambda text: text[-40:],
 )

@@ -1,0 +1,133 @@
+"""A run's outcome, the errors that it survived, and evidence that is shown wherever it stands."""
+
+import pytest
+from click.testing import CliRunner
+from inspect_cases import nccl_timeout
+
+from detectors.inspect.command import inspect
+from detectors.inspect.context import make_context
+from outrider.errors import InputError
+
+END = "Training completed\n"
+STOP = "slurmstepd: error: *** JOB 7 ON n1 CANCELLED AT 2026-01-02T03:04:05 DUE TO TIME LIMIT ***\n"
+OOM = "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB\n"
+CAUGHT = (
+    'Traceback (most recent call last):\n  File "data.py", line 3, in load\n    decode(path)\n'
+    "OSError: image file is truncated\n"
+)
+XID = "NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus.\n"
+
+
+def steps(count, before=""):
+    return "".join(f"{before}step {n}/20 | loss {2 / n:.3f}\n" for n in range(1, count + 1))
+
+
+def answer(text):
+    done = CliRunner().invoke(inspect, ["-"], input=text, standalone_mode=False)
+    return 2 if done.exception else done.return_value, f"{done.stdout}{done.exception or ''}"
+
+
+@pytest.mark.parametrize(
+    "error", [CAUGHT, "ERROR sample 7 was rejected\n"], ids=["raised", "logged"]
+)
+@pytest.mark.parametrize(
+    ("count", "end", "status", "outcome"),
+    [
+        (20, END, 0, "ended well"),
+        (10, "", 0, "running"),
+        (11, "", 0, "running"),
+        (10, STOP, 0, "stopped"),
+        (10, OOM, 1, "failed"),
+    ],
+    ids=["end", "even", "odd", "stop", "failure"],
+)
+def test_errors_between_all_steps_are_counted_and_decide_nothing(
+    error, count, end, status, outcome
+):
+    code, text = answer(steps(count, error) + end)
+    assert code == status and f"Outcome: {outcome}" in text and f"{count} times" in text
+    assert "follow from it" not in text
+
+
+@pytest.mark.parametrize(
+    ("end", "words"),
+    [
+        ("", "Outcome: running"),
+        (OOM, "cuda_out_of_memory"),
+        ("Killed\n", "Outcome: failed"),
+        ("srun: error: n1: task 0: Exited with exit code 1\n", "Outcome: failed"),
+    ],
+)
+def test_a_recurring_error_at_the_end_hides_no_failure(end, words):
+    status, text = answer(steps(10, CAUGHT) + CAUGHT + end)
+    assert status == 1 and words in text
+
+
+@pytest.mark.parametrize(
+    "end",
+    [END, STOP, "`Trainer.fit` stopped: `max_steps=20` reached.\n"],
+    ids=["end", "stop", "trainer"],
+)
+@pytest.mark.parametrize(
+    "error", ["CRITICAL the bucket is read-only", "could not write the weights", "KeyError: 7"]
+)
+def test_an_end_does_not_erase_the_error_above_it(error, end):
+    status, text = answer(f"{steps(20)}{error}\n{end}")
+    assert status and error in text
+
+
+def test_the_last_lines_of_a_dead_process_may_follow_the_report():
+    _, text = answer(
+        "(raylet) A worker died or was killed while executing a task by an unexpected system "
+        "error. Worker PID: 71 Worker exit type: SYSTEM_ERROR\n"
+        "(Actor pid=70) cannot open the cache\n(Actor pid=71) cannot map the table\n"
+    )
+    assert "cannot map the table" in text and "cache" not in text and "Usually" not in text
+
+
+@pytest.mark.parametrize(
+    ("head", "printing", "words"),
+    [
+        (
+            "n1:1:1 [0] NCCL INFO comm 0x1 rank 0 nranks 4 - Init COMPLETE\n",
+            (0, 1, 2),
+            "Rank 3 held",
+        ),
+        ("world_size=4\n", (1, 2), "no time-out of ranks 0"),
+        ("", (1, 2, 3), "no time-out of rank 0"),
+    ],
+)
+def test_silent_ranks_are_named(head, printing, words):
+    timeouts = "".join(nccl_timeout(rank, 90, 90, 89) for rank in printing)
+    assert words in answer(head + steps(5) + timeouts)[1]
+
+
+@pytest.mark.parametrize(
+    "log",
+    [
+        f"[ 9000.000000] {XID}[    4.000000] usb 1-1: new device\n[ 7000.000000] {XID}",
+        "Start of NVIDIA bug report log file.\nDate: Tue Jun  2 09:00:00 UTC 2026\n"
+        + "".join(
+            f"  journalctl -b -{back}:\nJun 02 0{7 - back}:00:00 n1 kernel: NVRM: loading\n"
+            f"Jun 02 0{7 - back}:30:00 n1 kernel: {XID}\n"
+            for back in range(2)
+        ),
+    ],
+    ids=["uptimes", "headings"],
+)
+def test_no_reboot_is_advised_for_a_fault_of_several_boots(log):
+    _, text = answer(log)
+    assert "in 2 boots" in text and "reboot the node" not in text
+
+
+@pytest.mark.parametrize(("first", "status"), [("down", 0), ("up", 1)])
+def test_an_uptime_shows_that_a_port_was_never_up(first, status):
+    port = "mlx5_core 0000:c1:00.1 eth2: Link"
+    log = f"[   12.000000] {port} {first}\n[90000.000000] {port} down\n"
+    assert answer(log)[0] == status
+
+
+def test_an_index_in_quotes_is_read_or_refused_by_its_key():
+    assert make_context({"inventory": [{"index": "2"}]}).inventory[0].index == 2
+    with pytest.raises(InputError, match=r"inventory\.0\.index"):
+        make_context({"inventory": [{"index": "two"}]})
