@@ -73,17 +73,17 @@ def launcher_seconds():
     return sum(int(open(path).read().split()[0]) for path in paths) / 1e9
 
 parents = [os.getppid()]
-if "OUTRIDER_LAUNCHER" in os.environ:  # the warm process, and the launcher above it
+if "OUTRIDER_LAUNCHER" in os.environ:  # the supervisor, and the launcher above it
     parents.append(open(f"/proc/{parents[0]}/stat").read().rpartition(")")[2].split()[1])
 
-def next_warm_process():
+def standbys():
     found = []
     for path in glob.glob("/proc/[0-9]*/stat") if len(parents) > 1 else ():
         pid = path.split("/")[2]
         with contextlib.suppress(OSError):
-            is_child = open(path).read().rpartition(")")[2].split()[1] == parents[1]
-            if is_child and "fork_server" in open(f"/proc/{pid}/cmdline").read():
-                found += [pid] if int(pid) != parents[0] else []
+            is_child = open(path).read().rpartition(")")[2].split()[1] == str(parents[0])
+            if is_child and "launcher.standby" in open(f"/proc/{pid}/cmdline").read():
+                found.append(pid)
     return found
 
 first = not os.path.exists("killed")
@@ -104,7 +104,7 @@ if not first:
     note("step", ends[0])
 elif dist.get_rank() == 1:
     share = (launcher_seconds() - before) / (ends[-1] - ends[4])
-    parents += next_warm_process()
+    parents += standbys()
     memory = [open(f"/proc/{pid}/smaps_rollup").read().split("Pss:")[1] for pid in parents]
     step = statistics.median(b - a for a, b in zip(ends[4:], ends[5:]))
     note("cost", 1000 * step, 100 * share, sum(int(text.split()[0]) for text in memory) / 1024)

@@ -202,7 +202,7 @@ class Text:
         self.samples = (len(self.codes) - CONTEXT - 1 - 2 * _SHIFT_MAX) // CONTEXT
 
 
-#: Read at import, so that ranks inherit it from the warm process of their launcher.
+#: Read at import, which a standby does before its start.
 TEXT: Final = Text()
 
 

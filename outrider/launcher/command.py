@@ -56,6 +56,14 @@ IGNORED: Final = (
     "--duplicate-stdout-filters",
     "--duplicate-stderr-filters",
 )
+#: What `--preload torch` loads. The first optimizer imports `torch._dynamo`.
+TORCH: Final = (
+    "torch",
+    "torch.distributed",
+    "torch.nn.parallel",
+    "torch._dynamo",
+    "outrider.sdk.automatic_steps",
+)
 #: Short forms that torchrun accepts, and that scripts use.
 ABBREVIATIONS: Final = {"nproc": "nproc-per-node", "nnode": "nnodes"}
 
@@ -490,8 +498,6 @@ def _node_rank(given: Arguments, environment: dict[str, str]) -> int | None:
 
 
 def _preload(text: str, kind: str) -> tuple[str, ...] | None:
-    from outrider.launcher.imports.replay import TORCH
-
     if text == "none" or kind == "command":
         return ()
     if text == "auto":

@@ -206,6 +206,10 @@ class Coordinator:
         self._failure: Failure | None = None
         #: The failure before, if the launchers decided on its restart.
         self._failure_before: Failure | None = None
+        #: The last attempt that has used standbys or received caches on any node.
+        self._fast_attempt = 0
+        #: The first failure of the last attempt, if a rank was starting or its standby did not fit.
+        self._failed_start: RankExit | None = None
         self._record = FailureRecord()
         self._downtime = DowntimeClock()
         self._wait_seconds = plan.wait_seconds
@@ -284,6 +288,7 @@ class Coordinator:
             case Ping():
                 if message.writing and self.nodes[node].running == self.layout.attempt:
                     self._on_writing(node, now)
+                self._fast_attempt = max(self._fast_attempt, message.fast_attempt)
                 if message.held:
                     self._held_t = now
                 self._on_service(node, taken_out=message.taken_out)
@@ -392,7 +397,10 @@ class Coordinator:
             master_port=port or master.master_port,
             discarded_attempt=layout.discarded_attempt,
             downtime=self._downtime.until(now),
+            is_cold=self._has_fast_start_failed,
+            unfit=self._failed_start.unfit if self._failed_start else "",
         )
+        self._failed_start = None
         self._downtime = DowntimeClock()
         deputies = set(self._members()[:DEPUTIES])
         for name, part in zip(layout.slots, start_parts(start), strict=True):
@@ -472,6 +480,8 @@ class Coordinator:
         how = f"signal {-exit_.code}" if exit_.code < 0 else f"status {exit_.code}"
         text = f"rank {rank} on {name} ended with {how}"
         code = 128 - exit_.code if exit_.code < 0 else exit_.code
+        if self._failure is None and (exit_.is_starting or exit_.unfit):
+            self._failed_start = exit_
         self._fail(text, code, now, rank=rank, node=name, trained=exit_.trained, error=exit_.error)
 
     def _on_ended(self, name: str, message: Ended, now: float) -> None:
@@ -643,11 +653,20 @@ class Coordinator:
             return
         if failure.is_planned:  # a drain or a pre-emption is no failure of the job
             self.log.append(f"{failure.text}; restarting all ranks")
+        elif self._has_fast_start_failed:
+            self.log.append(
+                f"{failure.text} in a start from standbys or received caches; restarting all ranks "
+                "cold, which does not count as a restart"
+            )
         elif refusal := self._spend_restart(failure, now):
             self._finish(failure.code, f"{failure.text}{refusal}", now)
             return
         self._stop_is_own = True
         self._stop(self.plan.grace_seconds, failure.text, now)
+
+    @property
+    def _has_fast_start_failed(self) -> bool:
+        return self._failed_start is not None and self._failed_start.attempt == self._fast_attempt
 
     def _spend_restart(self, failure: Failure, now: float) -> str:
         """Count a restart after a failure, or return why there is none."""

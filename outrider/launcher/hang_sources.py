@@ -1,7 +1,7 @@
 """Enable the diagnostics that the agent reads in a hang: PyTorch's flight recorder, NCCL RAS.
 
-The variables go into the environment of the warm process, because that is what /proc shows of a
-forked rank, and the agent reads them there. A variable that the user has set is left alone.
+The variables go into the environment of the supervisor, because that is what /proc shows of a
+rank, and the agent reads them there. A variable that the user has set is left alone.
 Sources: `DumpPipe` in ProcessGroupNCCL.hpp; `rasClientInitSocket` in NCCL's ras/client_support.cc.
 """
 

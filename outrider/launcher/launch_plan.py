@@ -40,7 +40,7 @@ class LaunchOptions:
         ranks: number of ranks on this node.
         node_rank: position of the node in the allocation; None: unknown.
         arguments: script, module or command, and its arguments.
-        preload: modules that the warm process imports; None: those that the ranks have imported.
+        preload: modules that standbys import; None: those that the ranks have imported.
         agent: the socket of the node's agent; empty: none.
         snapshots: folder of all snapshots; empty: none.
         batch_host: the node of the batch script and its srun; empty: there is none.

@@ -86,6 +86,8 @@ class RankExit(_Message, tag="exit", frozen=True, kw_only=True):
         code: its exit status; below 0: minus the signal.
         trained: it finished a step.
         error: the exception with which its output ends; empty: there is none.
+        is_starting: its first step was still to come, however long it has run.
+        unfit: a module of its standby that it could not use.
     """
 
     attempt: int
@@ -94,6 +96,8 @@ class RankExit(_Message, tag="exit", frozen=True, kw_only=True):
     trained: bool = False
     checkpoints: Checkpoints | None = None
     error: str = ""
+    is_starting: bool = False
+    unfit: str = ""
 
 
 class Ended(_Message, tag="ended", frozen=True, kw_only=True):
@@ -114,6 +118,7 @@ class Ping(_Message, tag="ping", frozen=True, kw_only=True):
         broken: it has found this node broken.
         held: the site waits with the restart of the job, and so must its launchers.
         released_fence: of the site's last order that has returned this node to service.
+        fast_attempt: the last one that has used standbys or received caches on this node.
     """
 
     writing: bool = False
@@ -122,6 +127,7 @@ class Ping(_Message, tag="ping", frozen=True, kw_only=True):
     held: bool = False
     broken: bool = False
     released_fence: int = 0
+    fast_attempt: int = 0
 
 
 class Leaving(_Message, tag="leaving", frozen=True, kw_only=True):
@@ -232,6 +238,8 @@ class Start(_Message, tag="start", frozen=True, kw_only=True):
             gets its own slot only, and no spares.
         before, after: how many nodes and ranks there are before and after those in `slots`.
         downtime: since the fault; None: this is no restart, or its beginning is not known.
+        is_cold: use no standby and no received cache.
+        unfit: a module that standbys must not import from now on.
     """
 
     launch: str
@@ -247,6 +255,8 @@ class Start(_Message, tag="start", frozen=True, kw_only=True):
     before: tuple[int, int] = (0, 0)
     after: tuple[int, int] = (0, 0)
     downtime: Downtime | None = None
+    is_cold: bool = False
+    unfit: str = ""
 
     @property
     def node_count(self) -> int:

@@ -1,7 +1,6 @@
 """The launcher of one node: starts and stops ranks for the coordinator, and reports exits.
 
-Ranks are children of the warm process (`fork_server`), so a launcher that hangs does not hold them
-up.
+Ranks are children of the `supervisor`, so a launcher that hangs does not hold them up.
 """
 
 import asyncio
@@ -54,11 +53,14 @@ from outrider.launcher.messages import (
 from outrider.launcher.output import RankOutput, last_lines
 from outrider.launcher.rank_memory import RankMemory
 from outrider.launcher.rank_process import STACK_SIGNAL
+from outrider.launcher.rank_start import RankStart
+from outrider.launcher.rank_variables import rank_environment
 from outrider.launcher.repeated_errors import last_exception
 from outrider.launcher.restart_times import restart_phases
 from outrider.launcher.spare_supply import Receiver, Supplier
+from outrider.launcher.standby_pool import StandbyPool
 from outrider.launcher.start_observer import StartObserver
-from outrider.launcher.warm_process import WarmProcesses
+from outrider.launcher.supervisor_link import SupervisorLink
 from outrider.protocol.start_times import Mark
 from outrider.snapshots.layout import job_folder
 from outrider.system.linux import free_ports
@@ -68,6 +70,8 @@ from outrider.system.site_commands import scontrol
 REPORTERS: Final = 3
 #: How long the search for the cause of a failure may take, seconds.
 INSPECT_SECONDS: Final = 20.0
+#: How often it is checked that the node can keep its standbys, seconds.
+STANDBY_SECONDS: Final = 2.0
 #: Time for the ranks to write their stacks, seconds.
 STACK_SECONDS: Final = 0.5
 #: A rank that has not begun to save this long after it was asked to end is taken to be frozen.
@@ -124,7 +128,7 @@ class Launcher:
         self._was_interrupted = False  # by Ctrl-C
         self._exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._supplier = Supplier(lambda: self._warm.imports)
+        self._supplier = Supplier(lambda: list(self._standbys.records.values()))
         self._link = CoordinatorLink(
             options,
             self._log,
@@ -164,16 +168,14 @@ class Launcher:
             else None
         )
         for_hangs = self._hang_sources.variables if self._hang_sources is not None else {}
-        self._warm: WarmProcesses = WarmProcesses(
-            options,
-            options.environment | for_hangs,
-            self._log,
-            self._spawn,
-            self._on_rank_report,
-            self._on_ranks_lost,
+        self._supervisor = SupervisorLink(
+            options.environment | for_hangs, self._spawn, self._on_rank_report, self._on_ranks_lost
         )
+        self._standbys: StandbyPool = StandbyPool(options, self._supervisor.send, self._log)
+        self._fast_attempt = 0
+        self._expects_steps = False  # the script is known to run an optimizer
         self._observer: StartObserver | None = None
-        self._receiver = Receiver(self._link.connect, self._prepare_imports, self._log)
+        self._receiver = Receiver(self._link.connect, self._prepare_standbys, self._log)
         #: While this is a spare: the attempt that runs, and the task that fetches from its nodes.
         self._receiving: tuple[int, asyncio.Task[None]] | None = None
 
@@ -187,7 +189,9 @@ class Launcher:
         try:
             if self._agent is not None:
                 self._node = await self._agent.connect(self._options.plan.job) or self._node
-            await self._warm.open()
+            await self._supervisor.open()
+            self._standbys.prepare()  # the modules of `--preload`, while nodes join
+            self._spawn(self._watch_standbys())
             if await parent_job.has_ended(os.environ) or not await self._link.open(self._node):
                 self._log("the job that asked for this spare has ended")
                 return 0
@@ -223,13 +227,13 @@ class Launcher:
     async def _close(self) -> None:
         """Send what is left, end the ranks, and show their last output."""
         self._signal_ranks(signal.SIGKILL)
-        self._warm.is_over = True
+        self._supervisor.is_over = True
         await self._link.close()
         for task in list(self._tasks):
             task.cancel()
         if self._agent is not None:
             await self._agent.close()
-        await self._warm.close()
+        await self._supervisor.close()
         self._memory.close()
         if self._hang_sources is not None:
             self._hang_sources.close()
@@ -262,6 +266,8 @@ class Launcher:
                 former_rank=self._agent.former_rank if self._agent is not None else None,
             )
         )
+        if self._fast_attempt:
+            self._link.send(self._make_ping())
         for local_rank, rank in self._ranks.items():
             if rank.code is not None and not self._stopping:
                 self._report_exit(local_rank, rank)
@@ -276,6 +282,7 @@ class Launcher:
             broken=self._agent is not None and self._agent.is_broken,
             held=self._agent is not None and self._agent.is_held(self._attempt),
             released_fence=self._agent.released_fence if self._agent else 0,
+            fast_attempt=self._fast_attempt,
         )
 
     def _checkpoints(self) -> Checkpoints | None:
@@ -322,6 +329,9 @@ class Launcher:
                 self._warm_up_as_spare(message)
                 if message.running and self._node not in message.slots:
                     self._memory.discard_copies()
+                    self._standbys.leave_slot()
+                    if self._node in message.spares:
+                        self._prepare_standbys([])
             case Start():
                 self._start_ranks(message)
             case Stop():
@@ -357,15 +367,35 @@ class Launcher:
             self._receiving[1].cancel()
             self._receiving = None
 
-    def _prepare_imports(self, imports: ImportRecord) -> None:
-        if self._options.preload is None and not self._link.over:
-            self._spawn(self._warm.prepare(imports))
+    def _prepare_standbys(self, records: list[ImportRecord]) -> None:
+        self._expects_steps |= any(record.has_stepped for record in records)
+        self._standbys.learn(records)
+        if not self._link.over:
+            self._standbys.prepare()
+
+    async def _watch_standbys(self) -> None:
+        while True:
+            await asyncio.sleep(STANDBY_SECONDS)
+            self._standbys.check_memory()
+            if self._agent is not None and self._agent.is_out_of_service:
+                self._standbys.discard()  # a GPU cannot be reset while a process has it open
+
+    def _drop_failed_fast_paths(self, start: Start) -> None:
+        if start.unfit:
+            self._standbys.unfit.add(start.unfit)
+        if start.is_cold:
+            self._standbys.discard()
+        # The attempt before may also have hung in its start.
+        if start.is_cold or 0 < self._fast_attempt == start.attempt - 1:
+            self._supervisor.send(remove=self._receiver.untried[::-1])
+            self._receiver.untried.clear()
 
     def _start_ranks(self, start: Start) -> None:
         options = self._options
         start_ns = time.monotonic_ns()
         self._stop_receiving()
-        self._warm.begin_attempt()
+        self._drop_failed_fast_paths(start)
+        is_fast = bool(self._receiver.untried)
         self._start = start
         self._attempt = start.attempt
         self._stopping = False
@@ -375,7 +405,7 @@ class Launcher:
         index = start.slots.index(self._node)
         first = start.first_rank(index)
         count = start.ranks[index]
-        self._warm.is_quiet = first > 0
+        self._standbys.is_quiet = first > 0
         self._ranks = {}
         if self._agent is not None:
             self._agent.describe(options.plan.job, start)
@@ -401,25 +431,23 @@ class Launcher:
                     environment["OUTRIDER_WAIT_SECONDS"] = str(int(site.wait_seconds))
             if self._hang_sources is not None:
                 environment |= self._hang_sources.prepare_start()
-            self._warm.send(
-                start={
-                    "local_rank": local_rank,
-                    "kind": options.kind,
-                    "arguments": options.arguments,
-                    "environment": environment,
-                    "output": str(rank.files[0]),
-                    "errors": str(rank.files[1]),
-                    "watch_steps": options.hooks and self._agent is not None,
-                    "timeouts": asdict(timeouts) if timeouts and local_rank == 0 else None,
-                    "evidence": self._memory.evidence_path(local_rank)
-                    if options.plan.guards_checkpoints
-                    else "",
-                    "stack": str(_stack_file(rank)) if options.watched_config else "",
-                    "stepped": str(_step_file(rank)) if options.watched_config else "",
-                    "report": self._memory.report_path(local_rank),
-                    "records": options.preload is None and local_rank == 0,
-                }
+            guards = options.plan.guards_checkpoints
+            rank_start = RankStart(
+                environment=environment,
+                output=str(rank.files[0]),
+                errors=str(rank.files[1]),
+                watch_steps=options.hooks and self._agent is not None,
+                timeouts=asdict(timeouts) if timeouts and local_rank == 0 else None,
+                evidence=self._memory.evidence_path(local_rank) if guards else "",
+                stack=str(_stack_file(rank)) if options.watched_config else "",
+                stepped=str(_step_file(rank)) if options.watched_config else "",
+                report=self._memory.report_path(local_rank),
+                records=options.preload is None,
             )
+            is_fast |= self._standbys.start(local_rank, rank_start)
+        if is_fast and start.restarts:
+            self._fast_attempt = start.attempt
+            self._link.send(self._make_ping())
         self._observer = None
         if options.kind != "command":
             self._observer = StartObserver(self._memory, count, start_ns)
@@ -447,10 +475,8 @@ class Launcher:
         news = observer.check(time.monotonic_ns(), has_ended=not self._is_training())
         is_first_node = self._ranks[0].rank == 0
         self._supplier.folders |= news.cache_folders
-        if news.mismatch is not None and (known := self._warm.imports) is not None:
-            self._prepare_imports(known.before_step(news.mismatch))
-        if news.imports is not None:
-            self._prepare_imports(news.imports)
+        if news.imports:
+            self._prepare_standbys(news.imports)
         if is_first_node:
             for line in news.lines:
                 self._log(line)
@@ -459,6 +485,7 @@ class Launcher:
         if not news.marks:
             return
         self._observer = None
+        self._receiver.untried.clear()
         if is_first_node and start.downtime is not None:
             phases = restart_phases(start.downtime, observer.start_ns, news.marks)
             self._log(f"the restart took {phases}")
@@ -573,7 +600,7 @@ class Launcher:
         if not self._exit_code.done():
             self._exit_code.set_result(code)
 
-    # --- the warm process and its ranks ---
+    # --- the supervisor and its ranks ---
 
     def _on_rank_report(self, message: object) -> None:
         match message:
@@ -581,16 +608,22 @@ class Launcher:
                 self._ranks[local_rank].pid = pid
             case {"exit": {"local_rank": int(local_rank), "code": int(code), "ran_long": ran_long}}:
                 self._on_exit(local_rank, code, trained=bool(ran_long))
+            case {"standby_ready": dict(report)}:
+                self._standbys.on_ready(**report)
+            case {"standby_exit": dict(report)}:
+                self._standbys.on_ended(**report)
             case _:
                 pass
 
     def _on_ranks_lost(self) -> None:
+        self._log("the process that starts ranks has ended; starting it again")
+        self._standbys.discard()
         for local_rank, rank in self._ranks.items():
             if rank.code is None:
                 self._on_exit(local_rank, -signal.SIGKILL, trained=True)
 
     def _signal_ranks(self, number: int) -> None:
-        self._warm.send(kill=int(number))
+        self._supervisor.send(kill=int(number))
 
     def _on_exit(self, local_rank: int, code: int, *, trained: bool) -> None:
         rank = self._ranks.get(local_rank)
@@ -623,12 +656,15 @@ class Launcher:
         assert self._start is not None
         attempt = self._start.attempt
         code = rank.code or 0
+        has_stepped = Mark.FIRST_STEP in self._memory.marks(local_rank)
         self._link.send(
             RankExit(
                 attempt=attempt,
                 local_rank=local_rank,
                 code=code,
                 trained=rank.trained,
+                is_starting=not (has_stepped if self._expects_steps else rank.trained),
+                unfit=self._memory.imports(local_rank).unfit,
                 error=rank.error,
                 checkpoints=self._checkpoints(),
             )
@@ -706,50 +742,6 @@ class Launcher:
             }
             if result := await _write_copies(arguments):
                 self._log(f"a rank has not saved its state: {result}")
-
-
-def rank_environment(
-    options: LaunchOptions, start: Start, index: int, local_rank: int
-) -> dict[str, str]:
-    """Return the variables that torchrun sets, and Outrider's own.
-
-    Source: torchrun's manual, "Environment Variables".
-
-    Args:
-        index: of this node in `start.slots`.
-    """
-    count = start.ranks[index]
-    rank = start.first_rank(index) + local_rank
-    plan = options.plan
-    values: dict[str, object] = {
-        **options.task_variables,
-        "RANK": rank,
-        "LOCAL_RANK": local_rank,
-        "GROUP_RANK": start.before[0] + index,
-        "ROLE_RANK": rank,
-        "ROLE_NAME": "default",
-        "WORLD_SIZE": start.world,
-        "LOCAL_WORLD_SIZE": count,
-        "GROUP_WORLD_SIZE": start.node_count,
-        "ROLE_WORLD_SIZE": start.world,
-        "MASTER_ADDR": start.master_address,
-        "MASTER_PORT": start.master_port,
-        "TORCHELASTIC_RESTART_COUNT": start.restarts,
-        "TORCHELASTIC_MAX_RESTARTS": plan.max_restarts,
-        "TORCHELASTIC_RUN_ID": plan.job,
-        "TORCHELASTIC_USE_AGENT_STORE": False,
-        # Exit without an abort, after which the queued optimizer would run on partial sums.
-        "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3"),
-        "OUTRIDER_LAUNCHER": 1,
-        "OUTRIDER_JOB": plan.job,
-        "OUTRIDER_LAUNCH": start.launch,
-        "OUTRIDER_ATTEMPT": start.attempt,
-        "OUTRIDER_SLOT": rank,
-        "OUTRIDER_FENCE": start.fence,
-    }
-    if options.snapshots:
-        values["OUTRIDER_SNAPSHOTS"] = options.snapshots
-    return {name: str(value) for name, value in values.items()}
 
 
 def _step_file(rank: LaunchedRank) -> Path:

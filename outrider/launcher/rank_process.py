@@ -1,15 +1,14 @@
-"""What a rank's process does around its script, after the warm process has forked it.
+"""What a rank's process does around its script.
 
-A rank that cannot use the warm modules replaces itself by `python -m` of this module. Standard
-library only, because the script inherits all that is loaded here.
+Standard library only, because the script inherits all that is loaded here.
 """
 
 import builtins
 import contextlib
 import faulthandler
-import json
+import gc
+import importlib
 import os
-import random
 import runpy
 import signal
 import socket
@@ -18,27 +17,22 @@ import threading
 import time
 import types
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field, replace
 from importlib.machinery import ModuleSpec, PathFinder
-from typing import Any, BinaryIO, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from outrider.launcher.checkpoint_use import CheckpointUse
 from outrider.launcher.compile_caches import folders_in_use
-from outrider.launcher.imports import process_state
 from outrider.launcher.imports.hooks import IMPORT_SYSTEM, ImportHooks, ImportObserver
 from outrider.launcher.imports.own_code import ImportAccount, OwnCode
+from outrider.launcher.imports.preloaded import PreloadedImports, PreloadedModules
 from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.imports.recorder import ImportRecorder
-from outrider.launcher.imports.warm_modules import WarmImports, WarmModules
+from outrider.launcher.rank_start import Preparation, RankStart
 from outrider.protocol.start_times import Mark, begin_marks, set_mark
 from outrider.sdk import torch_patches
-from outrider.system.linux import memory_file, show_command_line
+from outrider.system.linux import show_command_line
 from outrider.timeout_order import SiteTimeouts, collective_warnings
 
-#: `-P`: the current folder hides no module. `-u`: unbuffered, as under torchrun.
-INTERPRETER: Final = (sys.executable, "-u", "-P", "-m")
-#: A last argument, whose room a rank needs to show its own command line.
-PADDING: Final = " " * 200
 #: Asks a rank for its stack. A process without a handler ignores it, and no terminal sends it
 #: to a rank, which is in a session of its own. The agent's signal is another one.
 STACK_SIGNAL: Final = signal.SIGWINCH
@@ -46,123 +40,59 @@ STACK_SIGNAL: Final = signal.SIGWINCH
 STORE_SECONDS: Final = 2.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RankStart:
-    """One rank to start.
-
-    Attributes:
-        arguments: the script (or, with `kind` `module`, the module's name; with `command`, any
-            program) and its arguments.
-        environment: variables that the rank has besides the launcher's.
-        output, errors: files that its output is appended to; empty: the launcher's own.
-        watch_steps: report the steps of a script that does not use the SDK.
-        timeouts: the fields of `SiteTimeouts`, for the one rank that checks its process group.
-        evidence: file that records its use of checkpoints; empty: that is not observed.
-        stack: file that its stack is appended to on `STACK_SIGNAL`; empty: none.
-        stepped: file that is touched after its steps; empty: none.
-        report: file that its `ImportRecord` is appended to.
-        records: it records its imports, unless they are warm.
-    """
-
-    local_rank: int
-    kind: str
-    arguments: list[str]
-    environment: dict[str, str] = field(default_factory=dict)
-    output: str = ""
-    errors: str = ""
-    watch_steps: bool = False
-    timeouts: Any = None
-    evidence: str = ""
-    stack: str = ""
-    stepped: str = ""
-    report: str = ""
-    records: bool = False
-
-
-def write_settings(settings: Any) -> BinaryIO:
-    """Return a file in memory with a dataclass, for `read_settings` in another program."""
-    file = open(memory_file("outrider-settings"), "w+b")  # noqa: SIM115
-    file.write(json.dumps(asdict(settings)).encode())
-    file.seek(0)
-    os.set_inheritable(file.fileno(), True)
-    return file
-
-
-def read_settings(descriptor: str) -> Any:
-    """Return the fields in an inherited file of `write_settings`, and close it."""
-    with open(int(descriptor), "rb") as file:
-        return json.load(file)
-
-
-def become_script(kind: str, arguments: list[str], folder: str) -> None:
+def become_script(preparation: Preparation) -> None:
     """Give this process the script's `sys.argv`, `sys.path` and `__main__`, which is still empty.
 
     Libraries keep references to those when they are imported.
     """
     main = types.ModuleType("__main__")
-    path = os.path.join(os.getcwd(), arguments[0]) if kind == "script" else None
+    arguments = preparation.arguments
+    path = os.path.join(os.getcwd(), arguments[0]) if preparation.kind == "script" else None
     main.__dict__.update(__builtins__=builtins, __file__=path, __cached__=None)
     sys.modules["__main__"] = main
     sys.argv = list(arguments)
-    sys.path.insert(0, folder)
-
-
-@dataclass(frozen=True, slots=True)
-class _ColdStart:
-    start: RankStart
-    folder: str
+    sys.path.insert(0, preparation.folder)
 
 
 class RankProcess:
     """Runs the script as `python SCRIPT ARGUMENTS` would.
 
     Args:
-        folder: that of the script.
-        variables: those that the warm process was started with.
-        warm: what it has loaded from a record; None: nothing.
+        preloaded: what this process has loaded from a record; None: nothing.
     """
 
     def __init__(
-        self, start: RankStart, folder: str, variables: Mapping[str, str], warm: WarmModules | None
+        self, preparation: Preparation, start: RankStart, preloaded: PreloadedModules | None
     ) -> None:
+        self._preparation = preparation
         self._start = start
-        self._folder = folder
-        self._variables = variables
-        self._warm = warm
-        self._current_folder = os.open(".", os.O_PATH)
+        self._preloaded = preloaded
         self._checkpoints = CheckpointUse(start.evidence) if start.evidence else None
         self._until_first_step = contextlib.ExitStack()
         self._has_stepped = False
 
-    def run(self, changed_file: str = "") -> NoReturn:
-        """Become the rank. `changed_file`: one that has made the warm modules invalid."""
+    def run(self) -> NoReturn:
+        """Become the rank."""
         start = self._start
-        for path, number in ((start.output, 1), (start.errors, 2)):
-            if path:
-                flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-                descriptor = os.open(path, flags, 0o600)
-                os.dup2(descriptor, number)
-                os.close(descriptor)
-        if changed_file:
-            ImportRecord(changed=changed_file).append_to(start.report)
-            self._start_cold(start)
-        os.environ.update(start.environment)
-        show_command_line(["python", *(["-m"] if start.kind == "module" else []), *start.arguments])
-        if start.kind == "command":
-            _run_command(start.arguments)
+        kind = self._preparation.kind
+        arguments = self._preparation.arguments
+        show_command_line(["python", *(["-m"] if kind == "module" else []), *arguments])
+        if kind == "command":
+            _run_command(arguments)
         if start.stack:
             descriptor = os.open(start.stack, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             faulthandler.register(STACK_SIGNAL, descriptor, all_threads=False)
         if start.watch_steps:
             _report_stacks_from_the_start()
-        _reseed()
-        if self._warm is None or "torch" not in self._warm.step_of:
+        if self._preparation.modules:
+            _import_named(self._preparation.modules)
+        if self._preloaded is None or "torch" not in self._preloaded.step_of:
             _AfterTorch(self._watch_torch).install()
         if self._checkpoints is not None:
             self._checkpoints.install()
         self._follow_imports()
         try:
-            _run_script(start.kind, start.arguments)
+            _run_script(kind, arguments)
         except SystemExit:
             raise
         except BaseException as error:
@@ -172,46 +102,37 @@ class RankProcess:
         sys.exit(0)
 
     def _follow_imports(self) -> None:
-        """Time the imports until the first step; record them, or check that the warm ones fit."""
+        """Time the imports until the first step; record them, or check the preloaded ones."""
         start = self._start
-        package = start.arguments[0].partition(".")[0] if start.kind == "module" else ""
-        own = OwnCode(self._folder, package)
-        account = ImportAccount(own, start.report if start.local_rank == 0 else "")
+        preparation = self._preparation
+        package = preparation.arguments[0].partition(".")[0] if preparation.kind == "module" else ""
+        own = OwnCode(preparation.folder, package)
+        account = ImportAccount(own, start.report)
         begin_marks(lambda: account.spent_ns)
         set_mark(Mark.PROCESS)
         observers: list[ImportObserver] = [account]
-        warm = None
-        if self._warm is not None:
-            warm = WarmImports(self._warm, start.environment, self._on_mismatch, self._watch_torch)
-            observers.append(warm)
+        checks = None
+        if self._preloaded is not None:
+            checks = PreloadedImports(
+                self._preloaded, start.environment, self._on_mismatch, self._watch_torch
+            )
+            observers.append(checks)
         elif start.records:
-            recorder = ImportRecorder(own, start.report, start.environment)
-            self._until_first_step.callback(recorder.close)
-            observers.append(recorder)
+            observers.append(ImportRecorder(own, start.report))
         hooks = ImportHooks(observers)
         hooks.install()
 
         @self._until_first_step.callback
         def stop() -> None:
-            if warm is None or not warm.has_pending_effects:
+            if checks is None or not checks.has_pending_effects:
                 hooks.remove()
 
-    def _on_mismatch(self, step: int, reason: str) -> NoReturn:
-        """Give up this process: a module cannot be unloaded."""
-        ImportRecord(mismatch=step).append_to(self._start.report)
-        text = f"outrider: modules that were imported in advance do not fit, because {reason}"
-        distributed = sys.modules.get("torch.distributed")
-        if distributed is not None and distributed.is_available() and distributed.is_initialized():
-            print(f"{text}; the next start imports them itself", file=sys.stderr, flush=True)
-            os._exit(1)  # the other ranks would not connect a second time
-        print(f"{text}; the script starts again without them", file=sys.stderr, flush=True)
-        self._start_cold(replace(self._start, records=False))
-
-    def _start_cold(self, start: RankStart) -> NoReturn:
-        os.fchdir(self._current_folder)
-        settings = write_settings(_ColdStart(start, self._folder))
-        words = [*INTERPRETER, "outrider.launcher.rank_process", str(settings.fileno()), PADDING]
-        os.execve(sys.executable, words, self._variables)  # noqa: S606 - this program
+    def _on_mismatch(self, module: str, reason: str) -> NoReturn:
+        """End this process, so that the job starts cold: a module cannot be unloaded."""
+        ImportRecord(unfit=module).append_to(self._start.report)
+        with contextlib.suppress(OSError):
+            os.write(2, f"outrider: {module} was imported in advance, but {reason}\n".encode())
+        os._exit(1)
 
     def _watch_torch(self) -> None:
         """Install the hooks in torch, as soon as the script has imported it."""
@@ -242,7 +163,7 @@ class RankProcess:
             return
         self._has_stepped = True
         self._until_first_step.close()
-        ImportRecord(cache_folders=folders_in_use()).append_to(self._start.report)
+        ImportRecord(cache_folders=folders_in_use(), has_stepped=True).append_to(self._start.report)
         set_mark(Mark.FIRST_STEP)
         if self._checkpoints is not None:
             self._checkpoints.on_first_step()
@@ -298,7 +219,7 @@ def _report_stacks_from_the_start() -> None:
 def _connect_without_backoff(variables: Mapping[str, str]) -> None:
     """Let a rank wait until rank 0 has opened the store before PyTorch connects to it.
 
-    PyTorch pauses for about half a second after a refused connection, and ranks that are forked
+    PyTorch pauses for about half a second after a refused connection, and ranks that start
     together nearly always meet one. torchrun has none, because its agent keeps the store.
     """
     rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
@@ -318,13 +239,15 @@ def _connect_without_backoff(variables: Mapping[str, str]) -> None:
     rendezvous._create_c10d_store = create_when_open
 
 
-def _reseed() -> None:
-    """Give the rank random numbers of its own, as a new interpreter has them."""
-    random.seed()
-    if "numpy.random" in sys.modules:
-        sys.modules["numpy.random"].seed()
-    if "torch" in sys.modules:
-        sys.modules["torch"].default_generator.seed()  # of the CPU; a GPU's is made when it opens
+def _import_named(modules: list[str]) -> None:
+    """Import those modules of `--preload` that the standby has not."""
+    gc.disable()
+    for name in modules:
+        # Whatever a module raises, the script that imports it shows to the user.
+        with contextlib.suppress(Exception, SystemExit):
+            importlib.import_module(name)
+    gc.freeze()
+    gc.enable()
 
 
 def _after_steps(function: Callable[..., None]) -> None:
@@ -385,15 +308,3 @@ class _AfterTorch:
 
         spec.loader.exec_module = load_and_call  # type: ignore[method-assign]
         return spec
-
-
-def main() -> None:
-    """Run a rank in a new interpreter."""
-    settings = read_settings(sys.argv[1])
-    start = RankStart(**settings["start"])
-    become_script(start.kind, start.arguments, settings["folder"])
-    RankProcess(start, settings["folder"], process_state.variables(), None).run()
-
-
-if __name__ == "__main__":
-    main()

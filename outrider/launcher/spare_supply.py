@@ -57,9 +57,9 @@ class OfferedFolder(msgspec.Struct, frozen=True):
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """What a node has. `imports`: an encoded `ImportRecord`; empty: none is known yet."""
+    """What a node has. `records`: the encoded `ImportRecord` of each local rank, once known."""
 
-    imports: str = ""
+    records: list[str] = []
     folders: list[OfferedFolder] = []
 
 
@@ -77,13 +77,13 @@ class Supplier:
     """The side of a node that trains.
 
     Args:
-        imports: returns the record that its own warm process is prepared from.
+        imports: returns the records that its own standbys are prepared from.
 
     Attributes:
         folders: kind and path of the caches that its ranks use.
     """
 
-    def __init__(self, imports: Callable[[], ImportRecord | None]) -> None:
+    def __init__(self, imports: Callable[[], list[ImportRecord] | None]) -> None:
         self.folders: set[tuple[str, str]] = set()
         self._imports = imports
         self._offer = Offer()
@@ -118,21 +118,30 @@ class Supplier:
             await asyncio.sleep(len(line) / BYTES_PER_SECOND)
 
 
-def _make_offer(imports: ImportRecord | None, folders: Collection[tuple[str, str]]) -> Offer:
+def _make_offer(imports: list[ImportRecord] | None, folders: Collection[tuple[str, str]]) -> Offer:
     defaults = compile_caches.default_folders()
     kinds = {path: kind if defaults.get(kind) == path else "" for kind, path in sorted(folders)}
-    found = [
-        (file, path)
-        for path in kinds
-        for file in compile_caches.list_files(Path(path), time.time())
-    ]
+    entries = []
+    for path in kinds:
+        files = compile_caches.list_files(Path(path), time.time())
+        entries += [([files[number] for number in entry], path) for entry in _entries(files)]
     offered = {path: OfferedFolder(path, kind, []) for path, kind in kinds.items()}
-    room = BYTES_MAX
-    for file, path in sorted(found, reverse=True)[:FILES_MAX]:
-        if (room := room - file.size_bytes) < 0:
+    size_bytes = count = 0
+    for files, path in sorted(entries, key=lambda entry: entry[0][-1], reverse=True):
+        size_bytes += sum(file.size_bytes for file in files)
+        count += len(files)
+        if size_bytes > BYTES_MAX or count > FILES_MAX:
             break
-        offered[path].files.append(file)
-    return Offer(imports.encode().decode() if imports else "", list(offered.values()))
+        offered[path].files.extend(files)
+    return Offer([record.encode().decode() for record in imports or ()], list(offered.values()))
+
+
+def _entries(files: Sequence[CacheFile]) -> list[list[int]]:
+    """Return the indices of each folder's files, oldest first. Triton has a folder per kernel."""
+    folders: dict[str, list[int]] = {}
+    for number, file in enumerate(files):
+        folders.setdefault(os.path.dirname(file.name), []).append(number)
+    return [sorted(numbers, key=files.__getitem__) for numbers in folders.values()]
 
 
 class Receiver:
@@ -142,17 +151,21 @@ class Receiver:
         connect: returns an authenticated connection to a launcher.
         on_imports: called with the imports of a node that trains.
         say: shows one line to the operator.
+
+    Attributes:
+        untried: the received files with which no attempt has made a step yet.
     """
 
     def __init__(
         self,
         connect: Callable[[LauncherMember], Awaitable[AuthenticatedChannel]],
-        on_imports: Callable[[ImportRecord], None],
+        on_imports: Callable[[list[ImportRecord]], None],
         say: Callable[[str], None],
     ) -> None:
         self._connect = connect
         self._on_imports = on_imports
         self._log = say
+        self.untried: list[str] = []
         self._received_files = 0
         self._received_bytes = 0
         self._warnings: set[str] = set()
@@ -160,7 +173,7 @@ class Receiver:
     async def follow(self, sources: Sequence[LauncherMember]) -> None:
         """Keep this node up to date during one attempt, until the task is cancelled."""
         began = time.monotonic()
-        imports = ""
+        imports: list[str] = []
         supplier_of_imports = None
         while True:
             before = self._received_files
@@ -169,7 +182,7 @@ class Receiver:
                 if offered and offered != imports and supplier_of_imports in (None, source):
                     imports = offered
                     supplier_of_imports = source
-                    self._on_imports(ImportRecord.decode(imports.encode()))
+                    self._on_imports([ImportRecord.decode(text.encode()) for text in imports])
             if self._received_files > before:
                 self._log(
                     f"this spare has received {self._received_files} files "
@@ -180,7 +193,7 @@ class Receiver:
             seconds = max(FIRST_WAIT_SECONDS, (time.monotonic() - began) / 4)
             await asyncio.sleep(min(seconds, LONGEST_WAIT_SECONDS))
 
-    async def fetch(self, source: LauncherMember) -> str:
+    async def fetch(self, source: LauncherMember) -> list[str]:
         """Copy the files that this node lacks from a launcher; return its imports."""
         offer = Offer()
         with (
@@ -193,59 +206,85 @@ class Receiver:
             for index, folder in enumerate(offer.folders):
                 target = Path(defaults.get(folder.default_of, folder.path))
                 await self._fetch_folder(channel, index, folder, target)
-        return offer.imports
+        return offer.records
 
     async def _fetch_folder(
         self, channel: AuthenticatedChannel, index: int, folder: OfferedFolder, target: Path
     ) -> None:
-        for number in await _in_thread(_missing, target, folder.files):
-            file = folder.files[number]
+        for numbers in await _in_thread(_missing, target, folder.files):
+            files = {number: folder.files[number] for number in numbers}
+            size_bytes = sum(file.size_bytes for file in files.values())
             try:
-                if self._received_bytes + file.size_bytes > BYTES_MAX:
+                if self._received_bytes + size_bytes > BYTES_MAX:
                     raise OSError(f"they have more than {BYTES_MAX >> 30} GiB")
-                new = await _in_thread(_NewFile, target, file)
+                entry = await _in_thread(_NewEntry, target, list(files.values()))
             except OSError as error:
                 if (text := str(error)) not in self._warnings:
                     self._warnings.add(text)
                     self._log(f"warning: this spare lacks compile caches: {text}")
                 return
             try:
-                while new.size_bytes < file.size_bytes:
-                    channel.send(msgspec.json.encode(_Read(index, number, new.size_bytes)) + b"\n")
-                    content = msgspec.json.decode(await _answer(channel), type=_Part).content
-                    if not content:
-                        break  # it has changed, and is offered again later
-                    await _in_thread(new.write, content)
+                if await _fetch_entry(channel, index, files, entry):
+                    self.untried += map(str, entry.paths)
+                    await _in_thread(entry.publish)
+                    self._received_files += len(files)
+                    self._received_bytes += size_bytes
             finally:
-                await _in_thread(new.close)
-            self._received_files += new.size_bytes == file.size_bytes
-            self._received_bytes += new.size_bytes
+                await _in_thread(entry.close)
 
 
-def _missing(folder: Path, files: Sequence[CacheFile]) -> list[int]:
-    return [index for index, file in enumerate(files) if not os.path.lexists(folder / file.name)]
+async def _fetch_entry(
+    channel: AuthenticatedChannel, folder: int, files: dict[int, CacheFile], entry: "_NewEntry"
+) -> bool:
+    """Return whether all files have arrived. One that has changed is offered again later."""
+    for number, file in files.items():
+        offset = 0
+        while offset < file.size_bytes:
+            channel.send(msgspec.json.encode(_Read(folder, number, offset)) + b"\n")
+            content = msgspec.json.decode(await _answer(channel), type=_Part).content
+            offset += len(content)
+            if not content or offset > file.size_bytes:
+                return False
+            await _in_thread(entry.append, file, content)
+    return True
 
 
-class _NewFile:
-    """A file that gets its name when it is complete, and never replaces another."""
+def _missing(folder: Path, files: Sequence[CacheFile]) -> list[list[int]]:
+    entries = (
+        [number for number in entry if not os.path.lexists(folder / files[number].name)]
+        for entry in _entries(files)
+    )
+    return list(filter(None, entries))
 
-    def __init__(self, folder: Path, file: CacheFile) -> None:
-        self._path = compile_caches.prepare_target(folder, file.name)
-        self._expected_bytes = file.size_bytes
-        self.size_bytes = 0
-        if shutil.disk_usage(folder).free < file.size_bytes + BYTES_MAX // 4:
-            raise OSError(f"{folder} has too little free space")
-        self._file = tempfile.NamedTemporaryFile(dir=self._path.parent, prefix=".")  # noqa: SIM115
 
-    def write(self, content: bytes) -> None:
-        self._file.write(content)
-        self._file.flush()
-        self.size_bytes += len(content)
+class _NewEntry:
+    """The files of one folder. They appear when all are complete, and never replace others."""
+
+    def __init__(self, cache: Path, files: Sequence[CacheFile]) -> None:
+        self.paths = [compile_caches.prepare_target(cache, file.name) for file in files]
+        if shutil.disk_usage(cache).free < sum(file.size_bytes for file in files) + BYTES_MAX // 4:
+            raise OSError(f"{cache} has too little free space")
+        self._staged = Path(tempfile.mkdtemp(dir=cache, prefix="."))
+        self._lock = threading.Lock()  # a cancelled task does not stop its thread
+        for path in self.paths:
+            (self._staged / path.name).touch(0o600)
+
+    def append(self, file: CacheFile, content: bytes) -> None:
+        with self._lock, open(self._staged / os.path.basename(file.name), "ab") as staged:
+            staged.write(content)
+
+    def publish(self) -> None:
+        with self._lock:
+            try:
+                self._staged.rename(self.paths[0].parent)
+            except OSError:  # it is not empty: add to it in the order in which the compiler did
+                for path in self.paths:
+                    with contextlib.suppress(FileExistsError):
+                        os.link(self._staged / path.name, path)
 
     def close(self) -> None:
-        with self._file, contextlib.suppress(FileExistsError):
-            if self.size_bytes == self._expected_bytes:
-                os.link(self._file.name, self._path)
+        with self._lock:
+            shutil.rmtree(self._staged, ignore_errors=True)
 
 
 async def _answer(channel: AuthenticatedChannel) -> bytes:

@@ -3,15 +3,13 @@
 from dataclasses import dataclass, field
 from typing import Final
 
-from outrider.launcher.fork_server import START_SECONDS
 from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.rank_memory import RankMemory
+from outrider.launcher.supervisor import START_SECONDS
 from outrider.protocol.start_times import Mark, Moment
 
 #: Without a step, imports are taken to be complete after `START_SECONDS` and this pause, seconds.
 QUIET_SECONDS: Final = 10.0
-#: Modules that one line names.
-NAMED_MAX: Final = 3
 
 
 @dataclass(slots=True)
@@ -19,16 +17,14 @@ class StartNews:
     """What is new since the last check.
 
     Attributes:
-        imports: a record from which the next start can be prepared.
-        mismatch: the first step of the warm process that a rank could not use.
+        imports: the ranks' records, once the next start can be prepared from them.
         sources: path -> digest of the project's files that the first rank has run.
         cache_folders: kind and path of the ranks' compile caches.
         lines: for the operator.
         marks: of all ranks, once they have finished their first step.
     """
 
-    imports: ImportRecord | None = None
-    mismatch: int | None = None
+    imports: list[ImportRecord] = field(default_factory=list)
     sources: dict[str, str] = field(default_factory=dict)
     cache_folders: set[tuple[str, str]] = field(default_factory=set)
     lines: list[str] = field(default_factory=list)
@@ -49,7 +45,7 @@ class StartObserver:
         self.start_ns = start_ns
         self._sizes = [0] * ranks
         self._grown_ns = start_ns
-        self._has_unread = False
+        self._has_unread = True
         self._lines: set[str] = set()
 
     def wait_seconds(self, now_ns: int) -> float:
@@ -72,26 +68,16 @@ class StartObserver:
         self._has_unread = False
         records = [self._memory.imports(local_rank) for local_rank in self._local_ranks]
         first = records[0]
-        is_usable = bool(first.steps) and (is_complete or Mark.FIRST_STEP in marks[0])
-        mismatches = (record.mismatch for record in records if record.mismatch is not None)
-        lines = [line for line in _describe(first) if line not in self._lines]
+        is_usable = is_complete or any(Mark.FIRST_STEP in reached for reached in marks)
+        changed = {record.changed for record in records if record.changed}
+        lines = sorted(
+            {f"{name} has changed: the ranks import again" for name in changed} - self._lines
+        )
         self._lines.update(lines)
         return StartNews(
-            imports=first if is_usable else None,
-            mismatch=min(mismatches, default=None),
+            imports=records if is_usable else [],
             sources=first.sources,
             cache_folders={entry for record in records for entry in record.cache_folders.items()},
             lines=lines,
             marks=marks if have_stepped else [],
         )
-
-
-def _describe(record: ImportRecord) -> list[str]:
-    lines = [f"{record.changed} has changed: the ranks import again"] if record.changed else []
-    if reasons := [f"{name} {reason}" for name, reason in record.reasons.items()]:
-        more = f"; and {len(reasons) - NAMED_MAX} more" if len(reasons) > NAMED_MAX else ""
-        lines.append(
-            f"{len(record.left_out)} modules are imported again at each start, because of what "
-            f"happens at their import: {'; '.join(reasons[:NAMED_MAX])}{more}"
-        )
-    return lines

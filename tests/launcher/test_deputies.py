@@ -14,7 +14,7 @@ from outrider.launcher.coordinator import Coordinator, JobPlan, Phase
 from outrider.launcher.deputies import DEPUTIES
 from outrider.launcher.launch_plan import LaunchOptions
 from outrider.launcher.messages import Ended, Join, Layout, Ping, RestartOrder, Start, encode
-from outrider.launcher.node import rank_environment
+from outrider.launcher.rank_variables import rank_environment
 
 
 class LargeJob:

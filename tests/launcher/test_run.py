@@ -154,9 +154,9 @@ def test_ranks_can_save_when_every_process_gets_sigterm(start: Start) -> None:
     script = """
         import os, signal, time
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-        warm = os.getppid()
-        launcher = int(open(f"/proc/{warm}/stat").read().rpartition(") ")[2].split()[1])
-        for pid in (warm, launcher):  # as Slurm does
+        parent = os.getppid()
+        launcher = int(open(f"/proc/{parent}/stat").read().rpartition(") ")[2].split()[1])
+        for pid in (parent, launcher):  # as Slurm does
             os.kill(pid, signal.SIGTERM)
         signal.sigwait({signal.SIGTERM})
         time.sleep(0.5)
@@ -230,29 +230,15 @@ def test_wrong_options_are_named_in_one_line(tmp_path, monkeypatch, capsys, opti
     assert len(errors.splitlines()) == 1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "at_import",
-    [
-        # What CUDA's initialization does: it opens the driver's device.
-        "from outrider.launcher.imports import process_state as state\n"
-        "state.DEVICES = ('/dev/zero',); device = open('/dev/zero')",
-        "threading.Thread(target=time.sleep, args=(3600,), daemon=True).start()",
-        "os.getenv('LOCAL_RANK')",
-    ],
-)
-def test_module_that_a_fork_would_break_is_left_to_the_ranks(
-    start: Start, tmp_path: Path, at_import: str
-) -> None:
-    head = "import os, sys, threading, time\nPID = os.getpid()\n"
-    (tmp_path / "harmless.py").write_text(head)
-    (tmp_path / "eager.py").write_text(head + at_import)
-    script = (
-        "import os, eager, harmless; print(eager.PID == os.getpid(), harmless.PID == os.getpid())"
-    )
-    status, output, errors = end(start(script, "--preload", "eager,harmless"))
-    assert (status, output) == (0, "True False\n"), errors
-    assert "eager: imported by each rank itself" in errors
+def test_named_modules_are_imported_by_each_rank_before_its_script(start: Start, tmp_path: Path):
+    (tmp_path / "plain.py").write_text("import os; PID = os.getpid()")
+    (tmp_path / "eager.py").write_text("import os; RANK = os.getenv('RANK')")
+    script = """
+        import os, sys
+        print(sys.modules["plain"].PID == os.getpid(), sys.modules["eager"].RANK)
+    """
+    _, output, errors = end(start(script, "--preload=plain,eager", "--nproc-per-node=2"))
+    assert sorted(output.splitlines()) == ["[rank0] True 0", "[rank1] True 1"], errors
 
 
 @pytest.mark.slow
@@ -303,20 +289,6 @@ def test_stalled_coordinator_costs_no_restart(start: Start, tmp_path: Path, spar
 
 
 @pytest.mark.slow
-def test_preloaded_torch_has_no_gpu_open_and_no_shared_random_numbers(start: Start) -> None:
-    script = """
-        import sys
-        assert "torch" in sys.modules
-        import numpy, random, torch
-        assert not torch.cuda.is_initialized() and not torch.cuda._is_in_bad_fork()
-        print(torch.rand(1).item(), numpy.random.rand(), random.random())
-    """
-    status, output, errors = end(start(script, "--nproc", "2", "--preload=torch"))
-    assert status == 0, errors
-    assert len(set(output.split())) == 8
-
-
-@pytest.mark.slow
 def test_script_imports_as_under_python(start: Start, tmp_path: Path) -> None:
     (tmp_path / "code").mkdir()
     (tmp_path / "script.py").symlink_to("code/train.py")
@@ -329,7 +301,7 @@ def test_script_imports_as_under_python(start: Start, tmp_path: Path) -> None:
     assert output == plain, errors
 
 
-def test_signals_to_the_warm_process_end_no_rank(start: Start) -> None:
+def test_signals_to_the_supervisor_end_no_rank(start: Start) -> None:
     script = """
         import os, signal
         for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP, signal.SIGINT):

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from outrider.launcher import coordinator_link, node, warm_process
+from outrider.launcher import coordinator_link, node, supervisor_link
 from outrider.launcher.coordinator import JobPlan
 from outrider.launcher.launch_plan import LaunchOptions
 from tests.support.launchers import SECONDS
@@ -25,7 +25,7 @@ async def test_the_fence_of_an_attempt_is_raised_once(
 
     monkeypatch.setattr(coordinator_link, "raise_fence", raise_slowly)
     monkeypatch.setattr(coordinator_link, "FENCE_SECONDS", SECONDS)
-    monkeypatch.setattr(warm_process, "LAST_SECONDS", SECONDS)
+    monkeypatch.setattr(supervisor_link, "LAST_SECONDS", SECONDS)
     options = LaunchOptions(
         plan=JobPlan(job="j"),
         node="n0",

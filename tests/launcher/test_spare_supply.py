@@ -4,25 +4,28 @@ import asyncio
 import os
 import random
 import time
+import zlib
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from drills.harness.ports import free_port
-from outrider.launcher import compile_caches
+from outrider.launcher import compile_caches, spare_supply
 from outrider.launcher.messages import Fetch, encode
-from tests.launcher.test_warm_imports import HEAD, PREPARED, install
+from tests.launcher.test_standbys import HEAD, PREPARED, install
 from tests.support.launchers import Start, end, is_open, read_until, until
 
 #: Stands in for a rank that has compiled: it reports its cache, and a step.
 SCRIPT = f"""{HEAD}
-import glob, lib_a
+import glob, zlib, lib_a
 from outrider.launcher.imports.record import ImportRecord
 from outrider.protocol.start_times import Mark, set_mark
 cache = os.environ["TORCHINDUCTOR_CACHE_DIR"]
-if os.environ["TORCHELASTIC_RESTART_COUNT"] == "1":
-    print(lib_a.PID != os.getpid(), sorted(glob.glob("**", root_dir=cache, recursive=True)))
-    sys.exit()
+if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
+    files = glob.glob("*/*", root_dir=cache)
+    print(preloaded, files, [zlib.crc32(open(cache + "/" + name, "rb").read()) for name in files])
+    sys.exit(len(files))
 folder = os.path.dirname(os.environ["OUTRIDER_LAUNCHER_NOTES"])
 (report,) = [p for p in glob.glob(folder + "/*") if "-imports-" in os.path.realpath(p)]
 ImportRecord(cache_folders=dict(inductor=cache)).append_to(report)
@@ -41,7 +44,9 @@ def write(path: Path, content: bytes = b"code", mode: int = 0o644) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.real
-def test_spare_starts_with_the_imports_and_caches_of_the_job(start: Start, tmp_path, monkeypatch):
+def test_spare_starts_with_the_jobs_imports_and_caches_and_then_without(
+    start: Start, tmp_path, monkeypatch
+):
     install(tmp_path, a="")
     kernel = random.Random(1).randbytes(2_500_000)
     write(tmp_path / "n0/ab/kernel.so", kernel)
@@ -56,8 +61,35 @@ def test_spare_starts_with_the_imports_and_caches_of_the_job(start: Start, tmp_p
     spare, first = launchers
     read_until(spare, PREPARED, "has received 1 files")
     first.kill()
-    assert end(spare)[:2] == (0, "True ['ab', 'ab/kernel.so']\n")
-    assert (tmp_path / "n1/ab/kernel.so").read_bytes() == kernel
+    assert end(spare)[:2] == (0, f"['lib_a'] ['ab/kernel.so'] [{zlib.crc32(kernel)}]\n[] [] []\n")
+
+
+@pytest.mark.parametrize(
+    ("answers", "files_max", "arrived"), [(2, 3, 0), (3, 3, 0), (4, 3, 3), (4, 2, 0)]
+)
+def test_cache_entry_arrives_whole_or_not_at_all(
+    tmp_path, monkeypatch, answers, files_max, arrived
+):
+    for name in ("__grp__kernel.json", "kernel.cubin", "kernel.json"):
+        write(tmp_path / "source/hash" / name)
+    places = [{"triton": str(tmp_path / name)} for name in ("source", "spare")]
+    monkeypatch.setattr(compile_caches, "default_folders", Mock(side_effect=places))
+    monkeypatch.setattr(spare_supply, "FILES_MAX", files_max)
+    supplier = spare_supply.Supplier(list)
+    supplier.folders = set(places[0].items())
+
+    async def copy() -> None:
+        up, down = asyncio.Queue(), asyncio.Queue()
+        spare = Mock(send=up.put_nowait, receive=down.get, close=lambda: up.put_nowait(b""))
+        receiver = spare_supply.Receiver(AsyncMock(return_value=spare), print, print)
+        fetching = asyncio.create_task(receiver.fetch(Mock()))
+        sends = iter([*[down.put_nowait] * answers, fetching.cancel])
+        await up.get()
+        await supplier.serve(Mock(send=lambda line: next(sends)(line), receive=up.get))
+        await asyncio.wait([fetching])
+
+    asyncio.run(copy())
+    assert len(list(tmp_path.glob("spare/*/*"))) == arrived
 
 
 @pytest.mark.slow(quick=["auto"])

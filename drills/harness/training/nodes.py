@@ -114,10 +114,10 @@ class DrillNode:
         return found
 
     def is_loading(self) -> bool:
-        """Return whether the launcher's warm process is busy with its imports."""
-        warm = self.pids("outrider.launcher.fork_server")
+        """Return whether a standby of the launcher is busy with its imports."""
+        standbys = self.pids("outrider.launcher.standby")
         return any(
-            read_process_file(pid, "stat").rpartition(") ")[2][:1] in ("R", "D") for pid in warm
+            read_process_file(pid, "stat").rpartition(") ")[2][:1] in ("R", "D") for pid in standbys
         )
 
     def cut(self) -> bool:

@@ -15,30 +15,34 @@ class Replacement(NamedTuple):
     old: object
     new: object
 
+    @property
+    def full_name(self) -> str:
+        """The attribute's name after that of its module."""
+        return f"{self.module}.{self.name}"
+
 
 class Namespaces:
     """Keeps a shallow copy of each module's attributes."""
 
     def __init__(self) -> None:
         self._copies: dict[str, tuple[dict[str, object], dict[str, object]]] = {}
-        self.refresh()
+        self.take_added()
 
-    def refresh(self) -> None:
-        """Compare with the present attributes from now on."""
-        for name in (*self._changed(), *dict(self.added())):
-            namespace = namespace_of(sys.modules.get(name)) if name != "__main__" else {}
-            self._copies[name] = (namespace, namespace.copy())
-
-    def added(self) -> list[tuple[str, object]]:
-        """Return the entries of `sys.modules` that are new since `refresh`."""
+    def take_added(self) -> dict[str, object]:
+        """Return the entries of `sys.modules` that are new since the last call."""
         modules = sys.modules.copy()
-        return [(name, modules[name]) for name in modules.keys() - self._copies.keys()]
+        added: dict[str, object] = {name: modules[name] for name in modules.keys() - self._copies}
+        for name, module in added.items():
+            namespace = namespace_of(module) if module is not modules["__main__"] else {}
+            self._copies[name] = (namespace, namespace.copy())
+        return added
 
-    def replaced(self) -> list[Replacement]:
-        """Return the attributes that have other values than at `refresh`."""
+    def take_replaced(self) -> list[Replacement]:
+        """Return the attributes that have got other values since the last call."""
         found = []
         for module in self._changed():
             namespace, copy = self._copies[module]
+            self._copies[module] = (namespace, namespace.copy())
             for name, old in copy.items():
                 if (new := namespace.get(name)) is not old:
                     found.append(Replacement(module, namespace, name, old, new))

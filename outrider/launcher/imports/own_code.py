@@ -60,7 +60,7 @@ class ImportAccount:
     """Adds up the main thread's time in installed modules, and notes the project's own files.
 
     Args:
-        report: the file of the rank's `ImportRecord`; empty: files are not noted.
+        report: the file of the rank's `ImportRecord`.
 
     Attributes:
         spent_ns: the time so far. A module of the project may run the whole training.
@@ -94,6 +94,6 @@ class ImportAccount:
             self.spent_ns += time.monotonic_ns() - self._began_ns
 
     def _note(self, path: str | None) -> None:
-        if self._report and path and path not in self._noted:
+        if path and path not in self._noted:
             self._noted.add(path)
             ImportRecord(sources={path: digest_of(path)}).append_to(self._report)

@@ -8,16 +8,19 @@ import os
 import random
 import signal
 import sys
-import threading
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
-#: Devices of GPUs and other accelerators, which must not be open before a fork.
-DEVICES: Final = ("/dev/nvidia", "/dev/kfd", "/dev/dri/", "/dev/accel", "/dev/habanalabs")
-RANDOM: Final = "uses the generator of `random`"
-#: Blocks of 624 words within which draws are told from a new seed.
-_BLOCKS_MAX: Final = 16
-_THREADS: Final = "starts a thread"
+GPU_MEMORY: Final = "GPU memory"
+FOLDER: Final = "the current folder"
+_STREAMS: Final = "sys.stdout or sys.stderr"
+_ARGUMENTS: Final = "sys.argv"
+_AFFINITY: Final = "the CPU affinity"
+_LOGGER_CLASS: Final = "the class of loggers"
+_DEFAULTS: Final = "torch's default type or device"
+#: The parts of `shared_state` on which an import may depend without changing them.
+SURROUNDINGS: Final = (FOLDER, _STREAMS, _ARGUMENTS, _AFFINITY, _LOGGER_CLASS, _DEFAULTS)
+_LOGGER: Final = "the logger "
 #: The functions of `torch._C` that return a setting on which numerical results depend.
 _TORCH_SETTINGS: Final = (
     "is_grad_enabled",
@@ -36,8 +39,6 @@ _TORCH_SETTINGS: Final = (
     "_get_cudnn_sdp_enabled",
     "_get_math_sdp_enabled",
 )
-#: Open files that ranks can share.
-_STATELESS: Final = ("/dev/null", "/dev/urandom", "/dev/random")
 _SIGNALS: Final = (
     signal.SIGTERM,
     signal.SIGINT,
@@ -49,35 +50,69 @@ _SIGNALS: Final = (
 
 
 def shared_state() -> dict[str, object]:
-    """Return what a script and its libraries both use, by the words for a change of it.
+    """Return what a script and its libraries both use, by its name in messages.
 
-    An import that changes one of these has to run in each rank, at its place in the script.
+    If a script and a later import change the same part, their order matters.
     """
     state: dict[str, object] = {
-        RANDOM: random.getstate(),
-        _THREADS: frozenset(threading.enumerate()),
-        "sets a signal handler": [signal.getsignal(number) for number in _SIGNALS],
-        "replaces sys.stdout or sys.stderr": streams(),
-        "configures logging": (logging.root.level, *logging.root.handlers),
+        "the generator of `random`": random.getstate(),
+        _STREAMS: (sys.stdout, sys.stderr),
+        _ARGUMENTS: sys.argv[1:],
+        _AFFINITY: os.sched_getaffinity(0),
+        _LOGGER_CLASS: logging.getLoggerClass(),
+        _DEFAULTS: torch_defaults(),
+        GPU_MEMORY: (_gpu_contexts(), _gpu_allocations()),
     }
+    for number in _SIGNALS:
+        state[f"the handler of {number.name}"] = signal.getsignal(number)
+    for log in loggers():
+        if log.level:
+            state[f"{_LOGGER}{log.name}'s level"] = log.level
+        if log.handlers or not log.propagate:
+            state[f"{_LOGGER}{log.name}'s handlers"] = (log.propagate, *log.handlers)
     with contextlib.suppress(OSError):
-        state["changes the current folder"] = os.getcwd()
+        state[FOLDER] = os.getcwd()
     if (generator := getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None)) is not None:
         with contextlib.suppress(AttributeError, KeyError):  # the script has set another kind
             bits = generator._bit_generator.state["state"]
-            state["uses NumPy's generator"] = (bits["key"].tobytes(), bits["pos"])
+            state["NumPy's generator"] = (bits["key"].tobytes(), bits["pos"])
     if (torch := loaded_torch()) is not None:
         with torch._C.DisableTorchFunction():
             bits = torch.default_generator.get_state()
-            state["uses torch's generator"] = ctypes.string_at(bits.data_ptr(), bits.numel())
-        state["changes torch's defaults"] = torch_defaults()
-        state["changes torch's settings"] = [_setting(torch, name) for name in _TORCH_SETTINGS]
+            state["torch's generator"] = ctypes.string_at(bits.data_ptr(), bits.numel())
+        state["CUDA's initialization"] = torch.cuda.is_initialized()
+        state["torch's settings"] = [_setting(torch, name) for name in _TORCH_SETTINGS]
     return state
 
 
-def streams() -> tuple[object, object]:
-    """Return the standard streams, which libraries keep in log handlers and default arguments."""
-    return sys.stdout, sys.stderr
+def loggers() -> list[logging.Logger]:
+    """Return all loggers that exist."""
+    named = list(logging.root.manager.loggerDict.values())
+    return [logging.root, *(log for log in named if isinstance(log, logging.Logger))]
+
+
+def _gpu_contexts() -> int:
+    """Return the number of GPUs on which this process has a context, which takes their memory.
+
+    It neither loads nor initializes the driver, whose calls fail before `cuInit` (cuda.h).
+    """
+    count, flags, is_active = ctypes.c_int(), ctypes.c_uint(), ctypes.c_int()
+    contexts = 0
+    with contextlib.suppress(OSError, AttributeError):
+        driver = ctypes.CDLL("libcuda.so.1", os.RTLD_NOLOAD)
+        driver.cuDeviceGetCount(ctypes.byref(count))
+        for device in range(count.value):
+            driver.cuDevicePrimaryCtxGetState(device, ctypes.byref(flags), ctypes.byref(is_active))
+            contexts += is_active.value
+    return contexts
+
+
+def _gpu_allocations() -> int:
+    """Return how many tensors torch has ever allocated on the current GPU."""
+    if (torch := loaded_torch()) is not None and torch.cuda.is_initialized():
+        with contextlib.suppress(AttributeError, KeyError, RuntimeError):
+            return int(torch.cuda.memory_stats_as_nested_dict()["allocation"]["all"]["allocated"])
+    return 0
 
 
 def _setting(torch: Any, function: str) -> object:
@@ -87,36 +122,13 @@ def _setting(torch: Any, function: str) -> object:
         return None
 
 
-def changes(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
-    """Return what differs between two results of `shared_state`. Threads may end at any time."""
+def changes(before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:
+    """Return what differs between two results of `shared_state`, without a new library's parts."""
     return [
-        change
-        for change, value in after.items()
-        if (value - before[change] if change == _THREADS else before.get(change, value) != value)
+        part
+        for part, value in after.items()
+        if before.get(part, None if part.startswith(_LOGGER) else value) != value
     ]
-
-
-def surroundings() -> dict[str, object]:
-    """Return what an import may depend on, and a warm process has only as at a script's start."""
-    found: dict[str, object] = {
-        "the arguments": sys.argv[1:],
-        "the CPU affinity": os.sched_getaffinity(0),
-        "the class of loggers": logging.getLoggerClass(),
-    }
-    with contextlib.suppress(OSError):
-        found["the current folder"] = os.getcwd()
-    return found
-
-
-def has_only_drawn(before: Mapping[str, Any], after: Mapping[str, Any]) -> bool:
-    """Return whether `random` has gone on in its sequence between two states, with no new seed."""
-    generator = random.Random()  # noqa: S311
-    generator.setstate(before[RANDOM])
-    for _ in range(_BLOCKS_MAX):
-        if generator.getstate()[1][:-1] == after[RANDOM][1][:-1]:  # without the position
-            return True
-        generator.getrandbits(32 * 624)
-    return False
 
 
 def loaded_torch() -> Any:
@@ -135,23 +147,17 @@ def torch_defaults() -> tuple[str, str]:
     return ("" if dtype is torch.float32 else str(dtype), str(devices or ""))
 
 
-def open_files() -> set[str]:
-    """Return the open files, sockets and devices that forked ranks must not share."""
-    found = set()
-    for number in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):
-            found.add(os.readlink(f"/proc/self/fd/{number}"))
-    return found.difference(_STATELESS)
+def private_bytes() -> int:
+    """Return the resident memory of this process that is not backed by files."""
+    with open("/proc/self/statm", "rb") as file:
+        _, resident, shared, *_ = map(int, file.read().split())
+    return (resident - shared) * mmap.PAGESIZE
 
 
 def variables() -> dict[str, str]:
     """Return a copy of `os.environ`, which is not taken for a look-up of each variable."""
-    return {os.fsdecode(name): os.fsdecode(value) for name, value in raw_variables().items()}
-
-
-def raw_variables() -> dict[bytes, bytes]:
-    """Return the dictionary behind `os.environ`."""
-    return os.environ._data  # type: ignore[attr-defined, no-any-return]
+    raw = os.environ._data.copy()  # type: ignore[attr-defined]
+    return {os.fsdecode(name): os.fsdecode(value) for name, value in raw.items()}
 
 
 def native_variables() -> dict[str, str]:

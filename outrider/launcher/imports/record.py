@@ -14,25 +14,31 @@ SECRET_NAME: Final = re.compile(
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class ImportStep:
-    """One import of an installed module by code that each rank runs itself.
+    """One import of an installed module that is not part of another.
 
     Attributes:
-        modules: that module, and those that it has loaded.
-        variables: what such code has set since the step before; None: it has removed the variable.
+        modules: that module, and those of Outrider that were loaded with it.
+        variables: what the script has set since the step before; None: it has removed the variable.
+        hidden: such variables whose values are secret, or were set without `os.environ`.
         path: `sys.path`, if it has changed since then.
-        statement: the names in the import statement of such code that has led to it; empty: none.
+        replaced: attributes of modules that have got other values since then.
+        statement: the names in the project's import statement that has led to it; empty: none.
         needs: the earlier steps whose modules it imports.
-        importer: the installed module that imports it, and that each rank runs; empty: none.
+        changes: the parts of `shared_state` that it has changed.
+        size_bytes: the memory that it has taken.
     """
 
     modules: list[str]
     variables: dict[str, str | None] = field(default_factory=dict)
+    hidden: list[str] = field(default_factory=list)
     path: list[str] | None = None
+    replaced: list[str] = field(default_factory=list)
     statement: list[str] = field(default_factory=list)
     needs: list[int] = field(default_factory=list)
-    importer: str = ""
+    changes: list[str] = field(default_factory=list)
+    size_bytes: int = 0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -40,35 +46,35 @@ class ImportRecord:
     """The imports of a rank until its first step. Each line of its file is a part of one.
 
     Attributes:
+        end: the module that follows the last step, and why it is none; empty: all are steps.
         sources: path -> digest of the project's own files that it has run.
-        left_out: the installed modules that a warm process must not load.
-        reasons: module -> why it is left out; none for those that only import such a module.
-        logger_changes: the settings of loggers that imports have changed, as `LOGGER:SETTING`.
         cache_folders: kind of compile cache -> its folder.
-        changed: a file that has changed since the warm process was prepared.
-        mismatch: the step of the warm process whose conditions were different in this rank.
+        has_stepped: the rank has run an optimizer.
+        changed: a file or a variable that has changed since the rank's standby read it.
+        unfit: a module that its standby has imported under other conditions than the script.
     """
 
     steps: list[ImportStep] = field(default_factory=list)
+    end: str = ""
     sources: dict[str, str] = field(default_factory=dict)
-    left_out: list[str] = field(default_factory=list)
-    reasons: dict[str, str] = field(default_factory=dict)
-    logger_changes: list[str] = field(default_factory=list)
     cache_folders: dict[str, str] = field(default_factory=dict)
+    has_stepped: bool = False
     changed: str = ""
-    mismatch: int | None = None
+    unfit: str = ""
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory that all steps have taken."""
+        return sum(step.size_bytes for step in self.steps)
 
     def encode(self) -> bytes:
         """Return the record as one line."""
         return json.dumps(asdict(self)).encode() + b"\n"
 
-    def before_step(self, index: int) -> "ImportRecord":
+    def before_step(self, index: int, reason: str) -> "ImportRecord":
         """Return the record without a step and all later ones."""
-        return replace(self, steps=self.steps[:index])
-
-    def is_same_work(self, other: "ImportRecord") -> bool:
-        """Return whether a warm process for another record would be the same as for this one."""
-        return not self.changed and (self.steps, self.sources) == (other.steps, other.sources)
+        end = f"{self.steps[index].modules[0]} {reason}"
+        return replace(self, steps=self.steps[:index], end=end)
 
     def append_to(self, path: str) -> None:
         """Add the record to a rank's file. A failure only costs the next start its speed."""
@@ -82,14 +88,13 @@ class ImportRecord:
         with contextlib.suppress(ValueError, TypeError, KeyError):
             for line in lines.split(b"\n")[:-1]:
                 part = json.loads(line)
-                whole.left_out += part["left_out"]
                 whole.steps += [ImportStep(**step) for step in part["steps"]]
                 whole.sources |= part["sources"]
-                whole.reasons |= part["reasons"]
-                whole.logger_changes += part["logger_changes"]
+                whole.end = whole.end or part["end"]
+                whole.has_stepped |= part["has_stepped"]
                 whole.cache_folders |= part["cache_folders"]
                 whole.changed = whole.changed or part["changed"]
-                whole.mismatch = part["mismatch"] if whole.mismatch is None else whole.mismatch
+                whole.unfit = whole.unfit or part["unfit"]
         return whole
 
 

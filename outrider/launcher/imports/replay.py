@@ -1,209 +1,195 @@
-"""Load modules in the warm process: those of a rank's record, or those that the user names."""
+"""Repeat a rank's imports in its standby, and note what each depends on."""
 
 import contextlib
 import importlib
 import os
 import sys
-import threading
-from collections.abc import Iterator
-from typing import Any, Final
+from collections.abc import Callable, Collection, Iterable, Iterator
+from inspect import CO_OPTIMIZED
+from types import CodeType
+from typing import Any, Final, NoReturn
 
 from outrider.launcher.imports import process_state
-from outrider.launcher.imports.loggers import WarmLoggers, logger_changes, logger_settings
-from outrider.launcher.imports.namespaces import Namespaces, Replacement
-from outrider.launcher.imports.record import ImportRecord, ImportStep
-from outrider.launcher.imports.variable_reads import variable_reads
-from outrider.launcher.imports.warm_modules import LoadedStep, WarmModules, origin_of
+from outrider.launcher.imports.namespaces import Namespaces, Replacement, namespace_of
+from outrider.launcher.imports.preloaded import LoadedStep, origin_of
+from outrider.launcher.imports.record import SECRET_NAME, ImportStep
+from outrider.launcher.imports.variable_reads import is_scanned_for, variable_reads
 from outrider.launcher.imports.warning_filters import filter_changes, filters_restored
 
-#: What `--preload torch` loads. The first optimizer imports `torch._dynamo`.
-TORCH: Final = (
-    "torch",
-    "torch.distributed",
-    "torch.nn.parallel",
-    "torch._dynamo",
-    "outrider.sdk.automatic_steps",
-)
-#: A module that reads one of these when it is imported would take every rank for the first one.
-RANK_NAMES: Final = frozenset({"RANK", "LOCAL_RANK"})
-#: Packages that are known to do so. To find that out again would cost a second import of torch.
-RANK_READERS: Final = ("lightning", "pytorch_lightning")
 #: Files whose content says nothing about the code.
 _VOLATILE: Final = ("/proc/", "/sys/", "/dev/")
 
 
-class UnsafeStepError(Exception):
-    """Ranks must not be forked from this process, because of what a step of the record has done."""
+class Replay:
+    """Loads steps one after the other.
 
-    def __init__(self, index: int, reason: str) -> None:
-        super().__init__(reason)
-        self.index = index
+    Args:
+        unknown: the variables whose values are known only at the start.
+        give_up: called with the index of a step that must not run in advance, and the reason.
 
-
-def load_named(modules: list[str]) -> tuple[list[str], str | None]:
-    """Import modules one by one.
-
-    Returns:
-        Those that are loaded, and the first that must not be loaded before a fork.
+    Attributes:
+        steps: those that are loaded.
+        files: those that they have read.
     """
-    loaded = []
-    for name in modules:
-        read: set[str] = set()
-        # Whatever a module raises, the script that imports it shows to the user.
-        with variable_reads(read.add, lambda _: None), contextlib.suppress(Exception, SystemExit):
-            importlib.import_module(name)
-            loaded.append(name)
-        # Threads of native libraries are not counted: OpenBLAS starts its own again.
-        has_device = any(
-            path.startswith(process_state.DEVICES) for path in process_state.open_files()
+
+    def __init__(self, unknown: Collection[str], give_up: Callable[[int, str], NoReturn]) -> None:
+        self.steps: list[LoadedStep] = []
+        self.files: set[str] = set()
+        self._unknown = set(unknown)
+        self._give_up = give_up
+        self._namespaces = Namespaces()
+        self._hidden: set[str] = set()
+        self._replaced_by_imports: set[str] = set()
+        self._replaced_by_script: dict[str, set[str]] = {}  # full name -> its words
+        self._read: set[str] = set()
+        self._scanned: set[str] = set()
+        self._has_scanned = False
+        self._loading_pid = 0
+
+    def load_named(self, steps: Iterable[ImportStep]) -> None:
+        """Import the modules of `--preload`, whose effects precede the script."""
+        for step in steps:
+            self.steps.append(self._load(step))
+
+    def load_recorded(self, steps: Iterable[ImportStep]) -> None:
+        """Repeat imports, and take back the effects that `PreloadedImports` puts in their place."""
+        variables = process_state.variables()
+        path = list(sys.path)
+        sys.addaudithook(self._audit)
+        with filters_restored():
+            for step in steps:
+                self._set_conditions(step)
+                loaded = self._load(step)
+                if other := set(loaded.state_changes).difference(step.changes):
+                    self._object(f"changes {min(other)} only if it precedes the script")
+                self.steps.append(loaded)
+        self.files.update(folder for folder in sys.path if folder.endswith("-packages"))
+        process_state.set_variables(process_state.differences(process_state.variables(), variables))
+        sys.path[:] = path
+        for loaded in reversed(self.steps):
+            for patch in loaded.patches:
+                patch.namespace[patch.name] = patch.old
+        del self._namespaces  # an audit hook cannot be removed, and would keep the copies
+
+    def _set_conditions(self, step: ImportStep) -> None:
+        process_state.set_variables(step.variables)
+        if step.path is not None:
+            sys.path[:] = step.path
+        self._unknown.update(step.hidden)
+        self._hidden.update(name for name in step.hidden if not SECRET_NAME.search(name))
+        for name in set(step.replaced) - self._replaced_by_imports:
+            self._replaced_by_script[name] = set(name.split("."))
+
+    def _load(self, step: ImportStep) -> LoadedStep:
+        path = list(sys.path)
+        before = process_state.variables()
+        libraries = process_state.native_libraries()
+        state = process_state.shared_state()
+        loggers = set(process_state.loggers())
+        self._read = set()
+        self._scanned = set()
+        self._has_scanned = False
+        self._loading_pid = os.getpid()
+        try:
+            with variable_reads(self._on_read, self._on_scan), filter_changes() as filters:
+                for name in step.modules:
+                    importlib.import_module(name)
+        except (Exception, SystemExit) as error:
+            self._object(f"raises {error!r}")
+        self._loading_pid = 0
+        added = self._namespaces.take_added()
+        loaded = LoadedStep(
+            modules=frozenset({*added, *step.modules}),
+            recorded=step,
+            libraries=process_state.native_libraries() - libraries,
+            read=self._read,
+            scanned=self._scanned,
+            before=before,
+            changes=process_state.differences(before, process_state.variables()),
+            state_changes=process_state.changes(state, process_state.shared_state()),
+            patches=self._patches(added),
+            filters=filters,
+            loggers=[log for log in set(process_state.loggers()) - loggers if not log.disabled],
+            origins={name: origin_of(name, path) for name in added if "." not in name},
+            new_folders=[(at, folder) for at, folder in enumerate(sys.path) if folder not in path],
         )
-        if read & RANK_NAMES or has_device or threading.active_count() > 1:
-            return loaded, name
-    return loaded, None
+        self._check(loaded, [namespace_of(module) for module in added.values()])
+        return loaded
+
+    def _check(self, step: LoadedStep, namespaces: list[dict[str, object]]) -> None:
+        if process_state.GPU_MEMORY in step.state_changes:
+            self._object("takes GPU memory")
+        if name := process_state.named_in(step.libraries, self._hidden):
+            self._object(f"loads native code that may read {name}")
+        self.files.update(step.libraries)
+        for namespace in namespaces:
+            if isinstance(file := namespace.get("__file__"), str):
+                self.files.add(file)
+            values = list(namespace.values()) if self._has_scanned else ()
+            if any(type(value) is dict and "OUTRIDER_LAUNCHER" in value for value in values):
+                self._object("keeps a copy of all variables")
+
+    def _patches(self, modules: Iterable[str]) -> list[Replacement]:
+        """Return the functions and classes that new modules have replaced in other packages."""
+        packages = {name.partition(".")[0] for name in modules}
+        replaced = self._namespaces.take_replaced()
+        self._replaced_by_imports.update(change.full_name for change in replaced)
+        return [
+            change
+            for change in replaced
+            if callable(change.old)
+            and callable(change.new)
+            and change.module.partition(".")[0] not in packages
+        ]
+
+    def _object(self, reason: str) -> NoReturn:
+        self._loading_pid = 0
+        self._give_up(len(self.steps), reason)
+
+    def _on_read(self, name: str) -> None:
+        self._read.add(name)
+        if name in self._unknown and self._loading_pid == os.getpid():
+            self._object(f"reads {name}")
+
+    def _on_scan(self, constants: set[str]) -> None:
+        self._has_scanned = True
+        self._scanned |= constants
+        for name in self._unknown:
+            if is_scanned_for(name, constants):
+                self._on_read(name)
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if not self._loading_pid or event not in ("open", "exec"):
+            return
+        if self._loading_pid != os.getpid():
+            return
+        if isinstance(arguments[0], CodeType):
+            self._on_code(arguments[0])
+        elif isinstance(arguments[0], str | os.PathLike):
+            with contextlib.suppress(OSError, ValueError):
+                self._on_open(os.path.abspath(os.fsdecode(arguments[0])), arguments[2])
+
+    def _on_code(self, code: CodeType) -> None:
+        if self._replaced_by_script:
+            # The folders are the packages that a relative import does not name.
+            used = {*_names_at_import(code), *code.co_filename.split("/"), "builtins"}
+            for name, words in self._replaced_by_script.items():
+                if words <= used:
+                    self._object(f"uses {name}, which the script has replaced")
+
+    def _on_open(self, path: str, flags: int) -> None:
+        if path.endswith(".pyc") or path.startswith(_VOLATILE) or os.path.isdir(path):
+            return
+        if not flags & (os.O_WRONLY | os.O_RDWR):
+            self.files.add(path)
+        elif flags & os.O_TRUNC and os.path.getsize(path):  # the running rank may be using it
+            self._object(f"overwrites {path}")
 
 
-def replay(record: ImportRecord) -> WarmModules:
-    """Repeat a rank's imports, and undo what they have changed outside their packages.
-
-    Raises:
-        UnsafeStepError: a step has failed, or has done what the rank could not observe.
-    """
-    variables = process_state.variables()
-    path = list(sys.path)
-    left_out = set(record.left_out).difference(*(step.modules for step in record.steps))
-    steps = []
-    namespaces = Namespaces()
-    with _files_read() as files, _without_output(), filters_restored():
-        for index, step in enumerate(record.steps):
-            try:
-                steps.append(_load_step(step, left_out, namespaces))
-            except (Exception, SystemExit) as error:
-                raise UnsafeStepError(index, f"{step.modules[0]}: {error}") from None
-            files.update(folder for folder in sys.path if folder.endswith("-packages"))
-    process_state.set_variables(process_state.differences(process_state.variables(), variables))
-    sys.path[:] = path
-    for loaded in reversed(steps):
-        for patch in loaded.patches:
-            patch.namespace[patch.name] = patch.old
-        files.update(loaded.files, loaded.libraries)
-    loggers = WarmLoggers([loaded.loggers for loaded in steps], record.logger_changes)
-    return WarmModules(steps, record.sources, files, loggers)
-
-
-def _load_step(step: ImportStep, left_out: set[str], namespaces: Namespaces) -> LoadedStep:
-    process_state.set_variables(step.variables)
-    if step.path is not None:
-        sys.path[:] = step.path
-    path = list(sys.path)
-    before = process_state.variables()
-    known = set(sys.modules)
-    libraries = process_state.native_libraries()
-    files = process_state.open_files()
-    threads = _native_threads()
-    state = process_state.shared_state()
-    loggers = logger_settings()
-    read: set[str] = set()
-    scanned: set[str] = set()
-    with variable_reads(read.add, scanned.update), filter_changes() as filters:
-        for name in step.modules:
-            if name not in sys.modules:
-                importlib.import_module(name)
-    new = sys.modules.keys() - known
-    specs = (getattr(sys.modules[name], "__spec__", None) for name in step.modules)
-    after = process_state.shared_state()
-    changes = process_state.changes(state, after)
-    if draws := process_state.RANDOM in changes and process_state.has_only_drawn(state, after):
-        changes.remove(process_state.RANDOM)
-    objections = [
-        *(f"reads {name}" for name in read & RANK_NAMES),
-        *(f"imports {name}" for name in new & left_out),
-        *(f"keeps {name} open" for name in process_state.open_files() - files),
-        *changes,
-    ]
-    if _native_threads() > threads and _native_threads(after_fork=True):
-        objections.append("starts native threads")
-    if objections:
-        raise RuntimeError(f"its import {objections[0]}")
-    return LoadedStep(
-        modules=frozenset({*new, *step.modules}),
-        recorded=step,
-        files=[spec.origin for spec in specs if spec is not None and spec.has_location],
-        libraries=process_state.native_libraries() - libraries,
-        read=read,
-        scanned=scanned,
-        draws=draws,
-        before=before,
-        changes=process_state.differences(before, process_state.variables()),
-        patches=_patches(step, namespaces),
-        filters=filters,
-        loggers=logger_changes(loggers),
-        origins={name: origin_of(name, path) for name in step.modules if "." not in name},
-        new_folders=[(at, folder) for at, folder in enumerate(sys.path) if folder not in path],
-    )
-
-
-def _patches(step: ImportStep, namespaces: Namespaces) -> list[Replacement]:
-    """Return the functions and classes that a step has replaced in other packages."""
-    packages = {name.partition(".")[0] for name in step.modules}
-    found = [
-        change
-        for change in namespaces.replaced()
-        if callable(change.old)
-        and callable(change.new)
-        and change.module.partition(".")[0] not in packages
-    ]
-    namespaces.refresh()
-    return found
-
-
-def _native_threads(*, after_fork: bool = False) -> int:
-    """Return the number of other threads that have no name of their own, such as OpenMP's.
-
-    A child would wait for those for ever. Libraries that are prepared for a fork, like OpenBLAS,
-    end theirs before it. Named ones, like that of jemalloc, do background work.
-    """
-    if after_fork:
-        if not (child := os.fork()):
-            os._exit(0)
-        os.waitpid(child, 0)
-    names = []
-    for thread in (str(os.getpid()), *os.listdir("/proc/self/task")):
-        with contextlib.suppress(OSError), open(f"/proc/self/task/{thread}/comm", "rb") as file:
-            names.append(file.read())
-    return names.count(names[0]) - 2
-
-
-@contextlib.contextmanager
-def _files_read() -> Iterator[set[str]]:
-    """Collect the files that imports read beside their code, such as a library's settings."""
-    paths: set[str] = set()
-    is_active = True
-
-    def audit(event: str, arguments: tuple[Any, ...]) -> None:
-        if is_active and event == "open" and isinstance(arguments[0], str | os.PathLike):
-            path = os.path.abspath(os.fsdecode(arguments[0]))
-            is_read = not arguments[2] & (os.O_WRONLY | os.O_RDWR)
-            is_code = path.endswith(".pyc") or path.startswith(_VOLATILE)
-            if is_read and not is_code and not os.path.isdir(path):
-                paths.add(path)
-
-    sys.addaudithook(audit)
-    try:
-        yield paths
-    finally:
-        is_active = False
-
-
-@contextlib.contextmanager
-def _without_output() -> Iterator[None]:
-    """Drop what modules print: the ranks of the first attempt have shown it."""
-    kept = {number: os.dup(number) for number in (1, 2)}
-    with open(os.devnull, "wb") as nowhere:
-        for number in kept:
-            os.dup2(nowhere.fileno(), number)
-    try:
-        yield
-    finally:
-        for number, descriptor in kept.items():
-            os.dup2(descriptor, number)
-            os.close(descriptor)
+def _names_at_import(code: CodeType) -> Iterator[str]:
+    """Yield the names in a module's code and in its classes, but not those in its functions."""
+    for name in code.co_names:
+        yield from name.split(".")
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType) and not constant.co_flags & CO_OPTIMIZED:
+            yield from _names_at_import(constant)

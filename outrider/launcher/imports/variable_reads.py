@@ -1,7 +1,8 @@
 """Observe which environment variables Python code depends on.
 
 Some libraries go through all variables for those with their prefix, as tqdm does. Such a scan
-depends on the variables whose names begin or end with a string constant of the code that scans.
+depends on the variables whose names begin with a string constant of the code that scans, or end
+with one such as `_proxy`.
 """
 
 import os
@@ -46,7 +47,9 @@ def variable_reads(
 def is_scanned_for(name: str, constants: Collection[str]) -> bool:
     """Return whether a variable's first or last words are among the constants of a scan."""
     words = name.upper().split("_")
-    parts = (part for count in range(len(words)) for part in (words[: count + 1], words[count:]))
+    parts = (
+        part for count in range(len(words)) for part in (words[: count + 1], ["", *words[count:]])
+    )
     return any("_".join(part) in constants for part in parts)
 
 
@@ -57,6 +60,7 @@ def _constants(frame: FrameType | None) -> set[str]:
         for constant in frame.f_code.co_consts:
             for text in constant if isinstance(constant, tuple | frozenset) else (constant,):
                 if isinstance(text, str):
-                    found.add(text.upper().strip("_^$*."))
+                    words = text.upper().strip("^$*.").rstrip("_")
+                    found.update((words, words.lstrip("_")))
         frame = frame.f_back if frame.f_code.co_name != "<module>" else None
     return found - {""}

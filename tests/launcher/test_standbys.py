@@ -12,17 +12,19 @@ from unittest.mock import Mock
 import pytest
 
 from outrider.launcher.imports.namespaces import Replacement
+from outrider.launcher.imports.preloaded import LoadedStep, PreloadedImports, PreloadedModules
 from outrider.launcher.imports.record import ImportRecord, ImportStep
-from outrider.launcher.imports.warm_modules import LoadedStep, WarmImports, WarmModules
 from tests.support.launchers import Start, end, read_until
 
-HEAD = "import os, sys\nsys.path.insert(1, os.path.abspath('site-packages'))\n"
+HEAD = """
+import os, sys
+preloaded = sorted(name for name in sys.modules if name.startswith("lib_"))
+sys.path.insert(1, os.path.abspath("site-packages"))
+"""
 #: The first attempt reports a step, which spares these tests torch, and fails when it is told to.
 TAIL = """
 import json
-warm = [name for name, module in sys.modules.items() if name.startswith("lib_")
-        and module.PID != os.getpid()]
-sys.stdout.write(json.dumps([result, sorted(warm)]) + "\\n")
+sys.stdout.write(json.dumps([result, preloaded]) + "\\n")
 if os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0":
     from outrider.protocol.start_times import Mark, set_mark
     set_mark(Mark.FIRST_STEP)
@@ -35,20 +37,20 @@ PREPARED = "imported for the next start"
 def install(folder: Path, **libraries: str) -> None:
     (folder / "site-packages").mkdir(exist_ok=True)
     for name, code in libraries.items():
-        text = f"import os, sys\nPID = os.getpid()\n{code}\n"
+        text = f"import os, sys\n{code}\n"
         (folder / "site-packages" / f"lib_{name}.py").write_text(text)
 
 
 class Job:
     """A job whose second attempt is prepared."""
 
-    def __init__(self, start: Start, script: str, *options: str) -> None:
+    def __init__(self, start: Start, script: str, *options: str, awaited=PREPARED, **settings):
         script = HEAD + textwrap.dedent(script) + TAIL
-        self._process = start(script, "--max-restarts=1", "--no-prefix", *options)
-        self.log = read_until(self._process, PREPARED)
+        self._process = start(script, "--max-restarts=1", "--no-prefix", *options, **settings)
+        self.log = read_until(self._process, awaited)
 
     def restart(self) -> list[list]:
-        """Return the result and the warm libraries of each rank and attempt."""
+        """Return the result and the preloaded libraries of each rank and attempt."""
         self._process.stdin.write("\n")
         status, output, errors = end(self._process)
         self.log += errors
@@ -66,83 +68,141 @@ def under_python(folder: Path) -> object:
     return json.loads(subprocess.check_output([sys.executable, "script.py"], cwd=folder))[0]
 
 
+STATEFUL = """
+import concurrent.futures, random, tempfile
+UNSEEDED = random.Random()
+SEEDED = random.Random(os.environ["RANK"])
+FOLDER = tempfile.TemporaryDirectory(dir=".")
+THREAD = concurrent.futures.ThreadPoolExecutor(1)
+THREAD.submit(int).result()
+DRIVER = open("script.py", "rb", buffering=0)
+STREAM = os.dup(1)
+print("imported")
+"""
+USES_STATE = """
+import json, lib_a, signal
+from outrider.protocol.start_times import Mark, set_mark
+attempt, rank = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), int(os.environ["RANK"])
+same = [lib_a.SEEDED.random(), os.listdir(lib_a.FOLDER.name), lib_a.DRIVER.read(9).hex()]
+same += [lib_a.THREAD.submit(os.getpid).result() == os.getpid()]
+same += [os.path.sameopenfile(lib_a.STREAM, 1)]
+same += [open("/proc/self/oom_score_adj").read(), repr(signal.getsignal(signal.SIGTERM))]
+open(f"{lib_a.FOLDER.name}/image", "x").close()
+own = [lib_a.UNSEEDED.random(), lib_a.FOLDER.name]
+with open(f"result-{attempt}-{rank}", "x") as file:
+    json.dump([preloaded, same, own], file)
+set_mark(Mark.FIRST_STEP)
+if attempt < 2:
+    exec(input()) if rank else signal.pause()
+"""
+
+
 @pytest.mark.real
-def test_variables_order_seeds_and_patches_act_as_under_python(start: Start, tmp_path: Path):
+@pytest.mark.parametrize("fault", ["os.kill(os.getpid(), 9)", "raise ConnectionResetError"])
+def test_restarted_rank_equals_a_cold_one_and_shares_nothing(start, tmp_path, fault):
+    install(tmp_path, a=STATEFUL)
+    process = start(HEAD + USES_STATE, "--nproc-per-node=2", "--max-restarts=2")
+    for _ in range(2):
+        read_until(process, PREPARED)
+        print(fault, file=process.stdin, flush=True)
+    status, output, errors = end(process)
+    assert (status, output.count("imported")) == (0, 6), errors
+    results = [json.loads(path.read_text()) for path in sorted(tmp_path.glob("result-*"))]
+    preloaded, same, own = zip(*results, strict=True)
+    assert preloaded == ([],) * 2 + (["lib_a"],) * 4
+    assert same[:2] == same[2:4] == same[4:]
+    assert len({value for values in own for value in values}) == 12
+
+
+@pytest.mark.real
+def test_variables_seeds_and_patches_act_as_under_python(start: Start, tmp_path: Path):
     install(
         tmp_path,
         early="VALUE = os.getenv('MODE')\nos.environ['OWN'] = 'library'\ndef f(): return 1",
-        late="VALUE = os.getenv('MODE')\nLIMIT = 1",
+        late="VALUE = os.getenv('MODE')",
         patches="import lib_early\nlib_early.f = lambda: 2",
-        copies="from lib_late import LIMIT",
-        draws="import random\nVALUE = random.random()",
-        seeds="import random, lib_below\nrandom.seed(2)",
-        below="",
-        above="import lib_seeds",
-        logs="import logging\nlogging.basicConfig(level=10)",
-        signals="import signal\nsignal.signal(signal.SIGTERM, print)",
-        plugin="import own\nVALUE = own.VALUE",
+        seeds="import random, signal\nrandom.seed(2)\nsignal.signal(signal.SIGTERM, print)",
     )
-    (tmp_path / "own.py").write_text("import os\nVALUE = os.getpid()")
     script = """
-        import logging, random, signal
+        import random, signal
         result = [os.getenv("MODE"), os.getenv("OWN")]
         os.environ["OWN"] = "script"
         import lib_early
         os.environ["MODE"] = "fast"
         import lib_late
         result += [lib_early.VALUE, lib_late.VALUE, os.environ["OWN"], lib_early.f()]
-        import lib_patches
-        lib_late.LIMIT = 5
-        import lib_copies
-        random.seed(1)
-        import lib_draws
-        result += [lib_early.f(), lib_copies.LIMIT, lib_draws.VALUE, random.random()]
-        result += [logging.root.level]
-        import lib_above, lib_logs, lib_signals, lib_plugin
-        result += [random.random(), signal.getsignal(signal.SIGTERM) is print]
-        result += [lib_plugin.VALUE == os.getpid()]
+        import lib_patches, lib_seeds
+        result += [lib_early.f(), random.random(), signal.getsignal(signal.SIGTERM) is print]
     """
     job = Job(start, script)
     (first, _), (second, warm) = job.restart()
     assert first == second == under_python(tmp_path)
-    assert warm == ["lib_below", "lib_early", "lib_late", "lib_patches"]
-    assert "lib_copies uses lib_late.LIMIT, which was changed before" in job.log
+    assert len(warm) == 4
     assert "the restart took" not in job.log, "the second attempt has made no step"
 
 
 @pytest.mark.slow
 @pytest.mark.real
-def test_module_that_depends_on_its_rank_is_imported_by_each(start: Start, tmp_path: Path):
+def test_standby_has_the_variables_of_its_rank(start: Start, tmp_path: Path):
     install(
         tmp_path,
-        reads="import lib_plain\nVALUE = os.environ.get('RANK')",
-        scans="VALUE = [v for k, v in os.environ.items() if k.startswith('LOCAL_RANK')][0]",
-        copies="ALL = dict(os.environ)",
         device="VALUE = os.getenv('DEVICE')",
-        thread="from threading import *\nThread(target=Event().wait, daemon=True).start()",
-        plain="OPTIONS = [k for k, v in os.environ.items() if k.startswith('PLAIN_')]",
+        scans="VALUE = [v for k, v in os.environ.items() if k.startswith('LOCAL_RANK')][0]",
     )
     script = """
-        import lib_reads, lib_scans, lib_copies, lib_thread
         os.environ["DEVICE"] = os.environ["LOCAL_RANK"]
-        import lib_device
-        result = [lib_reads.VALUE, lib_scans.VALUE, lib_copies.ALL["RANK"], lib_device.VALUE]
+        import lib_device, lib_scans
+        result = [lib_scans.VALUE, lib_device.VALUE]
     """
     results = Job(start, script, "--nproc-per-node=2").restart()
     restarted = [[values, warm] for values, warm in results if warm]
-    assert sorted(restarted) == [[[rank] * 4, ["lib_plain"]] for rank in "01"]
+    assert sorted(restarted) == [[[rank] * 2, ["lib_device", "lib_scans"]] for rank in "01"]
 
 
 @pytest.mark.real
 @pytest.mark.slow
-@pytest.mark.parametrize("rank_is_known", [False, True])
-def test_module_that_opens_a_device_is_imported_by_each_rank(start, tmp_path, rank_is_known):
-    """Once a rank may have opened its device, only the warm process can see that."""
-    install(tmp_path, plain="", device="DEVICE = open('/dev/zero')")
-    script = f"result = {rank_is_known} and os.environ['RANK']\nimport lib_plain, lib_device"
-    job = Job(start, script)
-    assert job.restart()[1][1] == ["lib_plain"]
-    assert "keeps /dev/zero open" in job.log
+def test_standby_may_ask_the_driver_but_creates_no_context(start: Start, tmp_path: Path) -> None:
+    driver = """
+        int context;
+        int retain(void) { return context = 1; }
+        int cuDeviceGetCount(int *count) { *count = 1; return 0; }
+        int cuDevicePrimaryCtxGetState(int d, unsigned *f, int *on) { *on = context; return 0; }
+    """
+    build = "cc -shared -fPIC -Wl,-soname,libcuda.so.1 -o driver.so -xc -"
+    subprocess.run(build.split(), input=driver, text=True, cwd=tmp_path, check=True)
+    install(
+        tmp_path,
+        asks="import ctypes\nDRIVER = ctypes.CDLL('./driver.so')",
+        takes="import lib_asks\nprint(lib_asks.DRIVER.retain(), file=open('contexts', 'a'))",
+    )
+    job = Job(start, "import lib_asks, lib_takes\nresult = 0")
+    assert (tmp_path / "contexts").read_text() == "1\n"
+    assert job.restart()[1][1] == ["lib_asks"]
+    assert "lib_takes takes GPU memory" in job.log
+
+
+@pytest.mark.real
+@pytest.mark.slow
+@pytest.mark.parametrize("free", ["[]", "[1e12]"], ids=["at once", "later"])
+def test_restart_is_cold_if_the_node_lacks_the_memory(start, tmp_path, free):
+    install(tmp_path, a="")
+    startup = (
+        "from outrider.system import host_memory\n"
+        f"host_memory.free_bytes = lambda answers=iter({free}): next(answers, 1e6)"
+    )
+    job = Job(start, "import lib_a\nresult = 0", awaited="next start will be cold", startup=startup)
+    assert job.restart()[1] == [0, []]
+
+
+@pytest.mark.real
+def test_only_one_cold_start_after_a_failed_standby_is_free(start: Start, tmp_path: Path) -> None:
+    install(tmp_path, a="")
+    script = "import lib_a\nresult = 0\nif os.path.exists('flag'): print(preloaded); sys.exit(7)"
+    process = start(HEAD + script + TAIL, "--max-restarts=1")
+    read_until(process, PREPARED)
+    (tmp_path / "flag").touch()
+    process.stdin.write("\n")
+    assert end(process)[:2] == (7, "[0, []]\n['lib_a']\n[]\n")
 
 
 @pytest.mark.real
@@ -169,17 +229,18 @@ def test_code_that_was_edited_since_the_start_is_run(start: Start, tmp_path: Pat
         ("VALUE = os.getenv('MODE')", "os.environ['MODE'] = 'new'"),
         ("VALUE = [k for k in os.environ if k.startswith('A_')]", "os.environ['A_B'] = ''"),
         ("import random\nVALUE = random.random()", "import random; random.seed(1)"),
+        ("VALUE = sys.stderr is sys.stdout", "sys.stderr = sys.stdout"),
         ("VALUE = 1", "sys.path.insert(0, os.path.abspath('other'))"),
     ],
 )
 def test_rank_starts_cold_if_an_import_has_other_conditions(start, tmp_path, library, before):
     install(tmp_path, a=library)
     (tmp_path / "other").mkdir()
-    (tmp_path / "other/lib_a.py").write_text("import os\nPID, VALUE = os.getpid(), 2")
+    (tmp_path / "other/lib_a.py").write_text("VALUE = 2")
     job = Job(start, f"if os.path.exists('flag'): {before}\nimport lib_a\nresult = lib_a.VALUE")
     (tmp_path / "flag").touch()
     assert job.restart()[1] == [under_python(tmp_path), []]
-    assert "the script starts again without them" in job.log
+    assert "cold, which does not count as a restart" in job.log
 
 
 @pytest.mark.slow
@@ -218,13 +279,24 @@ def test_module_that_only_the_first_start_imports_has_no_effect_on_a_restart(sta
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("change", "value"),
-    [("os.chdir('site-packages')", "os.getcwd()"), ("sys.argv.append('-x')", "sys.argv[1:]")],
+    ("change", "value", "reason"),
+    [
+        ("os.chdir('site-packages')", "os.getcwd()", "the current folder"),
+        ("sys.argv.append('-x')", "sys.argv[1:]", "sys.argv"),
+        ("sys.stderr = sys.stdout", "sys.stderr is sys.stdout", "sys.stderr"),
+        ("import random; random.seed(1)", "random.random()", "`random`"),
+        ("lib_before.LIMIT = 5", "lib_before.LIMIT", "uses lib_before.LIMIT"),
+        ("sys.modules['stub'] = os", "__import__('stub').sep", "the project's stub"),
+        ("", "os.getenv('MASTER_PORT') == ''", "reads MASTER_PORT"),
+        ("", "0; ALL = dict(os.environ)", "keeps a copy of all variables"),
+        ("", "open('log', 'w').write('text')", "overwrites"),
+    ],
 )
-def test_import_after_a_change_of_its_surroundings_is_repeated(start, tmp_path, change, value):
-    install(tmp_path, before="", after=f"VALUE = {value}")
-    script = f"import lib_before\n{change}\nimport lib_after\nresult = lib_after.VALUE"
-    assert Job(start, script).restart()[1] == [under_python(tmp_path), ["lib_before"]]
+def test_import_that_cannot_precede_the_script_is_repeated(start, tmp_path, change, value, reason):
+    install(tmp_path, before="LIMIT = 1", after=f"import random, lib_before\nVALUE = {value}")
+    job = Job(start, f"import lib_before\n{change}\nimport lib_after\nresult = lib_after.VALUE")
+    assert job.restart()[1] == [under_python(tmp_path), ["lib_before"]]
+    assert reason in job.log
 
 
 @pytest.mark.real
@@ -269,7 +341,7 @@ def test_warning_filters_have_the_same_order_as_under_python(start, tmp_path, be
     (tmp_path / "flag").touch()
     second, warm = job.restart()[1]
     assert second == under_python(tmp_path)
-    assert len(warm) == 6 and "lib_outer" not in warm
+    assert len(warm) == 7
 
 
 LOGGING_LIBRARY = """
@@ -314,51 +386,7 @@ def test_loggers_are_configured_as_under_python(start: Start, tmp_path: Path, be
     """
     job = Job(start, script)
     (tmp_path / "flag").touch()
-    assert job.restart()[1] == [under_python(tmp_path), ["lib_a", "lib_b"]]
-
-
-@pytest.mark.real
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("change", "warm"),
-    [
-        ("sys.stderr = io.StringIO()", ["lib_before"]),
-        ("import lib_wraps", ["lib_before"]),
-        ("if os.path.exists('flag'): sys.stderr = io.StringIO()", ["lib_a", "lib_before"]),
-    ],
-)
-def test_library_logs_to_a_stream_that_was_replaced_before(start, tmp_path, change, warm):
-    install(tmp_path, before="", wraps="import io\nsys.stderr = io.StringIO()", a=LOGGING_LIBRARY)
-    script = f"""
-        import io, lib_before
-        {change}
-        import lib_a
-        lib_a.LOG.error("text")
-        result = getattr(sys.stderr, "getvalue", str)()
-        sys.stderr = sys.__stderr__
-    """
-    job = Job(start, script)
-    (tmp_path / "flag").touch()
-    assert job.restart()[1] == ["text\n", warm]
-
-
-@pytest.mark.real
-@pytest.mark.slow
-def test_other_threads_do_not_keep_a_module_from_being_warm(start: Start, tmp_path: Path) -> None:
-    install(tmp_path, a="getattr(sys.modules['__main__'], 'meanwhile', int)()")
-    script = """
-        import socket, threading
-        go, sockets = threading.Event(), []
-        threading.Thread(target=threading.Event().wait, daemon=True).start()
-        thread = threading.Thread(target=lambda: go.wait() and sockets.append(socket.socket()))
-        thread.start()
-        def meanwhile():
-            go.set()
-            thread.join()
-        import lib_a
-        result = go.set()
-    """
-    assert Job(start, script).restart()[1][1] == ["lib_a"]
+    assert job.restart()[1][0] == under_python(tmp_path)
 
 
 @pytest.mark.real
@@ -379,21 +407,21 @@ def test_edit_of_a_module_that_is_run_with_m_is_noticed(start: Start, tmp_path: 
 def test_secrets_are_not_recorded(start: Start, tmp_path: Path) -> None:
     install(tmp_path, a="", b="VALUE = os.getenv('HF_TOKEN')")
     script = """
-        os.environ.update(HF_TOKEN="hidden", TOKENIZERS_PARALLELISM="false")
+        os.environ.update(HF_TOKEN="hf_abc", TOKENIZERS_PARALLELISM="false")
         import lib_a, lib_b, glob
         folder = os.path.dirname(os.environ["OUTRIDER_LAUNCHER_NOTES"])
         paths = [p for p in glob.glob(folder + "/*") if "-imports-" in os.path.realpath(p)]
         result = [lib_b.VALUE, open(paths[0]).read()]
     """
     ((_, record), _), ((token, _), warm) = Job(start, script).restart()
-    assert (token, warm) == ("hidden", ["lib_a"])
+    assert (token, warm) == ("hf_abc", ["lib_a"])
     variables = [step.variables for step in ImportRecord.decode(record.encode()).steps]
-    assert "hidden" not in record and {"TOKENIZERS_PARALLELISM": "false"} in variables
+    assert "hf_abc" not in record and {"TOKENIZERS_PARALLELISM": "false"} in variables
 
 
 @pytest.mark.real
 @pytest.mark.slow
-def test_torch_is_warm_with_the_scripts_variables_seeds_and_defaults(start, tmp_path):
+def test_torch_is_preloaded_with_the_scripts_variables_seeds_and_defaults(start, tmp_path):
     install(
         tmp_path,
         seeds="import torch\ntorch.manual_seed(3)",
@@ -433,13 +461,13 @@ def test_a_library_file_that_differs_in_one_attribute_is_noticed(tmp_path, diffe
     library = tmp_path / "lib.py"
     library.write_text("VALUE = 1")
     os.utime(library, ns=(0, 0))
-    warm = WarmModules([], {}, [str(library)], Mock())
-    assert warm.changed_file() == ""
+    warm = PreloadedModules([], {}, [str(library)])
+    assert warm.what_has_changed(()) == ""
     written = tmp_path / "new.py" if differs_in == "inode" else library
     written.write_text("VALUE = 22" if differs_in == "size" else "VALUE = 2")
     os.utime(written, (0, int(differs_in == "time")))
     written.replace(library)
-    assert warm.changed_file() == str(library)
+    assert warm.what_has_changed(()) == str(library)
 
 
 @pytest.mark.parametrize(
@@ -455,6 +483,6 @@ def test_a_librarys_patch_is_repeated_only_over_what_it_had_replaced(before, aft
         "filters": Mock(),
     }
     on_mismatch = Mock()
-    warm = WarmModules([LoadedStep(**empty | own)], {}, [], Mock())
-    WarmImports(warm, (), on_mismatch, Mock()).on_request(["lib"], sys._getframe())
+    warm = PreloadedModules([LoadedStep(**empty | own)], {}, [])
+    PreloadedImports(warm, (), on_mismatch, Mock()).on_request(["lib"], sys._getframe())
     assert (namespace["f"], on_mismatch.call_count) == (after, mismatches)
