@@ -118,3 +118,13 @@ def slurm_warnings(site: SiteTimeouts, configuration: str) -> Iterator[str]:
             f"Slurm's SlurmdTimeout ({seconds} s) fires too early: Slurm gives up a silent node "
             f"before the site does; set it to {site.lost_seconds + MARGIN_SECONDS:.0f}"
         )
+
+
+def srun_warnings(configuration: str, environment: Mapping[str, str]) -> Iterator[str]:
+    """Check that srun lets the other launchers run on when one has exited."""
+    found = re.search(r"^WaitTime += ([1-9]\d*) sec", configuration, re.MULTILINE)
+    if found and environment.get("SLURM_WAIT") != "0":
+        yield (
+            f"Slurm's WaitTime ({found[1]} s) ends the job that long after the loss of a launcher, "
+            "unless srun has --wait=0; export SLURM_WAIT=0 in the batch script"
+        )

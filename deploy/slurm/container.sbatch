@@ -28,11 +28,14 @@ if [ -n "$SLURM_ARRAY_TASK_ID" ] && scontrol show job "${SLURM_ARRAY_JOB_ID}_$SL
     export OUTRIDER_JOB=$SLURM_JOB_NAME OUTRIDER_LAUNCH=$SLURM_JOB_ID.task$SLURM_ARRAY_TASK_ID
 fi
 export OUTRIDER_SNAPSHOTS=/shared/snapshots
+# Slurm's WaitTime would end the job after the loss of a launcher. The launchers cannot see srun's
+# --wait=0, and check this variable.
+export SLURM_WAIT=0
 status=$(mktemp "$PWD/.status-$SLURM_JOB_ID-XXXXXX")
 # If enroot restricts /dev, NCCL falls back to sockets. Then add the RDMA devices with:
 # export MELLANOX_VISIBLE_DEVICES=all
 # enroot does not mount the host's /run, where the agent's socket is. It shares the host's /dev/shm.
-srun --ntasks-per-node=1 --kill-on-bad-exit=0 --no-kill \
+srun --ntasks-per-node=1 --kill-on-bad-exit=0 --no-kill --wait=0 \
     --container-image=/shared/images/train.sqsh \
     --container-mounts="/run/outrider:/run/outrider:ro,/shared:/shared,$PWD:$PWD" \
     --container-workdir="$PWD" \

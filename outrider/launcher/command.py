@@ -6,6 +6,7 @@ With `--watch` it also runs a whole site on this machine for as long as the job 
 import asyncio
 import contextlib
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -24,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, cast
 import click
 
 from outrider.errors import InputError
+from outrider.launcher import numa_binding
 from outrider.launcher.agent_link import default_socket
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
 from outrider.rank_environment import (
@@ -43,19 +45,16 @@ if TYPE_CHECKING:
 #: How long the name of the first node may take to resolve, seconds.
 NAME_SECONDS: Final = 300.0
 #: Options of torchrun that need its own rendezvous or processes: accepted, without effect.
-IGNORED: Final = (
-    "--rdzv-backend",
-    "--rdzv-conf",
-    "--monitor-interval",
-    "--start-method",
-    "--event-log-handler",
-    "--role",
-    "--logs-specs",
-    "--numa-binding",
-    "--signals-to-handle",
-    "--duplicate-stdout-filters",
-    "--duplicate-stderr-filters",
-)
+IGNORED: Final = ("--rdzv-backend", "--rdzv-conf", "--monitor-interval", "--start-method")
+#: Options of torchrun, each with the values that ask for what the launcher does anyway. Any other
+#: gets a warning and no error, because commands that earlier releases have run may contain it.
+UNSUPPORTED: Final = {
+    "--event-log-handler": ("null",),
+    "--logs-specs": ("default",),
+    "--signals-to-handle": ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"),
+    "--duplicate-stdout-filters": (),
+    "--duplicate-stderr-filters": (),
+}
 #: What `--preload torch` loads. The first optimizer imports `torch._dynamo`.
 TORCH: Final = (
     "torch",
@@ -168,7 +167,18 @@ def _option(*names: str, **settings: Any) -> Callable[[_Function], _Function]:
 def _ignored_options(function: _Function) -> _Function:
     for name in IGNORED:
         function = click.option(name, hidden=True, expose_value=False)(function)
+    for name in UNSUPPORTED:
+        function = _option(name, hidden=True, expose_value=False, callback=_warn)(function)
     return function
+
+
+def _warn(_context: click.Context, option: click.Parameter, text: str | None) -> None:
+    name = option.opts[0]
+    values = {value.strip() for value in (text or "").split(",")}
+    if others := ",".join(sorted(values - {"", *UNSUPPORTED[name]})):
+        click.echo(
+            f"outrider: warning: {name} {others} is not supported and has no effect", err=True
+        )
 
 
 class Arguments(TypedDict):
@@ -203,6 +213,9 @@ class Arguments(TypedDict):
     shutdown_timeout: float
     module: bool
     no_python: bool
+    run_path: bool
+    role: str
+    numa_binding: str | None
     script: str
     arguments: tuple[str, ...]
 
@@ -294,7 +307,8 @@ class Arguments(TypedDict):
     "--redirects",
     "-r",
     default="0",
-    help="With the value 3, the output of ranks is not shown on the console.",
+    help="Streams that are not shown on the console: 1 for output, 2 for errors, 3 for both; or "
+    "for each local rank, such as 0:1,1:3.",
 )
 @_option("--tee", "-t", default="0", hidden=True)
 @_option("--no-prefix", is_flag=True, help="Print the output of ranks unchanged, without a prefix.")
@@ -309,6 +323,12 @@ class Arguments(TypedDict):
 @_option("--module", "-m", is_flag=True, help="SCRIPT is a module, as with `python -m`.")
 @_option("--no-python", is_flag=True, help="SCRIPT is any program.")
 @_option("--run-path", is_flag=True, hidden=True)
+@_option("--role", default="default", hidden=True)
+@_option(
+    "--numa-binding",
+    type=click.Choice(numa_binding.MODES),
+    help="Bind each rank to CPUs near the GPU of its local rank.",
+)
 @_ignored_options
 @click.argument("script")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
@@ -376,6 +396,8 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
     kind: parts.Kind = "module" if given["module"] else "script"
     if given["no_python"]:
         kind = "command"
+    if given["run_path"]:
+        kind = "script"
     script = Path(given["script"])
     if kind == "script" and not script.is_file():
         raise InputError("no such script", file=str(script))
@@ -418,7 +440,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         for endpoint in given["join"].split(",")
         if endpoint
     )
-    shown = given["local_ranks_filter"]
+    binding = given["numa_binding"]
     secret_file, secrets = _given_secrets(given["secret_file"] or "")
     if endpoint and not join:
         parts.wait_for_name(
@@ -443,7 +465,10 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         log_dir=given["log_dir"],
         hooks=not given["no_hooks"],
         status_file=given["status_file"],
-        shown=_local_ranks(shown, given["redirects"] if given["tee"] == "0" else "0"),
+        shown=_shown_streams(given, ranks),
+        role=given["role"],
+        numa_binding=binding,
+        cpus=numa_binding.cpus_of_ranks(binding, ranks) if binding else [],
         environment=own,
         secret_file=secret_file,
         given_secrets=secrets,
@@ -506,10 +531,28 @@ def _preload(text: str, kind: str) -> tuple[str, ...] | None:
     return tuple(dict.fromkeys([*names, *(TORCH if "torch" in names else ())]))
 
 
-def _local_ranks(shown: str | None, redirects: str) -> frozenset[int] | None:
+def _shown_streams(given: Arguments, ranks: int) -> tuple[int, ...]:
+    """Return the streams of each local rank that the console shows, in torchrun's numbers."""
+    selected = _local_ranks(given["local_ranks_filter"])
+    redirected = _streams(given["redirects"], ranks, "--redirects")
+    copied = _streams(given["tee"], ranks, "--tee")
+    return tuple(
+        (3 - redirected[rank]) | copied[rank] if selected is None or rank in selected else 0
+        for rank in range(ranks)
+    )
+
+
+def _streams(text: str, ranks: int, key: str) -> list[int]:
+    if re.fullmatch("[0-3]", text):
+        return [int(text)] * ranks
+    if not re.fullmatch(r"(\d+:[0-3](,|$))*", text):
+        raise InputError(f"{text!r} is neither 0 to 3 nor a list such as 0:1,1:3", key=key)
+    given = {int(rank): int(streams) for rank, streams in re.findall(r"(\d+):(\d)", text)}
+    return [given.get(rank, 0) for rank in range(ranks)]
+
+
+def _local_ranks(shown: str | None) -> frozenset[int] | None:
     """Return the local ranks whose output is shown; None: all."""
-    if redirects == "3":
-        return frozenset()
     if not shown:
         return None
     try:

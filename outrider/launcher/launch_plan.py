@@ -48,7 +48,8 @@ class LaunchOptions:
         log_dir: where the output of ranks is kept; None: it is not.
         log_bytes_max: size at which such a file is rotated.
         status_file: where the job's exit status is written; None: nowhere.
-        shown: local ranks whose output appears on the console; None: all.
+        shown: as for `RankOutput`.
+        role, numa_binding: those options; `cpus`: of each local rank, if they are bound.
         request_spare: command that has a script on its standard input run on one more node.
         join: launchers of the running job that this one is a spare for.
         prefix: each line of output begins with its rank, if the job has several.
@@ -76,7 +77,10 @@ class LaunchOptions:
     log_dir: Path | None = None
     log_bytes_max: int = 256 << 20
     status_file: Path | None = None
-    shown: frozenset[int] | None = None
+    shown: tuple[int, ...] | None = None
+    role: str = "default"
+    numa_binding: str | None = None
+    cpus: list[list[int]] = field(default_factory=list)
     environment: dict[str, str] = field(default_factory=dict)
     request_spare: tuple[str, ...] = ()
     join: tuple[tuple[str, int], ...] = ()
@@ -211,7 +215,7 @@ def spare_script(
 ) -> str:
     """Return a shell script that starts one more launcher of this job, on any node."""
     plan = options.plan
-    shown = options.shown
+    hidden = (f"{rank}:{3 - shown}" for rank, shown in enumerate(options.shown or ()) if shown < 3)
     values = {
         "join": ",".join(map(endpoint_text, members)),
         "rdzv-endpoint": options.endpoint and endpoint_text(options.endpoint),
@@ -225,8 +229,9 @@ def spare_script(
         "batch-host": options.batch_host,
         "log-dir": options.log_dir,
         "status-file": options.status_file,
-        "redirects": 3 if shown == frozenset() else None,
-        "local-ranks-filter": ",".join(map(str, shown)) if shown else None,
+        "redirects": ",".join(hidden) or None,
+        "role": options.role,
+        "numa-binding": options.numa_binding,
     }
     words = [sys.executable, "-m", "outrider.cli.shell", "run"]
     words += [f"--{name}={value}" for name, value in values.items() if value is not None]

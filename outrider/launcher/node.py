@@ -182,7 +182,7 @@ class Launcher:
     async def run(self) -> int:
         """Run until the job is over; return the exit status."""
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
             loop.add_signal_handler(number, self._on_signal, number)
         for number in (signal.SIGUSR1, signal.SIGUSR2):
             loop.add_signal_handler(number, self._signal_ranks, number)
@@ -508,6 +508,7 @@ class Launcher:
             *timeout_order.environment_warnings(site, os.environ),
             *timeout_order.grace_warnings(site, "--shutdown-timeout", grace_seconds),
             *timeout_order.slurm_warnings(site, slurm),
+            *timeout_order.srun_warnings(slurm, os.environ),
         ):
             self._log(f"warning: {text}")
 

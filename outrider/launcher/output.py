@@ -65,7 +65,7 @@ class RankOutput:
     Args:
         folder: where they are kept; None: in a temporary folder that is removed at the end.
         bytes_max: size at which a file is moved to `NAME.1` (without a folder: emptied).
-        shown: local ranks whose output appears on the console; None: all.
+        shown: what the console shows of each local rank: 1 output, 2 errors, 3 both; None: all.
         show_message: writes one of the launcher's own messages; it may block.
 
     Raises:
@@ -76,7 +76,7 @@ class RankOutput:
         self,
         folder: Path | None,
         bytes_max: int,
-        shown: frozenset[int] | None,
+        shown: tuple[int, ...] | None,
         show_message: Callable[[str], None],
     ) -> None:
         self._keep = folder is not None
@@ -110,9 +110,9 @@ class RankOutput:
         for stream in self._streams:
             stream.replaced = stream.replaced or stream.local_rank == local_rank
         prefix = b"" if alone or not prefixed else f"[rank{rank}] ".encode()
-        shown = self._shown is None or local_rank in self._shown
         paths = []
-        for name, sink in (("out", sys.stdout.buffer), ("err", sys.stderr.buffer)):
+        for bit, name, sink in ((1, "out", sys.stdout.buffer), (2, "err", sys.stderr.buffer)):
+            shown = self._shown is None or bool(self._shown[local_rank] & bit)
             path = self.folder / f"rank-{rank}.attempt-{attempt}.{name}"
             path.touch(mode=0o600)
             size = path.stat().st_size

@@ -36,7 +36,7 @@ def node_variables(options: LaunchOptions, local_rank: int) -> dict[str, str]:
         **{name: text for name, text in options.task_variables.items() if name not in OF_SLOT},
         "LOCAL_RANK": local_rank,
         "LOCAL_WORLD_SIZE": options.ranks,
-        "ROLE_NAME": "default",
+        "ROLE_NAME": options.role,
         "TORCHELASTIC_MAX_RESTARTS": options.plan.max_restarts,
         "TORCHELASTIC_RUN_ID": options.plan.job,
         "TORCHELASTIC_USE_AGENT_STORE": False,

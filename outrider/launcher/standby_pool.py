@@ -168,6 +168,7 @@ class StandbyPool:
             arguments=options.arguments,
             folder=self._folder,
             modules=list(options.preload or ()),
+            cpus=options.cpus[local_rank] if options.cpus else [],
         )
 
 

@@ -31,6 +31,7 @@ IGNORED_SIGNALS: Final = (
     signal.SIGTERM,
     signal.SIGINT,
     signal.SIGHUP,
+    signal.SIGQUIT,
     signal.SIGUSR1,
     signal.SIGUSR2,
 )
@@ -111,7 +112,8 @@ class Supervisor:
         ending = any(rank.children_until > -math.inf for rank in self._ranks.values())
         seconds = CHILDREN_SECONDS if ending or self._discarded else None
         loading = [standby.control for standby in self._standbys.values() if standby.is_loading]
-        readable, _, _ = select.select([self._wake_read, *others, *loading], [], [], seconds)
+        sources: list[int | socket.socket] = [self._wake_read, *others, *loading]
+        readable, _, _ = select.select(sources, [], [], seconds)
         with contextlib.suppress(BlockingIOError):
             os.read(self._wake_read, 4096)
         for local_rank, standby in self._standbys.items():

@@ -86,3 +86,22 @@ def test_output_without_prefix_is_unchanged(start: Start) -> None:
     status, output, errors = end(start(script, "--no-prefix", "--nproc-per-node=2"))
     assert (status, output) == (0, '{"loss": 1}\n' * 2)
     assert errors.split() == ["10%", "20%", "30%"] * 2
+
+
+@pytest.mark.real
+def test_options_of_torchrun_take_effect_or_are_named(start: Start, tmp_path: Path) -> None:
+    cpus = sorted(os.sched_getaffinity(0))
+    (tmp_path / "torch/numa").mkdir(parents=True)  # stands in for a node with GPUs
+    (tmp_path / "torch/__init__.py").touch()
+    (tmp_path / "torch/numa/binding.py").write_text(
+        "NumaOptions, AffinityMode = dict, str\n"
+        f"def _get_logical_cpus_to_bind_to(gpu_index, numa_options): return [{cpus}[-gpu_index]]"
+    )
+    script = "import os; print(os.environ['ROLE_NAME'], *os.sched_getaffinity(0))"
+    options = ("--numa-binding=node", "--role=r", "--redirects=1", "--tee=1:1", "--logs-specs=x")
+    startup = f"import sys; sys.path.insert(0, {str(tmp_path)!r})"
+    _, output, errors = end(start(script, "--nproc=2", *options, startup=startup))
+    assert output == f"[rank1] r {cpus[-1]}\n", errors
+    assert "--logs-specs x is not supported" in errors
+    status, _, errors = end(start(script, f"--nproc={len(cpus) + 2}", options[0], startup=startup))
+    assert (status, errors.count("\n")) == (2, 1) and "--numa-binding" in errors

@@ -53,3 +53,9 @@ def test_doctor_names_a_hang_limit_that_nccl_does_not_wait_for(tmp_path: Path) -
     path.write_text('[site]\nmode = "act"\n[detection]\ntrain_seconds = 900\n')
     (result,) = check_timeouts(CheckedNode(read_config(path), None, None))
     assert result.state == "warn" and "seconds=960" in result.text
+
+
+def test_wait_time_of_slurm_is_named_unless_the_job_overrides_it() -> None:
+    assert "WaitTime (10 s)" in next(order.srun_warnings("WaitTime   = 10 sec", {}))
+    assert not [*order.srun_warnings("WaitTime   = 10 sec", {"SLURM_WAIT": "0"})]
+    assert not [*order.srun_warnings("WaitTime   = 0 sec", {})]

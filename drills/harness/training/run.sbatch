@@ -28,9 +28,12 @@ if [ -n "$SLURM_ARRAY_TASK_ID" ] && scontrol show job "${SLURM_ARRAY_JOB_ID}_$SL
     export OUTRIDER_JOB=$SLURM_JOB_NAME OUTRIDER_LAUNCH=$SLURM_JOB_ID.task$SLURM_ARRAY_TASK_ID
 fi
 export OUTRIDER_SNAPSHOTS=/shared/snapshots
+# Slurm's WaitTime would end the job after the loss of a launcher. The launchers cannot see srun's
+# --wait=0, and check this variable.
+export SLURM_WAIT=0
 status=$(mktemp "$PWD/.status-$SLURM_JOB_ID-XXXXXX")
 # Give the sbatch of --request-spare the partition and time limit of this job, too.
-srun --ntasks-per-node=1 --kill-on-bad-exit=0 --no-kill \
+srun --ntasks-per-node=1 --kill-on-bad-exit=0 --no-kill --wait=0 \
     outrider run --nnodes 16 --nproc-per-node 8 --status-file "$status" \
     --request-spare "sbatch --job-name=$OUTRIDER_JOB-spare -N1 --gpus-per-node=8 --exclusive --mem=0" \
     train.py

@@ -64,7 +64,10 @@ class RankArea(CopyArea):
 
     def _release_half(self, half: int) -> None:
         start, stop = (half_offset(self.room, index) for index in (half, half + 1))
-        with contextlib.suppress(OSError):
+        # Halves are aligned to 4 KB, but a page may have 64 KB, and the kernel frees whole ones.
+        start += -start % mmap.PAGESIZE
+        stop -= stop % mmap.PAGESIZE
+        with contextlib.suppress(OSError, ValueError):
             self.memory.madvise(mmap.MADV_REMOVE, start, stop - start)
 
     def _held_bytes(self) -> int:
