@@ -20,6 +20,9 @@ SUSPENDABLE: Final = {
     PYTORCH_JOB: "pytorchjobs",
 }
 _VOLCANO_RETRIES: Final = 3
+_TOPOLOGY_REQUESTS: Final = frozenset(
+    f"kueue.x-k8s.io/podset-{kind}-topology" for kind in ("required", "preferred", "unconstrained")
+)
 
 
 def way_to_restart(
@@ -58,11 +61,13 @@ def way_to_restart(
 def can_replace_pods(chain: Sequence[Owner], pods: Sequence[JsonObject]) -> bool:
     """Return whether single pods of these owners come back with their index, on any node.
 
-    Kueue's topology-aware scheduling gives a new pod the node of the one before.
+    Kueue's topology-aware scheduling gives a new pod the node or the rack of the one before.
     """
     spec = chain[0].body.get("spec") or {}
     is_tied = any(
-        "kubernetes.io/hostname" in (pod["spec"].get("nodeSelector") or {}) for pod in pods
+        "kubernetes.io/hostname" in (pod["spec"].get("nodeSelector") or {})
+        or not _TOPOLOGY_REQUESTS.isdisjoint(pod["metadata"].get("annotations") or ())
+        for pod in pods
     )
     return chain[0].group_kind == JOB and spec.get("completionMode") == "Indexed" and not is_tied
 
