@@ -5,6 +5,7 @@ from typing import Final
 
 from outrider.config.agent import AgentSection
 from outrider.config.plan import PlanSection
+from outrider.config.policy import PolicySection
 from outrider.snapshots.copy_intervals import (
     INTERVAL_MAX,
     OVERHEAD_SHARE,
@@ -17,6 +18,8 @@ from outrider.snapshots.copy_intervals import (
 #: Assumed speeds of one rank, bytes a second: from its GPU to the host, and into the agent's store.
 DEVICE_SPEED: Final = 25e9
 HOLDING_SPEED: Final = 2e9
+#: Assumed speed at which a rank checks a copy and loads it, bytes a second.
+RESTORE_SPEED: Final = 1e9
 #: Assumed Python time of one copy; that of about 2,000 tensors.
 PYTHON_SECONDS: Final = 0.04
 #: Assumed share of a step that passes before its optimizer.
@@ -38,6 +41,8 @@ class CopyCosts:
     network_bytes_per_s_per_node: float
     killed_rank_steps: int
     lost_node_steps: int | None
+    restart_in_place_s: float
+    restart_on_spare_s: float | None
 
 
 def copy_costs(section: PlanSection) -> CopyCosts | None:
@@ -62,6 +67,8 @@ def copy_costs(section: PlanSection) -> CopyCosts | None:
 
     holding_seconds = stay_seconds if sent_every > copied_every else 0.0
     arrival_seconds = copy_seconds + holding_seconds + round_seconds
+    # The site gives the survivors' snapshot this long before it restarts from memory.
+    restart_seconds = PolicySection().snapshot_deadline_seconds + rank_bytes / RESTORE_SPEED
     return CopyCosts(
         copied_every=copied_every,
         sent_every=sent_every if has_partner else None,
@@ -70,6 +77,8 @@ def copy_costs(section: PlanSection) -> CopyCosts | None:
         network_bytes_per_s_per_node=has_partner * node_bytes / (sent_every * step_seconds),
         killed_rank_steps=steps_lost(copied_every, copy_seconds),
         lost_node_steps=steps_lost(sent_every, arrival_seconds) if has_partner else None,
+        restart_in_place_s=restart_seconds,
+        restart_on_spare_s=restart_seconds + round_seconds if has_partner else None,
     )
 
 
