@@ -190,10 +190,12 @@ class Agent:
         self.prober = Prober(self.loop, self.address, section.probe_seconds)
         self.jobs = JobMetrics(self.node, clock.monotonic)
         nodes = config.get(FleetSection).nodes
-        addresses = {entry.node: entry.address for entry in nodes}
+        addresses = {
+            entry.node: section.copies_address(entry.node) or entry.address for entry in nodes
+        }
         self.partner = PartnerCopies(
             PartnerSettings(
-                address=self.address,
+                address=section.copies_address(self.node) or self.address,
                 port=section.copies_port,
                 keys=credential.keys,
                 slots=str(self.folders.slots),
@@ -201,6 +203,7 @@ class Agent:
                 bytes_per_second=section.copies_bytes_per_second,
                 credential=credential.own,
                 bytes_max=section.copies_bytes_max,
+                budget_bytes=section.copies_budget_bytes,
                 partners=section.copies_partners,
                 rack=next((entry.rack or "" for entry in nodes if entry.node == self.node), ""),
                 members=members if credential.own is not None else (),
@@ -216,7 +219,13 @@ class Agent:
             loop=self.loop,
             node=self.node,
             boot=self.boot,
-            table=NodeSlots(self.folders.slots, self.boot, section.copies_bytes_max),
+            table=NodeSlots(
+                self.folders.slots,
+                self.boot,
+                section.copies_bytes_max,
+                budget_bytes=section.copies_budget_bytes,
+                partner_folder=self.partner.folder,
+            ),
             emit=self._on_rank_signal,
             step_seconds=section.step_signal_seconds,
             launchers=lambda: self.server.connected("launcher"),

@@ -286,14 +286,14 @@ class ProcessTree:
     def launcher_of(self, pid: int) -> ProcessInfo | None:
         """Return the `outrider run --no-python` that has started a program or its wrapper, if any.
 
-        Other ranks of that launcher are forks of its warm process, whose environment names no rank.
+        Other ranks of that launcher show its supervisor's environment, which names no rank.
         So a process with their variables is a helper.
         """
         if pid not in self._processes:
             return None
         above = (ancestor for ancestor in self._ancestors(pid) if not ancestor.is_wrapper)
-        warm, launcher = next(above, None), next(above, None)
-        if warm is None or warm.may_be_rank or launcher is None or not launcher.is_launcher:
+        parent, launcher = next(above, None), next(above, None)
+        if parent is None or parent.may_be_rank or launcher is None or not launcher.is_launcher:
             return None
         return launcher
 

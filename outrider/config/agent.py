@@ -1,6 +1,7 @@
 """Section `[agent]`: the agent that runs on each node."""
 
 import os
+import re
 from pathlib import Path
 
 import msgspec
@@ -54,8 +55,14 @@ class AgentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     #: Limit on the memory for copies of this node's ranks, in bytes. The same limit applies
     #: separately to the copies that other nodes send. A rank whose copies do not fit is still
     #: monitored, but the agent keeps no copies of it. `outrider run` then keeps them while there is
-    #: free memory. 0: all space in `copies_dir` may be used.
+    #: free memory. 0: only `copies_budget_bytes` and the space in `copies_dir` apply.
     copies_bytes_max: int = 0
+    #: Memory for all copies that the agent keeps, of its own ranks and of other nodes together, in
+    #: bytes. Reserve as much with the scheduler. 0: half of the memory that the jobs leave free.
+    copies_budget_bytes: int = 0
+    #: Host name of each node in the IPv4 network for copies, such as `"{node}-ib"`, where `{node}`
+    #: is its name. It must be the same on all nodes. Empty: the nodes' addresses in `[fleet]`.
+    copies_host: str = ""
     #: Address of the agent's `/metrics` endpoint; `"node"` is the node's own address. Any address
     #: but loopback requires `[security] viewer_token_file`.
     metrics_address: str = "127.0.0.1"
@@ -118,8 +125,16 @@ class AgentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             raise ValueError("copies_bytes_per_second is below 0")
         if self.copies_bytes_max < 0:
             raise ValueError("copies_bytes_max is below 0")
+        if self.copies_budget_bytes < 0:
+            raise ValueError("copies_budget_bytes is below 0")
+        if self.copies_host and not re.fullmatch(r"[\w.-]*\{node\}[\w.-]*", self.copies_host):
+            raise ValueError("copies_host is not a host name with {node} in it")
         if self.spool_bytes_max < 1 << 16:
             raise ValueError("spool_bytes_max is below 65536")
+
+    def copies_address(self, node: str) -> str:
+        """Return a node's name in the network for copies; empty: there is no such network."""
+        return self.copies_host.replace("{node}", node)
 
     def folders(self, node: str) -> dict[str, tuple[Path, int, str]]:
         """Return the folders of a node's agent.

@@ -65,6 +65,14 @@ def test_the_notes_warn_while_only_root_may_use_the_agent(users: list[int]) -> N
     assert ("agent.users" in notes) == (not users)
 
 
+def test_the_agent_requests_its_budget_for_copies() -> None:
+    objects = render({"agent": {"copiesGiB": 600}})
+    (agent,) = (manifest for manifest in objects if manifest["kind"] == "DaemonSet")
+    resources = agent["spec"]["template"]["spec"]["containers"][0]["resources"]
+    assert resources["requests"] == {"cpu": "50m", "memory": "614480Mi"}
+    assert f"copies_budget_bytes = {600 << 30}" in settings(objects)
+
+
 def settings(objects: list[dict[str, Any]]) -> str:
     (found,) = [manifest for manifest in objects if "outrider.toml" in manifest.get("data", {})]
     return found["data"]["outrider.toml"]

@@ -20,6 +20,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from collectors.agent.base.copy_budget import MemoryUse, use_of, why_over_budget
 from collectors.agent.base.removed_areas import RemovedAreas, open_rank_file
 from collectors.runtime.files import list_folder, replace_file
 from outrider.job_keys import job_key
@@ -124,6 +125,8 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     partner: str = ""
     second_partner: str = ""
     copies_key: str = ""
+    node_ranks: int = 1
+    restores: bool = False
     previous_key: str = ""
     disowned: bool = False
     pid: int = 0
@@ -395,9 +398,20 @@ class NodeSlots:
         folder: where the files are.
         boot: the current boot; files of another boot are removed.
         bytes_max: limit on all copy areas; 0: only that of the file system.
+        budget_bytes: for these and the areas in `partner_folder` together (`copy_budget`).
     """
 
-    def __init__(self, folder: Path, boot: str, bytes_max: int = 0) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        boot: str,
+        bytes_max: int = 0,
+        *,
+        budget_bytes: int = 0,
+        partner_folder: Path | None = None,
+    ) -> None:
+        self._budget_bytes = budget_bytes
+        self._partner_folder = partner_folder
         self._bytes_max = bytes_max
         self._folder = folder
         self._boot = boot
@@ -429,10 +443,16 @@ class NodeSlots:
                 path.unlink(missing_ok=True)
         return list(self._slots.values())
 
-    def assign(self, rank: ConnectedRank, done: Callable[[Slot | None, str], None]) -> None:
+    def assign(
+        self,
+        rank: ConnectedRank,
+        done: Callable[[Slot | None, str], None],
+        on_reserving: Callable[[Slot], None] | None = None,
+    ) -> None:
         """Find or create the slot of a rank.
 
-        Calls `done(slot, "")` or `done(None, reason)`, possibly from another thread.
+        Calls `done(slot, "")` or `done(None, reason)`, possibly from another thread. If that has to
+        wait for an allocation, `on_reserving` is called first.
         """
         try:
             slot = self._find_or_create(rank)
@@ -445,6 +465,8 @@ class NodeSlots:
         if slot.reserved:
             done(slot, "")
         else:
+            if on_reserving is not None:
+                on_reserving(slot)
             threading.Thread(
                 target=self._reserve, args=(slot, done), name="reserve", daemon=True
             ).start()
@@ -619,12 +641,20 @@ class NodeSlots:
         if asked > free.f_bavail * free.f_frsize:
             return f"no room for two copies of {rank.copy_bytes} bytes in {self._folder}"
         # The size of a file system in memory says nothing of what the training has left free.
-        if 2 * asked > (available := free_bytes()):
-            return (
-                f"no room for two copies of {rank.copy_bytes} bytes: with other ranks' they "
-                f"would take over half of the node's free memory ({available:.0f} bytes)"
-            )
-        return ""
+        return self._why_over_budget(rank, size)
+
+    def _why_over_budget(self, rank: ConnectedRank, size_bytes: int) -> str:
+        """Judge a rank with those of its job that are still to come: all copies or none help."""
+        admitted = sum(
+            (slot.rank.job_key, slot.rank.attempt) == (rank.job_key, rank.attempt)
+            for slot in self
+            if slot.rank.copy_bytes
+        )
+        kept = use_of(self._partner_folder.glob("*.copy") if self._partner_folder else ())
+        pending = sum(slot.pending_bytes for slot in self)
+        use = MemoryUse(self.size_bytes() + kept.size_bytes, pending + kept.pending_bytes)
+        more_bytes = max(1, rank.node_ranks - admitted) * size_bytes
+        return why_over_budget(more_bytes, use, free_bytes(), self._budget_bytes)
 
     def _reserve(self, slot: Slot, done: Callable[[Slot | None, str], None]) -> None:
         try:

@@ -37,6 +37,7 @@ class PartnerSettings(msgspec.Struct, frozen=True, kw_only=True):
         credential: this node's own, in place of `keys`.
         members: the witnesses, which have the keys for other nodes.
         bytes_max: limit on the copies that are kept for other nodes; 0: that of the file system.
+        budget_bytes: for those and the copies in `slots` together (`copy_budget`).
         rack: of this node; empty: not known.
         partners: how many nodes are to keep each copy.
     """
@@ -50,6 +51,7 @@ class PartnerSettings(msgspec.Struct, frozen=True, kw_only=True):
     credential: NodeCredential | None = None
     members: tuple[Member, ...] = ()
     bytes_max: int = 0
+    budget_bytes: int = 0
     rack: str = ""
     partners: int = 1
 

@@ -11,7 +11,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from collectors.agent.base.slots import ConnectedRank
+from collectors.agent.base.copy_budget import use_of, why_over_budget
+from collectors.agent.base.slots import SLOTS_MAX, ConnectedRank
 from collectors.agent.copies.partner import NO_ROOM_FILE, PartnerSettings, kept_bytes
 from collectors.agent.copies.partner_messages import PIECE_BYTES
 from collectors.runtime.files import replace_file
@@ -54,6 +55,8 @@ class CopyStore:
     def __init__(self, settings: PartnerSettings) -> None:
         self._folder = Path(settings.folder)
         self._bytes_max = settings.bytes_max
+        self._slots = Path(settings.slots)
+        self._budget_bytes = settings.budget_bytes
         #: Stay mapped: to map a gigabyte again for each copy takes as long as to receive it.
         self._areas: dict[Path, tuple[int, area.CopyArea]] = {}
 
@@ -97,13 +100,14 @@ class CopyStore:
         return bool(digest)
 
     def has_room(self, ranks: list[ConnectedRank]) -> bool:
-        """Return whether copies of these ranks fit, and leave at least as much memory free."""
+        """Return whether copies of these ranks fit."""
         new = (rank for rank in ranks if not self.path(rank.job, rank.slot).exists())
         needed = sum(area.area_bytes(_room(rank.copy_bytes)) for rank in new)
         free = os.statvfs(self._folder)
         is_beyond_limit = 0 < self._bytes_max < kept_bytes(self._folder) + needed
-        return (
-            2 * needed <= min(free.f_bavail * free.f_frsize, free_bytes()) and not is_beyond_limit
+        is_over_budget = bool(needed and self._why_over_budget(needed))
+        return 2 * needed <= free.f_bavail * free.f_frsize and not (
+            is_beyond_limit or is_over_budget
         )
 
     def unmap_removed(self) -> None:
@@ -131,7 +135,7 @@ class CopyStore:
                 return self._open(path)
         self._areas.pop(path, None)
         room = _room(length)
-        if why := self._why_no_room(path, room, sender):
+        if why := self._why_no_room(rank, room, sender):
             (self._folder / NO_ROOM_FILE).touch(mode=0o600)
             raise OSError(why)
         area.create(path, copy_bytes=room)
@@ -140,18 +144,29 @@ class CopyStore:
         replace_file(about, described, private=True)
         return self._open(path)
 
-    def _why_no_room(self, path: Path, room: int, sender: str) -> str:
+    def _why_no_room(self, rank: ConnectedRank, room: int, sender: str) -> str:
+        path = self.path(rank.job, rank.slot)
         size = area.area_bytes(room)
         free = os.statvfs(self._folder)
         total = kept_bytes(self._folder, without=path) + size
         if size > free.f_bavail * free.f_frsize or 0 < self._bytes_max < total:
             return f"no room for two copies of {room} bytes in {self._folder}"
-        if 2 * size > free_bytes():
-            return f"two copies of {room} bytes would take over half of the free memory"
+        # The copies of a node's ranks are of use only together. Launchers number them in a row.
+        count = min(max(1, rank.node_ranks), SLOTS_MAX)
+        first = rank.slot - rank.slot % count
+        others = {self.path(rank.job, slot) for slot in range(first, first + count)} - {path}
+        missing = 1 + sum(not other.exists() for other in others)
+        if why := self._why_over_budget(missing * size - use_of([path]).size_bytes):
+            return why
         own = self._bytes_of(sender, without=path) + size
         if sender and own > SENDER_PART * free.f_blocks * free.f_frsize:
             return f"{sender} has used its part of {self._folder}"
         return ""
+
+    def _why_over_budget(self, more_bytes: int) -> str:
+        own = (*self._slots.glob("*.copy"), *self._slots.glob("*.previous"))
+        use = use_of({*own, *self._folder.glob("*.copy")})
+        return why_over_budget(more_bytes, use, free_bytes(), self._budget_bytes)
 
     def _bytes_of(self, sender: str, without: Path) -> int:
         total = 0

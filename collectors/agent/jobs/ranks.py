@@ -569,9 +569,14 @@ class RankManager:
         def done(slot: Slot | None, reason: str) -> None:
             self._loop.post(lambda: self._on_assigned(slot, reason, connection))
 
-        self.table.assign(rank, done)
+        def on_reserving(slot: Slot) -> None:
+            self._on_assigned(slot, "", connection, is_reserving=True)
 
-    def _on_assigned(self, slot: Slot | None, reason: str, connection: Connection) -> None:
+        self.table.assign(rank, done, on_reserving if rank.restores else None)
+
+    def _on_assigned(
+        self, slot: Slot | None, reason: str, connection: Connection, *, is_reserving: bool = False
+    ) -> None:
         if slot is None or slot not in self.table:
             connection.reply(encode(Rejection(error=reason or "another process has the slot now")))
             return
@@ -592,6 +597,7 @@ class RankManager:
             node_files=True,
             figures=self._allows_rerun(slot.rank.job),
             replay=self._rerun_order(slot.rank),
+            reserving=is_reserving,
         )
         with slot.descriptors() as descriptors:
             connection.reply(encode(answer), descriptors)

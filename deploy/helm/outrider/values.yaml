@@ -46,6 +46,10 @@ agent:
   resources:
     requests: {cpu: 50m, memory: 80Mi}
     # No memory limit: the copies of the ranks' state that the agent keeps for them count as its own.
+  # Memory for those copies on each node; `outrider plan` gives a job's need. The agent keeps within it,
+  # and requests it plus 80 MiB in place of the memory above. 0: nothing is reserved, and copies may take
+  # half of the memory that is free.
+  copiesGiB: 0
   # Needed for the kernel log, devices and other users' processes. Without it, `outrider agent --once`
   # shows which collectors cannot work.
   privileged: true

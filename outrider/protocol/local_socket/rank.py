@@ -39,6 +39,8 @@ class RankHello:
         dump_prefix: of its flight recorder's dumps; empty: unknown.
         partner, second_partner: nodes that are to keep copies of its state as well.
         copies_key: with which a later attempt fetches these copies, here or from a partner.
+        node_ranks: the job's ranks on this node, whose copies are admitted together.
+        restores: it wants the last attempt's copies before its own area is allocated.
     """
 
     hello: str = "rank"
@@ -61,6 +63,8 @@ class RankHello:
     partner: str = ""
     second_partner: str = ""
     copies_key: Annotated[str, re.compile(r"[0-9a-f]{,32}")] = ""
+    node_ranks: _OptionalCount = None
+    restores: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -127,6 +131,7 @@ class RankAnswer:
         node_files: the agent reads the format of `outrider.snapshots.node_files`.
         figures: the site allows reruns of this job, and needs the metrics of anomalous steps.
         replay: the site's order for this attempt.
+        reserving: the copy area is still being allocated, and a second reply follows.
     """
 
     ok: bool = True
@@ -143,6 +148,7 @@ class RankAnswer:
     node_files: bool = False
     figures: bool = False
     replay: RerunOrder | None = None
+    reserving: bool = False
 
     @classmethod
     def decode(cls, line: bytes) -> Self | Rejection:

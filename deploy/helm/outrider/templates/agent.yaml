@@ -67,7 +67,12 @@ spec:
             - {name: probes, containerPort: 9471, protocol: UDP}
           securityContext:
             privileged: {{ .Values.agent.privileged }}
-          resources: {{- toYaml .Values.agent.resources | nindent 12 }}
+          {{- $resources := deepCopy (.Values.agent.resources | default dict) }}
+          {{- with .Values.agent.copiesGiB }}
+          {{- $memory := printf "%dMi" (add 80 (mul . 1024)) }}
+          {{- $resources = mergeOverwrite $resources (dict "requests" (dict "memory" $memory)) }}
+          {{- end }}
+          resources: {{- toYaml $resources | nindent 12 }}
           volumeMounts:
             {{- include "outrider.commonMounts" . | nindent 12 }}
             - {name: identity, mountPath: /etc/outrider-identity, readOnly: true}

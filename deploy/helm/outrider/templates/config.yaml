@@ -33,6 +33,9 @@ data:
     [agent]
     state_dir = "/var/lib/outrider"
     metrics_address = "node"
+    {{- with .Values.agent.copiesGiB }}
+    copies_budget_bytes = {{ mul . 1073741824 }}
+    {{- end }}
     {{- with .Values.agent.users }}
     users = {{ toJson . }}
     {{- end }}

@@ -1,0 +1,46 @@
+"""The one budget of a node for all copies: those of its own ranks, and those of its partners'."""
+
+import contextlib
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+#: The unit of `st_blocks`.
+_BLOCK_BYTES: Final = 512
+
+
+class MemoryUse(NamedTuple):
+    """The size of copy areas, and the part of it that is not allocated yet."""
+
+    size_bytes: int
+    pending_bytes: int
+
+
+def use_of(areas: Iterable[Path]) -> MemoryUse:
+    """Return the memory of these files."""
+    size = pending = 0
+    for path in areas:
+        with contextlib.suppress(OSError):
+            found = path.lstat()
+            size += found.st_size
+            pending += max(0, found.st_size - found.st_blocks * _BLOCK_BYTES)
+    return MemoryUse(size, pending)
+
+
+def why_over_budget(more_bytes: int, use: MemoryUse, free_bytes: float, budget_bytes: int) -> str:
+    """Return why a node cannot admit more copies; empty: it can.
+
+    Args:
+        budget_bytes: 0: half of the memory that would be free without any copies.
+    """
+    need = use.size_bytes + more_bytes
+    available = free_bytes + use.size_bytes - use.pending_bytes
+    if not budget_bytes:
+        limit, name = available / 2, "half of the free memory"
+    elif budget_bytes <= available:
+        limit, name = budget_bytes, "[agent] copies_budget_bytes"
+    else:
+        limit, name = available, "the free memory"
+    if need <= limit:
+        return ""
+    return f"no room: the node's copies need {need} bytes, over {name} ({limit:.0f})"
