@@ -210,6 +210,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
         began: when its run was first seen, seconds since 1970.
         goodput: share of its GPU time since then that was training; None: it reports no steps.
         saving: what saving costs it, and what a fault would; absent: its ranks do not report that.
+        protection: whether it is saved and in how much memory, or why not, in rank 0's words.
     """
 
     attempt: int = 1
@@ -224,6 +225,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     began: float | None = None
     goodput: float | None = None
     saving: SavingCosts | UnsetType = UNSET
+    protection: str | UnsetType = UNSET
     name: str = ""
     id: str = ""
     user: int | None = None

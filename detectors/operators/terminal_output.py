@@ -108,6 +108,8 @@ def print_status(status: StatusView) -> None:
         if any(whose):
             text += f" ({', '.join(filter(None, whose))})"
         _print_whole(Text(plain(text)))
+        if line.protection is not UNSET:
+            _print_whole(Text(f"    {plain(line.protection)}"))
         if line.saving is not UNSET:
             _print_whole(Text(f"    {_saving_text(line.saving)}"))
         if line.standstill is not UNSET:

@@ -74,6 +74,7 @@ class AgentFiles:
         gone: why the agent has no copies of the last attempt any more (`area.WhyGone`).
         may_serve: the agent may have copies of this job for other nodes to fetch.
         reads_node_files: the agent knows the format of `outrider.snapshots.node_files`.
+        is_reserving: `copy` must not be used until the agent sends the files again.
     """
 
     progress: SharedFile
@@ -89,6 +90,7 @@ class AgentFiles:
     gone: str = ""
     may_serve: bool = True
     reads_node_files: bool = False
+    is_reserving: bool = False
 
 
 def rank_hello(identity: RankIdentity) -> RankHello:
@@ -111,7 +113,7 @@ def rank_hello(identity: RankIdentity) -> RankHello:
 
 
 class AgentConnection:
-    """Connection to the agent. For the side thread, except `notify` and `wait_for_answer`.
+    """Connection to the agent. For the side thread, except `notify` and the waits.
 
     Args:
         path: the agent's socket.
@@ -145,6 +147,8 @@ class AgentConnection:
         self._next_attempt = 0.0
         self._connected = False
         self._tried = threading.Event()
+        self._reserved = threading.Event()
+        self._reserved.set()
         self._reserve_seconds = 0.0
         self._training_thread = threading.get_ident()
         self.refusal = ""
@@ -154,6 +158,12 @@ class AgentConnection:
         """Wait until the first attempt to connect has ended, but not for a frozen agent."""
         if not (self._tried.wait(_FIRST_ANSWER_SECONDS) or self._tried.wait(self._reserve_seconds)):
             self._tried.set()
+
+    def wait_for_area(self) -> None:
+        """Wait for the second answer of an agent that has announced one, unless it is frozen."""
+        if not self._reserved.is_set():
+            self._reserved.wait(_FIRST_ANSWER_SECONDS + self._reserve_seconds)
+            self._reserved.set()
 
     def status(self, files: AgentFiles | None) -> AgentStatus:
         """Return what a restore needs to know. `files`: the last that `on_files` has accepted."""
@@ -294,14 +304,20 @@ class AgentConnection:
                 gone=answer.gone,
                 may_serve=answer.serves,
                 reads_node_files=answer.node_files,
+                is_reserving=answer.reserving,
             )
         )
         close_files(progress, copy)
         self._passed = []
+        if answer.reserving:
+            self._reserved.clear()
+        else:
+            self._reserved.set()
         self._tried.set()
+        is_first_answer = not self._connected
         self._connected = True
         self.silence = None
-        if answer.stacks:
+        if answer.stacks and is_first_answer:
             report_stacks(self._path, self._training_thread, StackHello())
 
     def _send(self) -> None:

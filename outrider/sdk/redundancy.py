@@ -86,6 +86,13 @@ class Redundancy:
             )
             self._replica_check.start()
 
+    def before_optimizer(self) -> None:
+        """Wait for the last step's copy, or after a restore for the memory of the first one."""
+        if (copier := self.step_copier) is not None:
+            if not self._check_step:
+                self._side.wait_for_area()
+            copier.before_optimizer()
+
     def step_ended(self, step: int, *, is_saved_by_all: bool) -> None:
         """Record what this rank holds, if all ranks do so at this step."""
         if step >= self._check_step or (is_saved_by_all and self._replica_check is not None):

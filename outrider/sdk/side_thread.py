@@ -28,6 +28,7 @@ from outrider.sdk.restore.late_copies import AgentStatus
 from outrider.sdk.save.last_snapshot import LastSnapshot
 from outrider.sdk.save.memory_claims import local_ranks
 from outrider.sdk.save.missing_copies import MissingCopies, why_missing
+from outrider.sdk.save.protection import ProtectionReport
 from outrider.sdk.save.snapshotter import RankContext, Snapshotter
 from outrider.sdk.save.steps_at_risk import NewestSteps, StepsAtRisk, steps_at_risk
 from outrider.sdk.settings import why_not_writable
@@ -132,6 +133,8 @@ class SideThread(threading.Thread):
         #: The agent's reason while it keeps no copies of this rank, also while it is asked again.
         self._refusal = ""
         self._missing_copies = MissingCopies(self.notify_snapshot)
+        self._why_no_copies = ""
+        self._protection = ProtectionReport(context, lambda: self._size(self._copier.size_bytes))
         self._check_interval = overhead.CheckInterval(self._limits.poll_seconds)
         self._alert_until = 0.0
         self._has_other_nodes = self._identity.world > local_ranks()
@@ -147,6 +150,11 @@ class SideThread(threading.Thread):
         if self._connection is not None:
             self._connection.wait_for_answer()
         return self._files
+
+    def wait_for_area(self) -> None:
+        """Wait for the memory that the agent allocates while a restarted rank restores."""
+        if self._connection is not None:
+            self._connection.wait_for_area()
 
     def agent_status(self) -> AgentStatus:
         """Return what the agent has for a restore, or why it has not answered. For any thread."""
@@ -265,6 +273,8 @@ class SideThread(threading.Thread):
         elif self._hold_until is not None:
             self._release_failed(self._hold_until, now)
         self._write_progress_page(now)
+        if self._situation == "running":
+            self._protection.update(now, self._why_no_copies)
 
     # The agent.
 
@@ -275,6 +285,8 @@ class SideThread(threading.Thread):
         return dataclasses.replace(
             rank_hello(self._identity),
             copy_bytes=copy_bytes,
+            node_ranks=len(self._identity.node_slots),
+            restores=self._files is None and self._identity.attempt > 1,
             gpu_uuid=self._gpu_uuid or "",
             partner=self._partners[0],
             second_partner=self._partners[1],
@@ -306,17 +318,21 @@ class SideThread(threading.Thread):
         self._refusal = self._connection.refusal if self._connection is not None else ""
         if known is not None and known.inodes == files.inodes:
             close_files(files.previous)
+            if known.is_reserving:
+                self._copier.use_area(CopyArea.open(files.copy))
+                self._has_agent_area = True
+                self._files = dataclasses.replace(known, is_reserving=False)
             return
         memory = progress_page.open_progress_page(files.progress)
-        is_new = known is None or known.inodes[1] != files.inodes[1]
-        area = CopyArea.open(files.copy) if is_new else None
+        is_new = known is None or known.is_reserving or known.inodes[1] != files.inodes[1]
+        area = CopyArea.open(files.copy) if is_new and not files.is_reserving else None
         self._progress.move_to(memory)
         self._progress_page = progress_page.SideWriter(memory)
         if area is not None and not self._has_no_room():
             self._copier.use_area(area)
         elif area is not None and known is not None and self._has_agent_area:
             self._copier.leave_area()
-        self._has_agent_area = not self._has_no_room()
+        self._has_agent_area = not (self._has_no_room() or files.is_reserving)
         self._release_previous()
         self._files = files
         self._ack = 0
@@ -348,6 +364,7 @@ class SideThread(threading.Thread):
                 refusing_node=area.refusing_node if area and self._has_agent_area else "",
             )
         self._missing_copies.update(why, self._progress.completed, now)
+        self._why_no_copies = why if self._missing_copies.is_reported else ""
 
     def _check_area(self, now: float) -> None:
         """Request a larger copy area if the state has outgrown it.

@@ -160,8 +160,7 @@ class StepLoop:
         step = progress.finished + 1
         try:
             if not progress.progress_page.is_updating:  # no optimizer ran
-                if self._redundancy.step_copier is not None:
-                    self._redundancy.step_copier.before_optimizer()
+                self._redundancy.before_optimizer()
                 self._mark_state_changing()
             if not (self._has_stepped or self._copier.not_saved):
                 self._check_for_new_state()
@@ -400,8 +399,7 @@ class StepLoop:
         """Mark that the state changes from now on, after the copy of the last step is made."""
         if self._progress.progress_page.is_updating:
             return
-        if self._redundancy.step_copier is not None:
-            self._redundancy.step_copier.before_optimizer()
+        self._redundancy.before_optimizer()
         if not self._diverged and self._progress.has_diverged():
             self._save_before_nan()
         try:

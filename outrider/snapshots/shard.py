@@ -29,6 +29,7 @@ from outrider.snapshots.digest import SLOW_KIND, digest, digest_kind
 from outrider.snapshots.errors import RestoreError, SnapshotError
 from outrider.snapshots.manifest import ShardFacts
 from outrider.snapshots.value_types import rebuild, take_apart
+from outrider.system.host_memory import prefer_huge_pages
 
 _LENGTH: Final = struct.Struct("<Q")
 _ALIGN: Final = 64
@@ -377,12 +378,19 @@ def read_shard(
             with mapped(part) if isinstance(part, Path) else part[:] as data:
                 entries, metadata, start = read_header(data, where)
                 for name, entry in entries.items():
-                    tensors[name] = tensor_view(data, start, entry).clone()
+                    tensors[name] = _copy_of(tensor_view(data, start, entry))
             table = json.loads(metadata)
             tree |= {key: value for key, value in table["tree"].items() if key not in without}
         return ShardContents(decode(tree, tensors), table["facts"], tensors)
     except (OSError, ValueError, KeyError, TypeError, struct.error) as error:
         raise RestoreError(f"{where}: not a complete shard: {error}") from None
+
+
+def _copy_of(tensor: Any) -> Any:
+    """Return a clone. With small pages, most of its time would go to page faults."""
+    copy = tensor.new_empty(tensor.shape)
+    prefer_huge_pages(copy.data_ptr(), copy.nbytes)
+    return copy.copy_(tensor)
 
 
 def tensor_view(memory: memoryview, start: int, entry: _TensorEntry) -> Any:

@@ -1,7 +1,9 @@
 """How much memory a process can still take, on its machine and in its control groups."""
 
 import contextlib
+import ctypes
 import math
+import mmap
 import re
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
@@ -59,6 +61,16 @@ def free_bytes(proc: Path = Path("/proc")) -> float:
                 limit = int((folder / name).read_text())
                 found.append(limit - _used_bytes(folder, controller))
     return max(0, min(found))
+
+
+def prefer_huge_pages(address: int, size_bytes: int) -> None:
+    """Ask for transparent huge pages in memory that is about to be filled. See madvise(2)."""
+    page_bytes = 2 << 20
+    start = address + -address % page_bytes
+    length = (address + size_bytes - start) // page_bytes * page_bytes
+    if length > 0 and hasattr(mmap, "MADV_HUGEPAGE"):
+        madvise = ctypes.CDLL(None).madvise
+        madvise(ctypes.c_void_p(start), ctypes.c_size_t(length), mmap.MADV_HUGEPAGE)
 
 
 def is_in_memory(folder: Path, proc: Path = Path("/proc")) -> bool:

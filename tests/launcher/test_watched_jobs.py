@@ -1,10 +1,12 @@
 """Two jobs at once with `--watch`, each with a site of its own."""
 
+import re
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.support.launchers import Start, end, read_until
+from tests.support.launchers import RUN, Start, end, read_until, until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
@@ -53,3 +55,46 @@ def test_one_site_restarts_its_job_and_the_other_names_a_hung_rank(start: Start,
     assert "the hang is in rank 1: the others wait" in hung.stderr.readline()
     hung.terminate()
     assert "the site's log: " in end(hung)[2]
+
+
+#: The agent allocates a restarted rank's area only when that rank has restored.
+HELD_ALLOCATION = """
+import os, sys, time
+if any("agent" in word for word in sys.orig_argv[1:]):
+    from collectors.agent.base import slots
+    def reserve(slot, plain=slots.Slot.reserve):
+        while slot.rank.attempt > 1 and not os.path.exists("{folder}/restored"):
+            time.sleep(0.05)
+        plain(slot)
+        open(f"{folder}/reserved-{{slot.rank.attempt}}", "w").close()
+    slots.Slot.reserve, slots.RESERVE_NOW_BYTES = reserve, 0
+"""
+
+
+def test_job_states_its_protection_and_restores_before_it_has_new_memory(start, tmp_path):
+    script = """
+        import os, time, torch, outrider
+        model = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.SGD(model.parameters())
+        run = outrider.attach(model=model, optimizer=optimizer)
+        run.restore()
+        if run.restored_from:
+            open("restored", "w").close()
+        with run.step():
+            model(torch.ones(2)).sum().backward()
+            optimizer.step()
+        while run.copier.newest() is None:
+            time.sleep(0.05)
+        if not run.restored_from:
+            input()
+            os.kill(os.getpid(), 9)
+        print(run.next_step, os.path.exists("reserved-2"), type(run.copier.area).__name__)
+    """
+    startup = HELD_ALLOCATION.format(folder=tmp_path)
+    process = start(script, "--watch", snapshots=tmp_path / "snapshots", startup=startup)
+    log = read_until(process, "this job is saved", "a lost rank costs up to 1 step")
+    status = [*RUN[:-1], "status", "--config", re.search(r"/\S+outrider.toml", log)[0]]
+    until(lambda: b"saved; its copies need" in subprocess.run(status, capture_output=True).stdout)
+    process.stdin.write("\n")
+    code, output, errors = end(process)
+    assert (code, output) == (0, "2 True CopyArea\n"), errors

@@ -70,6 +70,8 @@ READINGS: Final = frozenset(
 )
 #: Kinds that make up a job's history.
 HISTORY: Final = frozenset({"step", "phase", "job", "snapshot", "process_exit"})
+#: Characters that are kept of a job's statement on how it is saved.
+PROTECTION_LENGTH_MAX: Final = 500
 
 
 @dataclass(slots=True)
@@ -135,6 +137,7 @@ class JobHistory:
     shed: int = 0
     work: RankWork = field(default_factory=RankWork)
     costs: HighestCosts = field(default_factory=HighestCosts)
+    protection: str = ""
     events: deque[JobEvent] = field(default_factory=lambda: deque(maxlen=JOB_EVENTS_MAX))
     exits: dict[int, Any] = field(default_factory=dict)
     timeouts: Counter[str] = field(default_factory=Counter)
@@ -375,6 +378,7 @@ class RecentState:
                 user=history.user,
                 owner=history.owner,
                 saving=(history.ended is None and history.costs.maximum()) or msgspec.UNSET,
+                protection=(history.ended is None and history.protection) or msgspec.UNSET,
                 heard_s=(
                     round(now - history.heard_t, 1) if math.isfinite(history.heard_t) else None
                 ),
@@ -511,6 +515,8 @@ class RecentState:
                 history.phase = str(signal.value)
                 if history.phase == "init":  # another run of the same process counts from 0
                     history.step = -1
+            case "snapshot" if signal.data.get("state") == "protection":
+                history.protection = (signal.text or "")[:PROTECTION_LENGTH_MAX]
             case _:
                 self._add_event(history, signal)
 
@@ -569,6 +575,7 @@ class RecentState:
             history.phase = None
             history.exits = {}
             history.costs = HighestCosts()
+            history.protection = ""
             history.ended_t = None
             history.forgotten = False
             history.events.append(self._add_job_event("attempt", None, str(attempt)))

@@ -47,10 +47,15 @@ class MissingCopies:
         self._since: tuple[int, float] | None = None
         self._reported_t = -math.inf
 
+    @property
+    def is_reported(self) -> bool:
+        """Whether the copies have been missing for long enough to be reported."""
+        return self._reported_t > -math.inf
+
     def update(self, why: str, step: int, now: float) -> None:
         """Take the result of `why_missing`, and the last finished step."""
         if not why:
-            if self._reported_t > -math.inf:
+            if self.is_reported:
                 self._notify("copied", step)
             self._since = None
             self._reported_t = -math.inf

@@ -226,14 +226,14 @@ class Snapshotter:
     def _restarts_from_memory(self) -> bool:
         """Return whether a restart on the same nodes finds all that a snapshot would have.
 
-        Either all slots hold the same state, so that one copy serves them all, or every slot has to
-        copy its steps. Only `outrider run` keeps the ranks on their nodes; where it gives a slot to
-        a spare, the partner's copies must be as new as the node's.
+        Either every state has a replica, or every slot has to copy its steps. Only `outrider run`
+        keeps the ranks on their nodes.
         """
         found = self._context.holders.found
         world = self._identity.world
-        is_complete = world == 1 or (len(found.copied) == world and not found.send_every)
-        return (is_complete or self._is_replicated()) and bool(self._identity.copies)
+        has_replicas = bool(found.first) and not found.copied
+        is_complete = world == 1 or len(found.copied) == world or has_replicas
+        return is_complete and bool(self._identity.copies)
 
     def _is_replicated(self) -> bool:
         """Return whether all slots hold the same state, on more than one node."""
@@ -246,7 +246,8 @@ class Snapshotter:
         # The newest copy may still be on its way.
         due_step = self._context.copier.last_step - self._context.holders.found.every
         has_arrived = area is not None and area.sent_step >= max(0, due_step)
-        return self._is_replicated() or has_arrived
+        # A partner that gets only some steps has an older state than the snapshot would.
+        return self._is_replicated() or (has_arrived and not self._context.holders.found.send_every)
 
     def result(self, number: int) -> bool | None:
         """Return whether the snapshot of this command succeeded; None: not finished."""

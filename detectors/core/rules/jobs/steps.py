@@ -69,6 +69,8 @@ class StepRules(Rule):
             if state is not None:
                 self.loss.state_not_finite(state, signal, now)
             return
+        if payload.state == "protection":  # only for the status
+            return
         if payload.state == "new_run":  # its steps from 0 are not a rollback
             self.resume.finished(signal.job or "")
             return
