@@ -210,6 +210,7 @@ def test_agent_reads_steps_phases_and_figures(job, agent, tmp_path):
     script.run.close()
     assert (reader.trainer().phase, reader.side().farewell) == ("end", "end")
     assert agent.hellos[0] | {"pid": 0, "copy_bytes": 0} == {
+        "node_ranks": 1,
         "hello": "rank",
         "job": "j",
         "attempt": 1,

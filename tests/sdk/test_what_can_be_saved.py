@@ -373,8 +373,7 @@ def test_reports_no_failed_snapshot_if_the_optimizer_never_runs(attach, agent, s
     until(lambda: agent.hellos)
     number = agent.command(0, "copy")
     until(lambda: agent.page(0).side().ack == number)
-    (event,) = until(lambda: agent.events_of("snapshot"))
-    assert event["text"].startswith("watched, not saved: ")
+    assert not agent.events_of("snapshot")
     (line,) = sdk_log()
     assert "has not run in 1001 steps" in line
 

@@ -60,7 +60,8 @@ class ProtectionReport:
         why = context.copier.not_saved
         if not why and identity.root is None:
             why = identity.root_refused or NO_SNAPSHOTS
-        if not why and identity.world > 1 and found.step < 0:
+        is_compared = identity.world == 1 or found.step >= 0
+        if not why and not (is_compared and context.progress.boundary.step >= 0):
             return
         facts = (why, found.step, bool(why_no_copies))
         if facts != self._facts:
