@@ -458,7 +458,8 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         preload=_preload(given["preload"], kind),
         prefix=not given["no_prefix"],
         agent=default_socket(environment),
-        snapshots=environment.get("OUTRIDER_SNAPSHOTS", ""),
+        # A rank may change its working directory before it attaches.
+        snapshots=(root := environment.get("OUTRIDER_SNAPSHOTS", "")) and os.path.abspath(root),
         batch_host=given["batch_host"] or ("" if join else parts.batch_host(environment)),
         request_spare=request_spare,
         join=join,
