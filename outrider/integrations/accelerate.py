@@ -150,6 +150,9 @@ class _Loader:
         self._epoch: int = loader.iteration
         call_after(loader, "_update_state_dict", self._note_epoch)
 
+    def __len__(self) -> int:
+        return len(self._loader)
+
     def state_dict(self) -> Mapping[str, Any]:
         """Return epoch and position of the next batch."""
         loader = self._loader

@@ -105,9 +105,9 @@ class PretrainHooks:
         run.loop.framework = run.loop.repeats_gap = True
         if self._has_own_batches or config.data.dataloader.dataloader_type == "external":
             run.copier.stop("Megatron's counts do not give the position of an external data loader")
-        if config.checkpoint.ckpt_step is None:
-            run.resume(state.iteration)
-        else:  # the user has chosen an iteration
+        is_chosen = config.checkpoint.ckpt_step is not None
+        # Megatron's checkpoint of the same step is the later one: it follows the evaluation.
+        if is_chosen or run.restore(after=state.iteration - 1) is None:
             run.continue_from(state.iteration)
         if run.restored_from:
             state.resume_iteration = state.iteration = int(run.next_step)

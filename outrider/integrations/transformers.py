@@ -455,11 +455,6 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
         if self._run is not None:
             self._run.phase("eval")
 
-    def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Note that a restart does not lose what the evaluation has changed."""
-        if self._run is not None:
-            self._run.loop.evaluation_ended()
-
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
         """Report the loss that the Trainer logs, with the next step."""
         if self._run is not None and logs and "loss" in logs:

@@ -28,6 +28,7 @@ from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.step_loop import StepLoop
 from outrider.sdk.watch.failures import describe_failure
 from outrider.snapshots.divergence import add_late_shard
+from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.publish import has_written
 
 
@@ -218,17 +219,19 @@ class Run:
         """Open the agent's copy area of this slot's last attempt; None: there is none."""
         return self._start.open_previous_copies()
 
-    def _restore(
-        self, steps: range, *, rolls_back: bool = False, previous: SharedFile = ""
-    ) -> int | None:
+    def _restore(self, steps: range, **options: Any) -> int | None:
         with marked_restore():
-            return self._start.restore(steps, rolls_back=rolls_back, previous=previous)
+            return self._start.restore(steps, **options)
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the epochs that are left of `count`, and call the sampler's `set_epoch`.
 
         After a restore the first is the saved one. If that had no batch left, the loop over the
         loader is empty, and the code after it (validation, scheduler) runs again.
+
+        Raises:
+            RestoreError: the script continues its own checkpoint, whose epoch does not follow from
+                its steps. The end of the first step may raise it too.
         """
         was_finished = self._folder is not None and self._folder.resumer.was_finished
         was_finished &= not run_identity.continues_any()
@@ -239,12 +242,15 @@ class Run:
         """Do as the built-in `enumerate`, but in a resumed epoch count on from the saved batch.
 
         Args:
-            loader: the one that was attached as `data`.
+            loader: the one that was attached as `data`, or anything that wraps it.
+
+        Raises:
+            RestoreError: it is not known at which batch the restored data continues.
         """
         return self.loop.enumerate(loader)
 
     def resume(self, steps_done: int) -> None:
-        """Continue from the last saved step, unless the script's own checkpoint is as new.
+        """Continue from the last saved step, unless the script's own checkpoint is newer.
 
         Args:
             steps_done: in the checkpoint that the script has loaded; 0: there is none.
@@ -252,7 +258,7 @@ class Run:
         Raises:
             RestoreError, StaleFenceError: see `restore`.
         """
-        if self.restore(after=steps_done - 1) is None:
+        if self._restore(range(steps_done, sys.maxsize + 1), takes_tie=True) is None:
             self.continue_from(steps_done)
 
     def continue_from(self, step: int) -> None:
@@ -399,6 +405,11 @@ class Run:
         self._steps.begin()
 
     def _end_step(self) -> None:
+        try:
+            self.loop.verify_epoch(self._progress.finished + 1)
+        except RestoreError as error:
+            self.handle_exception(error)  # so that the step is not saved
+            raise
         self._steps.end()
 
 

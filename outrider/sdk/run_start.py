@@ -6,7 +6,7 @@ import os
 
 from outrider.protocol import launcher_notes
 from outrider.protocol.area import SharedFile
-from outrider.sdk.log import NO_SNAPSHOTS, warn_for_job, warn_once
+from outrider.sdk.log import NO_SNAPSHOTS, info, warn_for_job, warn_once
 from outrider.sdk.rank_parts import RankParts
 from outrider.sdk.redundancy import ranks_differ
 from outrider.sdk.restore.collectives import all_reduce_max
@@ -48,7 +48,12 @@ class RunStart:
         return None
 
     def restore(
-        self, steps: range, *, rolls_back: bool = False, previous: SharedFile = ""
+        self,
+        steps: range,
+        *,
+        rolls_back: bool = False,
+        previous: SharedFile = "",
+        takes_tie: bool = False,
     ) -> int | None:
         """Load the newest valid state among `steps`; see `Run.restore`."""
         if self._progress.finished >= 0:
@@ -72,7 +77,9 @@ class RunStart:
             ):
                 order = files.rerun if self._identity.run == 1 else None
         with self._device.as_current():  # the ranks compare their findings on it
-            saved = self._resumer.restore(facts, previous, steps, order, rolls_back=rolls_back)
+            saved = self._resumer.restore(
+                facts, previous, steps, order, rolls_back=rolls_back, takes_tie=takes_tie
+            )
             self._parts.watching.anomalous_steps.rerun_steps = self._resumer.rerun_steps
             if saved is None:
                 return None
@@ -109,21 +116,28 @@ class RunStart:
         launcher_notes.note_resumes()
         if step:  # the script's checkpoint has changed the parameter groups
             self._parts.training.run_facts["groups"] = {}
-            self._report_foreign_checkpoint(step)
+            self._report_own_checkpoint(step)
         if self._resumer is not None:
             why = LossReason("no later step is restored than the script's own checkpoint")
             self._resumer.report(step, why)
+        self._loop.own_steps = step
         self._progress.finished = self._progress.own_checkpoint = step - 1
         self._parts.saving.periodic.schedule_next()
         if self._random.reseeds:
             self._random.seed_all(step)
 
-    def _report_foreign_checkpoint(self, step: int) -> None:
-        """Warn if a job that has never trained begins with steps: a folder may have been reused."""
+    def _report_own_checkpoint(self, step: int) -> None:
+        """Log the start. Warn if the job has never trained: a folder may have been reused."""
         identity = self._identity
-        if self._resumer is None or identity.slot or identity.attempt > 1:
+        if self._resumer is None or identity.slot:
             return
-        if not self._resumer.has_trained_before():
+        if identity.attempt > 1 or self._resumer.has_trained_before():
+            info(
+                f"step {step} follows the script's own checkpoint, and the SDK restores nothing: "
+                "random generators, data position and `extra` are as the script has set them",
+                always=not self._copier.not_saved,
+            )
+        else:
             warn_once(
                 f"own checkpoint {identity.run}",
                 f"no step of job {identity.job!r} is on record, but it continues after {step} "

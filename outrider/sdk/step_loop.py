@@ -202,7 +202,6 @@ class StepLoop:
         begins_evaluation = name == "eval" and self._progress.training and not self.in_step
         self._progress.set_phase(name, now)
         if begins_evaluation:
-            self._loop.evaluation_begins()
             self._copy_early()
 
     def _copy_early(self) -> None:

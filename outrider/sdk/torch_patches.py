@@ -34,7 +34,6 @@ class PatchTarget(NamedTuple):
 
 _LOADER: Final = ("torch.utils.data.dataloader", "_BaseDataLoaderIter.__next__")
 _STATEFUL: Final = "torchdata.stateful_dataloader.stateful_dataloader"
-_FETCH: Final = "torch.utils.data._utils.fetch"
 _DDP: Final = "torch.nn.parallel.distributed"
 _FSDP_GROUP: Final = "torch.distributed.fsdp._fully_shard._fsdp_param_group"
 _FSDP_STATE: Final = "torch.distributed.fsdp._fully_shard._fsdp_state"
@@ -47,7 +46,6 @@ _CONNECTOR: Final = "trainer.connectors.logger_connector"
 _WORK: Final = "finding slow ranks and hung kernels"
 _CAPTURES: Final = "staying out of the capture of a graph"
 _PASSES: Final = "resuming within an epoch"
-_DRAWS: Final = "checking the random numbers in the workers of a resumed loader"
 _LOSS: Final = "the loss of a script without `attach`"
 _CHECK: Final = "`outrider check-resume`"
 
@@ -72,12 +70,6 @@ class Patch(enum.Enum):
     )
     STATEFUL_ITER = PatchTarget(_STATEFUL, "StatefulDataLoader.__iter__", _PASSES)
     STATEFUL_NEXT = PatchTarget(_STATEFUL, "_StatefulBaseDataLoaderIter.__next__", _PASSES)
-    # These five are installed only in the processes of a loader's workers.
-    WORKER_FETCH = PatchTarget(_FETCH, "_MapDatasetFetcher.fetch", _DRAWS)
-    WORKER_STREAM_FETCH = PatchTarget(_FETCH, "_IterableDatasetFetcher.fetch", _DRAWS)
-    WORKER_STATE = PatchTarget("torchdata.stateful_dataloader.worker", "_make_state_dict", _DRAWS)
-    NUMPY_SEED = PatchTarget("numpy.random", "seed", _DRAWS)
-    NUMPY_GENERATOR = PatchTarget("numpy.random", "default_rng", _DRAWS)
 
     CUDA_CAPTURE_BEGIN = PatchTarget("torch.cuda", "CUDAGraph.capture_begin", _CAPTURES)
     CUDA_CAPTURE_END = PatchTarget("torch.cuda", "CUDAGraph.capture_end", _CAPTURES)

@@ -347,6 +347,9 @@ def _named_values(
         if name not in facts.get("parameters", {}):
             raise RestoreError("the snapshot was made by a version that does not name parameters")
         names = [first.get(path, "") for path in facts["parameters"][name]]
+        for index, tensor in tree.get("masters", {}).get(name, {}).items():  # outside the models
+            names[int(index)] = f"{prefix}.{index}"
+            values.setdefault("parameters", {})[f"{prefix}.{index}"] = tensor
         if not all(names):
             raise RestoreError("the optimizer's master copies have no names: use --model-only")
         values[prefix] = {

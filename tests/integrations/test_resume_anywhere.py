@@ -144,7 +144,7 @@ def test_transformers_names_a_collator_that_draws_random_numbers(start, caplog):
     expected, _ = start(with_transformers, "whole", collator=noisy)
     start(with_transformers, "job", 1, collator=noisy)
     assert start(with_transformers, "job", collator=noisy)[0] != expected
-    assert "exact only if the data set and its collator" in caplog.text
+    assert "the data set and its collator drew" in caplog.text
 
 
 @pytest.mark.slow

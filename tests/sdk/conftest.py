@@ -19,6 +19,7 @@ NEED_TORCH = [
     "test_world_size_change.py",
     "test_inner_state.py",
     "test_ordinary_loops.py",
+    "test_own_checkpoints.py",
     "test_parameter_changes.py",
     "test_randomness.py",
     "test_runs_and_lost_steps.py",

@@ -57,11 +57,10 @@ class Cached(torch.nn.Linear):
         self.register_buffer("cos", torch.zeros(0), persistent=False)
         self.seq_len_cached = 0
         self.by_length = {}
-        self.temperature = 1.0
         self.norm = torch.nn.BatchNorm1d(2)
         self.aliases = [self.weight, self.weight.detach(), self.norm.running_mean]
-        self.last_output = torch.zeros(2)
         self.penalty = None
+        self.teacher = torch.nn.utils.spectral_norm(torch.nn.Linear(2, 2)).requires_grad_(False)
         self.settings = types.SimpleNamespace(width=2)
 
     def forward(self, x):
@@ -71,8 +70,7 @@ class Cached(torch.nn.Linear):
             self.seq_len_cached = length
             self.cos = torch.arange(length).cos()
         self.by_length.setdefault(length, torch.ones(length))
-        output = super().forward(x) / self.temperature + self.norm(torch.rand(3, 2))[0]
-        self.last_output = output.detach()
+        output = super().forward(self.teacher(x)) + self.norm(torch.rand(3, 2))[0]
         self.penalty = output.square().sum()
         return output
 
@@ -101,7 +99,6 @@ def lines_of(folder, make_model, make_optimizer):
         with outrider.attach(model=model, optimizer=optimizer) as run:
             run.restore()
             for step in range(6):
-                model.temperature = 1.0 + step
                 with run.step():
                     loss = model(torch.full((2,), float(step))).sum()
                     loss.backward()
@@ -127,51 +124,6 @@ def test_each_buffer_and_attribute_that_carries_state_is_named(tmp_path):
 
 def test_caches_outputs_settings_and_what_a_state_dict_has_are_not_named(tmp_path):
     assert lines_of(tmp_path, Cached, SavingSkipping) == []
-
-
-def set_dropout(model, rate):
-    for module in model.modules():
-        if isinstance(module, torch.nn.Dropout):
-            module.p = rate
-
-
-def apply_schedule(model, step):
-    set_dropout(model, 0.5 / (1 + step))
-
-
-class Annealing:
-    def update(self, model, step):
-        model[1].p = 0.5 / (1 + step)
-
-
-def decay_dropout(model, _):
-    model[1].p *= 0.9
-
-
-@pytest.mark.parametrize(
-    ("update", "names"),
-    [
-        (lambda model, step: set_dropout(model, 0.5 / (1 + step)), []),
-        (apply_schedule, []),
-        (Annealing().update, []),
-        (decay_dropout, ["model.1.p"]),
-        (lambda model, step: step == 3 and set_dropout(model, 0.2), ["model.1.p"]),
-    ],
-    ids=["helper", "nested", "method", "from itself", "once"],
-)
-def test_a_setting_that_a_helper_derives_from_the_step_is_not_named(tmp_path, update, names):
-    def train(_):
-        model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Dropout())
-        optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        with outrider.attach(model=model, optimizer=optimizer) as run:
-            run.restore()
-            for step in range(10):
-                update(model, step)
-                with run.step():
-                    model(torch.ones(2)).sum().backward()
-                    optimizer.step()
-
-    assert [line.split("`")[1] for line in attempt(tmp_path, train)[2]] == names
 
 
 class Lazy(torch.nn.Linear):
@@ -269,68 +221,6 @@ def scheduler_at_its_step(attach, optimizer, learn, pause):
             scheduler.step()
 
 
-class Warmup:
-    def __init__(self, optimizer):
-        self.optimizer = optimizer
-        self.count = 0
-
-    def step(self):
-        self.count += 1
-        self.optimizer.param_groups[0]["lr"] = 0.01 * self.count
-
-
-def own_scheduler(attach, optimizer, learn, pause):
-    warmup = Warmup(optimizer)
-    run = attach()
-    for _ in range(run.next_step, 9):
-        pause(run)
-        with run.step():
-            warmup.step()
-            learn(run, torch.rand(2))
-
-
-def fetched_ahead(attach, _, learn, pause):
-    x = torch.rand(2)
-    run = attach()
-    for _ in range(run.next_step, 9):
-        pause(run)
-        with run.step():
-            learn(run, x)
-            x = torch.rand(2)
-
-
-class Reader:
-    def __init__(self):
-        self.position = 0
-
-    def read(self):
-        self.position += 1
-        return torch.full((2,), self.position / 9)
-
-
-def with_closure():
-    position = 0
-
-    def read():
-        nonlocal position
-        position += 1
-        return torch.full((2,), position / 9)
-
-    return read
-
-
-def reading(make, read):
-    def loop(attach, _, learn, pause):
-        source = make()
-        run = attach()
-        for _ in range(run.next_step, 9):
-            pause(run)
-            with run.step():
-                learn(run, read(source))
-
-    return loop
-
-
 def rows():
     return list(torch.arange(18.0).view(9, 2) / 18)
 
@@ -347,7 +237,7 @@ def large_average(attach, _, learn, pause):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("draws", [False, True])
-def test_more_steps_after_a_finished_run_warn_only_if_its_last_code_drew_numbers(tmp_path, draws):
+def test_more_steps_after_a_finished_run_say_if_its_last_code_is_not_restored(tmp_path, draws):
     def training(steps):
         def train(record):
             torch.manual_seed(0)
@@ -367,7 +257,7 @@ def test_more_steps_after_a_finished_run_warn_only_if_its_last_code_drew_numbers
     whole = attempt(tmp_path / "whole", training(6))[1]
     first = attempt(tmp_path, training(3))[1]
     _, rest, lines = attempt(tmp_path, training(6))
-    assert (first + rest != whole) == any("exact only if" in line for line in lines) == draws
+    assert (first + rest != whole) == any("did after step 2" in line for line in lines) == draws
 
 
 @pytest.mark.slow(quick=["rate_from_step"])
@@ -376,24 +266,6 @@ def test_more_steps_after_a_finished_run_warn_only_if_its_last_code_drew_numbers
 )
 def test_an_exact_resume_logs_no_warning(tmp_path, loop):
     assert resumed(tmp_path, loop) == (True, [])
-
-
-@pytest.mark.slow(quick=["scheduler", "ahead"])
-@pytest.mark.parametrize(
-    ("loop", "words"),
-    [
-        (own_scheduler, "pass it as `scheduler=`"),
-        (fetched_ahead, "no data position"),
-        (reading(Reader, Reader.read), "no data position"),
-        (reading(with_closure, lambda read: read()), "no data position"),
-        (reading(lambda: iter(rows()), next), "no data position"),
-        (reading(rows, list.pop), "no data position"),
-    ],
-    ids=["scheduler", "ahead", "reader", "closure", "iterator", "list"],
-)
-def test_a_resume_that_differs_says_why(tmp_path, loop, words):
-    is_exact, (line,) = resumed(tmp_path, loop)
-    assert not is_exact and words in line
 
 
 @pytest.mark.xdist_group("frameworks")

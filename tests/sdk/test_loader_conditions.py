@@ -1,4 +1,4 @@
-"""A resume names a condition about its loader if its losses differ, and only then."""
+"""Which loaders resume exactly, and what a restore says of the others."""
 
 import itertools
 import random
@@ -15,7 +15,6 @@ from training_loops import Script, run_job
 pytestmark = pytest.mark.real
 
 SAMPLES = 2 * loops.BATCHES
-MODULE_GENERATOR = np.random.default_rng(0)
 
 
 class Samples(torch.utils.data.Dataset):
@@ -23,10 +22,8 @@ class Samples(torch.utils.data.Dataset):
 
     def __init__(self, noise=None):
         self.noise = noise
-        self.python = random.Random(1)
         self.torch = torch.Generator().manual_seed(1)
         self.transforms = [{"numpy": np.random.default_rng(1)}]
-        self.calls = 0
 
     def __len__(self):
         return SAMPLES
@@ -46,8 +43,7 @@ class SavesGenerator(Samples):
 class Stream(torch.utils.data.IterableDataset):
     def __init__(self, values):
         self.values = values
-        self.position = self.passes = 0
-        self.python = random.Random(1)
+        self.position = 0
 
     def __iter__(self):
         for value in self.values(self):
@@ -66,11 +62,6 @@ class StreamWithPosition(Stream):
 
     def load_state_dict(self, saved):
         self.position = saved["position"]
-
-
-class SavesFirstState(StreamWithPosition):
-    def state_dict(self):
-        return {"position": self.position, "python": random.Random(1).getstate()}
 
 
 def own_numpy(data, _):
@@ -93,25 +84,6 @@ def makes_generator(data, index):
     return data.made.random() + torch.rand((), generator=data.torch.manual_seed(index))
 
 
-def draws_its_seed(*_):
-    random.seed(random.getrandbits(32))
-    return random.uniform(0, 1)
-
-
-def seeds_by_count(data, _):
-    data.calls += 1
-    return np.random.default_rng(data.calls).random()
-
-
-def makes_generator_once(data, _):
-    data.made = getattr(data, "made", None) or random.Random(5)
-    return data.made.random()
-
-
-def masks(samples):
-    return torch.nn.functional.dropout(torch.stack(samples) + 1)
-
-
 def noisy(_):
     return (random.uniform(0, 1) for _ in range(SAMPLES))
 
@@ -120,22 +92,8 @@ def shuffled(_):
     return torch.randperm(SAMPLES)
 
 
-def local_noise(_):
-    generator = np.random.default_rng(3)
-    return (generator.random() for _ in range(SAMPLES))
-
-
 def local_order(stream):
     return np.random.default_rng(3).permutation(SAMPLES)[stream.position :]
-
-
-def own_noise(stream):
-    return (stream.python.random() for _ in range(SAMPLES))
-
-
-def counts_passes(stream):
-    stream.passes += 1
-    return random.Random(stream.passes).sample(range(SAMPLES), SAMPLES)
 
 
 def buffered(_, choose=lambda: torch.randint(5, ())):
@@ -153,32 +111,17 @@ KEPT = {"persistent_workers": True}
 CASES = [
     case("nothing", Samples(), True, num_workers=2, shuffle=True, **KEPT),
     case("torch", Samples(from_torch), False, num_workers=2),
-    case("numpy", Samples(lambda *_: np.random.rand()), False, 7),
-    case("own", Samples(own_numpy), False),
-    case("module", Samples(lambda *_: MODULE_GENERATOR.random()), False),
-    case("collator", Samples(), False, collate_fn=masks),
     case("seeded", Samples(seeds_all), True, num_workers=2),
     case("made", Samples(makes_generator), True, 7, **KEPT),
-    case("drawn seed", Samples(draws_its_seed), False),
-    case("counted seed", Samples(seeds_by_count), False),
-    case("made once", Samples(makes_generator_once), False),
-    case("made once, last batch", Samples(makes_generator_once), False, 7),
     case("boundary", Samples(from_torch), True, 8),
-    case("boundary, persistent", Samples(from_torch), False, 8, **KEPT),
     case("saved", SavesGenerator(own_numpy), True, **KEPT),
-    case("another is saved", SavesGenerator(from_torch), False),
     case("replayed", Stream(noisy), True),
     case("replayed, first pass", Stream(noisy), True, 2, **KEPT),
-    case("replayed, persistent", Stream(noisy), False, **KEPT),
-    case("position, local noise", StreamWithPosition(local_noise), False),
     case("position, local order", StreamWithPosition(local_order), True),
-    case("position, stale state", SavesFirstState(own_noise), False),
     case("no workers, plain", Stream(lambda _: range(SAMPLES)), True, 6, num_workers=0),
     case("no workers, shuffled", Stream(shuffled), True, 6, num_workers=0),
     case("no workers, buffer", Stream(buffered), False, 6, num_workers=0),
     case("no workers, sole user", Stream(noisy), True, 6, num_workers=0),
-    case("no workers, own", Stream(own_noise), False, 6, num_workers=0),
-    case("no workers, counted", Stream(counts_passes), False, 6, num_workers=0),
 ]
 
 
@@ -198,12 +141,15 @@ def use(monkeypatch):
     return use
 
 
-@pytest.mark.slow(quick=["own", "no workers, shuffled", "no workers, buffer"])
+@pytest.mark.slow(quick=["torch", "no workers, shuffled", "no workers, buffer"])
 @pytest.mark.parametrize(("data", "options", "step", "is_exact"), CASES)
 def test_random_numbers_of_the_data(tmp_path, use, data, options, step, is_exact):
-    is_same, lines = resume(tmp_path, loops.by_run, use(data, **options), step)
-    assert (is_same, not lines) == (is_exact, is_exact), lines
-    assert all("random numbers" in line for line in lines)
+    loader = use(data, **options)
+    expected, _ = run_job(tmp_path / "plain", loops.by_run, loader, attached=False)
+    losses, (line,) = run_job(tmp_path / "killed", loops.by_run, loader, fault=("in a step", step))
+    assert (losses == expected) == is_exact
+    missing = "the loader's workers" if options["num_workers"] else "the state of the stream"
+    assert missing in line.partition("Not restored")[2]
 
 
 @pytest.mark.xdist_group("frameworks")
@@ -220,23 +166,6 @@ def test_rows_that_a_mapped_stream_skips(tmp_path, use, batched):
     is_same, lines = resume(tmp_path, loops.by_run, loader, 5)
     assert is_same == batched
     assert ["table of rows" in line for line in lines] == ([] if batched else [True]), lines
-
-
-def seed_worker(_):
-    random.seed(7)
-
-
-@pytest.mark.slow
-def test_the_scripts_own_worker_init_fn_runs_and_stays(tmp_path, use):
-    def loop(s):
-        loops.by_run(s)
-        assert s.loader.worker_init_fn is seed_worker
-
-    def noise(*_):
-        return random.getstate() == random.Random(7).getstate()
-
-    loader = use(Samples(noise), num_workers=1, worker_init_fn=seed_worker)
-    assert resume(tmp_path, loop, loader, 5) == (True, [])
 
 
 @pytest.mark.slow
@@ -265,76 +194,27 @@ def test_a_stream_without_a_state_resumes_twice_in_one_pass(tmp_path, use, worke
     assert losses == expected
 
 
-def logs_the_index(s):
-    for epoch in s.run.epochs(loops.EPOCHS):
-        for index, batch in enumerate(s.loader):
-            s.step(batch)
-            if index % 2 == 0:
-                print(f"epoch {epoch}, batch {index}")
+def passed_on(loader):
+    yield from loader
 
 
-def scales_by_the_index(s):
-    for _ in s.run.epochs(loops.EPOCHS):
-        for index, batch in enumerate(s.loader, 1):
-            s.step(batch / index)
+def in_pairs(loader):
+    batches = iter(loader)
+    return map(torch.cat, zip(batches, batches, strict=True))
 
 
-def steps_of_a_generator(s):
-    def batches():
-        while True:
-            yield from s.loader
-
-    endless = batches()
-    for _ in range(s.run.next_step, loops.STEPS):
-        s.step(next(endless))
+def one_ahead(loader):
+    return (batch for batch, _ in itertools.pairwise(itertools.chain(loader, [None])))
 
 
-def logs_the_epoch(s):
-    epoch = 0
-    step = s.run.next_step
-    while step < loops.STEPS:
-        for batch in s.loader:
-            s.step(batch)
-            step += 1
-        epoch += 1
-        print(epoch)
-
-
-def scales_by_the_epoch(s):
-    epoch = 1
-    while s.run.next_step < loops.STEPS:
-        for batch in s.loader:
-            s.step(batch / epoch)
-        epoch += 1
-
-
-def epochs_of_a_generator(s):
-    def batches():
-        for _ in range(loops.EPOCHS):
-            yield from s.loader
-
-    for batch in batches():
-        s.step(batch)
-
-
-@pytest.mark.slow(
-    quick=["logs_the_index-6-None", "scales_by_the_epoch-6-begins again with epoch 1"]
-)
+@pytest.mark.slow(quick=["passed_on-6"])
 @pytest.mark.parametrize(
-    ("loop", "step", "condition"),
-    [
-        (logs_the_index, 6, None),
-        (scales_by_the_index, 6, "the index from `enumerate(loader)`"),
-        (loops.by_steps, 6, None),
-        (loops.peeks, 6, None),
-        (loops.from_zero, 4, None),
-        (steps_of_a_generator, 6, None),
-        (logs_the_epoch, 8, None),
-        (scales_by_the_epoch, 6, "begins again with epoch 1"),
-        (epochs_of_a_generator, 6, "begins again with epoch 1"),
-    ],
+    ("wrap", "step"), [(passed_on, 6), (passed_on, 8), (in_pairs, 3), (one_ahead, 6)]
 )
-def test_counters_of_the_loop(tmp_path, loop, step, condition):
-    is_same, lines = resume(tmp_path, loop, "shuffled", step)
-    assert is_same == (condition is None)
-    assert [condition in line for line in lines] == [True] if condition else not lines, lines
+def test_the_index_continues_whatever_wraps_the_loader(tmp_path, wrap, step):
+    def loop(s):
+        for _ in s.run.epochs(loops.EPOCHS):
+            for index, batch in getattr(s.run, "enumerate", enumerate)(wrap(s.loader)):
+                s.step(batch / (1 + index))
+
+    assert resume(tmp_path, loop, "shuffled", step) == (True, [])

@@ -59,11 +59,11 @@ def why_not_exact(loop, loader, fault):
     """Return a part of the line that excuses a resume; None: it has to be exact."""
     moment, step = fault
     if loop is loops.from_zero and loader != "distributed" and step > loops.BATCHES:
-        return "the loop over epochs begins again with epoch 1"
+        return "its count of epochs"
     if loop is loops.by_division and moment != "in a step" and step % loops.BATCHES == 0:
         return "that code does not run again"
     if loop is loops.evaluates_within and moment != "in a step" and step % 3 == 0:
-        return "it was not seen to its end"
+        return f"what the script did after step {step - 1}"
     return None
 
 
@@ -130,7 +130,12 @@ def test_the_documented_loop_resumes_without_a_doubt(tmp_path, fault, options):
     expected, _ = run_job(tmp_path / "whole", loops.by_run, "shuffled", **options)
     losses, lines = run_job(tmp_path / "killed", loops.by_run, "shuffled", fault=fault, **options)
     assert losses == expected
-    assert lines == [f"outrider: restored step {fault[1] - 1} from memory"]
+    assert lines == [
+        f"outrider: restored step {fault[1] - 1} from memory: model, optimizer, scheduler, data "
+        f"position, epoch {(fault[1] - 1) // loops.BATCHES}, random generators. Not restored: the "
+        "script's other variables, such as the index of `enumerate(loader)`. `outrider "
+        "check-resume` tests whether that matters"
+    ]
 
 
 @pytest.mark.slow(quick=["6"])

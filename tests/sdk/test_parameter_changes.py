@@ -22,7 +22,7 @@ class Training:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01, fused=fused)
         self.scaler = scaler
         self.run = outrider.attach(
-            model=self.model if saved else self.model[0],
+            model=self.model if saved else None,
             optimizer=self.optimizer,
             scaler=scaler,
             place=RankIdentity(),

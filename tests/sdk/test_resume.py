@@ -117,9 +117,9 @@ def test_refuses_an_optimizer_that_changes_what_it_loads(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("own", "next_step", "source"), [(5, 10, "disk"), (10, 10, ""), (25, 25, "")]
+    ("own", "next_step", "source"), [(5, 10, "disk"), (10, 10, "disk"), (25, 25, "")]
 )
-def test_keeps_a_checkpoint_of_the_script_that_is_as_new(tmp_path, own, next_step, source):
+def test_keeps_a_checkpoint_of_the_script_that_is_newer(tmp_path, own, next_step, source):
     with Job(tmp_path) as job:
         job.train(10)
     with Job(tmp_path) as job:

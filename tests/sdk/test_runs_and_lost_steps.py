@@ -284,22 +284,13 @@ def test_rank_0_says_that_it_takes_a_replicas_batch_statistics(tmp_path):
     assert said(lines[0], "batch statistics: rank 0 takes those of rank 1")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_large", [True, False])
-def test_an_average_that_may_change_between_steps_is_said(tmp_path, is_large):
-    extra = {"ema": torch.nn.Linear(4, 1) if is_large else torch.optim.SGD([torch.ones(1)])}
-    attempt(tmp_path, training(kill_at=7, save_every_steps=4, extra=extra))
-    lines = attempt(tmp_path, training(extra=extra), 2)[2]
-    assert any("`extra` (ema) changes only inside" in line for line in lines) == is_large
-
-
 @pytest.mark.slow(quick=["own seeds"])
 @pytest.mark.parametrize("seeds", [(1, 2, 3), (1, 1, 1)], ids=["own seeds", "one seed"])
 def test_a_lost_node_costs_no_step_and_its_random_state_is_said_to_be_gone(tmp_path, seeds):
     ranks(tmp_path, 1, seeds=seeds, kill_at=7, local=("a", "b", "c"))
     rest = ranks(tmp_path, 2, seeds=seeds, local=("a", "spare", "c"))
     assert [result[1][0][0] for result in rest] == [7, 7, 7]
-    assert [sum("not exact" in line for line in result[2]) for result in rest] == [1, 0, 0]
+    assert [sum("random state of" in line for line in result[2]) for result in rest] == [1, 0, 0]
     assert said(rest[0][2], "random state of rank 1")
     assert len({result[1][0][1] for result in rest}) == len(set(seeds)), "who drew alike still does"
 

@@ -166,4 +166,4 @@ def test_an_object_that_is_attached_later_is_accepted_and_named(tmp_path):
     attempt(tmp_path, training(*CHANGING["Average"], steps=3))
     status, steps, lines = attempt(tmp_path, training(*CHANGING["Average"], attached=True), 2)
     assert (status, len(steps)) == (0, 3)
-    assert any("`extra` (value) may start over" in line for line in lines), lines
+    assert any("`extra` (value), which was not saved" in line for line in lines), lines

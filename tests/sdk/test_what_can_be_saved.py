@@ -120,13 +120,6 @@ def linear():
     return torch.nn.Linear(4, 4)
 
 
-def masters(model):
-    return torch.optim.SGD(
-        [torch.nn.Parameter(parameter.detach().double()) for parameter in model.parameters()],
-        lr=0.1,
-    )
-
-
 @pytest.mark.parametrize(
     ("model", "optimizer", "reason"),
     [
@@ -135,7 +128,7 @@ def masters(model):
             lambda model: WithAdditionalState(torch.optim.SGD(model.parameters(), lr=0.1)),
             "additional state",
         ),
-        (linear, masters, "2 tensors that are not parameters"),
+        (lambda: None, lambda _: torch.optim.SGD(linear().parameters()), "pass it as `model=`"),
         (linear, lambda model: Gathering(model.parameters(), lr=0.1), "computes new tensors"),
         (
             linear,
@@ -157,7 +150,7 @@ def masters(model):
     ],
     ids=[
         "slow weights",
-        "master copies",
+        "no model",
         "gathers",
         "partitioned",
         "no torch optimizer",

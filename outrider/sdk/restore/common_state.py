@@ -19,7 +19,7 @@ from outrider.snapshots import fixed_size
 from outrider.snapshots.replicas import find_lost_objects
 
 #: Keys of a shard's tree that have no attached objects.
-_NO_OBJECTS: Final = ("loop", "data", "rng", "masters")
+_NO_OBJECTS: Final = ("loop", "data", "rng")
 
 
 class CommonState:
@@ -42,7 +42,7 @@ class CommonState:
             RestoreError, ValueError: a file cannot be read.
         """
         reference = self._reference
-        if reference.facts.get("fragments") or reference.tree.get("masters"):
+        if reference.facts.get("fragments"):
             return fixed_size.MASTERS
         end = _end_in(reference)
         first = self._describe(reference, end) | self._describe_reference(end)

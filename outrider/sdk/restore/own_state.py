@@ -4,12 +4,10 @@ from outrider.sdk.log import warn_once
 from outrider.sdk.restore.collectives import (
     all_reduce_max,
     all_reduce_min_max,
-    has_process_group,
     on_all_ranks,
 )
 from outrider.sdk.restore.saved_state import SavedState
 from outrider.sdk.settings import RankIdentity
-from outrider.sdk.state.change_history import ChangeHistory
 from outrider.sdk.state.frozen import tensor_bytes, thaw
 from outrider.sdk.state.loop_state import MOMENTS, Moment, RestoredLoop, StepEndState, read_moments
 from outrider.sdk.state.randomness import RandomGenerators
@@ -64,17 +62,9 @@ def find_own_state(
             end["orders"] = []
     world = identity.world
     gone = all_reduce_min_max(identity.slot if is_gone else -1, world)[1]
-    if gone >= 0 and (identity.slot == 0 or not has_process_group(world)):
-        warn_once(
-            "random state gone",
-            f"the resume is not exact: the random state of rank {gone} (and of any rank lost with "
-            f"it) after step {saved.step} is gone, so it draws other numbers from here on",
-        )
+    lost = [f"the random state of rank {gone}, and of any rank lost with it"] if gone >= 0 else []
     has_seen_gap = "next" in own
-    fits_history = ChangeHistory(*end.get("changes", ())).fits(saved.step, saved.step)
-    unchanged, expects_change = _judge_gap(
-        identity, moments["next"] if has_seen_gap else None, fits_history=fits_history
-    )
+    unchanged = _judge_gap(identity, moments["next"] if has_seen_gap else None)
     if unchanged and own:
         moments.setdefault("next", unchanged)
         has_seen_gap = True
@@ -82,10 +72,7 @@ def find_own_state(
     common = [name for name in ("next", "pass") if on_all_ranks(name in moments, world)]
     has_rng_state = on_all_ranks(has_seen_gap or generators.reseeds or is_gone, world)
     moments = {name: moments[name] for name in common}
-    restored = RestoredLoop(
-        saved.step, position, end, moments, has_rng_state, expects_change=expects_change
-    )
-    return restored, own
+    return RestoredLoop(saved.step, position, end, moments, has_rng_state, lost=lost), own
 
 
 def _report_lost_objects(identity: RankIdentity, facts: ShardFacts) -> None:
@@ -102,20 +89,15 @@ def _report_lost_objects(identity: RankIdentity, facts: ShardFacts) -> None:
         )
 
 
-def _judge_gap(
-    identity: RankIdentity, own: Moment | None, *, fits_history: bool
-) -> tuple[Moment | None, bool]:
+def _judge_gap(identity: RankIdentity, own: Moment | None) -> Moment | None:
     """Combine what the ranks know of the script's code after the step. Collective.
 
     Returns:
         What a rank that was lost after the step would have recorded, if the others show it. They do
         if that code changed nothing on any of them, and one of them is rank 0, on which scripts run
-        their extra work. Then `RestoredLoop.expects_change`.
+        their extra work.
     """
     has_changed = own is not None and bool(own.random or own.small)
     at = MOMENTS.index(own.at) if own is not None and identity.slot == 0 else -1
-    any_has_changed, at, any_fits = all_reduce_max(
-        [has_changed, at, own is None and fits_history], identity.world
-    )
-    unchanged = None if any_has_changed or at < 0 else Moment(MOMENTS[at], {}, {})
-    return unchanged, bool(any_has_changed or any_fits)
+    any_has_changed, at = all_reduce_max([has_changed, at], identity.world)
+    return None if any_has_changed or at < 0 else Moment(MOMENTS[at], {}, {})

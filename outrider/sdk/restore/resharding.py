@@ -29,7 +29,10 @@ def reshard(shards: OldShards, tree: StateDict, state: TrainingState) -> None:
                 saved[key] = _load(shards, f"{kind}/{name}/{key}", saved[key], live)
     for name, optimizer in state.optimizers.items():
         saved = tree["optimizer"].get(name, {}).get("state", {})
+        outside = tree.get("masters", {}).get(name, {})
         for index, parameter in enumerate(optimizer.trained()):
+            if (key := str(index)) in outside:
+                outside[key] = _load(shards, f"masters/{name}/{key}", outside[key], parameter)
             for key, value in saved.get(index, {}).items():
                 is_moment = tuple(getattr(value, "shape", ())) == tuple(parameter.shape)
                 if isinstance(value, TensorPart) or (is_moment and parameter.dim()):

@@ -10,7 +10,12 @@ from typing import Any
 from outrider.protocol.area import SharedFile
 from outrider.protocol.local_socket.rank import RerunOrder
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.restore.collectives import all_reduce_min_max, first_reason, on_all_ranks
+from outrider.sdk.restore.collectives import (
+    all_reduce_min_max,
+    first_reason,
+    has_process_group,
+    on_all_ranks,
+)
 from outrider.sdk.restore.late_copies import AgentStatus, OwnNode
 from outrider.sdk.restore.lost_steps import EarlierProgress, LossReason, notify_loss, report_start
 from outrider.sdk.restore.own_state import find_own_state
@@ -23,6 +28,7 @@ from outrider.sdk.restore.resume_check import (
 )
 from outrider.sdk.restore.saved_state import SavedState
 from outrider.sdk.restore.state_finder import StateFinder
+from outrider.sdk.restore.statement import describe_restore
 from outrider.sdk.restore.timeline import (
     JobHistory,
     agreed_history,
@@ -110,6 +116,7 @@ class Resumer:
         order: RerunOrder | None = None,
         *,
         rolls_back: bool = False,
+        takes_tie: bool = False,
     ) -> SavedState | None:
         """Load the newest valid state if it is of one of these steps. Collective.
 
@@ -118,6 +125,7 @@ class Resumer:
             previous: the agent's copy area of the last attempt, if it was opened before.
             order: of a rerun, if this rank's agent has one.
             rolls_back: the script has chosen the last of `steps`, and gives up later ones.
+            takes_tie: also load the step before `steps`, which the script's own checkpoint has.
 
         Raises:
             RestoreError, StaleFenceError: see `Run.restore`.
@@ -125,6 +133,8 @@ class Resumer:
         identity = self._identity
         assert identity.root is not None
         began = time.monotonic()
+        own = self._loop.note_start() if takes_tie and facts is not None else None
+        own_position = self._loop.passes and self._loop.passes.loader.next_iter_state
         if identity.run > 1 and identity.slot == 0:  # a scheduler has the first run's folder only
             with contextlib.suppress(OSError):
                 raise_fence(identity.root, identity.job, identity.fence)
@@ -156,7 +166,7 @@ class Resumer:
                 if rolls_back:
                     self._check_up_to(finder, steps.stop - 1, is_lost=is_lost)
                 self._check_rollback(is_lost=is_lost)
-            if saved is not None and saved.step < steps.start:
+            if saved is not None and saved.step < steps.start - takes_tie:
                 saved = None
             why = self._why_not_later(saved, finder)
             if saved is None:
@@ -165,8 +175,15 @@ class Resumer:
             verified = time.monotonic()
             contents = read_shard(saved.shard, base=saved.base)
         assert facts is not None
+        is_tie = saved.step < steps.start
+        if is_tie and not self._can_complete_own(saved, contents, facts):
+            self.report(steps.start, why, together=True)
+            return None
         self._check_run(contents.facts, facts)
-        self._load(saved, contents)
+        keeps_data = is_tie and self._loop.keeps_own_position(steps.start)
+        resume = self._load(saved, contents, keeps_data=keeps_data)
+        if is_tie and own is not None:
+            self._loop.keep_own(own, own_position)
         self.needs_snapshot = bool(self._rollback or self._next_timeline or saved.is_resharded)
         on_disk = saved.snapshot if saved.source != "archive" else None
         if on_disk:
@@ -186,27 +203,58 @@ class Resumer:
         )
         if not saved.is_resharded:  # the recorded losses and outputs are other ranks'
             self._check_restored(saved, contents)
-        info(
-            f"restored step {saved.step} from {saved.source}"
-            + (f" ({on_disk.folder})" if on_disk else ""),
-            always=identity.slot == 0,
-        )
+        self._log_statement(saved, contents.facts, resume)
         self.report(saved.step + 1, why, together=True)
         if identity.slot == 0 and saved.source == "archive":
             self._report_unknown_loss(saved)
-        if saved.is_resharded:
-            return saved
         self._loop.report_conditions()
-        owner = contents.facts.get("slot", identity.slot)
-        buffers = contents.facts.get("buffers", ())
-        has_own_bits = saved.snapshot and saved.snapshot.shard(identity.slot).get("compared")
-        has_statistics = any(name.endswith("running_mean") for name in buffers)
-        if owner != identity.slot and has_statistics and not has_own_bits:
-            self._loop.report_inexact(
-                f"all ranks have the same batch statistics: rank 0 takes those of rank {owner}, "
-                "which changes the model's output in evaluation"
-            )
         return saved
+
+    def _can_complete_own(
+        self, saved: SavedState, contents: ShardContents, here: RankFacts
+    ) -> bool:
+        """Return whether a state may replace the script's checkpoint of its step. Collective.
+
+        It may not if it is another run's, or if the script has changed the weights after the step:
+        its checkpoint then has the same optimizer state, and other parameters.
+        """
+        tree, facts, _ = contents
+        is_comparable = "run" in facts and facts["slot"] == self._identity.slot
+        fits = not saved.is_resharded and not (
+            is_comparable
+            and run_identity.differences(facts["run"], here["run"], self._arguments)[0]
+        )
+        if fits:
+            live = self._state.trained()
+            buffers = set(self._state.buffer_names)
+            parameters = {
+                name: {
+                    key: item for key, item in table.items() if f"model/{name}/{key}" not in buffers
+                }
+                for name, table in live["model"].items()
+            }
+            lacks_moments = why_not_loaded({"optimizer": live["optimizer"]}, tree)
+            fits = bool(lacks_moments) or not why_not_loaded({"model": parameters}, tree)
+        return on_all_ranks(fits, self._identity.world)
+
+    def _log_statement(self, saved: SavedState, facts: ShardFacts, resume: RestoredLoop) -> None:
+        slot = self._identity.slot
+        is_alone = bool(resume.lost) and not has_process_group(self._identity.world)
+        owner = slot if saved.is_resharded else facts.get("slot", slot)
+        has_statistics = any(name.endswith("running_mean") for name in facts.get("buffers", ()))
+        snapshot = saved.snapshot
+        if (
+            owner != slot
+            and has_statistics
+            and not (snapshot and snapshot.shard(slot).get("compared"))
+        ):
+            taken = f"its own batch statistics: rank {slot} takes those of rank {owner}"
+            resume = resume._replace(lost=[*resume.lost, taken])
+        folder = f" ({snapshot.folder})" if snapshot and saved.source != "archive" else ""
+        text = f"restored step {saved.step} from {saved.source}{folder}"
+        if slot == 0 or is_alone:
+            text += f": {describe_restore(self._state, self._loop, resume)}"
+        info(text, always=slot == 0 or is_alone)
 
     def _given_up(self, restored: int) -> dict[str, Any]:
         """Return which steps the job has given up on purpose, for the event `restored`."""
@@ -446,7 +494,9 @@ class Resumer:
             always=identity.slot == 0,
         )
 
-    def _load(self, saved: SavedState, contents: ShardContents) -> None:
+    def _load(
+        self, saved: SavedState, contents: ShardContents, *, keeps_data: bool
+    ) -> RestoredLoop:
         tree, facts, _ = contents
         identity = self._identity
         generators = self._generators
@@ -461,12 +511,12 @@ class Resumer:
             seeds = saved.own_seeds(identity.slot)
             generators.seeds = dict(facts.get("seeds", {}) if seeds is None else seeds)
             resume, own = find_own_state(identity, saved, contents, self._states, generators)
-            self._load_tree(tree, resume)
+            self._load_tree(tree, resume._replace(position=None) if keeps_data else resume)
         end = resume.end
         small = end.get("small", {})
         if facts.get("slot", identity.slot) != identity.slot and not saved.is_resharded:
             self._state.load_small(small, small)
-        is_wrapped = self._loop.passes is None and has_position(resume.position)
+        is_wrapped = self._loop.passes is None and has_position(resume.position) and not keeps_data
         if is_wrapped and not (generators.reseeds or self._loop.framework):
             # torchdata's loader inside the script's own object draws a seed when it makes its
             # iterator, which the first run did long before. It does so when asked for its position.
@@ -485,6 +535,7 @@ class Resumer:
         if own and saved.source != "archive":  # for the next start from this snapshot
             timeline = facts.get("timeline", 0)
             self._recorder.add(lambda: self._states.publish(saved.step, self.proof, own, timeline))
+        return resume
 
     def _load_tree(self, tree: StateDict, resume: RestoredLoop) -> None:
         """Load a state and compare the result with it. Collective.

@@ -79,7 +79,7 @@ class WorldSizeChange:
         world = self._identity.world
         takes_turns = self._is_framework or hasattr(self._state.sampler, "num_replicas")
         position, what = _position(position, self._old_world, world, takes_turns=takes_turns)
-        resume = RestoredLoop(step, position, end, {}, has_random_state=False, is_exact=False)
+        resume = RestoredLoop(step, position, end, {}, has_random_state=False, is_resharded=True)
         try:
             load(tree, resume)
         except RestoreError as error:

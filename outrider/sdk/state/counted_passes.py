@@ -19,12 +19,13 @@ class CountedPasses:
 
     Attributes:
         batches: that the current pass has yielded, also before a restart.
+        begun_at: how many of those came before the restart.
         repeats_epoch: the loop takes its epochs from `Run.epochs`.
     """
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
-        self.batches = 0
+        self.batches = self.begun_at = 0
         self.repeats_epoch = False
         self._saved: Any = None
         _observers[loader] = self
@@ -63,6 +64,7 @@ class CountedPasses:
                     batches.close()  # type: ignore[attr-defined]
                     self._loader.load_state_dict(saved)
                 return
+        self.begun_at = self.batches
         for batch in batches:
             self.batches += 1
             yield batch

@@ -6,7 +6,6 @@ Most of them are settings, caches or the outputs of the last pass, which a resta
 import argparse
 import collections
 import dataclasses
-import dis
 import itertools
 import re
 import types
@@ -15,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from outrider.sdk.state.generator_state import GeneratorState, is_generator
-from outrider.sdk.state.script_objects import attributes_of, running_code
+from outrider.sdk.state.script_objects import attributes_of
 from outrider.sdk.state.training_state import TrainingState
 
 #: Bounds: attributes in all, levels of containers in one, and items at the end of a container.
@@ -72,11 +71,22 @@ def inner_attributes(state: TrainingState, covered: Iterable[object]) -> list[In
         )
         buffers = sorted(members.get("_non_persistent_buffers_set", ()))
         keys = [key for key, value in members.items() if key not in builtin and _is_plain(value)]
+        keys = [key for key in keys if key not in _computed_by_hooks(members)]
         found += [
             InnerAttribute(f"{name}.{key}", weakref.ref(owner), key, key in buffers)
             for key in (*buffers, *keys)
         ]
     return found[:_ATTRIBUTES_MAX]
+
+
+def _computed_by_hooks(members: dict[str, Any]) -> set[object]:
+    """Return the weights that torch's weight norm, spectral norm and pruning set in each pass."""
+    return {
+        attributes_of(hook).get(key)
+        for hook in members.get("_forward_pre_hooks", {}).values()
+        if type(hook).__module__.startswith("torch.nn.utils.")
+        for key in ("name", "_tensor_name")
+    }
 
 
 def _owners(state: TrainingState) -> Iterator[tuple[str, Any]]:
@@ -158,44 +168,3 @@ def _entries(value: Any, depth: int) -> Iterator[tuple[object, Any]]:
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
             yield key, item
             yield from _entries(item, depth - 1)
-
-
-def is_overwritten(attribute: InnerAttribute, state: TrainingState) -> bool:
-    """Return whether the code assigns an attribute before it uses it, so that no value is lost.
-
-    That is an output that a module keeps for its caller, or a setting that the script derives from
-    the step. The bytecode of the attached classes and of the running functions shows it.
-    """
-    own = _code_of(type(attribute.owner()))
-    classes = {type(owner) for _, owner in _owners(state)}
-    others = {*running_code(), *(code for kind in classes for code in _code_of(kind))} - own
-    inside, outside = ([_uses(code, attribute.key) for code in codes] for codes in (own, others))
-    if any("rw" in uses for uses in (*inside, *outside)):
-        return False
-    is_assigned_inside = any("w" in uses for uses in inside)
-    is_assigned_outside = any("w" in uses for uses in outside)
-    if any(uses.startswith("r") for uses in inside):
-        return is_assigned_outside and not is_assigned_inside
-    return is_assigned_inside or is_assigned_outside
-
-
-def _uses(code: types.CodeType, key: str) -> str:
-    """Return how a function uses attributes of this name, in order: `r` reads and `w` writes."""
-    if key not in code.co_names:
-        return ""
-    # A constant with the name is most likely the argument of `getattr`.
-    letters = {"LOAD_ATTR": "r", "LOAD_METHOD": "r", "LOAD_CONST": "r", "STORE_ATTR": "w"}
-    steps = (step for step in dis.get_instructions(code) if step.argval == key)
-    return "".join(letters.get(step.opname, "") for step in steps)
-
-
-def _code_of(kind: type) -> frozenset[types.CodeType]:
-    """Return the code of a class's methods, without those that only set it up."""
-    found = set()
-    for base in kind.__mro__:
-        for name, member in vars(base).items():
-            function = member.fget if isinstance(member, property) else member
-            while name != "__init__" and isinstance(function, types.FunctionType):
-                found.add(function.__code__)
-                function = getattr(function, "__wrapped__", None)
-    return frozenset(found)

@@ -29,6 +29,11 @@ def is_position(value: Any) -> bool:
     return isinstance(value, dict) and "_iterator_finished" in value
 
 
+def is_within_pass(value: Any) -> bool:
+    """Return whether this is such a position, from before the end of the loop over its pass."""
+    return is_position(value) and not value["_iterator_finished"]
+
+
 def has_position(value: Any) -> bool:
     """Return whether nested lists and dicts contain such a position."""
     return bool(positions_in(value))

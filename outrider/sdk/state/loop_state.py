@@ -10,29 +10,25 @@ epoch). So they are recorded at up to three moments, and set again when the scri
 """
 
 import contextlib
-import itertools
-from collections.abc import Callable, Iterable, Iterator
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypedDict
 
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.state import loader_hooks, loader_positions
-from outrider.sdk.state.change_history import ChangeHistory, ChangeWatch, Evidence
+from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions
 from outrider.sdk.state.counted_passes import CountedPasses
-from outrider.sdk.state.fabric_loaders import unwrapped_loader
+from outrider.sdk.state.derived_epoch import DerivedEpoch, unknown_epoch
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
-from outrider.sdk.state.first_step import FirstStep
 from outrider.sdk.state.frozen import NotSmallError, freeze, freeze_plain, thaw
-from outrider.sdk.state.loop_counters import only_logs_after_step
 from outrider.sdk.state.passes import OrderOnly, Passes
-from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
 from outrider.sdk.state.rank_states import Parts, RankStates
 from outrider.sdk.state.resume_conditions import open_conditions, shuffle_buffer
 from outrider.sdk.state.run_identity import CONTINUE_VARIABLE
 from outrider.sdk.state.sample_order import Order
-from outrider.sdk.state.script_loops import running_loops
 from outrider.sdk.state.small_objects import SmallValues
 from outrider.sdk.state.training_state import TrainingState
+from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.manifest import ShardFacts
 
 #: A longer data position is in the shard only.
@@ -52,7 +48,8 @@ class StepEndState(TypedDict, total=False):
         ahead: the generators before each batch that was fetched ahead.
         fetches: the arguments of `FetchedAhead`.
         batches: of the current pass of a loader that is not torchdata's.
-        changes: the fields of `ChangeHistory`.
+        enumerated: the items that `Run.enumerate` has yielded in the current pass.
+        at_start: digests of generators and small objects before a start that restored nothing.
         first_values: see `UnsavedState`.
     """
 
@@ -69,7 +66,8 @@ class StepEndState(TypedDict, total=False):
     ahead: list[RandomState]
     fetches: tuple[int | None, int, bool]
     batches: int
-    changes: tuple[int, int, int, bool, bool, bool]
+    enumerated: int
+    at_start: list[bytes]
     first_values: dict[str, bytes]
 
 
@@ -96,8 +94,8 @@ class RestoredLoop(NamedTuple):
     Attributes:
         moments: by part, those that all ranks have.
         has_random_state: every rank has its own generators in `next`.
-        is_exact: False if it was logged already that the job does not continue as it was.
-        expects_change: a rank has seen a change after the step, or its history suggests one.
+        is_resharded: it was saved by another number of ranks.
+        lost: what ranks had of their own, and do not get back.
     """
 
     step: int
@@ -105,8 +103,8 @@ class RestoredLoop(NamedTuple):
     end: StepEndState
     moments: dict[str, Moment]
     has_random_state: bool
-    is_exact: bool = True
-    expects_change: bool = True
+    is_resharded: bool = False
+    lost: Sequence[str] = ()
 
 
 def read_moments(parts: Parts) -> dict[str, Moment]:
@@ -119,7 +117,7 @@ class LoopState:
 
     Args:
         states: where it is kept; None: nothing is saved, and nothing recorded.
-        speaks: this rank logs when a resume is not exact.
+        speaks: this rank logs what it observes after a restore.
         count: does work between two steps, and counts its time as overhead.
 
     Attributes:
@@ -128,6 +126,8 @@ class LoopState:
         counted_epoch: what `Run.epochs` has yielded last.
         orders: of the passes of a framework whose loader is not observed.
         first_values: saved with each step for `UnsavedState`.
+        own: what the script has set, if its own checkpoint has the restored step.
+        own_steps: in the script's own checkpoint, unless a later step was restored.
     """
 
     def __init__(
@@ -158,11 +158,13 @@ class LoopState:
         if states is not None and not self.passes and CountedPasses.can_observe(state.data):
             self._counted = CountedPasses(state.data)
         self._end: StepEndState = {}
-        self._changes = ChangeWatch(self.report_inexact)
-        #: A condition waits for evidence, and the script's source has an evaluation.
-        self._expects_evaluation = False
-        #: The generators and small objects at the last recorded moment.
-        self._seen: tuple[RandomState, SmallValues] = ({}, {})
+        self.own = Moment("step", {}, {})
+        self.own_steps = 0
+        self._at_start: list[bytes] = []
+        self._derived: DerivedEpoch | None = None
+        self._enumerated: int | None = None
+        #: Where `enumerate` goes on, until the first step after a restore; None: not recorded.
+        self._saved_index: int | None = 0
         #: The parts of the last step, while later ones may be added.
         self._parts: Parts | None = None
         self._step = -1
@@ -171,25 +173,17 @@ class LoopState:
         self._resume: RestoredLoop | None = None
         self._scheduler_step: int | None = None
         self._is_back = False
-        self._may_be_exact = True
+        self._is_resharded = False
         self._epoch_count: int | None = None
         #: The small objects before the head of the saved epoch ran a second time.
         self._before_head: SmallValues | None = None
         #: What the restored shard records about its state, until the first step begins.
         self._restored: ShardFacts | None = None
-        self._steps_restored = 0
-        self._lacks_data = False
-        self._first_step: FirstStep | None = None
 
     @property
     def generators(self) -> RandomGenerators:
         """All random generators of this rank."""
         return self._generators
-
-    @property
-    def logs_conditions(self) -> bool:
-        """Whether this rank logs the conditions of an exact resume."""
-        return self._should_log and self._may_be_exact
 
     def epoch_begins(self, *, continues: bool) -> None:
         """Keep or repeat what a framework draws as the order of an epoch; it does so next.
@@ -228,8 +222,7 @@ class LoopState:
     def step_ended(self, step: int, *, can_be_saved: bool) -> StepEnd | None:
         """Record the end of a step, if it can be saved; `keep` has to follow."""
         self._parts = self._resume = None
-        if self._first_step is not None:
-            self._guarded(self._first_step.step_ended)
+        self._saved_index = 0
         ahead = self.passes.step_ended() if self.passes is not None else []
         if not can_be_saved:
             return None
@@ -244,8 +237,11 @@ class LoopState:
             "orders": [observer.order for observer in self._observers]
             if self._observers
             else self.orders,
-            "changes": self._changes.history[:],
         }
+        if self._enumerated is not None:
+            end["enumerated"] = self._enumerated
+        if self._at_start:
+            end["at_start"] = self._at_start
         if self.first_values:
             end["first_values"] = self.first_values
         if (passes := self.passes) is not None:
@@ -269,7 +265,6 @@ class LoopState:
                     end["position"] = frozen
                     self._keeps_position = True
         self._end = end
-        self._seen = end["random"], end["small"]
         self._step = step
         self._parts = {"end": freeze_plain(end)}
         return StepEnd(position, epoch, end["small"], self._parts)
@@ -288,12 +283,8 @@ class LoopState:
         """Note that the script begins a step."""
         if self._resume is not None or (self._parts and "next" not in self._parts):
             self._guarded(self._reach, "step")
-        if self._first_step is not None:
-            self._guarded(self._report_first_step, self._first_step)
-            self._first_step = None
         if self._restored is not None:
             self._guarded(self._report_open_conditions, self._restored)
-            self._guarded(self._watch_first_step)
             self._restored = None
         self._is_back = True
         self._parts = None
@@ -302,21 +293,11 @@ class LoopState:
         """Note that the run ends, if the script's code after the last step changed nothing."""
         if self._resume is None and self._parts is not None:
             self._guarded(self._record_close, self._parts)
-        if self._expects_evaluation:
-            self._changes.report_unless_evaluated()
-
-    def evaluation_begins(self) -> None:
-        """Note that the script reports the phase `eval`."""
-        self._changes.note_evaluation()
 
     def _record_close(self, parts: Parts) -> None:
         now = self._random(), self._state.small.capture()
         if "next" not in parts and now == (self._end["random"], self._end["small"]):
             self._record("next", "close")
-        elif self._has_changed(*now):  # which may be the only evaluation after the restart
-            if "next" not in parts and not self._changes.history.at_epoch_end:
-                self._changes.note_change(self._step, has_drawn=False)
-            self._changes.note_change_at_epoch_end(self._step)
 
     def pass_repeats(self) -> None:
         """Note that the script had only peeked at the saved pass, and begins it again."""
@@ -359,23 +340,8 @@ class LoopState:
         else:
             changes = (at, _changed(random, end["random"]), _changed(small, end["small"]))
             frozen = freeze_plain(changes)
-        is_in_new_pass = "pass" in self._parts
         self._parts[part] = frozen
         self._states.write(self._step, self._proof, part, frozen)
-        if is_in_new_pass:
-            self._changes.note_new_order(self._step)
-        elif self._has_changed(random, small):
-            if part == "pass":
-                self._changes.note_change_at_epoch_end(self._step)
-            else:
-                self._changes.note_change(self._step, has_drawn=random != self._seen[0])
-        self._seen = random, small
-
-    def _has_changed(self, random: RandomState, small: SmallValues) -> bool:
-        """Compare with the last moment. An integration keeps its own objects up to date."""
-        seen_random, seen_small = self._seen
-        names = (str(name) for _, name in _changed(small, seen_small))
-        return random != seen_random or not all(name.startswith(FRAMEWORK_PREFIX) for name in names)
 
     # Resuming.
 
@@ -384,11 +350,12 @@ class LoopState:
         end = resume.end
         self._resume = resume
         self._restored = facts
-        self._steps_restored = resume.step + 1
-        self._may_be_exact = resume.is_exact
+        self._is_resharded = resume.is_resharded
+        self._at_start = end.get("at_start", [])
+        if resume.position is not None:
+            self._saved_index = None if resume.is_resharded else end.get("enumerated")
         self._scheduler_step = self._state.scheduler_step()
         self.counted_epoch = end.get("counted_epoch")
-        self._changes.history = ChangeHistory(*end.get("changes", ()))
         self.first_values.update(end.get("first_values", {}))
         self.orders = end.get("orders", [])
         for observer, order in zip(self._observers, self.orders, strict=False):
@@ -406,11 +373,65 @@ class LoopState:
                 passes.order,
                 ahead[0] if ahead else random,
             )
+            if position.position is not resume.position:  # its batches may have another size
+                self._saved_index = None
             passes.resume(position, [*ahead, random] if ahead else [])
             passes.leaves_passes = end.get("leaves_passes", False)
             if "fetches" in end:
                 passes.ahead = FetchedAhead(*end["fetches"])
             passes.peeks = end.get("peeks", 0)
+
+    def note_start(self) -> Moment:
+        """Return what the script has before a restore. If none follows, keep its digests."""
+        now = Moment("step", self._random(), self._state.small.capture())
+        self._at_start = list(map(_digest, [*now.random.items(), *now.small.items()]))
+        return now
+
+    def keep_own(self, before: Moment, position: Any) -> None:
+        """Set again what the script had loaded from its own checkpoint of the restored step.
+
+        That checkpoint may include the code after the step, such as the end of an epoch. A value
+        that an earlier start had too has not come from it.
+
+        Args:
+            before: from `note_start`.
+            position: that the script had given its loader; None: none.
+        """
+        resume = self._resume
+        assert resume is not None
+
+        def loaded(values: Any, saved: Any) -> Any:
+            items = _changed(values, saved).items()
+            return dict(item for item in items if _digest(item) not in self._at_start)
+
+        random = loaded(before.random, resume.end.get("random", {}))
+        if self.framework:  # its integration keeps these
+            random = {kind: state for kind, state in random.items() if "loader" not in kind}
+        self.own = Moment("step", random, loaded(before.small, resume.end.get("small", {})))
+        self.own_steps = resume.step + 1
+        self._generators.apply(random)
+        self._state.load_small(self.own.small, self.own.small)
+        self._scheduler_step = self._state.scheduler_step()
+        if self.passes is not None and not loader_positions.is_within_pass(position):
+            self.passes.has_left = position is not None or self._ends_pass(resume)
+            self.passes.leaves_at_end = True
+
+    def keeps_own_position(self, steps_done: int) -> bool:
+        """Return whether a tie leaves the data as it is, because its next pass might be empty."""
+        length = self._state.data_length()
+        is_unobserved = self.passes is None and not self.framework
+        return is_unobserved and length > 0 and steps_done % length == 0
+
+    def _ends_pass(self, resume: RestoredLoop) -> bool:
+        if "pass" in resume.moments and not resume.end.get("ahead"):
+            return True
+        epoch = resume.end.get("counted_epoch") or resume.end.get("passes", 0)
+        return (epoch + 1) * self._state.data_length() == resume.step + 1
+
+    def verify_epoch(self, step: int) -> None:
+        """Raise RestoreError if this step refutes the epoch that `epochs` has derived."""
+        if self._derived is not None:
+            self._derived.verify(step, self.counted_epoch or 0)
 
     def report_conditions(self) -> None:
         """Log the obstacles to an exact resume that are known at a restore."""
@@ -420,27 +441,14 @@ class LoopState:
         if not is_sure:
             ahead = f"always fetches {depth}" if depth else "fetches no batch"
             self.report_inexact(f"the loop {ahead} ahead of its step")
-        else:
-            self._lacks_data = self._state.data is None and not self._generators.reseeds
-
-    def _report_first_step(self, first_step: FirstStep) -> None:
-        for condition in first_step.conditions():
-            self.report_inexact(condition)
-
-    def _watch_first_step(self) -> None:
-        if self.logs_conditions:
-            self._first_step = FirstStep(
-                self._state, self._steps_restored, lacks_data=self._lacks_data
-            )
 
     def _report_open_conditions(self, facts: ShardFacts) -> None:
         for condition in open_conditions(self._state, facts):
             self.report_inexact(condition)
         if buffer := shuffle_buffer(self._state.data):
             self.report_inexact(
-                f"the stream shuffles through a buffer ({buffer}) whose samples are not part of "
-                "its position: those that were in it are skipped",
-                certain=True,
+                f"the stream, which shuffles through a buffer ({buffer}), has that in its "
+                "position: otherwise the samples that were in it are skipped"
             )
         if self._should_log and self._has_new_rate():
             warn_once(
@@ -462,14 +470,28 @@ class LoopState:
 
     def enumerate(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
         """Yield each batch of a pass with its number in the whole pass."""
-        if (inner := unwrapped_loader(loader)) is not loader and loader_hooks.can_observe(inner):
-            yield from ((inner._iterator._num_yielded - 1, batch) for batch in loader)
-            return
+        outer = self._enumerated
         batches = iter(loader)
-        counted = self._counted if loader is self._state.data else None
-        first = getattr(batches, "_num_yielded", 0)
-        for index, batch in zip(itertools.count(first), batches):
-            yield (index if counted is None else counted.batches - 1), batch
+        index = getattr(batches, "_num_yielded", None)
+        for batch in batches:
+            if index is None:  # only now has a wrapper begun the loader's pass
+                index = self._first_index()
+            self._enumerated = index + 1
+            yield index, batch
+            index += 1
+        self._enumerated = outer or 0
+
+    def _first_index(self) -> int:
+        """Return how many items the attached loader's pass has yielded before a restart."""
+        if observer := self.passes or self._counted:
+            # A wrapper may group or drop batches, so its own count goes first.
+            return observer.begun_at and (self._saved_index or observer.begun_at)
+        if self._saved_index is None:
+            raise RestoreError(
+                "run.enumerate() cannot tell at which batch `data` continues: attach a "
+                "StatefulDataLoader, or keep the index in `extra`"
+            )
+        return 0 if self._saved_index == self._state.data_length() else self._saved_index
 
     def at_saved_step(self) -> None:
         """Set the generators as they were at the end of the restored step, if there is one."""
@@ -492,11 +514,6 @@ class LoopState:
             moments={"next": moment, "pass": moment}, has_random_state=True
         )
 
-    def evaluation_ended(self) -> None:
-        """Note the end of an evaluation that `repeat_gap` would run again."""
-        if self._parts is not None:
-            self._seen = self._random(), self._state.small.capture()
-
     def _go_to_next(self, resume: RestoredLoop, at: str) -> None:
         """Set what the script had when it came to this point before the restart."""
         moment = resume.moments.get("next")
@@ -504,59 +521,33 @@ class LoopState:
             return
         if at == "fetch" and moment is not None and moment.at == "step":
             return
-        is_harmless = moment is not None and moment.at == "close"
-        moment = None if is_harmless else moment
-        random = resume.end["random"]
-        restores_position = at == "step" and not self.framework
-        if moment is None and restores_position and only_logs_after_step():
-            return
-        if moment is None or not resume.has_random_state:
-            if not (is_harmless and resume.has_random_state):
-                self._report_on_evidence(
-                    resume,
-                    f"what the script does after step {resume.step} (an evaluation) draws no "
-                    "random numbers and steps no scheduler: it was not seen to its end, and may "
-                    "not run again",
-                    lambda history, step: resume.expects_change or history.fits(resume.step, step),
-                )
-            if moment is None and restores_position:
+        moment = None if moment is not None and moment.at == "close" else moment
+        if at == "step" and not self.framework:
+            if moment is None:
                 return
-        elif restores_position:
-            now = self._random()
-            if now not in (random, {**random, **moment.random}):
+            random = resume.end["random"]
+            known = [{**random, **later} for later in ({}, moment.random, self.own.random)]
+            if resume.has_random_state and self._random() not in known:
                 self.report_inexact(
                     "the random numbers drawn before the first step did not choose its batch. "
                     "Draw the batch inside `run.step()`"
                 )
-        if at == "step" and self.framework:  # its first batch was fetched before this point
-            self._report_on_evidence(
-                resume,
-                "the data set and its collator draw no random numbers",
-                lambda history, _: history.draws_each_step,
-            )
-        self._set(resume, moment or Moment(at, {}, {}))
+        self._set(resume, moment or self.own)
         self._is_back = True
 
     def _go_to_next_pass(self, resume: RestoredLoop) -> None:
         moment = resume.moments.get("pass")
-        if moment is None and "small" in resume.end:
-            self._report_on_evidence(
-                resume,
-                "the script's code at the end of an epoch (a validation, a scheduler) changes "
-                "nothing: the loop goes on with the next epoch, and that code does not run again"
+        if moment is None and "small" in resume.end and not self.own_steps:
+            info(
+                "the loop goes on with the next epoch. The code at the end of the saved one was "
+                "not seen to finish, and that code does not run again"
                 + ("" if self.framework else "; `for epoch in run.epochs(N)` repeats it"),
-                lambda history, _: history.at_epoch_end,
+                always=self._should_log,
             )
             moment = resume.moments.get("next", Moment("pass", {}, {}))
         if moment is not None:
             self._set(resume, moment)
         self._resume = None
-
-    def _report_on_evidence(self, resume: RestoredLoop, condition: str, evidence: Evidence) -> None:
-        if self.logs_conditions:
-            info(f"this resume assumes that {condition}")
-            self._expects_evaluation |= any(loop.evaluates for loop in running_loops())
-            self._changes.report_on_evidence(condition, evidence, resume.step)
 
     def _set(self, resume: RestoredLoop, moment: Moment) -> None:
         """Set the generators, and those objects that the script has not set as it did before.
@@ -602,7 +593,7 @@ class LoopState:
 
     def report_inexact(self, reason: str, *, certain: bool = False) -> None:
         """Log why a resume is not exact, or on which condition it is."""
-        if self._should_log and (certain or self._may_be_exact):
+        if self._should_log and (certain or not self._is_resharded):
             how = "is not exact:" if certain else "is exact only if"
             warn_once(reason, f"the resume {how} {reason}")
 
@@ -615,7 +606,10 @@ class LoopState:
         first = self.counted_epoch or 0
         self._epoch_count = count
         resume = self._resume
-        if resume is not None and "small" in resume.end and not self._is_back:
+        is_past = False
+        if resume is not None and self.own_steps and not self._is_back:
+            is_past = self._leave_or_repeat_epoch(resume, count, was_finished=was_finished)
+        if resume is not None and "small" in resume.end and not (self._is_back or is_past):
             self._before_head = self._state.small.capture()
         if resume is not None and was_finished and resume.end.get("epoch_count") == count:
             if first + 1 < count:
@@ -633,11 +627,63 @@ class LoopState:
             self.passes.has_epoch = True
             if self.counted_epoch is None:  # saved by a script with a loop of its own
                 first = getattr(self._state.sampler, "epoch", 0) or self.passes.passes
-        for epoch in range(first, count):
+        if resume is None and self.own_steps and not self._is_back:
+            first = self._derive_epoch(count)
+        for epoch in range(first + is_past, count):
             self.counted_epoch = epoch
             if self._state.sampler is not None:
                 self._state.sampler.set_epoch(epoch)
             yield epoch
+            if self._state.data is None and not self.framework:  # no loader shows it
+                self.pass_begins()
+
+    def _leave_or_repeat_epoch(
+        self, resume: RestoredLoop, count: int, *, was_finished: bool
+    ) -> bool:
+        """Prepare `epochs` after a tie; return whether it goes on after the saved epoch."""
+        state = self._state
+        ends_pass = self._ends_pass(resume)
+        if state.data is None:
+            is_known = ends_pass or was_finished or "next" in resume.moments
+            if count > 1 and (self.counted_epoch is None or not is_known):
+                raise unknown_epoch(self.own_steps, "nothing shows whether its epoch had ended")
+            if ends_pass:
+                self._go_to_next_pass(resume)
+            return ends_pass
+        if self.passes is not None:
+            # Of the code at an epoch's end, only the effect on attached objects can be undone.
+            is_done = "pass" in resume.moments or was_finished or state.has_unattached_scheduler()
+            self.passes.has_left = ends_pass and is_done
+            self.passes.leaves_at_end = False
+            if self.passes.has_left:
+                return True
+        elif self.keeps_own_position(self.own_steps) and resume.position is not None:
+            state.data.load_state_dict(resume.position)
+        if ends_pass or "next" in resume.moments:
+            state.load_small(resume.end.get("small", {}), self.own.small)
+            self._scheduler_step = state.scheduler_step()
+            self.own = Moment("step", {}, {})
+            self.at_saved_step()
+        return False
+
+    def _derive_epoch(self, count: int) -> int:
+        """Return the epoch of the script's own checkpoint. Raises RestoreError."""
+        length = self._state.data_length()
+        if count <= 1:
+            return int(0 < length <= self.own_steps)
+        if self.passes is None or not length:
+            raise unknown_epoch(self.own_steps, "`data` is no StatefulDataLoader with a length")
+        self._derived = DerivedEpoch(self.own_steps, self.passes.loader, length)
+        epoch = self.passes.passes = self._derived.epoch
+        if epoch > count:
+            raise unknown_epoch(self.own_steps, f"{count} epochs have fewer batches")
+        if fabric_loaders.is_wrapped(self.passes.loader):
+            fabric_loaders.continue_count(self.passes.loader, epoch - 1)
+        return epoch
+
+
+def _digest(item: tuple[object, bytes]) -> bytes:
+    return hashlib.blake2b(repr(item[0]).encode() + item[1], digest_size=8).digest()
 
 
 def _changed(now: Any, before: Any) -> Any:

@@ -1,8 +1,8 @@
 """How the state of an attached optimizer is read and loaded.
 
 A wrapper around a PyTorch optimizer, such as Accelerate's, is accepted if its state is the
-optimizer's, and if the optimizer trains the model's own parameters. Those of DeepSpeed and Megatron
-train master copies: see `outrider.sdk.state.master_weights`.
+optimizer's. Those of DeepSpeed and Megatron train master copies:
+see `outrider.sdk.state.master_weights`.
 """
 
 import textwrap
@@ -37,7 +37,7 @@ def has_hooks(optimizer: Any) -> bool:
 
 
 class AttachedOptimizer:
-    """A PyTorch optimizer that trains the model's own parameters.
+    """A PyTorch optimizer that trains parameters directly, in a model or outside.
 
     Attributes:
         outer: as the script attached it.
@@ -83,11 +83,8 @@ class AttachedOptimizer:
         inner = self.inner
         if not has_hooks(inner):
             return f"{type(inner).__name__} has no step hooks, so its updates cannot be seen"
-        if unknown := sum(id(parameter) not in parameters for parameter in self.trained()):
-            return (
-                f"the optimizer changes {unknown} tensors that are not parameters of the attached "
-                f"model (master copies, or a model that was not attached)"
-            )
+        if not parameters:
+            return "the optimizer's model is not attached: pass it as `model=`"
         if why := _computes_its_state(inner):
             return why
         if self.outer is not inner and self.outer.state_dict().keys() != inner.state_dict().keys():

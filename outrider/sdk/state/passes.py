@@ -5,7 +5,7 @@ loader in the saved epoch, in the next one (it divides the step by the loader's 
 first one again. The sampler's epoch shows which.
 
 `Passes` serves a script's own loop: it handles peeks and batches that were fetched ahead, and
-reports when a resume is not exact. `OrderOnly` keeps only the sample order, for a framework's loop.
+reports what a resume changes. `OrderOnly` keeps only the sample order, for a framework's loop.
 """
 
 import contextlib
@@ -17,30 +17,18 @@ from typing import Any, Final, Protocol
 from outrider.sdk.log import warn_once
 from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
-from outrider.sdk.state.loop_counters import counts_epochs, uses_batch_index
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
 from outrider.sdk.state.rng_state import TorchState
 from outrider.sdk.state.sample_order import Order, drawing, own_generators
-from outrider.sdk.state.script_loops import running_loops
 from outrider.sdk.state.stream_replay import StreamReplay, is_replayed, skips_rows
 from outrider.sdk.state.training_state import detached
-from outrider.sdk.state.worker_draws import WorkerDraws
 
 #: More steps than a loop makes of the batches that it has fetched ahead.
 _STEPS_WITHOUT_FETCH: Final = 16
-_WORKERS_DRAW: Final = (
-    "the batches do not depend on the random numbers that the loader's workers draw: their "
-    "generators are not restored. Seed one for each sample, from its index and the epoch"
-)
 
 
 class Loop(Protocol):
     """What the passes report to (`outrider.sdk.state.loop_state`)."""
-
-    @property
-    def logs_conditions(self) -> bool:
-        """Whether this rank logs the conditions of an exact resume."""
-        ...
 
     def fetching(self) -> None:
         """Note that the script asks for a batch."""
@@ -76,8 +64,6 @@ class OrderOnly:
         loader_hooks.observers[loader] = self
         #: An iterator that was made before, and has drawn nothing yet if its sampler is lazy.
         self._unstarted = loader._initial_iter_for_state_dict
-        #: The workers that a resume has started, while they have not been reported.
-        self._workers: WorkerDraws | None = None
 
     def iterate(self, plain: Callable[[], Any]) -> Any:
         """Make the iterator of a new pass, or of the one whose position was loaded."""
@@ -93,8 +79,6 @@ class OrderOnly:
         if self._unstarted:
             self._unstarted = False
             self.order["first"] = self.generators.capture()
-        if self._workers is not None:
-            return self._fetch_from(self._workers, iterator, plain)
         if "loader" not in self.order or iterator._num_yielded or self.loader.num_workers:
             return plain(iterator)
         before = self.generators.capture()
@@ -103,64 +87,37 @@ class OrderOnly:
         self.order["batch"] = {kind: was for kind, was in before.items() if after[kind] != was}
         return batch
 
-    def _fetch_from(self, workers: WorkerDraws, iterator: Any, plain: Callable[[Any], Any]) -> Any:
-        try:
-            return plain(iterator)
-        finally:
-            if self.loop is not None and workers.differ(has_ended=iterator._finished):
-                self._workers = None
-                self.loop.report_inexact(_WORKERS_DRAW)
-
     def _record(self, plain: Callable[[], Any]) -> Any:
         self.order = {}
-        if not self.loader.persistent_workers:
-            self._workers = None
         self._unstarted = self.loader._initial_iter_for_state_dict
         with drawing(self.loader, self.order, self.generators, repeats=False):
             iterator = plain()
         loader_hooks.observers[iterator] = self
         return iterator
 
-    def _repeat(
-        self,
-        make: Callable[[], Any],
-        position: Any,
-        *,
-        had_begun: bool = True,
-        is_first: bool = False,
-    ) -> Any:
-        """Make the iterator of a saved position; `is_first`: the loader had no pass before."""
+    def _repeat(self, make: Callable[[], Any], position: Any, *, had_begun: bool = True) -> Any:
+        """Make the iterator of a saved position."""
         loader = self.loader
-        loop = self.loop if self.loop is not None and self.loop.logs_conditions else None
+        loop = self.loop
         self._unstarted = False
         replay = (
             StreamReplay(loader, self.order, self.generators) if is_replayed(position) else None
         )
-        is_reused = loader.persistent_workers and not is_first
-        self._workers = None
-        if loop is not None and loader.num_workers and (is_reused or replay is None):
-            self._workers = WorkerDraws(loader, position, is_reused=is_reused)
         with (
             drawing(loader, self.order, self.generators, repeats=True) as sampler,
             loader_hooks.skipping(loader, replay.fetch) if replay else contextlib.nullcontext(),
-            self._workers.installed(loader) if self._workers else contextlib.nullcontext(),
         ):
             sampler.draws_at_once = had_begun
             iterator = make()
-            may_differ = replay is None or replay.may_differ(is_first_pass=is_first)
         if loop is not None and skips_rows(position):
             loop.report_inexact(
                 "the stream was at the end of a table of rows: after a `map` of single rows, "
                 "`datasets` skips the rest of that table. `map(.., batched=True)` does not"
             )
-        is_stateless = "loader" in self.order and not hasattr(loader.dataset, "state_dict")
-        if self.loop is not None and sampler.unrecorded:
-            self.loop.report_inexact("the sampler draws another order for this epoch", certain=True)
-        elif loop is not None and loader.num_workers:
-            if not getattr(loader, "in_order", True):
-                loop.report_inexact("the workers finish their batches in order (`in_order=False`)")
-        elif loop is not None and is_stateless and may_differ:
-            loop.report_inexact("the data set draws random numbers only when a pass begins")
+        if loop is not None and sampler.unrecorded:
+            loop.report_inexact("the sampler draws another order for this epoch", certain=True)
+        elif loop is not None and loader.num_workers and not getattr(loader, "in_order", True):
+            loop.report_inexact("the workers finish their batches in order (`in_order=False`)")
         loader_hooks.observers[iterator] = self
         return iterator
 
@@ -177,6 +134,9 @@ class Passes(OrderOnly):
         skipped: passes of earlier epochs were run without batches.
         is_over: the script had ended its training in the saved pass, whose rest is left out.
         gave_nothing: the saved pass had no batch left, and no step has followed.
+        has_left: by its own checkpoint, the script is past the saved pass.
+        leaves_at_end: so it is if that pass has no batch left.
+        begun_at: the batches that the current pass had before a restart, until its first step.
     """
 
     loop: Loop
@@ -199,6 +159,8 @@ class Passes(OrderOnly):
         self.skipped = False
         self.is_over = False
         self.gave_nothing = False
+        self.has_left = self.leaves_at_end = False
+        self.begun_at = 0
         self._steps_since_fetch = 0
         self._trained_in_pass = False
         self._within_pass = False
@@ -210,10 +172,6 @@ class Passes(OrderOnly):
         #: The generators before each batch that is fetched again, and after the last of them.
         self._refetches: list[RandomState] = []
         self._outdated: Callable[[], Any] = lambda: None
-        self._was_iterated_early = False
-        #: The saved epoch until the first step, if nothing shows that the script is in it.
-        self._unseen_epoch: int | None = None
-        self._counts_epochs = True
         if (iterator := loader._iterator) is not None:
             loader_hooks.observers[iterator] = self
             self._outdated = weakref.ref(iterator)
@@ -233,12 +191,8 @@ class Passes(OrderOnly):
             )
         if self._resumed is not None and self.passes > self._resumed.passes:
             self._check_epoch_advances(self._resumed)
-        if self._unseen_epoch is not None and self._counts_epochs and not self.has_epoch:
-            self.loop.report_inexact(
-                f"the loop over epochs begins again with epoch {self._unseen_epoch} (counted from "
-                "0), as `for epoch in run.epochs(N)` does"
-            )
-        self._saved = self._unseen_epoch = None
+        self._saved = None
+        self.begun_at = 0
         self._trained_in_pass = self._has_trained = True
         self._is_peeking = self.gave_nothing = False
         self._steps_since_fetch += 1
@@ -261,7 +215,6 @@ class Passes(OrderOnly):
         self._has_iterated = False
         if (iterator := self.loader._iterator) is not None:
             self._outdated = weakref.ref(iterator)
-            self._was_iterated_early |= not self.loader._initial_iter_for_state_dict
 
     def resume(self, saved: LoaderPosition, refetches: list[RandomState]) -> None:
         """Return to a position when the script comes to the loader."""
@@ -300,7 +253,9 @@ class Passes(OrderOnly):
         self._saved = None
         self.passes += self._trained_in_pass
         self._trained_in_pass = False
-        return self._record(plain)
+        iterator = self._record(plain)
+        self.begun_at = iterator._num_yielded  # the script may have loaded a position
+        return iterator
 
     def fetch(self, iterator: Any, plain: Callable[[Any], Any]) -> Any:
         """Fetch a batch."""
@@ -310,8 +265,6 @@ class Passes(OrderOnly):
         if threading.get_ident() != self._thread:
             self.ahead.give_up()
             return plain(iterator)
-        if self._unseen_epoch is not None:
-            self._counts_epochs = counts_epochs(self._unseen_epoch)
         if len(self._refetches) > 1:
             self.generators.apply(self._refetches.pop(0))
         else:
@@ -358,9 +311,8 @@ class Passes(OrderOnly):
 
     def _continue_epochs_of_fabric(self, saved_epoch: int) -> None:
         """Correct the epoch that Fabric has set, unless the script repeats the earlier ones."""
-        repeats_epochs = any(loop.counts_from_zero for loop in running_loops()[-1:])
-        if self.has_epoch or not repeats_epochs:
-            epoch = saved_epoch + (self.divided == 0 and not self.has_epoch)
+        if self.has_epoch or not fabric_loaders.loop_begins_at_zero():
+            epoch = saved_epoch + (self.has_left or (self.divided == 0 and not self.has_epoch))
             self._sampler.set_epoch(epoch)
             fabric_loaders.continue_count(self.loader, epoch)
 
@@ -374,10 +326,15 @@ class Passes(OrderOnly):
             self._skipped_epoch = epoch
             self.skipped = True
             return iter(())
+        random = self.generators.capture()
         iterator = self._rebuild(saved)
-        if not self.has_epoch and (shift > 0 or (self.divided == 0 and self._is_at_end())):
+        has_left = self.has_left or (self.leaves_at_end and self._is_at_end())
+        is_later = shift > 0 or (self.divided == 0 and self._is_at_end())
+        if has_left or (is_later and not self.has_epoch):
             del loader_hooks.observers[iterator]
             next(iterator, None)  # a sampler applies its loaded state when it is first asked
+            if has_left:
+                self.generators.apply(random)
             self._refetches = []
             self.ahead.dropped()
             return None
@@ -385,12 +342,6 @@ class Passes(OrderOnly):
         if self.is_over and not self._is_at_end():
             self.is_over = False
             return iter(())
-        is_within = iterator._num_yielded and not self.gave_nothing
-        if is_within and self.loop.logs_conditions and uses_batch_index():
-            self.loop.report_inexact(
-                "the training does not use the index from `enumerate(loader)`, which begins at 0 "
-                "again within this epoch; `run.enumerate(loader)` continues it"
-            )
         if shift:
             self.loop.report_inexact(
                 f"the sampler's epoch is {epoch}, and was {saved.epoch}", certain=True
@@ -399,10 +350,6 @@ class Passes(OrderOnly):
             self.loop.report_inexact(
                 "the loop counts the batches that this epoch had before the restart"
             )
-        elif not (self.has_epoch or saved.epoch or self.divided) and (
-            saved.passes or self._is_at_end()
-        ):
-            self._unseen_epoch = saved.passes if self.loop.logs_conditions else None
         return iterator
 
     def _rebuild(self, saved: LoaderPosition) -> Any:
@@ -415,12 +362,9 @@ class Passes(OrderOnly):
         loader = self.loader
         self._returned = True
         self.ahead.dropped()
-        iterator = self._repeat(
-            make,
-            saved.position,
-            had_begun=saved.position.get("_num_yielded") != 0,
-            is_first=not (saved.passes or self.peeks or self._was_iterated_early),
-        )
+        had_begun = saved.position.get("_num_yielded") != 0
+        iterator = self._repeat(make, saved.position, had_begun=had_begun)
+        self.begun_at = 0 if self._is_at_end() else iterator._num_yielded
         self.generators.apply(
             {kind: state for kind, state in saved.random.items() if "loader" in kind}
         )

@@ -164,6 +164,7 @@ def describe_trained(state: TrainingState, world: int) -> dict[str, str]:
     tree = state.trained()
     buffers = set(state.buffer_names)
     found = {f"optimizer/{name}": _fingerprint(saved) for name, saved in tree["optimizer"].items()}
+    found |= {f"masters/{name}": _fingerprint(table) for name, table in tree["masters"].items()}
     for model, table in tree["model"].items():
         own = {key: value for key, value in table.items() if f"model/{model}/{key}" not in buffers}
         found[f"model/{model}"] = _fingerprint(own)

@@ -34,8 +34,6 @@ def open_conditions(state: TrainingState, saved: ShardFacts) -> Iterator[str]:
             "another way than later ones, which changes last bits. `find_unused_parameters=True` "
             "keeps one order"
         )
-    if names := state.not_in_snapshot:
-        yield f"`extra` ({', '.join(map(str, names))}) may start over: it was not saved"
 
 
 def shuffle_buffer(loader: Any) -> str:

@@ -78,32 +78,6 @@ def saved_tensors(state: TrainingState) -> Callable[[Any], bool]:
     return lambda tensor: storage(tensor) in saved
 
 
-def reachable_values() -> Iterator[tuple[str, Any]]:
-    """Yield the variables of `own_frames`, and what their attributes and small containers hold.
-
-    Modules and optimizers are not entered. For the training thread.
-    """
-    import torch
-
-    queue = collections.deque((name, value, 0) for name, value in _variables(own_frames()))
-    seen: set[int] = set()
-    while queue and len(seen) < _OBJECTS_MAX:
-        name, value, depth = queue.popleft()
-        kind = type(value)
-        if kind in SCALARS or id(value) in seen or issubclass(kind, NOT_FOLLOWED):
-            continue
-        seen.add(id(value))
-        if str(kind.__module__).startswith("outrider."):
-            continue
-        yield name, value
-        if depth == _DEPTH_MAX or issubclass(kind, torch.nn.Module | torch.optim.Optimizer):
-            continue
-        members = (
-            _items(value) if kind in (list, tuple) or issubclass(kind, dict) else _named(value)
-        )
-        queue += ((name + suffix, inner, depth + 1) for suffix, inner in members)
-
-
 def _items(container: Any) -> Iterator[tuple[str, Any]]:
     """Yield the items of a small list or dict, each with the text that selects it."""
     if not isinstance(container, dict):
@@ -112,10 +86,6 @@ def _items(container: Any) -> Iterator[tuple[str, Any]]:
     elif dict.__len__(container) <= _ITEMS_MAX:
         items = list(dict.items(container))
         yield from ((f"[{key!r}]", item) for key, item in items if type(key) in (str, int))
-
-
-def _named(value: object) -> Iterator[tuple[str, Any]]:
-    return ((f".{key}", attribute) for key, attribute in attributes_of(value).items())
 
 
 def held_values(found: ScriptObject) -> list[Any]:
@@ -153,6 +123,9 @@ class _Search:
         #: Addresses of tensors that are saved, or belong to an object that was found before.
         self._tensors: set[int] = set()
         self._shapes = []
+        self._trained = {
+            id(tensor) for optimizer in state.optimizers.values() for tensor in optimizer.trained()
+        }
         for model in state.models.values():
             parameters = list(named_parameters(model).values())
             self._add(
@@ -190,7 +163,8 @@ class _Search:
         if issubclass(kind, torch.nn.Module):
             tensors = held_values(ScriptObject("", "module", value))
             # A wrapper around an attached model is searched for its other members.
-            return "module" if tensors and not any(map(self._is_known, tensors)) else None
+            is_saved = self._trained.issuperset(map(id, tensors))
+            return "module" if not is_saved and not any(map(self._is_known, tensors)) else None
         if issubclass(kind, torch.optim.Optimizer):
             return "optimizer" if "state" in attributes_of(value) else None
         if kind in (list, tuple) or issubclass(kind, dict):
@@ -291,44 +265,8 @@ def script_frames() -> list[types.FrameType]:
     return frames
 
 
-def own_frames() -> list[types.FrameType]:
-    """Return those of `script_frames` that are not of Python or of an installed package."""
-    return [frame for frame in script_frames() if not INSTALLED.search(frame.f_code.co_filename)]
-
-
-def running_code() -> set[types.CodeType]:
-    """Return the code of the running functions, and of the script's own that they may call."""
-    frames = script_frames()
-    found = {frame.f_code for frame in frames}
-    queue = collections.deque(
-        (value, frame.f_code) for frame in frames for _, value in frame_variables(frame)
-    )
-    for _ in range(_OBJECTS_MAX):
-        if not queue:
-            break
-        for function, owner in _functions_in(*queue.popleft()):
-            code = function.__code__
-            if code not in found and not INSTALLED.search(code.co_filename):
-                found.add(code)
-                used = (owner, *map(function.__globals__.get, code.co_names))
-                queue += ((value, code) for value in used if type(value) not in SCALARS)
-    return found
-
-
-def _functions_in(value: Any, caller: types.CodeType) -> list[tuple[types.FunctionType, object]]:
-    """Return a function, or those of an object or module that the caller names, with the owner."""
-    if type(value) is types.MethodType:
-        members, value = [value.__func__], value.__self__
-    elif type(value) is types.FunctionType:
-        members = [value]
-    else:
-        tables = [attributes_of(value), *map(vars, type(value).__mro__)]
-        members = [table[name] for table in tables for name in table.keys() & caller.co_names]
-    return [(member, value) for member in members if type(member) is types.FunctionType]
-
-
 def frame_variables(frame: types.FrameType) -> list[tuple[str, Any]]:
-    """Return the variables of a running function, and the global ones that it uses."""
+    """Return the variables of a running function, and those of its module if no package's."""
     variables = frame.f_locals
     found = list(variables.items())
     # Before Python 3.13 a function keeps this copy of its variables, and so their values. The
@@ -336,8 +274,8 @@ def frame_variables(frame: types.FrameType) -> list[tuple[str, Any]]:
     is_copy = type(variables) is dict and frame.f_code.co_flags & _HAS_FAST_LOCALS
     if is_copy and sys.getrefcount(variables) <= 3:
         variables.clear()
-    used = frame.f_code.co_names
-    return found + [(name, frame.f_globals[name]) for name in used if name in frame.f_globals]
+    is_installed = INSTALLED.search(frame.f_code.co_filename)
+    return found if is_installed else found + list(frame.f_globals.items())
 
 
 def _variables(frames: list[types.FrameType]) -> Iterator[tuple[str, Any]]:

@@ -1,16 +1,9 @@
 """Observe how a loader returns to its position in a stream: one without a state is read again."""
 
-import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from outrider.sdk.state.held_generators import (
-    counters,
-    global_generators,
-    held_generators,
-    state_of,
-)
-from outrider.sdk.state.randomness import RandomGenerators, RandomState
+from outrider.sdk.state.randomness import RandomGenerators
 from outrider.sdk.state.sample_order import Order
 
 
@@ -46,20 +39,10 @@ class StreamReplay:
     """Fetches the batches that torchdata skips, the first with the generators that it had."""
 
     def __init__(self, loader: Any, order: Order, generators: RandomGenerators) -> None:
-        self._holders = (loader.dataset, loader.collate_fn)
         self._order = order
         self._generators = generators
-        self._counters = counters(*self._holders)
         self._in_workers = bool(loader.num_workers)
-        self._restored = generators.capture()
-        #: The states of the stream's own generators; None: unknown.
-        self._held: dict[Any, str] | None = None
-        with contextlib.suppress(Exception):  # monitoring must not stop the training
-            held = set() if self._in_workers else set(held_generators(*self._holders))
-            self._held = {own: state_of(own) for own in held - set(global_generators())}
         self._has_begun = False
-        #: The global generators after the draws that are known to be those of the saved pass.
-        self._random: RandomState = {}
 
     def fetch(self, iterator: Any, plain: Callable[[Any], Any]) -> Any:
         """Fetch a batch that is skipped."""
@@ -68,25 +51,6 @@ class StreamReplay:
         self._has_begun = True
         # torchdata 0.11 counts on from the saved number, so the next resume would skip too many.
         iterator._num_yielded = 0
-        if self._in_workers:
-            return plain(iterator)
-        self._generators.apply(self._order.get("batch", {}))
-        self._random = self._generators.capture()
-        batch = plain(iterator)
-        if "batch" in self._order:
-            self._random = self._generators.capture()
-        return batch
-
-    def may_differ(self, *, is_first_pass: bool) -> bool:
-        """Return whether the stream has drawn numbers that may not be those of the saved pass."""
-        now = self._generators.capture()
-        # One that arrives at its restored state was used by nothing else during the pass.
-        return (
-            any(
-                now[kind] not in (was, self._restored.get(kind))
-                for kind, was in self._random.items()
-            )
-            or self._held is None
-            or any(state_of(own) != state for own, state in self._held.items())
-            or (not is_first_pass and counters(*self._holders) != self._counters)
-        )
+        if not self._in_workers:
+            self._generators.apply(self._order.get("batch", {}))
+        return plain(iterator)

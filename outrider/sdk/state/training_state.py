@@ -177,7 +177,7 @@ class TrainingState:
         #: Their values at the end of the last step.
         self._counts: StateDict = {}
         data = unwrapped_loader(data)
-        self._data = data
+        self._data = self._given_data = data
         self._sampler = _sampler_of(data) if sampler is None else sampler
         self.small = SmallObjects(self.others, self.optimizers)
         if data is not None and not hasattr(data, "state_dict"):
@@ -190,7 +190,7 @@ class TrainingState:
         self._saved_names: dict[tuple[str, str], dict[str, str]] = {}
         self.aliases: dict[str, dict[str, str]] = {}
         self.renamed: dict[str, dict[str, str] | str] = {}
-        #: Tensors that an optimizer trains and no attached module has: master copies.
+        #: Tensors that an optimizer trains and no attached module has, such as master copies.
         self._masters: dict[str, Mapping[str, Any]] = {}
         #: Modules whose tensors are listed and loaded without their `state_dict`.
         self._in_place: set[tuple[str, str]] = set()
@@ -214,6 +214,21 @@ class TrainingState:
     def sampler(self) -> Any:
         """The attached sampler, or else the loader's if it has an epoch; None: there is none."""
         return self._sampler
+
+    def data_length(self) -> int:
+        """Return the batches in a pass over the data, also without a position; 0: unknown."""
+        try:
+            return len(self._given_data)
+        except (TypeError, NotImplementedError):
+            return 0
+
+    def has_unattached_scheduler(self) -> bool:
+        """Return whether one of torch's schedulers drives an optimizer, and none is attached."""
+        extra = self.others["extra"].values()
+        if self.others["scheduler"] or any(hasattr(item, "last_epoch") for item in extra):
+            return False
+        steps = (optimizer.inner.step for optimizer in self.optimizers.values())
+        return any(hasattr(step, "_wrapped_by_lr_sched") for step in steps)
 
     def why_not_saved(self) -> str:
         """Return why this rank's state cannot be saved; empty: it can.
@@ -443,7 +458,7 @@ class TrainingState:
     @property
     def has_masters(self) -> bool:
         """Whether an optimizer trains master copies in place of the parameters."""
-        return any(self._masters.values()) or any(
+        return any(
             optimizer.is_partitioned or optimizer.derived()
             for optimizer in self.optimizers.values()
         )

@@ -22,7 +22,6 @@ from outrider.sdk.state.frozen import freeze
 from outrider.sdk.state.generator_state import GeneratorState, is_generator
 from outrider.sdk.state.inner_state import InnerAttribute
 from outrider.sdk.state.randomness import RandomGenerators
-from outrider.sdk.state.script_loops import running_loops
 from outrider.sdk.state.script_objects import (
     Kind,
     ScriptObject,
@@ -49,16 +48,16 @@ class _Watched:
 
     Attributes:
         read: returns the present values; None: it is gone, or is no state.
-        report: names it, given the number of steps after which it had changed.
-        later: readings that are not compared yet, each with its number of steps.
+        report: names it.
+        later: readings that are not compared yet.
         may_grow: values in new places are no change, as in a cache with a table for each length.
     """
 
     read: Callable[[], _Reading | None]
-    report: Callable[[int], None]
+    report: Callable[[], None]
     first: _Reading
     may_grow: bool = False
-    later: collections.deque[tuple[int, _Reading]] = field(default_factory=collections.deque)
+    later: collections.deque[_Reading] = field(default_factory=collections.deque)
 
 
 class UnsavedState:
@@ -84,7 +83,7 @@ class UnsavedState:
         self._set_at_start: set[str] = set()
         self._made_by_first_step: dict[tuple[type, str], tuple[str, _Watched]] = {}
         #: Attributes that have changed, by class: one decision and one line do for all layers.
-        self._judged: set[tuple[type, str, bool]] = set()
+        self._judged: set[tuple[type, str]] = set()
 
     def find(self) -> list[ScriptObject]:
         """Return the unattached objects that the script has now."""
@@ -120,7 +119,7 @@ class UnsavedState:
     def _watch(self, found: ScriptObject) -> _Watched:
         read = _reader(found)
         key, advice = f"unsaved {found.name}", self._advice(found)
-        return _Watched(read, lambda _: warn_once(key, advice), read() or {})
+        return _Watched(read, lambda: warn_once(key, advice), read() or {})
 
     def _watch_inner(self, attribute: InnerAttribute, is_saved: Callable[[Any], bool]) -> _Watched:
         read_values = _attribute_reader(attribute, is_saved)
@@ -128,27 +127,11 @@ class UnsavedState:
         is_table = isinstance(value, dict) and not any(
             isinstance(item, int | float) for item in dict.values(value)
         )
-        try:
-            first: Callable[[], object] | None = weakref.ref(value)
-        except TypeError:  # a number, list or dict, which is kept for one step
-            first = [value].pop
-        is_replaced = False
-
-        def read() -> _Reading | None:
-            nonlocal first, is_replaced
-            if first is not None:
-                is_replaced = first() is not attribute.value()
-                first = None
-            return read_values()
-
-        def report(steps: int) -> None:
-            self._report_inner(attribute, is_replaced=steps == 2 and is_replaced)
-
         values = read_values() or {}
         initial = self._initial.pop(attribute.name, {})
         watched = _Watched(
-            read,
-            report,
+            read_values,
+            lambda: self._report_inner(attribute),
             {place: initial.get(place, now) for place, now in values.items()},
             may_grow=(is_table and len(value) > 0) or attribute.is_named_as_cache,
         )
@@ -173,25 +156,19 @@ class UnsavedState:
             if self._first_values.get(key, digest) != digest:
                 warn_once(
                     f"unsaved {name}",
-                    f"the resume is not exact: the first step has set `{name}` to other values "
+                    f"the first step has set `{name}` to other values "
                     "than before the restart. To save it, make it a persistent buffer",
                 )
             elif len(self._first_values) < _FIRST_VALUES_MAX:
                 self._first_values[key] = digest
 
-    def _report_inner(self, attribute: InnerAttribute, *, is_replaced: bool) -> None:
-        """Name an attribute that has changed. `is_replaced`: the very next step assigned it."""
-        state = self._state
-        kind = (type(attribute.owner()), attribute.key, is_replaced)
+    def _report_inner(self, attribute: InnerAttribute) -> None:
+        """Name an attribute that has changed."""
+        kind = (type(attribute.owner()), attribute.key)
         if kind in self._judged:
             return
         self._judged.add(kind)
-        is_set = is_replaced or any(
-            loop.sets_in_each_turn(attribute.key) for loop in running_loops()
-        )
-        if is_set and inner_state.is_overwritten(attribute, state):
-            return
-        if inner_state.is_saved_elsewhere(attribute, state):
+        if inner_state.is_saved_elsewhere(attribute, self._state):
             return
         what = "attribute"
         how = f'return it as "{attribute.key}" from the `state_dict` of an object in `extra`'
@@ -201,7 +178,7 @@ class UnsavedState:
         warn_once(
             f"unsaved {attribute.name}",
             f"the {what} `{attribute.name}` changes during training but is in no `state_dict`, so "
-            f"it starts over after a restart. To save it, {how}",
+            f"it starts over after a restart. If a step uses its earlier value, {how}",
         )
 
     def _advice(self, found: ScriptObject) -> str:
@@ -216,10 +193,7 @@ class UnsavedState:
         }
         line = f'`extra={{"{key}": {name}}}`'
         if found.kind == "optimizer":
-            line = (
-                f"`optimizer=[.., {name}]`, and what it trains as `model=[.., module]` (a single "
-                "tensor in a `torch.nn.ParameterList`)"
-            )
+            line = f"`optimizer=[.., {name}]`"
         elif found.kind == "module" and any(
             parameter.grad is not None for parameter in found.value.parameters()
         ):
@@ -240,15 +214,15 @@ def _is_unchanged(watched: _Watched, steps_done: int) -> bool:
     if steps_done <= _LAST_STEP:
         if (reading := watched.read()) is None:
             return False
-        watched.later.append((steps_done, reading))
-    while watched.later and _is_ready(watched.first) and _is_ready(watched.later[0][1]):
-        steps, reading = watched.later.popleft()
+        watched.later.append(reading)
+    while watched.later and _is_ready(watched.first) and _is_ready(watched.later[0]):
+        reading = watched.later.popleft()
         first, now = _values(watched.first), _values(reading)
         if watched.may_grow:
             places = first.keys() & now.keys()
             first, now = ({place: values[place] for place in places} for values in (first, now))
         if now != first:
-            watched.report(steps)
+            watched.report()
             return False
     return steps_done < _LAST_STEP or bool(watched.later)
 

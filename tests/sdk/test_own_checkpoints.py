@@ -1,0 +1,115 @@
+"""A script that also loads a checkpoint of its own resumes at least as well as without the SDK."""
+
+import shutil
+
+import pytest
+import torch
+from support.forked_attempts import attempt, kill_after_copy
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import outrider
+
+pytestmark = pytest.mark.real
+
+
+def training(folder, words, fault=None):
+    """Return three epochs of four steps, with a trained temperature outside the model."""
+
+    def train(record):
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.Dropout(0.2), torch.nn.Linear(3, 1))
+        temperature = torch.ones((), requires_grad=True)
+        optimizer = torch.optim.Adam([*model.parameters(), temperature], 0.1)
+        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+        rows = torch.randn(8, 3)
+        loader = StatefulDataLoader(rows, 1 if "pairs" in words else 2)
+        if "plain" in words:
+            loader = torch.utils.data.DataLoader(rows, 2, shuffle=True)
+        objects = [model, optimizer, scheduler] + [loader] * ("position" in words)
+        first = 0
+        if (folder / "own.pt").exists():
+            first, random, temperature.data, states = torch.load(folder / "own.pt")
+            for stateful, state in zip(objects, states, strict=True):
+                stateful.load_state_dict(state)
+            if "random" in words:
+                torch.set_rng_state(random)
+        extra = {"seen": 0}
+        attached = None if "unattached" in words else scheduler
+        run = outrider.attach(
+            model=model, optimizer=optimizer, scheduler=attached, data=loader, extra=extra
+        )
+        run.resume(4 * first)
+        for epoch in range(first, 3) if "range" in words else run.epochs(3):
+            batches = iter(loader)
+            for batch in batches:
+                if "pairs" in words:
+                    next(batches)
+                with run.step():
+                    if fault == run.next_step:
+                        kill_after_copy(run)
+                    extra["seen"] += "extra" in words
+                    loss = (model(batch) * temperature - extra["seen"]).square().mean()
+                    optimizer.zero_grad()
+                    loss.backward()
+                    optimizer.step()
+                record([epoch, loss.item()])
+            if "prunes" in words:
+                run.phase("eval")
+                model[1].weight.data[0, epoch] = 0
+            model(rows)
+            scheduler.step()
+            states = [stateful.state_dict() for stateful in objects]
+            torch.save(
+                (epoch + 1, torch.get_rng_state(), temperature.data, states), folder / "own.pt"
+            )
+            if fault == "saved" and epoch == 1:
+                kill_after_copy(run)
+        run.close()
+
+    return train
+
+
+def killed_and_resumed(folder, words, fault):
+    (copies := folder / "copies").touch()
+    status, first, lines = attempt(folder / "job", training(folder, words, fault), 1, str(copies))
+    assert status == -9, lines
+    if "newer" in words:
+        copies.write_bytes(b"")
+        shutil.rmtree(folder / "job")
+    status, rest, lines = attempt(folder / "job", training(folder, words), 2, str(copies))
+    return status, first + rest, lines
+
+
+@pytest.mark.slow(quick=["extra-8", "newer random-8"])
+@pytest.mark.parametrize(
+    ("words", "fault"),
+    [
+        ("extra", 6),
+        ("extra", 8),
+        ("extra", "saved"),
+        ("extra pairs", 8),
+        ("extra plain", 8),
+        ("extra range", 8),
+        ("extra range random", "saved"),
+        ("plain random", "saved"),
+        ("plain range random", 8),
+        ("position range", 8),
+        ("unattached", 8),
+        ("unattached random", "saved"),
+        ("prunes random", 8),
+        ("newer random", 8),
+    ],
+)
+def test_the_training_continues_as_without_a_kill(tmp_path, words, fault):
+    (whole := tmp_path / "whole").mkdir()
+    expected = attempt(whole, training(whole, words))[1]
+    status, records, lines = killed_and_resumed(tmp_path, words, fault)
+    assert (status, len(records), records) == (0, 12, expected), lines
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", ["newer pairs", "newer plain"])
+def test_an_epoch_that_does_not_follow_from_the_steps_is_refused(tmp_path, words):
+    status, records, lines = killed_and_resumed(tmp_path, words, 8)
+    assert status and len(records) == 8
+    assert any("run.epochs() cannot continue" in line for line in lines), lines
