@@ -3,7 +3,8 @@
     python bench/resume_faults.py
 
 The script is `tests/support/jobs/own_checkpoints_train.py`; its starts are forks of this process.
-Exit status 1 if fewer than 18 faults are found or 16 named first, or a correct variant fails.
+Each case runs without and with noisy gradients. Exit status 1 if a fault passes, fewer than 18 are
+found or 16 named first, or a correct variant does not pass.
 """
 
 import importlib
@@ -12,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-CORRECT = ("plain", "dry-run accumulate", "noise", "unseeded")
+CORRECT = ("plain", "dry-run accumulate", "noise", "noise dry-run accumulate", "unseeded")
 
 
 def main() -> int:
@@ -24,16 +25,21 @@ def main() -> int:
     def check(words: str) -> Any:
         return forked_check(script.train, "--steps=14", "train", "{scratch}", *words.split())
 
-    found = named = 0
-    for fault, (source, pattern) in script.FAULTS.items():
-        report = check(fault)
-        detail = report["difference"]["detail"] if report["outcome"] == "differs" else ""
-        found += bool(detail)
-        named += bool(re.search(pattern, detail))
-        print(f"{fault} ({source}): {detail or report['outcome']}", flush=True)
+    has_failed = False
+    for variant in ("plain", "noise"):
+        found = named = passed = 0
+        for fault, (source, pattern) in script.FAULTS.items():
+            report = check(f"{variant} {fault}")
+            detail = report["difference"]["detail"] if report["outcome"] == "differs" else ""
+            found += bool(detail)
+            named += bool(re.search(pattern, detail))
+            passed += report["passed"]
+            print(f"{fault} ({source}): {detail or report['reason'] or 'exact'}", flush=True)
+        print(f"{variant}: found {found} of {len(script.FAULTS)}, named {named}, passed {passed}")
+        has_failed |= found < 18 or named < 16 or passed > 0
     alarms = [words for words in CORRECT if not check(words)["passed"]]
-    print(f"found {found} of {len(script.FAULTS)}, named {named}; false alarms: {alarms or 'none'}")
-    return int(found < 18 or named < 16 or bool(alarms))
+    print(f"correct variants that do not pass: {alarms or 'none'}")
+    return int(has_failed or bool(alarms))
 
 
 if __name__ == "__main__":

@@ -1,14 +1,33 @@
-"""What undisturbed runs show: which values are reproducible, and which are state. No I/O."""
+"""What undisturbed runs show: how far each value spreads, and which are state. No I/O."""
 
 import itertools
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from outrider.check_resume.traces import CommandStart
-from outrider.protocol.resume_trace import LOSS, MODEL, TraceEvent, ValueKind
+from outrider.protocol.resume_trace import LOSS, MODEL, RecordedValue, TraceEvent, ValueKind
 
+ABSENT: Final = "absent"
+#: So many runs of a script that is not deterministic show its spread.
+NOISY_RUNS: Final = 4
+#: `unclear`: beyond the spread, but not by so much that noise is ruled out.
+#: `unknown`: the undisturbed runs differ by more than can be measured.
+Grade = Literal["same", "unclear", "differs", "unknown"]
+
+#: Multiples of the spread. It comes from few samples, so those of some later steps count too.
+_SAME_FACTOR: Final = 10.0
+_DIFFERS_FACTOR: Final = 100.0
+_LATER_STEPS: Final = 3
+#: If weights or batches spread by this share of their norm, the spread would hide a fault.
+_WIDE_SHARE: Final = 0.01
+_NOT_ROUNDED: Final = (
+    ValueKind.BATCH,
+    ValueKind.GENERATOR,
+    ValueKind.HYPERPARAMETER,
+    ValueKind.PART,
+)
 #: The share of a loss that rounding may change: a step of bfloat16, and a float32 sum's order.
 _HALF_ROUNDING: Final = 2**-7
 _SINGLE_ROUNDING: Final = 1e-6
@@ -18,13 +37,19 @@ _EMPTY: Final = ("0", "inf", "-inf", "nan", "None")
 
 
 class ValuePair(NamedTuple):
-    """A value at the same step of two runs."""
+    """A value at the same step of two runs. `distance` is infinite if it cannot be measured."""
 
     name: str
     kind: ValueKind
     owner: str
     expected: str
     found: str
+    distance: float = 0.0
+
+    @property
+    def is_one_sided(self) -> bool:
+        """Whether only one of the runs has it."""
+        return ABSENT in (self.expected, self.found)
 
     @property
     def differs(self) -> bool:
@@ -38,7 +63,7 @@ class ValuePair(NamedTuple):
 
 
 class StepPair(NamedTuple):
-    """The values that two runs both have at one step of one rank."""
+    """The values of two runs at one step of one rank."""
 
     step: int
     rank: int
@@ -47,12 +72,30 @@ class StepPair(NamedTuple):
 
 def pair_events(rank: int, expected: TraceEvent, found: TraceEvent) -> StepPair:
     """Return the values of two records side by side."""
-    values = [
-        ValuePair(name, *value, found.values[name].text)
-        for name, value in expected.values.items()
-        if name in found.values and found.values[name].kind == value.kind
-    ]
+    values = []
+    for name, value in {**found.values, **expected.values}.items():
+        absent = value._replace(text=ABSENT, sketch=())
+        first, second = expected.values.get(name, absent), found.values.get(name, absent)
+        kind = second.kind if first.text in (second.text, "None") else first.kind
+        distance = _distance(first, second)
+        values.append(ValuePair(name, kind, value.owner, first.text, second.text, distance))
     return StepPair(found.step, rank, values)
+
+
+def _distance(first: RecordedValue, second: RecordedValue) -> float:
+    if first.text == second.text:
+        return 0.0
+    distance = abs(_number(first.text) - _number(second.text))
+    if first.sketch and second.sketch:
+        distance = math.dist(first.sketch[1:], second.sketch[1:])
+    return math.inf if math.isnan(distance) else distance
+
+
+def _number(text: str) -> float:
+    try:
+        return float(text)
+    except ValueError:
+        return math.nan
 
 
 def pair_steps(first: CommandStart, second: CommandStart) -> Iterator[StepPair]:
@@ -68,23 +111,34 @@ class Baseline:
     """An undisturbed run, and how others differ from it.
 
     Attributes:
-        unstable: rank and name of the values in which they differ.
         divergence: their first step with other weights or another loss; None: there is none.
         loss_noise: the largest difference of their losses, as a share of the mean loss.
     """
 
     def __init__(self, run: CommandStart) -> None:
         self.run = run
-        self.unstable: set[tuple[int, str]] = set()
+        self._runs = [run]
+        #: By rank and name: the largest distance at each step at which the runs differ.
+        self._distances: defaultdict[tuple[int, str], dict[int, float]] = defaultdict(dict)
+        #: By rank and name: the largest norm in any step.
+        self._norms: defaultdict[tuple[int, str], float] = defaultdict(float)
+        self._loss_rounding = self._find_loss_rounding()
         self.divergence: StepPair | None = None
         self.loss_noise = 0.0
         self._changing: set[tuple[int, str]] = set()
         #: Within epochs, the steps that change a value, less those that do not.
         self._change_margin: Counter[tuple[int, str]] = Counter()
         for rank in run.traces:
+            for event in run.events("step", rank):
+                for name, recorded in event.values.items():
+                    norm = recorded.sketch[0] if recorded.sketch else abs(_number(recorded.text))
+                    if self._norms[rank, name] < norm < math.inf:
+                        self._norms[rank, name] = norm
             # What only the first update changes is initialized lazily, in a resumed run too.
             for before, event in itertools.pairwise(run.events("step", rank)[1:]):
                 for value in pair_events(rank, before, event).values:
+                    if value.is_one_sided:
+                        continue
                     if value.differs:
                         self._changing.add((rank, value.name))
                     if not event.begins_epoch:
@@ -92,13 +146,57 @@ class Baseline:
 
     def add(self, other: CommandStart) -> None:
         """Compare a further undisturbed run."""
-        for pair in pair_steps(self.run, other):
+        earlier = self._runs[: NOISY_RUNS - 1 if self.divergence else 1]
+        self._runs = [*earlier, other]
+        for pair in (pair for run in earlier for pair in pair_steps(run, other)):
             differing = [value for value in pair.values if value.differs]
-            self.unstable.update((pair.rank, value.name) for value in differing)
-            self.loss_noise = max(self.loss_noise, self.loss_distance(pair))
-            if self.divergence is None and any(map(_is_result, differing)):
+            for value in differing:
+                distances = self._distances[pair.rank, value.name]
+                distances[pair.step] = max(distances.get(pair.step, 0.0), value.distance)
+            self.loss_noise = max(self.loss_noise, self._loss_distance(pair))
+            if self.divergence is None and any(map(is_result, differing)):
                 state = [value for value in differing if self.is_state(pair.rank, value)]
                 self.divergence = pair._replace(values=state)
+
+    def is_stable(self, rank: int, value: ValuePair) -> bool:
+        """Return whether the runs agree on a value in every step."""
+        return (rank, value.name) not in self._distances
+
+    def spread(self, rank: int, step: int, name: str) -> float:
+        """Return the largest distance of two runs' values, up to a little after this step."""
+        distances = self._distances.get((rank, name), {}).items()
+        return max((far for at, far in distances if at <= step + _LATER_STEPS), default=0.0)
+
+    def is_wide(self) -> bool:
+        """Return whether the runs have quite different weights, as without a seed."""
+        last = self.run.events("step")[-1]
+        names = [name for name, value in last.values.items() if value.kind == ValueKind.PARAMETER]
+        names = [name for name in names if (0, name) in self._distances]
+        spread = math.hypot(*(self.spread(0, last.step, name) for name in names))
+        return spread > _WIDE_SHARE * math.hypot(*(self._norms[0, name] for name in names))
+
+    def grade(self, rank: int, step: int, value: ValuePair) -> Grade:
+        """Hold a resumed job's value against the spread."""
+        if not value.differs:
+            return "same"
+        is_computed = self.divergence is not None and self.changes(rank, value)
+        is_rounded = is_computed and value.kind not in _NOT_ROUNDED and not value.is_count
+        if self.is_stable(rank, value) and not (is_rounded or self._is_noisy_loss(value)):
+            return "differs"
+        spread = self.spread(rank, step, value.name)
+        norm = self._norms[rank, value.name]
+        if spread == math.inf or (value.kind == ValueKind.BATCH and spread > _WIDE_SHARE * norm):
+            return "unknown"
+        # Noisy runs may agree on a rounded result by chance.
+        rounding = _HALF_ROUNDING / 8 if "float16[" in value.expected else _SINGLE_ROUNDING
+        rounding = self._loss_rounding if value.kind == ValueKind.LOSS else rounding
+        spread = max(spread, rounding * norm / 2)
+        if value.distance <= _SAME_FACTOR * spread:
+            return "same"
+        return "differs" if value.distance > _DIFFERS_FACTOR * spread else "unclear"
+
+    def _is_noisy_loss(self, value: ValuePair) -> bool:
+        return self.divergence is not None and value.kind == ValueKind.LOSS
 
     def changes(self, rank: int, value: ValuePair) -> bool:
         """Return whether the training changes a value. Options and the first step's number stay."""
@@ -110,10 +208,28 @@ class Baseline:
         initial = event.values.get(value.name) if event else None
         return initial is not None and initial.text == value.found and value.found not in _EMPTY
 
+    def is_trained(self, rank: int, value: ValuePair) -> bool:
+        """Return whether a parameter gets gradients, unlike that of an average."""
+        return (rank, f"{value.name}.grad") in self._changing
+
+    def is_initial(self, rank: int, value: ValuePair) -> bool:
+        """Return whether a value is that of a new job's first step, and of no later one."""
+        recorded = (event.values.get(value.name) for event in self.run.events("step", rank))
+        first, *later = (
+            text for text, _ in itertools.groupby(item and item.text for item in recorded)
+        )
+        return value.found == first and first not in later
+
     def is_state(self, rank: int, value: ValuePair) -> bool:
         """Return whether a resume that changes this value is not exact."""
         match value.kind:
-            case ValueKind.VARIABLE:
+            case (
+                ValueKind.VARIABLE
+                | ValueKind.TENSOR
+                | ValueKind.ATTRIBUTE
+                | ValueKind.WEIGHT_VECTOR
+                | ValueKind.UNREAD
+            ):
                 return False
             case ValueKind.GENERATOR:  # a loader draws a seed for each pass, even if none is used
                 return self._change_margin[rank, value.name] > 0
@@ -126,17 +242,15 @@ class Baseline:
                 return self.changes(rank, value)
         return True
 
-    def loss_distance(self, pair: StepPair) -> float:
+    def _loss_distance(self, pair: StepPair) -> float:
         """Return the difference of two losses, as a share of the run's mean loss."""
         loss = next((value for value in pair.values if value.kind == ValueKind.LOSS), None)
         if loss is None or not loss.differs:
             return 0.0
-        if not math.isfinite(distance := abs(float(loss.expected) - float(loss.found))):
-            return math.inf
         finite = self._finite_losses(pair.rank)
-        return distance / (sum(finite) / max(1, len(finite)) or 1.0)
+        return loss.distance / (sum(finite) / max(1, len(finite)) or 1.0)
 
-    def loss_rounding(self) -> float:
+    def _find_loss_rounding(self) -> float:
         """Return the noise that the losses' precision allows, even if the runs have shown none."""
         losses = (loss for rank in self.run.traces for loss in self._finite_losses(rank))
         mantissas = (math.frexp(loss)[0] * 2.0**_HALF_MANTISSA_BITS for loss in losses)
@@ -148,6 +262,8 @@ class Baseline:
         return [abs(number) for number in losses if math.isfinite(number)]
 
 
-def _is_result(value: ValuePair) -> bool:
+def is_result(value: ValuePair) -> bool:
+    """Return whether a value is a weight, a gradient or a loss."""
     is_model = (value.kind, value.owner) == (ValueKind.PART, MODEL)
-    return is_model or value.kind in (ValueKind.PARAMETER, ValueKind.GRADIENT, ValueKind.LOSS)
+    is_trained = value.kind in (ValueKind.PARAMETER, ValueKind.GRADIENT, ValueKind.LOSS)
+    return (is_model or is_trained) and not value.is_one_sided

@@ -1,38 +1,20 @@
-"""Compare a resumed job with the undisturbed run, and with the job that was killed. No I/O."""
+"""Judge each kill, and the whole check. No I/O."""
 
-import itertools
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
-from outrider.check_resume.baseline import Baseline, StepPair, ValuePair, pair_events, pair_steps
+from outrider.check_resume.accepted import Accepted
+from outrider.check_resume.baseline import ABSENT, Baseline, pair_events
 from outrider.check_resume.kills import SECOND, Kill
+from outrider.check_resume.step_comparison import Difference, LostValue, StepComparison
 from outrider.check_resume.traces import CommandStart
-from outrider.protocol.resume_trace import EPOCH, LEARNING_RATE, ValueKind
+from outrider.protocol.resume_trace import TraceEvent, ValueKind
 
-#: Two runs give one sample of the noise in each step, so a third may differ by several times that.
-_NOISE_FACTOR: Final = 5.0
-#: What a resumed job has not computed before its first update.
-_LOADED: Final = frozenset(kind for kind in ValueKind if kind < ValueKind.BATCH)
-#: What the rounding errors of kernels do not change.
-_DRAWN: Final = frozenset({ValueKind.BATCH, ValueKind.GENERATOR})
 #: What may differ between two first steps of a seeded script.
 _UNRELATED_TO_STEP: Final = frozenset(kind for kind in ValueKind if kind > ValueKind.BATCH)
 _NO_PARAMETERS: Final = "no parameters could be compared"
-
-
-class Difference(NamedTuple):
-    """The first step at which two runs differ, on the rank with the earliest kind of value.
-
-    Attributes:
-        values: those that differ; the ones from which others are computed come first.
-        failure, detail: what is wrong with the resume as a whole, if no values were compared.
-    """
-
-    step: int
-    rank: int = 0
-    values: Sequence[ValuePair] = ()
-    failure: Literal["", "snapshot", "exit status", "step number", "number of steps"] = ""
-    detail: str = ""
+_NOTHING_ACCEPTED: Final = Accepted()
 
 
 class KillOutcome(NamedTuple):
@@ -41,9 +23,11 @@ class KillOutcome(NamedTuple):
     Attributes:
         notes: the SDK's lines about the resume.
         reason: why the result is `cannot tell`.
-        compared: the kinds of state that were compared exactly.
+        compared: the kinds of state that were compared.
         without_effect: the variables that differ although the state does not.
         first_step: of the resumed job.
+        killed_in: the last step that the killed job has recorded.
+        accepted, not_compared, lost, recomputed, has_diverged: see `StepComparison`.
     """
 
     kill: Kill
@@ -54,6 +38,17 @@ class KillOutcome(NamedTuple):
     compared: frozenset[ValueKind] = frozenset()
     without_effect: Sequence[str] = ()
     first_step: int | None = None
+    killed_in: int | None = None
+    accepted: Sequence[str] = ()
+    not_compared: Mapping[str, str] = {}
+    lost: Sequence[LostValue] = ()
+    recomputed: frozenset[str] = frozenset()
+    has_diverged: bool = False
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether the resume was tested, and nothing speaks against it."""
+        return self.result in ("exact", "within noise")
 
 
 class ResumeVerdict(NamedTuple):
@@ -74,19 +69,54 @@ def align(earlier: Sequence[CommandStart], resumed: CommandStart) -> CommandStar
     newest = max((step for start in earlier for step in start.checkpoints()), default=-1) + 1
     history = {step: event for start in earlier for step, event in start.steps().items()}
     pairs = {step: pair_events(0, event, first).values for step, event in history.items()}
-
-    def likeness(step: int) -> tuple[int, bool, int]:
-        equal = [value.kind for value in pairs.get(step, ()) if not value.differs]
-        return equal.count(ValueKind.PARAMETER), step == newest, len(equal)
-
-    if not any(value.differs for value in pairs[0] if value.kind not in _UNRELATED_TO_STEP):
+    related = (value for value in pairs[0] if value.kind not in _UNRELATED_TO_STEP)
+    if not any(value.differs and not value.is_one_sided for value in related):
         return resumed
-    return resumed.shifted(max({*history, newest} - {0}, key=likeness, default=0))
+    weights = {name for name, value in first.values.items() if value.kind == ValueKind.PARAMETER}
+    weights = {name for name in weights if f"{name}.grad" in first.values} or weights
+    equal = {step: {value.name for value in pairs[step] if not value.differs} for step in pairs}
+    # A job that saves and exits has no record of the next step. It fits unless another does fully.
+    unrecorded = len(weights) - 0.5
+
+    def likeness(step: int) -> tuple[float, bool, int]:
+        count = len(weights & equal[step]) if step in equal else unrecorded
+        return count, step == newest, len(equal.get(step, ()))
+
+    step = max({*history, newest} - {0}, key=likeness, default=0)
+    return _with_earlier_names(resumed.shifted(step), earlier[-1], step)
+
+
+def _with_earlier_names(resumed: CommandStart, killed: CommandStart, step: int) -> CommandStart:
+    """Rename what a resumed script reaches by another name first, such as its loaded checkpoint."""
+
+    def renamed(event: TraceEvent, names: Mapping[str, str]) -> TraceEvent:
+        free = {old: new for old, new in names.items() if new not in event.values}
+        return event._replace(
+            values={free.get(key, key): item for key, item in event.values.items()}
+        )
+
+    traces = dict(resumed.traces)
+    for rank, trace in resumed.traces.items():
+        before, first = killed.steps(rank).get(step), resumed.steps(rank).get(step)
+        values = pair_events(rank, before, first).values if before and first else ()
+        missing: defaultdict[tuple[ValueKind, str], list[str]] = defaultdict(list)
+        for value in values:
+            if value.found == ABSENT and value.kind != ValueKind.VARIABLE:
+                missing[value.kind, value.expected].append(value.name)
+        names = {
+            value.name: missing[value.kind, value.found].pop(0)
+            for value in values
+            if value.expected == ABSENT and missing[value.kind, value.found]
+        }
+        traces[rank] = [renamed(event, names) for event in trace]
+    return resumed._replace(traces=traces)
 
 
 def why_not_killed(kill: Kill, killed: CommandStart) -> KillOutcome | None:
     """Return the result of a start that has not left what its resume needs; None: it has."""
     assert kill.after_step is not None
+    if kill.by_signal and killed.texts("signal") and not killed.has_timed_out:
+        return None
     has_ended = killed.status is not None or killed.has_timed_out
     if killed.uses_sdk and not killed.has_timed_out:
         if not has_ended and not killed.texts("unsaved"):
@@ -104,54 +134,97 @@ def why_not_killed(kill: Kill, killed: CommandStart) -> KillOutcome | None:
 
 
 def judge(
-    baseline: Baseline, kill: Kill, killed: CommandStart, resumed: CommandStart
+    baseline: Baseline,
+    kill: Kill,
+    starts: Sequence[CommandStart],
+    accepted: Accepted = _NOTHING_ACCEPTED,
+    *,
+    has_diverged: bool = False,
 ) -> KillOutcome:
-    """Return the result of a kill. Both starts have the step numbers of their job."""
-    lines = dict.fromkeys(killed.texts("log") + resumed.texts("log"))
-    notes = [line for line in lines if not line.startswith("restored step")]
-    first_step = min(resumed.steps(), default=None)
-    outcome = KillOutcome(kill, "differs", notes=notes, first_step=first_step)
-    if difference := _why_not_resumed(kill, killed, resumed):
-        return outcome._replace(difference=difference)
-    compared: set[ValueKind] = set()
-    #: What has differed so far without being state, by rank and name.
-    variables: dict[tuple[int, str], ValuePair] = {}
-    pairs = sorted(_comparable(baseline, killed, resumed), key=lambda pair: pair.step)
-    for step, of_step in itertools.groupby(pairs, lambda pair: pair.step):
-        state: dict[int, list[ValuePair]] = {}
-        for _, rank, values in of_step:
-            for value in values:
-                if baseline.is_state(rank, value):
-                    compared.add(value.kind)
-                    if value.differs:
-                        state.setdefault(rank, []).append(value)
-                elif not value.differs:
-                    variables.pop((rank, value.name), None)
-                elif baseline.changes(rank, value) or value.name.endswith(".training"):
-                    variables[rank, value.name] = value
-        if state:
-            rank = min(state, key=lambda rank: min(value.kind for value in state[rank]))
-            others = [value for key, value in variables.items() if key[0] == rank]
-            since = step - (first_step or 0)
-            reset = [value for value in others if baseline.starts_over(rank, value, since)]
-            difference = Difference(step, rank, in_order(state[rank], others, reset))
-            return outcome._replace(difference=difference)
+    """Return the result of a kill, before `settle`.
+
+    Args:
+        starts: of the job, with its step numbers; the last two are the killed and the resumed one.
+        has_diverged: an accepted difference has changed the training at an earlier resume.
+    """
+    killed, resumed = starts[-2:]
+    outcome = judge_start(kill, starts, accepted)
+    if outcome.difference or resumed.status or outcome.first_step == 0:
+        return outcome
+    steps = StepComparison(baseline, killed, resumed, accepted, has_diverged=has_diverged)
+    if difference := steps.first_difference():
+        return outcome._replace(result="differs", difference=difference, accepted=[*steps.accepted])
     if resumed.has_timed_out:  # it may hang, or only take long to load
         reason = "the resumed command finished no step within --timeout"
         return outcome._replace(result="cannot tell", reason=reason)
-    if difference := _other_length(baseline.run, kill, resumed):
-        return outcome._replace(difference=difference)
-    names = list(dict.fromkeys(name for _, name in variables))
-    outcome = outcome._replace(compared=frozenset(compared), without_effect=names)
-    if reason := _not_compared(baseline, resumed, pairs, compared):
-        return outcome._replace(result="cannot tell", reason=reason)
-    if baseline.divergence is None:
-        return outcome._replace(result="exact")
-    reason = _doubt(baseline, killed, resumed)
-    return outcome._replace(result="cannot tell" if reason else "within noise", reason=reason)
+    reason = steps.doubt or _not_compared(baseline, resumed, steps.compared)
+    outcome = outcome._replace(
+        result="cannot tell" if reason else "within noise" if baseline.divergence else "exact",
+        reason=reason,
+        compared=frozenset(steps.compared),
+        without_effect=list(dict.fromkeys(lost.value.name for lost in steps.lost())),
+        accepted=[*outcome.accepted, *steps.accepted],
+        not_compared=steps.not_compared,
+        lost=steps.lost(),
+        recomputed=frozenset(steps.recomputed),
+        has_diverged=steps.has_diverged,
+    )
+    return _with_failure(outcome, _other_length(baseline.run, kill, resumed), accepted)
 
 
-def conclude(baseline: Baseline, outcomes: Sequence[KillOutcome]) -> ResumeVerdict:
+def judge_start(kill: Kill, starts: Sequence[CommandStart], accepted: Accepted) -> KillOutcome:
+    """Return whether the last of a job's starts runs, and from the right step."""
+    killed, resumed = starts[-2:]
+    lines = dict.fromkeys(killed.texts("log") + resumed.texts("log"))
+    outcome = KillOutcome(
+        kill,
+        "not reached",
+        notes=[line for line in lines if not line.startswith("restored step")],
+        first_step=min(resumed.steps(), default=None),
+        killed_in=max(killed.steps(), default=None),
+    )
+    failure = _why_not_resumed(kill, killed, resumed) or _older_checkpoint(kill, starts)
+    return _with_failure(outcome, failure, accepted)
+
+
+def _with_failure(
+    outcome: KillOutcome, failure: Difference | None, accepted: Accepted
+) -> KillOutcome:
+    if failure is None:
+        return outcome
+    if accepted.has_name(failure.failure):
+        return outcome._replace(accepted=[*outcome.accepted, failure.failure])
+    return outcome._replace(result="differs", difference=failure, reason="")
+
+
+def settle(outcomes: Sequence[KillOutcome]) -> list[KillOutcome]:
+    """Judge the values that resumes have lost to their end, unless another one recomputed them."""
+    recomputed = {name for outcome in outcomes for name in outcome.recomputed}
+
+    def settled(outcome: KillOutcome) -> KillOutcome:
+        lost = [item for item in outcome.lost if item.value.name not in recomputed]
+        if outcome.difference is None and (state := [item for item in lost if item.is_state]):
+            step, rank = state[0].step, state[0].rank
+            values = [item.value for item in state if (item.step, item.rank) == (step, rank)]
+            difference = Difference(step, rank, values)
+            return outcome._replace(result="differs", difference=difference, reason="")
+        doubts = {
+            **outcome.not_compared,
+            **{item.value.name: item.doubt for item in lost if item.doubt},
+        }
+        harmless = [name for name in outcome.without_effect if name not in doubts]
+        outcome = outcome._replace(not_compared=doubts, without_effect=harmless)
+        if doubts and outcome.has_passed:
+            name, why = next(iter(doubts.items()))
+            return outcome._replace(result="cannot tell", reason=f"{name}: {why}")
+        return outcome
+
+    return list(map(settled, outcomes))
+
+
+def conclude(
+    baseline: Baseline, outcomes: Sequence[KillOutcome], accepted: Accepted = _NOTHING_ACCEPTED
+) -> ResumeVerdict:
     """Return the result of all kills."""
     if any(outcome.result == "differs" for outcome in outcomes):
         return ResumeVerdict("differs")
@@ -159,35 +232,17 @@ def conclude(baseline: Baseline, outcomes: Sequence[KillOutcome]) -> ResumeVerdi
     compared = {kind for outcome in outcomes for kind in outcome.compared}
     if compared.isdisjoint({ValueKind.PARAMETER, ValueKind.PART}):
         reasons.append(_NO_PARAMETERS)
-    if baseline.divergence is not None and ValueKind.BATCH not in compared:
+    has_diverged = any(outcome.has_diverged for outcome in outcomes)
+    if baseline.divergence and not (
+        ValueKind.BATCH in compared or has_diverged or accepted.has_name("batches")
+    ):
         reasons.append("the script is not deterministic, and its batches could not be compared")
-    if not baseline.run.uses_sdk and any(
+    if not (baseline.run.uses_sdk or accepted.has_name(SECOND)) and any(
         (outcome.kill.description, outcome.result) == (SECOND, "not reached")
         for outcome in outcomes
     ):
         reasons.append("a second resume needs a second checkpoint: raise --steps")
     return ResumeVerdict("cannot tell", reasons[0]) if reasons else ResumeVerdict("exact")
-
-
-def in_order(
-    state: Sequence[ValuePair], others: Sequence[ValuePair] = (), reset: Sequence[ValuePair] = ()
-) -> list[ValuePair]:
-    """Return differing values in the order of a step.
-
-    Of those that are not state, counters and those that the resume has `reset` come before the
-    loss, and an average's own counter before the average. The rest are mostly results, and are
-    listed only if no state precedes the loss.
-    """
-    first, *rest = sorted(state, key=lambda value: value.kind)
-    counters = [value for value in others if value.is_count]
-    if first.kind > ValueKind.VARIABLE:
-        return list(dict.fromkeys([*counters, *reset, first, *others, *rest]))
-    is_average = first.kind == ValueKind.WEIGHT_COPY
-    own = [value for value in counters if is_average and value.owner == first.owner]
-    rest += [value for value in counters if value not in own]
-    if first.kind == ValueKind.BATCH:
-        rest += [value for value in others if value.kind == ValueKind.GENERATOR]
-    return [*own, first, *sorted(rest, key=lambda value: value.kind)]
 
 
 def _why_not_resumed(kill: Kill, killed: CommandStart, resumed: CommandStart) -> Difference | None:
@@ -201,85 +256,41 @@ def _why_not_resumed(kill: Kill, killed: CommandStart, resumed: CommandStart) ->
         what = f"exited with status {resumed.status}: {resumed.last_error()}"
         return Difference(step, failure="exit status", detail=f"{prefix}the resumed command {what}")
     first = min(resumed.steps(), default=expected)
-    if first == 0 or (resumed.uses_sdk and first != expected):
+    is_other = first < expected if kill.by_signal else first != expected
+    if first == 0 or (resumed.uses_sdk and is_other):
         detail = f"{prefix}the job continued with step {first}, not {expected}"
         return Difference(first, failure="step number", detail=detail)
     return None
 
 
-def _comparable(
-    baseline: Baseline, killed: CommandStart, resumed: CommandStart
-) -> Iterator[StepPair]:
-    """Yield the values that an exact resume reproduces bit for bit."""
-    is_noisy = baseline.divergence is not None
-    for pair in pair_steps(baseline.run, resumed):
-        values = [
-            value for value in pair.values if (pair.rank, value.name) not in baseline.unstable
-        ]
-        yield pair._replace(values=list(filter(_ignores_noise, values)) if is_noisy else values)
-    if not is_noisy:
-        return
-    # The killed job itself had the state that was saved, whatever its rounding errors were.
-    for rank in resumed.traces:
-        before = killed.steps(rank)
-        for event in resumed.events("restored", rank):
-            if event.step in before:
-                yield pair_events(rank, before[event.step], event)
-        for events in itertools.product(
-            killed.events("begin", rank), resumed.events("begin", rank)
-        ):
-            if events[0].step == events[1].step:
-                yield pair_events(rank, *events)
-    for pair in _repeated_step(killed, resumed):
-        differing = {value.kind for value in pair.values if value.differs}
-        kinds = _LOADED | (_DRAWN - (differing & {ValueKind.BATCH}))
-        if differing.isdisjoint({ValueKind.LOSS, ValueKind.BATCH}):
-            kinds |= {ValueKind.BUFFER}
-        yield pair._replace(values=[value for value in pair.values if value.kind in kinds])
+def _older_checkpoint(kill: Kill, starts: Sequence[CommandStart]) -> Difference | None:
+    """Return the failure of a resume that has passed over a complete checkpoint."""
+    assert kill.after_step is not None
+    *earlier, resumed = starts
+    checkpoints = {step: files for start in earlier for step, files in start.checkpoints().items()}
+    saved = sorted(step for step in checkpoints if not kill.in_file or step <= kill.after_step)
+    if saved and earlier[-1].texts("background write"):
+        if any(file.path in resumed.read for step in saved[-2:] for file in checkpoints[step]):
+            return None
+        saved.pop()  # the script may complete it only when it begins the next one
+    first = min(resumed.steps(), default=None)
+    if len(saved) < 2 or first is None or first > saved[-2] + 1:
+        return None
+    detail = (
+        f"the job continued with step {first}, although it had saved {saved[-1] + 1} steps in "
+        f"{checkpoints[saved[-1]][0].path}"
+    )
+    return Difference(first, failure="older checkpoint", detail=detail)
 
 
-def _not_compared(
-    baseline: Baseline, resumed: CommandStart, pairs: Sequence[StepPair], compared: set[ValueKind]
-) -> str:
+def _not_compared(baseline: Baseline, resumed: CommandStart, compared: set[ValueKind]) -> str:
     """Return what a resume that has run steps has left uncompared; empty: nothing."""
-    if not (pairs and resumed.steps()):
+    if not resumed.steps():
         return ""
     expected = (rank for rank in sorted(baseline.run.traces) if baseline.run.steps(rank))
     if silent := [rank for rank in expected if not resumed.steps(rank)]:
         return f"rank {silent[0]} recorded no step after a resume"
-    return "" if compared or baseline.divergence is not None else _NO_PARAMETERS
-
-
-def _repeated_step(killed: CommandStart, resumed: CommandStart) -> Iterator[StepPair]:
-    first = min(resumed.steps(), default=None)
-    return (pair for pair in pair_steps(killed, resumed) if pair.step == first)
-
-
-def _ignores_noise(value: ValuePair) -> bool:
-    """Return whether a value that two noisy runs have in common is so by more than chance."""
-    if value.kind == ValueKind.PART:
-        return value.owner in (EPOCH, LEARNING_RATE)
-    if value.kind in (ValueKind.PARAMETER, ValueKind.LOSS, ValueKind.GRADIENT, ValueKind.SCALER):
-        return False
-    return value.is_count or value.kind in (*_DRAWN, ValueKind.HYPERPARAMETER)
-
-
-def _doubt(baseline: Baseline, killed: CommandStart, resumed: CommandStart) -> str:
-    """Return why the resume of a script that is not deterministic cannot pass; empty: it can."""
-    for pair in _repeated_step(killed, resumed):
-        if any(value.kind == ValueKind.BATCH and value.differs for value in pair.values):
-            return (
-                "the resumed job gets other batches than the killed one, but so does each new "
-                "run: seed the script's random generators"
-            )
-    tolerance = _NOISE_FACTOR * max(baseline.loss_noise, baseline.loss_rounding())
-    for pair in pair_steps(baseline.run, resumed):
-        if (distance := baseline.loss_distance(pair)) > tolerance:
-            return (
-                f"the loss of step {pair.step} is off by {distance:.2g} of the mean loss, and by "
-                f"{baseline.loss_noise:.2g} without a kill: see torch.use_deterministic_algorithms"
-            )
-    return ""
+    return "" if compared else _NO_PARAMETERS
 
 
 def _other_length(run: CommandStart, kill: Kill, resumed: CommandStart) -> Difference | None:
@@ -289,6 +300,8 @@ def _other_length(run: CommandStart, kill: Kill, resumed: CommandStart) -> Diffe
     if resumed.uses_sdk:
         last = kill.then.after_step if kill.then else None
         is_wrong = found != expected if last is None else found <= last
+    elif resumed.texts("signal"):
+        return None
     else:  # only an exit is the script's own decision
         is_wrong = found != expected and (resumed if found < expected else run).status == 0
     if not is_wrong:

@@ -2,13 +2,15 @@
 
 import itertools
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 from outrider.check_resume.traces import CheckpointFile, CommandStart
 from outrider.protocol.resume_trace import Moment
 
 SECOND: Final = "a second time"
+LAST: Final = "in its last step"
+SIGTERM: Final = "by SIGTERM"
 _WITHIN: Final = "within an epoch"
 _END: Final = "at an epoch's end"
 _IN_WRITE: Final = "while it writes a checkpoint"
@@ -29,6 +31,8 @@ class Kill(NamedTuple):
         in_step: the last one that a script without the SDK runs.
         in_file: the script is killed when it has opened this file.
         then: where the resumed job is killed.
+        by_signal: it gets SIGTERM in the step after `after_step`, and may end by itself.
+        is_tentative: no resume was seen to read what the script writes after `after_step`.
     """
 
     description: str
@@ -37,10 +41,39 @@ class Kill(NamedTuple):
     in_step: int | None = None
     in_file: CheckpointFile | None = None
     then: "Kill | None" = None
+    by_signal: bool = False
+    is_tentative: bool = False
 
 
-def choose_kills(run: CommandStart) -> list[Kill]:
-    """Return a kill for each kind of position. One of them is followed by a second one."""
+def choose_kills(run: CommandStart, other_saves: Collection[int] = ()) -> list[Kill]:
+    """Return a kill for each kind of position. One of them is followed by a second one.
+
+    Args:
+        other_saves: the steps after which the script writes any tensors. It may have a second kind
+            of checkpoint, such as one for each epoch.
+    """
+    steps = run.steps()
+    saved = sorted(run.checkpoints())
+    kills = _at_saved_steps(run)
+    for index, kill in enumerate(kills):
+        if saved and kill.after_step is None and kill.description in (_WITHIN, _END):
+            later = (step for step in sorted(other_saves) if step > saved[0] and step + 1 in steps)
+            for step in later:
+                if steps[step + 1].begins_epoch == (kill.description == _END):
+                    kills[index] = Kill(kill.description, step, in_step=step + 1, is_tentative=True)
+                    break
+    # Where a save shows: between two regular checkpoints. A handler may rely on an earlier one.
+    choices = range(saved[0] if saved else len(steps) // 4, len(steps) - 2)
+    if not (choices and run.texts("handler")):
+        return kills
+    step = min(choices, key=lambda step: (step + 1 in saved, step in saved))
+    kill = Kill(SIGTERM, step, by_signal=True)
+    if saved or run.uses_sdk or step + 4 not in choices:
+        return [*kills, kill]
+    return [kill._replace(then=Kill(SECOND, step + 4, by_signal=True))]
+
+
+def _at_saved_steps(run: CommandStart) -> list[Kill]:
     steps = run.steps()
     if run.uses_sdk:
         saved = [step for step in steps if steps[step].can_be_saved and step + 1 in steps]
@@ -91,9 +124,9 @@ def _with_own_checkpoints(run: CommandStart, saved: list[int], ends: list[int]) 
         _after_checkpoint(_WITHIN, within, saved, max(steps)),
         _after_checkpoint(_END, ends, saved, max(steps)),
     ]
-    if len(saved) < 2:
+    files = [file for step in saved[1:2] for file in run.checkpoints()[step] if file.site]
+    if not files:
         return [*kills, Kill(_IN_WRITE, None)]
-    files = run.checkpoints()[saved[1]]
     kills.append(Kill(_IN_WRITE, saved[0], in_file=files[0]))
     if len(files) > 1:
         kills.append(Kill(f"{_IN_WRITE}'s last file", saved[0], in_file=files[-1]))

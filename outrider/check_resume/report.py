@@ -5,32 +5,20 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
+from outrider.check_resume.accepted import KIND_NAMES
 from outrider.check_resume.baseline import Baseline, ValuePair
-from outrider.check_resume.comparison import Difference, KillOutcome, ResumeVerdict, in_order
+from outrider.check_resume.comparison import KillOutcome, ResumeVerdict
+from outrider.check_resume.step_comparison import Difference, in_order
 from outrider.protocol.resume_trace import LOSS, ValueKind
 
 _JSON_FORMAT: Final = 1
 _OTHERS_MAX: Final = 4
 _NOTES_MAX: Final = 2
-_KIND_NAMES: Final = {
-    ValueKind.PARAMETER: "parameters",
-    ValueKind.SCHEDULER: "schedulers",
-    ValueKind.OPTIMIZER: "optimizer state",
-    ValueKind.HYPERPARAMETER: "learning rates",
-    ValueKind.SCALER: "scalers",
-    ValueKind.WEIGHT_COPY: "averaged weights",
-    ValueKind.BATCH: "batches",
-    ValueKind.GENERATOR: "random generators",
-    ValueKind.BUFFER: "buffers",
-    ValueKind.OPTIMIZER_ATTRIBUTE: "optimizer attributes",
-    ValueKind.LOSS: "losses",
-    ValueKind.GRADIENT: "gradients",
-    ValueKind.PART: "attached objects",
-}
 _FAILURES: Final = {
     "snapshot": "nothing was saved to resume from",
     "exit status": "the script cannot continue from what the kill has left",
     "step number": "the saved state was not loaded: see --resume, or with the SDK run.restore()",
+    "older checkpoint": "the script does not choose its newest checkpoint",
     "number of steps": "the position in the training is not restored",
 }
 
@@ -45,7 +33,8 @@ def as_text(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: Resume
     elif verdict.reason:
         lines = [f"CANNOT TELL: {verdict.reason}."]
     else:
-        scope = "" if baseline.divergence is None else " in what can be compared"
+        scope = "" if baseline.divergence is None else " within the noise"
+        scope += ", but for what is accepted" if _accepted(outcomes) else ""
         lines = [f"EXACT{scope}: {', '.join(_compared(outcomes))}."]
     lines.append("")
     for outcome in outcomes:
@@ -56,7 +45,8 @@ def as_text(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: Resume
             shown.add(_subject(difference))
             result += f": {_detail(difference)}"
         step = "" if outcome.first_step is None else f", resumed at step {outcome.first_step}"
-        lines.append(f"Killed {outcome.kill.description}{step}: {result}")
+        killed = "" if outcome.killed_in is None else f" (step {outcome.killed_in})"
+        lines.append(f"Killed {outcome.kill.description}{killed}{step}: {result}")
     if untested := [item.kill.description for item in outcomes if item.result == "not reached"]:
         lines.append(f"Not tested: a kill {', '.join(untested)}.")
     runs = f"Undisturbed runs of {len(baseline.run.steps())} steps"
@@ -64,17 +54,25 @@ def as_text(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: Resume
     if divergence := _divergence(baseline):
         lines.append(
             f"{runs} differ from step {divergence.step} on, first in {_subject(divergence)}. So "
-            "weights and other computed state were compared only as restored, with the killed job."
+            "values were held against their spread, and the restored state against the killed job."
         )
     else:
         lines.append(f"{runs} are the same.")
+    if checkpoint := _checkpoint(baseline):
+        lines.append(f"Their last checkpoint: {_some(checkpoint)}.")
+    if accepted := _accepted(outcomes):
+        lines.append(f"Accepted: {_some(accepted)}.")
+    if any(outcome.has_diverged for outcome in outcomes):
+        lines.append("That changes the training, so computed state was compared only as restored.")
+    doubts = _not_compared(outcomes)
+    for why in dict.fromkeys(doubts.values()):
+        names = [name for name in doubts if doubts[name] == why]
+        lines.append(f"Not settled (see --accept): {_some(names)}: {why}.")
     if first:
         notes = dict.fromkeys(note for item in outcomes if item.difference for note in item.notes)
         lines += [f"The SDK logged: {note}" for note in list(notes)[:_NOTES_MAX]]
     elif names := _without_effect(outcomes):
-        more = f" and {len(names) - _OTHERS_MAX} more" if len(names) > _OTHERS_MAX else ""
-        listed = ", ".join(names[:_OTHERS_MAX])
-        lines.append(f"Not restored, with no effect seen in these steps: {listed}{more}.")
+        lines.append(f"Not restored, with no effect seen in these steps: {_some(names)}.")
     return "\n".join(lines)
 
 
@@ -84,6 +82,7 @@ def as_json(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: Resume
         {
             "place": outcome.kill.description,
             "after_step": outcome.kill.after_step,
+            "killed_in_step": outcome.killed_in,
             "resumed_at_step": outcome.first_step,
             "result": outcome.result,
             "difference": _fields(outcome.difference),
@@ -97,6 +96,9 @@ def as_json(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: Resume
             "difference": _fields(_first_difference(outcomes)),
             "compared": _compared(outcomes),
             "without_effect": _without_effect(outcomes),
+            "not_compared": _not_compared(outcomes),
+            "accepted": _accepted(outcomes),
+            "checkpoint": _checkpoint(baseline),
             "steps": len(baseline.run.steps()),
             "ranks": len(baseline.run.traces),
             "deterministic": baseline.divergence is None,
@@ -186,8 +188,26 @@ def _divergence(baseline: Baseline) -> Difference | None:
 
 def _compared(outcomes: Sequence[KillOutcome]) -> list[str]:
     kinds = {kind for outcome in outcomes for kind in outcome.compared}
-    return [_KIND_NAMES[kind] for kind in sorted(kinds)]
+    return list(dict.fromkeys(KIND_NAMES[kind] for kind in sorted(kinds)))
 
 
 def _without_effect(outcomes: Sequence[KillOutcome]) -> list[str]:
     return list(dict.fromkeys(name for outcome in outcomes for name in outcome.without_effect))
+
+
+def _accepted(outcomes: Sequence[KillOutcome]) -> list[str]:
+    return list(dict.fromkeys(name for outcome in outcomes for name in outcome.accepted))
+
+
+def _not_compared(outcomes: Sequence[KillOutcome]) -> dict[str, str]:
+    return {name: why for outcome in outcomes for name, why in outcome.not_compared.items()}
+
+
+def _checkpoint(baseline: Baseline) -> list[str]:
+    files = next(reversed(baseline.run.checkpoints().values()), [])
+    return list(dict.fromkeys(file.path for file in files))
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _OTHERS_MAX} more" if len(names) > _OTHERS_MAX else ""
+    return ", ".join(names[:_OTHERS_MAX]) + more

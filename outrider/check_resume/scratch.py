@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+import stat
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -12,6 +13,7 @@ from outrider.errors import InputError
 from outrider.protocol import resume_trace
 
 PLACEHOLDER: Final = "{scratch}"
+_COMPILED: Final = ("torchinductor", "__pycache__")
 #: They describe an attempt of the real job, if the check is run from its environment.
 _ATTEMPT_VARIABLES: Final = (
     "OUTRIDER_ATTEMPT",
@@ -89,6 +91,11 @@ class Scratch:
     def _output(self) -> Path:
         return self.folder / f"output-{self._jobs}"
 
+    @property
+    def outputs(self) -> list[str]:
+        """The folders in which the present job's files appear."""
+        return [str(self._output), str(self._mirrored(Path("/")))]
+
     def reset(self) -> None:
         """Prepare a new job: remove what earlier ones have written, except for compiled kernels.
 
@@ -111,9 +118,11 @@ class Scratch:
     def shorten(self, text: str) -> str:
         """Return a text with the paths that the user knows in place of the temporary ones."""
         text = text.replace(str(self._output), PLACEHOLDER).replace(f"{self.working}/", "")
+        for levels, parent in enumerate(self._real.parents, 1):
+            text = text.replace(f"{self._mirrored(parent)}/", "../" * levels)
         return text.replace(str(self._temporary), "$TMPDIR")
 
-    def environment(self) -> dict[str, str]:
+    def environment(self, *, is_deterministic: bool) -> dict[str, str]:
         """Return the variables of the command."""
         table = {
             name: value for name, value in os.environ.items() if name not in _ATTEMPT_VARIABLES
@@ -124,6 +133,8 @@ class Scratch:
             "TMPDIR": str(self._temporary),
             "PYTHONPATH": ":".join(filter(None, [str(self._python), table.get("PYTHONPATH")])),
         }
+        if is_deterministic:  # cuBLAS needs it; see torch's notes on reproducibility
+            table.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
         table.setdefault("WANDB_MODE", "disabled")
         for name, default in _DEFAULT_CACHES.items():
             if not os.path.isdir(os.path.expanduser(table.get(name, default))):
@@ -143,11 +154,13 @@ class Scratch:
     def file_sizes(self) -> dict[Path, int]:
         """Return the size of each file that the script has written."""
         sizes = {}
-        for top in (self._output, self._temporary, self._mirrored(Path("/"))):
-            for folder, _, names in os.walk(top):
+        for top in (*self.outputs, str(self._temporary)):
+            for folder, below, names in os.walk(top):
+                below[:] = [name for name in below if not name.startswith(_COMPILED)]
                 for path in (Path(folder, name) for name in names):
                     with contextlib.suppress(FileNotFoundError):
-                        sizes[path] = path.lstat().st_size
+                        if stat.S_ISREG((status := path.lstat()).st_mode):
+                            sizes[path] = status.st_size
         return sizes
 
     def _mirrored(self, real: Path) -> Path:

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import os
-import re
 import signal
 import subprocess
 import time
@@ -13,34 +12,20 @@ from pathlib import Path
 from typing import Final
 
 from outrider.check_resume.scratch import Scratch
-from outrider.check_resume.traces import CommandStart
+from outrider.check_resume.traces import CommandStart, OutputFile
 from outrider.errors import InputError
 from outrider.protocol import resume_trace
 from outrider.protocol.resume_trace import Plan, TraceEvent, TraceReader
-from outrider.system.linux import restrict_writes
+from outrider.system.linux import landlock_version, restrict_writes, watch_reads
 
 _POLL_SECONDS: Final = 0.05
 #: How long the other ranks may take to stop after the first. They may wait for it in a collective.
 _STRAGGLER_SECONDS: Final = 10.0
 #: A write in the background counts as finished when no file has changed for so long.
 _QUIET_SECONDS: Final = 3.0
-_PROBE_POLL_SECONDS: Final = 0.25
+_PROBE_POLL_SECONDS: Final = 1.0
 _OUTPUT_LINES: Final = 200
-_WRAPPER_BYTES_MAX: Final = 1 << 16
 _PROJECT_FOLDERS_MAX: Final = 500
-
-
-def starts_sdk_script(command: Sequence[str]) -> bool:
-    """Return whether a command, or a wrapper that it names, may start a script with the SDK."""
-    texts = list(command)
-    for word in command:
-        if os.path.isfile(word) and not word.endswith(".py"):
-            with contextlib.suppress(OSError), open(word, "rb") as file:
-                texts.append(os.fsdecode(file.read(_WRAPPER_BYTES_MAX)))
-    words = re.findall(r"[\w./-]+", " ".join(texts))
-    if resume_trace.names_sdk_script([*command, *words], Path()):
-        return True
-    return not any(word.endswith(".py") for word in command) and _has_sdk_script(Path.cwd())
 
 
 @functools.cache
@@ -78,8 +63,30 @@ def run_start(
     Raises:
         InputError: the command cannot be started or observed, or would change the user's files.
     """
+    with contextlib.ExitStack() as stack:
+        try:
+            read = stack.enter_context(watch_reads(map(str, scratch.file_sizes())))
+        except OSError as error:
+            raise InputError(f"inotify cannot watch the script's files: {error.strerror}") from None
+        start = _run(command, scratch, plan, timeout_seconds, on_steps, waits=waits_for_writes)
+    files = {
+        scratch.shorten(str(path)): OutputFile(size_bytes, resume_trace.has_tensors(path))
+        for path, size_bytes in scratch.file_sizes().items()
+    }
+    return start._replace(files=files, read=frozenset(map(scratch.shorten, read)))
+
+
+def _run(
+    command: Sequence[str],
+    scratch: Scratch,
+    plan: Plan,
+    timeout_seconds: float,
+    on_steps: Callable[[int], None],
+    *,
+    waits: bool,
+) -> CommandStart:
     folder = scratch.folder
-    resume_trace.write_plan(folder, plan)
+    resume_trace.write_plan(folder, plan._replace(outputs=scratch.outputs))
     output = folder / f"{plan.name}.log"
     restrict = functools.partial(restrict_writes, [str(folder), *plan.allowed, *plan.caches])
     try:
@@ -87,12 +94,12 @@ def run_start(
             process = subprocess.Popen(
                 scratch.fill_in(command),
                 cwd=scratch.working,
-                env=scratch.environment(),
+                env=scratch.environment(is_deterministic=plan.is_deterministic),
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
-                preexec_fn=restrict if plan.is_confined else None,  # noqa: PLW1509 - no locks
+                preexec_fn=restrict,  # noqa: PLW1509 - no locks
             )
     except OSError as error:
         raise InputError(f"cannot be started: {error.strerror}", file=command[0]) from None
@@ -100,7 +107,7 @@ def run_start(
     has_timed_out = False
     try:
         _follow(process, folder, plan, reader, timeout_seconds, on_steps)
-        if waits_for_writes and not any(map(_is_interrupted, reader.traces.values())):
+        if waits and not any(map(_is_interrupted, reader.traces.values())):
             _wait_for_writes(scratch, timeout_seconds)
     except TimeoutError:
         has_timed_out = True
@@ -110,7 +117,10 @@ def run_start(
     reader.read()
     lines = scratch.shorten(output.read_text(errors="replace")).strip().splitlines()
     traces = {
-        rank: [event._replace(text=scratch.shorten(event.text)) for event in trace]
+        rank: [
+            event._replace(text=scratch.shorten(event.text), source=scratch.shorten(event.source))
+            for event in trace
+        ]
         for rank, trace in sorted(reader.traces.items())
     }
     start = CommandStart(traces, status, lines[-_OUTPUT_LINES:], has_timed_out)
@@ -136,8 +146,6 @@ def _follow(
             changed_at = now
             if event.kind in ("interrupted", "refused"):
                 return
-            if event.kind == "attached" and plan.ends_at_sdk:
-                return
             if event.kind == "step":
                 on_steps(event.step + 1)
         if not reader.traces and now - probed_at > _PROBE_POLL_SECONDS:
@@ -162,7 +170,7 @@ def _require_probe(pids: set[int], folder: Path, plan: Plan) -> None:
             may_attach = resume_trace.names_sdk_script(words, working) or _has_sdk_script(
                 Path.cwd()
             )
-            if plan.own_checkpoints or not may_attach:
+            if plan.own_checkpoints or not may_attach or landlock_version() < 2:
                 raise InputError(
                     "the script's steps cannot be seen: it needs Python 3.11 or newer without -I, "
                     "-E or -S, and a wrapper that sets PYTHONPATH has to keep $PYTHONPATH in it"

@@ -1,6 +1,5 @@
 """What one start of the command has recorded. No I/O."""
 
-import itertools
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
@@ -12,11 +11,19 @@ _EXCEPTION: Final = re.compile(r"^(\[\w+\]: ?)?[\w.]*(?<!ChildFailed)(Error|Exce
 
 
 class CheckpointFile(NamedTuple):
-    """A file that a script has written; `number` counts those of its rank."""
+    """A file that a script has written; see `TraceEvent`."""
 
     rank: int
+    site: int
     number: int
     path: str
+
+
+class OutputFile(NamedTuple):
+    """A file that a start has left."""
+
+    size_bytes: int
+    has_tensors: bool
 
 
 class CommandStart(NamedTuple):
@@ -26,12 +33,16 @@ class CommandStart(NamedTuple):
         traces: the events of each rank.
         status: with which the command has exited; None: it was killed.
         output: its last lines.
+        files: by path, at its end.
+        read: the paths of earlier starts' files that it has read.
     """
 
     traces: Mapping[int, Sequence[TraceEvent]]
     status: int | None = None
     output: Sequence[str] = ()
     has_timed_out: bool = False
+    files: Mapping[str, OutputFile] = {}
+    read: frozenset[str] = frozenset()
 
     @property
     def uses_sdk(self) -> bool:
@@ -54,6 +65,8 @@ class CommandStart(NamedTuple):
     def checkpoints(self) -> dict[int, list[CheckpointFile]]:
         """Return the files of the first rank that writes any, by the step that they follow.
 
+        Call it after `CheckpointRule.select` has removed the other writes.
+
         A write in the background may last several steps. So its files count as one checkpoint until
         the name of the first one recurs, with whatever numbers.
         """
@@ -61,14 +74,13 @@ class CommandStart(NamedTuple):
         for rank, trace in self.traces.items():
             step = -1
             files: list[CheckpointFile] = []
-            numbers = itertools.count()
             for event in trace:
                 if event.kind == "step":
                     step = event.step
                 elif event.kind in ("write", "background write"):
-                    if event.kind == "write" or not files or _is_alike(event.text, files[0].path):
+                    if event.kind == "write" or not files or is_alike(event.text, files[0].path):
                         files = found.setdefault(step, [])
-                    files.append(CheckpointFile(rank, next(numbers), event.text))
+                    files.append(CheckpointFile(rank, event.site, event.number, event.text))
             if found:
                 break
         return found
@@ -87,6 +99,6 @@ class CommandStart(NamedTuple):
         return next(reversed(errors or self.output), "it printed nothing").strip()[:300]
 
 
-def _is_alike(path: str, other: str) -> bool:
+def is_alike(path: str, other: str) -> bool:
     """Return whether two paths differ only in numbers and in names made by `tempfile`."""
     return _VARYING.sub("", path) == _VARYING.sub("", other)

@@ -33,8 +33,12 @@ EventKind = Literal[
     "step",
     "evaluation",
     "log",  # a line of the SDK
-    "write",  # the script begins a file of a checkpoint
+    "write",  # the script begins a file
     "background write",  # the same, in another thread or process
+    "move",  # it renames `source`
+    "changed",  # a file is new or altered, by whichever program
+    "handler",  # the script handles SIGTERM
+    "signal",  # it gets SIGTERM
     "stopped",  # the rank waits to be killed
     "interrupted",  # the same, in a write
     "unsaved",  # the same, without a snapshot
@@ -56,24 +60,39 @@ class ValueKind(enum.IntEnum):
     HYPERPARAMETER = enum.auto()
     SCALER = enum.auto()
     WEIGHT_COPY = enum.auto()
+    #: A buffer before the step's first forward pass.
+    LOADED_BUFFER = enum.auto()
+    #: One tensor with the size of all trained ones, or the shape of a trained matrix.
+    WEIGHT_VECTOR = enum.auto()
     BATCH = enum.auto()
     GENERATOR = enum.auto()
     BUFFER = enum.auto()
     OPTIMIZER_ATTRIBUTE = enum.auto()
-    #: Any other number or tensor of the script. It may differ in an exact resume.
+    #: Of another object that drives an optimizer, or a buffer that is not persistent.
+    ATTRIBUTE = enum.auto()
+    #: Any other tensor of the script, and any other number. They may differ in an exact resume.
+    TENSOR = enum.auto()
     VARIABLE = enum.auto()
     LOSS = enum.auto()
     GRADIENT = enum.auto()
     #: A whole part of what the SDK saves, at the end of a step.
     PART = enum.auto()
+    #: What could not be read; its text says why.
+    UNREAD = enum.auto()
 
 
 class RecordedValue(NamedTuple):
-    """A number as text, or a tensor's description and digest; `owner` names the object."""
+    """A number as text, or a tensor's description and digest.
+
+    Attributes:
+        owner: names the object.
+        sketch: a tensor's norm, then random projections whose distance estimates that of tensors.
+    """
 
     kind: ValueKind
     owner: str
     text: str
+    sketch: Sequence[float] = ()
 
 
 class Plan(NamedTuple):
@@ -84,12 +103,14 @@ class Plan(NamedTuple):
         steps: they stop when the job has finished so many; without the SDK, when this start has.
         kill_after, moment: they save this step and stop at this moment; None: no such step.
             Without the SDK, the script saves this step by itself.
-        interrupt: a rank, and the number of the write, from 0, in which it stops.
+        interrupt: a rank, and `site` and `number` of the write in which it stops.
+        signal_in: the step in which the ranks get SIGTERM, counted as `steps` is.
         own_checkpoints: the user has said where or how the script saves its own checkpoints.
         allowed: paths outside the check's folder to which the script may write.
-        caches: paths to which it may write anything but checkpoints.
+        caches: paths to which it may write anything but tensors during the training.
         began_t: when the check began, in seconds since 1970. Older files are the user's.
-        is_confined: the kernel denies writes outside the check's folder, `allowed` and `caches`.
+        outputs: the folders in which the script's files appear.
+        is_deterministic: torch's deterministic algorithms are switched on.
     """
 
     name: str
@@ -97,16 +118,13 @@ class Plan(NamedTuple):
     kill_after: int | None = None
     moment: Moment = "step end"
     interrupt: Sequence[int] = ()
+    signal_in: int | None = None
     own_checkpoints: bool = False
     allowed: Sequence[str] = ()
     caches: Sequence[str] = ()
     began_t: float = 0.0
-    is_confined: bool = True
-
-    @property
-    def ends_at_sdk(self) -> bool:
-        """Whether a script that turns out to use the SDK is started again, free to write logs."""
-        return self.is_confined and not self.own_checkpoints
+    outputs: Sequence[str] = ()
+    is_deterministic: bool = False
 
 
 class TraceEvent(NamedTuple):
@@ -118,6 +136,9 @@ class TraceEvent(NamedTuple):
         values: by their names in the script.
         begins_epoch: the step's batch is the first of a later pass over the data.
         can_be_saved: an optimizer ran in the step.
+        site: of a write, a checksum of the calls that have led to it; 0: unknown.
+        number: of a write among those of its site and rank, from 0.
+        source: of a move, the old path.
     """
 
     kind: EventKind
@@ -126,6 +147,9 @@ class TraceEvent(NamedTuple):
     text: str = ""
     begins_epoch: bool = False
     can_be_saved: bool = False
+    site: int = 0
+    number: int = 0
+    source: str = ""
 
 
 def check_folder(environment: Mapping[str, str] = os.environ) -> Path | None:
@@ -150,6 +174,16 @@ def names_sdk_script(arguments: Iterable[str], working: Path) -> bool:
         with contextlib.suppress(OSError):
             if argument.endswith(".py") and _SDK_USE.search((working / argument).read_bytes()):
                 return True
+    return False
+
+
+def has_tensors(path: Path) -> bool:
+    """Return whether a file begins as a zip archive, a pickle, an array or safetensors does."""
+    with contextlib.suppress(OSError):
+        if path.is_file():
+            with path.open("rb") as file:
+                head = file.read(9)
+            return head.startswith((b"PK", b"\x80", b"\x93NUMPY")) or head[6:] == b"\0\0{"
     return False
 
 
@@ -204,7 +238,7 @@ class TraceReader:
 def _decode(line: bytes) -> TraceEvent:
     fields = json.loads(line)
     fields["values"] = {
-        name: RecordedValue(ValueKind(kind), owner, text)
-        for name, (kind, owner, text) in fields["values"].items()
+        name: RecordedValue(ValueKind(kind), *rest)
+        for name, (kind, *rest) in fields["values"].items()
     }
     return TraceEvent(**fields)

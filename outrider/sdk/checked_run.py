@@ -1,6 +1,7 @@
 """The `Run` used under `outrider check-resume`: it traces each step, and stops at a set one."""
 
 import logging
+import signal
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -81,6 +82,10 @@ class CheckedRun(Run):
             if self._check.moment != "next step":  # this rank takes no part in the evaluation
                 self._stop()
         self._recorder.discard_state()
+        is_handled = callable(signal.getsignal(signal.SIGTERM))
+        if is_first and is_handled and not self._parts.watching.sigterm.ends_process:
+            self._record(TraceEvent("handler"))
+        self._trace.signal_if_planned(self.finished + 1)
 
     def _end_step(self) -> None:
         values, is_new_pass = self._recorder.finish_step()
@@ -107,6 +112,8 @@ class CheckedRun(Run):
         self._record(TraceEvent("step", step, values, "", is_new_pass, can_be_saved))
         self._reach("step end")
         if step + 1 >= self._check.steps:
+            if self._check.signal_in is not None:  # the script trains on, while the SDK saves
+                self.end()
             self._stop()
 
     def end(self, *, finished: bool = False) -> None:

@@ -10,7 +10,7 @@ import os
 import signal
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 F_ADD_SEALS, F_GET_SEALS = 1033, 1034  # linux/fcntl.h
@@ -23,6 +23,7 @@ _LANDLOCK_CREATE_RULESET, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT_SELF = 444, 445
 _PR_SET_NO_NEW_PRIVS = 38
 #: linux/landlock.h: write to a file; remove, make and move entries; truncate, from version 3 on.
 _WRITE_FILE, _CHANGE_ENTRIES, _TRUNCATE = 0x2, 0x3FF0, 0x4000
+_IN_ACCESS, _IN_CLOSE_NOWRITE, _IN_ONESHOT = 0x1, 0x10, 0x80000000  # linux/inotify.h
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -103,6 +104,22 @@ def restrict_writes(paths: Iterable[str]) -> None:
     _checked(_libc.prctl(*map(ctypes.c_ulong, (_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))))
     _system_call(_LANDLOCK_RESTRICT_SELF, ruleset, 0)
     os.close(ruleset)
+
+
+@contextlib.contextmanager
+def watch_reads(files: Iterable[str]) -> Iterator[set[str]]:
+    """Yield a set that gets, at the end, those files that any process has read. Raises OSError."""
+    read: set[str] = set()
+    mask = ctypes.c_uint32(_IN_ACCESS | _IN_CLOSE_NOWRITE | _IN_ONESHOT)
+    with open(_checked(_libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)), "rb", 0) as events:
+        watches = {
+            path: _checked(_libc.inotify_add_watch(events.fileno(), os.fsencode(path), mask))
+            for path in files
+        }
+        yield read
+        data = b"".join(iter(lambda: events.read(1 << 16), None))
+    seen = {watch for watch, bits, _, _ in struct.iter_unpack("iIII", data) if bits & mask.value}
+    read.update(path for path, watch in watches.items() if watch in seen)
 
 
 def show_command_line(words: list[str]) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 from support.forked_checks import Forked, forked_check
+from support.jobs import checkpoint_styles_train as styles
 from support.jobs import own_checkpoints_train as own
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -42,8 +43,6 @@ def train(*faults):
     if "no restore" not in faults:
         run.restore()
     Path("own file").touch()
-    if Path("logs").exists():
-        Path("logs/train.log").write_text("")
     model[0](torch.ones(2)).sum().backward()  # a dry run
     for epoch in run.epochs(3):
         losses = []
@@ -122,7 +121,6 @@ def test_a_fault_is_reported_with_its_step_part_and_cause(fault, place, step, pa
 
 @pytest.mark.slow
 def test_with_noisy_kernels_the_restored_state_is_still_compared_exactly():
-    Path("logs").mkdir()  # a script with the SDK may write there
     report, kills = check("noise", place=WITHIN)
     assert (report["passed"], report["deterministic"]) == (True, False)
     assert 0 < report["loss_noise"] < 0.01
@@ -139,6 +137,8 @@ def test_with_noisy_kernels_the_restored_state_is_still_compared_exactly():
         (["--resume", "'", "true"], "--resume: no closing quotation"),
         (["--output", "..", "true"], "contains the working directory"),
         (["--timeout", "nan", "true"], "nan is not a number"),
+        (["true", "{checkpoint}"], "a new job has none"),
+        (["--checkpoint", "", "true"], "names no file"),
         (["false"], "exited with status 1"),
         (["--timeout", "0.1", "sleep", "600"], "finished no step for 0.1 s"),
     ],
@@ -200,6 +200,36 @@ def test_an_optimizers_lost_history_is_found_before_it_has_an_effect(container):
     assert report["difference"]["detail"].startswith("len(optimizer.history")
 
 
+NEWEST = "--resume={command} {checkpoint}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "option", "outcome", "named"),
+    [
+        ("best note log", "--deterministic", "exact", ""),
+        ("folders", NEWEST, "exact", ""),
+        ("by-text", "--checkpoint=step_*", "differs", "although it had saved 12 steps"),
+        ("native no-optimizer", "", "differs", "optimizer"),
+        ("late-average", "", "differs", "average.weight is absent"),
+        ("flat", "", "differs", "flat is"),
+        ("shuffled", "--accept=batches", "exact", ""),
+        ("shuffled no-buffers", "--accept=batches", "differs", "running_mean"),
+        ("shuffled penalty", "--accept=batches", "cannot tell", "penalty"),
+        ("noise penalty", "", "differs", "penalty"),
+        ("sigterm", "", "exact", ""),
+        ("sigterm-early", "", "differs", "batch"),
+    ],
+)
+def test_ways_to_save_and_to_lose_state(words, option, outcome, named):
+    arguments = filter(None, ["--steps=14", option, "train", "{scratch}", *words.split()])
+    report = forked_check(
+        styles.train, *arguments, place="by SIGTERM" if "sigterm" in words else WITHIN
+    )
+    assert report["outcome"] == outcome, report
+    assert named in (report["difference"] or {"detail": report["reason"]})["detail"]
+
+
 def test_an_endless_script_without_a_checkpoint_or_an_optimizer_is_stopped():
     def by_hand():
         model = torch.nn.Linear(1, 1)
@@ -247,7 +277,7 @@ def attach():
     ],
 )
 def test_a_script_is_stopped_before_it_changes_the_users_files(script, real_checkpoint, tmp_path):
-    assert f"before it changed {tmp_path}/real/" in forked_check(script, "train")["reason"]
+    assert f"before it changed {tmp_path}/real" in forked_check(script, "train")["reason"]
 
 
 def test_a_checkpoints_folder_loses_no_file_to_a_script_with_the_sdk(tmp_path):
@@ -267,11 +297,14 @@ def test_a_checkpoints_folder_loses_no_file_to_a_script_with_the_sdk(tmp_path):
         (sys.executable, "-m", "job"),
     ],
 )
-def test_a_script_with_the_sdk_and_its_wrapper_may_write_logs(command, words):
+def test_only_an_option_lets_a_script_with_the_sdk_write_logs(command, words):
+    if landlock_version() < 2:
+        pytest.skip("the kernel has no Landlock")
     Path("logs").mkdir()
     Path("job.sh").write_text("echo python job.py > logs/out")
     Path("job.py").write_text("open('logs/out', 'w')\nlater = lambda: outrider.attach()")
-    assert "only Python's writes are guarded" in command(*words)[1].err
+    assert command(*words)[0] == 2 and not Path("logs/out").exists()
+    command("--allow-write=logs", *words)
     assert Path("logs/out").exists()
 
 

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from outrider.check_resume.baseline import Baseline
-from outrider.check_resume.comparison import KillOutcome, align, conclude, judge
+from outrider.check_resume.comparison import KillOutcome, align, conclude, judge, settle
 from outrider.check_resume.kills import Kill, choose_kills
 from outrider.check_resume.report import as_text
 from outrider.check_resume.traces import CommandStart
@@ -31,7 +31,7 @@ def start(first=0, end=8, **texts):
 def report(first, second, killed, resumed, kills=1):
     baseline = Baseline(first)
     baseline.add(second)
-    outcomes = [judge(baseline, KILL, killed, resumed)] * kills
+    outcomes = settle([judge(baseline, KILL, [killed, resumed])] * kills)
     return as_text(baseline, outcomes, conclude(baseline, outcomes))
 
 
@@ -43,6 +43,8 @@ def report(first, second, killed, resumed, kills=1):
         ("generator", "{}", "DIFFERS: generator"),
         ("generator", "unused", "EXACT:"),
         ("variable", "{}", "EXACT:"),
+        ("attribute", "{}", "CANNOT TELL: attribute"),
+        ("weight_vector", "{}", "DIFFERS: weight_vector"),
     ],
 )
 def test_only_state_fails_a_resume_without_having_an_effect(kind, undisturbed, begins):
@@ -53,17 +55,16 @@ def test_only_state_fails_a_resume_without_having_an_effect(kind, undisturbed, b
 @pytest.mark.parametrize(
     ("resumed", "begins"),
     [
-        ({}, "EXACT in what can be compared: parameters, batches."),
-        ({"loss": "1.0{}0001"}, "EXACT in"),  # the first two runs' losses were equal by chance
-        ({"loss": "1.0{}8"}, "CANNOT TELL: the loss of step 4"),
-        ({"loss": "2.0"}, "CANNOT TELL: the loss of step 4"),
-        ({"batch": "other"}, "CANNOT TELL: the resumed job gets other batches"),
+        ({}, "EXACT within the noise: parameters, batches, losses."),
+        ({"loss": "1.0{}0001"}, "CANNOT TELL: loss of step 4 is not the killed job's"),
+        ({"loss": "2.0"}, "DIFFERS: loss"),
+        ({"batch": "other"}, "DIFFERS: batch"),
         ({"parameter": "other"}, "DIFFERS: parameter"),
     ],
 )
 def test_a_script_without_a_seed_is_compared_with_the_killed_job(resumed, begins):
-    job = {"parameter": "y{}", "batch": "y{}"}
-    second = start(parameter="x{}", batch="x{}")
+    job = {"parameter": "y{}"}
+    second = start(parameter="x{}")
     text = report(start(), second, start(0, 6, **job), start(4, **job | resumed))
     assert text.startswith(begins)
 
@@ -90,7 +91,7 @@ def test_a_resume_is_placed_by_its_parameters_or_else_after_the_newest_checkpoin
 def test_a_write_in_the_background_is_one_checkpoint_over_several_steps():
     events = []
     for number, path in enumerate(["1/data", "1/index", "3/data", "3/index"]):
-        events += [step(number), TraceEvent("background write", text=path)]
+        events += [step(number), TraceEvent("background write", text=path, site=1)]
     kills = choose_kills(CommandStart({0: events}))
     assert [kill.in_file.path for kill in kills if kill.in_file] == ["3/data", "3/index"]
 
@@ -104,9 +105,37 @@ def test_an_attribute_that_the_first_update_initializes_is_no_state():
 
 
 def test_a_noisy_loss_in_bfloat16_may_be_off_by_a_rounding_step():
-    run = start(loss="1.5")
-    second = start(parameter="x{}", loss="1.5")
-    assert report(run, second, run, start(4, loss="1.5078125")).startswith("EXACT in")
+    run = start(gradient="1", loss="1.5")
+    second = start(gradient="1.1", loss="1.5")
+    assert report(run, second, run, start(4, gradient="1", loss="1.5078125")).startswith(
+        "EXACT within"
+    )
+
+
+@pytest.mark.parametrize(
+    ("average", "begins"),
+    [
+        ("{}.0003", "EXACT within"),
+        ("{}.003", "CANNOT TELL: weight_copy"),
+        ("{}.3", "DIFFERS: weight_copy"),
+    ],
+)
+def test_a_noisy_value_is_held_against_its_spread(average, begins):
+    run, second = start(weight_copy="{}.0"), start(weight_copy="{}.0001", loss="1.0{}01")
+    assert report(run, second, run, start(4, weight_copy=average)).startswith(begins)
+
+
+@pytest.mark.parametrize("kind", ["buffer", "weight_copy", "weight_vector", "tensor"])
+def test_a_name_that_only_one_run_has_is_a_difference(kind):
+    for run, resumed in [(start(**{kind: "{}"}), start(4)), (start(), start(4, **{kind: "{}"}))]:
+        assert report(run, run, run, resumed).startswith(f"DIFFERS: {kind}")
+
+
+def test_what_could_not_be_read_or_reproduced_leaves_the_result_open():
+    run = start(unread="too many")
+    assert report(run, run, run, start(4, unread="too many")).startswith("CANNOT TELL: unread")
+    text = report(start(), start(parameter="x{}", batch="x{}"), start(0, 6), start(4, batch="y{}"))
+    assert text.startswith("CANNOT TELL") and "(see --accept): batch" in text
 
 
 @pytest.mark.parametrize(
@@ -133,7 +162,7 @@ class RandomCheck:
         self.length = chance.randint(6, 9)
         self.attached = [TraceEvent("attached")] * chance.randrange(2)
         self.weights = ValueKind.PART if self.attached else ValueKind.PARAMETER
-        others = [kind for kind in ValueKind if kind not in (ValueKind.PART, ValueKind.PARAMETER)]
+        others = [kind for kind in ValueKind if ValueKind.PARAMETER < kind < ValueKind.PART]
         self.kinds = {self.weights, ValueKind.BATCH, *chance.sample(others, chance.randrange(6))}
         self.first, self.second = self.start(0), self.start(0)
         steps = chance.sample(range(1, self.length - 2), chance.randint(1, 3))
@@ -159,9 +188,9 @@ class RandomCheck:
         baseline.add(self.second)
         outcomes = [KillOutcome(Kill("in an evaluation", None), "not reached")]
         for step, resumed in self.resumes.items():
-            outcomes.append(judge(baseline, Kill("within an epoch", step), self.first, resumed))
+            outcomes.append(judge(baseline, Kill("within an epoch", step), [self.first, resumed]))
         self.chance.shuffle(outcomes)
-        return conclude(baseline, outcomes).outcome
+        return conclude(baseline, settle(outcomes)).outcome
 
 
 def no_kill_is_reached(check):
@@ -220,7 +249,11 @@ def one_resume_starts_from_scratch(check):
 
 def one_value_of_one_rank_differs_once(check):
     values = check.chance.choice(check.values(*check.resumes.values()))
-    name = check.chance.choice(sorted(values.keys() - {"variable"}))
+    name = check.chance.choice(
+        sorted(
+            values.keys() - {"variable", "tensor", "attribute", "weight_vector", "loaded_buffer"}
+        )
+    )
     values[name] = values[name]._replace(text="9.9")
 
 

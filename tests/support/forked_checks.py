@@ -5,6 +5,7 @@ import functools
 import io
 import json
 import os
+import signal
 import sys
 import tempfile
 import traceback
@@ -40,9 +41,8 @@ class Forked:
             os.environ.update(env)
             tempfile.tempdir = None
             sys.orig_argv = words
-            # The probe reads the loaded modules' files, and those of the tests attach the SDK.
-            patch("outrider.protocol.resume_trace.names_sdk_script", return_value=False).start()
             sys.modules["__main__"] = types.ModuleType("__main__")
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
             torch.set_num_threads(1)
             attaching.runs.clear()
             log._logged.clear()
@@ -66,8 +66,8 @@ class Forked:
 def forked_check(script, *arguments, place=None):
     """Return the JSON report; with `place`, that of one kill and of the one that follows it."""
 
-    def choose_kills(run):
-        return [kill for kill in kills.choose_kills(run) if place in (None, kill.description)]
+    def choose_kills(*run):
+        return [kill for kill in kills.choose_kills(*run) if place in (None, kill.description)]
 
     Forked.starts = 0
     popen = functools.partial(Forked, script)

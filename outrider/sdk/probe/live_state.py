@@ -5,21 +5,28 @@ No `state_dict` is called: what that leaves out is what a resume loses.
 
 import argparse
 import collections
+import contextlib
 import functools
 import itertools
 import random
-import re
 import sys
 import types
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 import torch
 
 from outrider.protocol.resume_trace import RecordedValue, ValueKind
-from outrider.sdk.probe.value_text import describe, describe_random_state, plain_tensors
+from outrider.sdk.probe.value_text import (
+    as_tensor,
+    describe,
+    describe_random_state,
+    plain_tensors,
+    record,
+    record_together,
+)
 from outrider.sdk.state.generator_state import is_generator
-from outrider.sdk.state.inner_state import CACHE_NAME, TORCH_OPTIMIZER_ATTRIBUTES
+from outrider.sdk.state.inner_state import TORCH_OPTIMIZER_ATTRIBUTES
 from outrider.sdk.state.script_objects import (
     INSTALLED,
     NOT_FOLLOWED,
@@ -29,22 +36,25 @@ from outrider.sdk.state.script_objects import (
     script_frames,
 )
 
-#: Bounds: attributes from a variable, objects in all, levels of containers, and items of one.
+#: Attributes that are followed through objects of libraries.
 _DEPTH_MAX: Final = 5
+#: Objects in all, levels of containers, and items below one name. The rest is listed as unread.
 _OBJECTS_MAX: Final = 20_000
-_LEVELS_MAX: Final = 3
+_LEVELS_MAX: Final = 12
+_LEAVES_MAX: Final = 200_000
+#: Items below one name that get a record each. The rest share one.
 _ITEMS_MAX: Final = 64
-#: A larger variable is most likely a data set.
-_VARIABLE_BYTES_MAX: Final = 1 << 20
+#: A larger key is an `id`, which differs between runs.
+_KEY_MAX: Final = 1 << 32
 _CONTAINERS: Final = (dict, list, tuple, collections.deque)
+_DEFINITIONS: Final = (types.FunctionType, type)
 _MODULE_ATTRIBUTES: Final = frozenset(vars(torch.nn.Module())) - {"training"}
-#: Schedulers and scalers of other libraries have no base class in common with torch's.
-_CLASS_NAMES: Final = {
-    ValueKind.SCHEDULER: re.compile(r"Schedul"),
-    ValueKind.SCALER: re.compile(r"(Grad|Loss)Scaler"),
-}
 #: A scheduler that is rebuilt from `last_epoch` counts its calls from 0, without any effect.
 _BOOKKEEPING: Final = TORCH_OPTIMIZER_ATTRIBUTES | {"_last_lr"}
+_TORCH_CLASSES: Final = {
+    torch.optim.lr_scheduler.LRScheduler: ValueKind.SCHEDULER,
+    torch.amp.GradScaler: ValueKind.SCALER,
+}
 
 
 class _Found(NamedTuple):
@@ -52,16 +62,21 @@ class _Found(NamedTuple):
     value: Any
 
 
-def read_state(optimizers: Iterable[Any], models: Iterable[Any]) -> dict[str, RecordedValue]:
+def read_state(
+    optimizers: Iterable[Any],
+    models: Iterable[Any],
+    loaded: Mapping[tuple[int, str], RecordedValue | None],
+) -> dict[str, RecordedValue]:
     """Return all values by name. For the training thread.
 
     Args:
         optimizers, models: those in use, in case that no variable leads to them.
+        loaded: the buffers before the step, by their module's `id` and their key.
     """
     variables, frameworks = _roots()
     in_use = [_Found(type(value).__name__, value) for value in (*optimizers, *models)]
-    objects = _search([variables, in_use, frameworks])
-    state = _State()
+    state = _State(loaded)
+    objects = _search([variables, in_use, frameworks], state)
     modules = [found for found in objects if issubclass(type(found.value), torch.nn.Module)]
     # A layer is named after its model, also if a loop has left it in a variable.
     inner = {id(child) for found in modules for child in _children(found.value).values()}
@@ -79,30 +94,44 @@ def read_state(optimizers: Iterable[Any], models: Iterable[Any]) -> dict[str, Re
     return state.values
 
 
-def leaves(name: str, value: Any, levels: int = _LEVELS_MAX) -> Iterator[_Found]:
-    """Yield what nested containers hold, each with the expression that selects it."""
+def leaves(name: str, value: Any, outer: tuple[int, ...] = ()) -> Iterator[_Found]:
+    """Yield what nested containers hold, each with the expression that selects it.
+
+    A long container of plain values is yielded whole, and so is one that lies too deep.
+    """
     if issubclass(type(value), collections.UserDict):  # such as the output of a tokenizer
         value = attributes_of(value).get("data")
-    if not issubclass(type(value), _CONTAINERS):
+    if not issubclass(type(value), _CONTAINERS) or len(outer) == _LEVELS_MAX or _is_table(value):
         yield _Found(name, value)
-    elif levels:
-        for key, item in _items(value, _ITEMS_MAX):
-            if type(key) in (str, int):
-                yield from leaves(f"{name}[{key!r}]", item, levels - 1)
+    elif id(value) not in outer:
+        for key, item in _items(value, _LEAVES_MAX + 1):
+            yield from leaves(f"{name}[{key!r}]", item, (*outer, id(value)))
 
 
-def _lengths(name: str, value: Any, levels: int = _LEVELS_MAX) -> Iterator[tuple[str, int]]:
-    """Yield the length of each nested container: an item that one run lacks is not compared."""
+def _is_table(container: Any) -> bool:
+    values = _values(container)
+    return len(values) > _ITEMS_MAX and SCALARS.issuperset(map(type, values))
+
+
+def _values(container: Any) -> Any:
+    return dict.values(container) if isinstance(container, dict) else container
+
+
+def _lengths(name: str, value: Any, levels: int = 3) -> Iterator[tuple[str, int]]:
+    """Yield the length of each nested container."""
     if levels and issubclass(type(value), (*_CONTAINERS, set, frozenset)):
         yield f"len({name})", len(value)
         for key, item in _items(value, _ITEMS_MAX) if isinstance(value, _CONTAINERS) else ():
-            if type(key) in (str, int):
-                yield from _lengths(f"{name}[{key!r}]", item, levels - 1)
+            yield from _lengths(f"{name}[{key!r}]", item, levels - 1)
 
 
 def _items(container: Any, count: int) -> list[tuple[Any, Any]]:
+    """Return the first items, by their place where the key would differ in another run."""
     items = dict.items(container) if isinstance(container, dict) else enumerate(container)
-    return list(itertools.islice(items, count))
+    return [
+        (key if type(key) is str or (type(key) is int and key < _KEY_MAX) else place, item)
+        for place, (key, item) in enumerate(list(itertools.islice(items, count)))
+    ]
 
 
 def _roots() -> tuple[list[_Found], list[_Found]]:
@@ -118,6 +147,16 @@ def _roots() -> tuple[list[_Found], list[_Found]]:
                     frameworks.append(_Found(type(value).__name__, value))
             elif variables.setdefault(name, value) is not value:
                 variables[f"{code.co_name}:{name}"] = value
+    for value in list(variables.values()):  # the script's other modules, of which it uses a part
+        if type(value) in (types.ModuleType, types.FunctionType):
+            module = str(value.__name__ if type(value) is types.ModuleType else value.__module__)
+            if module != "__main__" and _is_own_module(module):
+                members = vars(sys.modules[module]).items()
+                variables |= {
+                    f"{module}.{key}": item
+                    for key, item in members
+                    if not key.startswith("__") and variables.get(key) is not item
+                }
     named = [_Found(*item) for item in variables.items() if not item[0].startswith("__")]
     return named, frameworks
 
@@ -125,7 +164,30 @@ def _roots() -> tuple[list[_Found], list[_Found]]:
 @functools.cache
 def _is_own_module(name: str) -> bool:
     file = getattr(sys.modules.get(name), "__file__", None)
-    return name == "__main__" or bool(file and not INSTALLED.search(file))
+    is_other = not file or INSTALLED.search(file) or name.partition(".")[0] == "outrider"
+    return name == "__main__" or not is_other
+
+
+def _is_own(value: Any) -> bool:
+    """Return whether an object is of the script's own code, or a plain record."""
+    kind = type(value)
+    is_record = issubclass(kind, argparse.Namespace | types.SimpleNamespace)
+    return is_record or _is_own_module(str((value if kind in _DEFINITIONS else kind).__module__))
+
+
+def _members(value: Any) -> dict[str, Any]:
+    """Return the attributes; of the script's own objects also slots and closures."""
+    members = attributes_of(value)
+    if type(value) is types.FunctionType:
+        for key, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
+            with contextlib.suppress(ValueError):  # it has no value yet
+                members[key] = cell.cell_contents
+    elif hasattr(type(value), "__slots__") and _is_own(value):
+        for key, slot in (item for base in type(value).__mro__ for item in vars(base).items()):
+            if type(slot) is types.MemberDescriptorType:
+                with contextlib.suppress(AttributeError):
+                    members[key] = slot.__get__(value)
+    return {key: member for key, member in members.items() if not str(key).startswith("__")}
 
 
 def _children(module: Any) -> dict[str, Any]:
@@ -133,48 +195,67 @@ def _children(module: Any) -> dict[str, Any]:
     return {key: child for key, child in children.items() if child is not None}
 
 
-def _search(groups: Iterable[list[_Found]]) -> list[_Found]:
+def _search(groups: Iterable[list[_Found]], state: "_State") -> list[_Found]:
     """Return each object once, under the name with the fewest attributes in its first group."""
     found: dict[int, _Found] = {}
     for roots in groups:
         queue = collections.deque((root, 0) for root in roots)
         limit = len(found) + _OBJECTS_MAX
-        while queue and len(found) < limit:
+        while queue:
             member, depth = queue.popleft()
-            for name, value in leaves(*member):
-                if id(value) in found or not _is_searched(type(value)):
+            for name, value in itertools.islice(
+                leaves(*member), _ITEMS_MAX if depth else _LEAVES_MAX
+            ):
+                if id(value) in found or not _is_searched(value):
                     continue
+                is_own = _is_own(value)
+                if len(found) >= limit:
+                    if is_own:
+                        state.add_unread(name.partition(".")[0].partition("[")[0])
+                    break
                 found[id(value)] = _Found(name, value)
-                members = attributes_of(value) if depth < _DEPTH_MAX else {}
+                members = _members(value) if is_own or depth < _DEPTH_MAX else {}
                 if issubclass(type(value), torch.nn.Module):
                     members = _children(value) | {
                         key: item for key, item in members.items() if key not in _MODULE_ATTRIBUTES
                     }
                 queue += (
-                    (_Found(f"{name}.{key}", item), depth + 1)
+                    (_Found(f"{name}.{key}", item), 0 if is_own else depth + 1)
                     for key, item in members.items()
                     if type(item) not in SCALARS
                 )
     return list(found.values())
 
 
-def _is_searched(kind: Any) -> bool:
+def _is_searched(value: Any) -> bool:
+    kind = type(value)
+    if kind in _DEFINITIONS:
+        return _is_own(value)
     package = str(kind.__module__).partition(".")[0]
     if package in ("outrider", "logging", "threading", "unittest", "tempfile"):
         return False
-    return kind not in SCALARS and not issubclass(kind, (*NOT_FOLLOWED, torch.Tensor))
+    is_data = kind in SCALARS or kind.__module__ == "numpy"
+    return not is_data and not issubclass(kind, (*NOT_FOLLOWED, *_CONTAINERS, torch.Tensor))
 
 
-def _kind_of_attributes(kind: Any) -> ValueKind | None:
+def _kind_of_attributes(value: Any) -> ValueKind | None:
+    kind = type(value)
     if issubclass(kind, torch.optim.Optimizer):
         return ValueKind.OPTIMIZER_ATTRIBUTE
-    if hasattr(kind, "state_dict") or hasattr(kind, "step"):
-        for value_kind, pattern in _CLASS_NAMES.items():
-            if any(pattern.search(base.__name__) for base in kind.__mro__):
-                return value_kind
-    records = (argparse.Namespace, types.SimpleNamespace, torch.utils.data.Sampler)
-    is_own = issubclass(kind, records) or _is_own_module(kind.__module__)
-    return ValueKind.VARIABLE if is_own else None
+    for base, of_torch in _TORCH_CLASSES.items():
+        if issubclass(kind, base):
+            return of_torch if kind.__module__.startswith("torch.") else ValueKind.ATTRIBUTE
+    is_module = issubclass(kind, torch.nn.Module)
+    if not is_module and (hasattr(kind, "step") or hasattr(kind, "state_dict")):
+        held = set(map(type, attributes_of(value).values()))
+        if any(issubclass(member, torch.optim.Optimizer) for member in held) and not any(
+            issubclass(member, torch.nn.Module) for member in held
+        ):
+            return ValueKind.ATTRIBUTE
+        if hasattr(kind, "state_dict") and (hasattr(kind, "step") or hasattr(kind, "update")):
+            return ValueKind.VARIABLE
+    is_read = _is_own(value) or issubclass(kind, torch.utils.data.Sampler)
+    return ValueKind.VARIABLE if is_read else None
 
 
 def _address(tensor: Any) -> int:
@@ -184,12 +265,17 @@ def _address(tensor: Any) -> int:
 class _State:
     """Collects values. A tensor of a module or an optimizer is not added under other names."""
 
-    def __init__(self) -> None:
+    def __init__(self, loaded: Mapping[tuple[int, str], RecordedValue | None]) -> None:
+        self._loaded = loaded
         self.values: dict[str, RecordedValue] = {}
         self._addresses: set[int] = set()
         self._modules: set[int] = set()
         self._parameter_names: dict[int, str] = {}
         self._trained_shapes: list[collections.Counter[Any]] = []
+        self._vector_shapes: set[tuple[int, ...]] = set()
+
+    def add_unread(self, name: str) -> None:
+        self.values[name] = RecordedValue(ValueKind.UNREAD, name, "it has too many items")
 
     def add_module(self, name: str, owner: str, module: Any) -> None:
         if id(module) in self._modules:
@@ -200,9 +286,10 @@ class _State:
             self._add_parameter(f"{name}.{key}", owner, parameter)
         for key, buffer in members.get("_buffers", {}).items():
             is_saved = key not in members.get("_non_persistent_buffers_set", ())
-            is_cache = not is_saved and CACHE_NAME.search(f"{type(module).__name__} {key}")
-            kind = ValueKind.VARIABLE if is_cache else ValueKind.BUFFER
+            kind = ValueKind.BUFFER if is_saved else ValueKind.ATTRIBUTE
             self._add(f"{name}.{key}", kind, owner, buffer)
+            if is_saved and (loaded := self._loaded.get((id(module), key))):
+                self.values[f"{name}.{key} before the step"] = loaded._replace(owner=owner)
         if name == owner:
             self._add(f"{name}.training", ValueKind.VARIABLE, owner, members.get("training"))
         for key, child in _children(module).items():
@@ -228,6 +315,8 @@ class _State:
                     shapes[parameter.shape] += 1
         if shapes:
             self._trained_shapes.append(shapes)
+            self._vector_shapes.add((sum(shape.numel() for shape in shapes.elements()),))
+            self._vector_shapes.update(shape for shape in shapes if len(shape) > 1)
         states = members.get("state", {})
         count = sum(not isinstance(state, dict) or bool(state) for state in states.values())
         self._add(f"len({name}.state)", ValueKind.OPTIMIZER, name, count)
@@ -253,8 +342,8 @@ class _State:
         if is_generator(value):
             self.values[name] = RecordedValue(ValueKind.GENERATOR, name, describe(value) or "")
             return
-        kind = _kind_of_attributes(type(value))
-        for key, member in attributes_of(value).items():
+        kind = _kind_of_attributes(value)
+        for key, member in _members(value).items():
             if key in _MODULE_ATTRIBUTES or (key in _BOOKKEEPING and kind != ValueKind.VARIABLE):
                 continue
             if kind == ValueKind.VARIABLE:
@@ -262,7 +351,10 @@ class _State:
             elif not self._add_weight_copies(f"{name}.{key}", name, member) and kind:
                 for label, length in _lengths(f"{name}.{key}", member):
                     self._add(label, kind, name, length)
-                self._add(f"{name}.{key}", kind, name, member)
+                is_position = key == "last_epoch" and isinstance(value, tuple(_TORCH_CLASSES))
+                self._add(
+                    f"{name}.{key}", ValueKind.SCHEDULER if is_position else kind, name, member
+                )
 
     def add_variable(self, name: str, owner: str, value: Any) -> None:
         if not self._add_weight_copies(name, owner, value):
@@ -289,16 +381,28 @@ class _State:
     def _add(self, name: str, kind: ValueKind, owner: str, value: Any) -> None:
         if type(value) in (list, collections.deque):
             self._add(f"len({name})", kind, owner, len(value))
-        for label, leaf in leaves(name, value):
-            size_bytes = 0
+        rest: list[Any] = []
+        for count, (label, leaf) in enumerate(leaves(name, value)):
+            is_container = issubclass(type(leaf), _CONTAINERS)
+            if count == _LEAVES_MAX or (is_container and not _is_table(leaf)):
+                self.add_unread(name)
+                return
             if issubclass(type(leaf), torch.Tensor):
-                size_bytes = sum(part.nbytes for part in plain_tensors(leaf))
                 if kind not in (ValueKind.VARIABLE, ValueKind.WEIGHT_COPY):
                     self._addresses.add(_address(leaf))
                 elif _address(leaf) in self._addresses:
                     continue
-            elif type(leaf).__name__ == "ndarray":
-                size_bytes = leaf.nbytes
-            is_data = kind == ValueKind.VARIABLE and size_bytes > _VARIABLE_BYTES_MAX
-            if not is_data and not is_generator(leaf) and (text := describe(leaf)) is not None:
-                self.values.setdefault(label, RecordedValue(kind, owner, text))
+            if is_container:
+                rest += _values(leaf)
+            elif count >= _ITEMS_MAX:
+                rest.append(leaf)
+            elif not is_generator(leaf) and (recorded := record(kind, owner, leaf)):
+                if recorded.kind == ValueKind.TENSOR and self._is_like_weights(as_tensor(leaf)):
+                    recorded = recorded._replace(kind=ValueKind.WEIGHT_VECTOR)
+                self.values.setdefault(label, recorded)
+        if rest:
+            self.values.setdefault(f"{name}[..]", record_together(kind, owner, rest))
+
+    def _is_like_weights(self, tensor: Any) -> bool:
+        is_plain = tensor.is_floating_point() and not tensor.is_nested and tensor.grad_fn is None
+        return is_plain and tensor.shape in self._vector_shapes

@@ -4,13 +4,14 @@ A rank that stops only waits. The command kills all processes of the job at once
 launcher starts it again and no exit handler saves more than a real fault would.
 """
 
+import contextlib
 import functools
 import mmap
 import os
+import signal
 import sys
 import time
 from pathlib import Path
-from types import ModuleType
 from typing import NoReturn
 
 from outrider.protocol import resume_trace
@@ -33,6 +34,7 @@ class RankTrace:
         self._expects_sdk = not self.plan.own_checkpoints and resume_trace.names_sdk_script(
             sys.orig_argv, Path()
         )
+        self._files: dict[str, tuple[int, int]] | None = None
         with (folder / resume_trace.PLAN).open("rb") as file:
             self._marker = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
 
@@ -40,18 +42,6 @@ class RankTrace:
     def uses_sdk(self) -> bool:
         """Whether the script has attached the SDK, or is going to."""
         return self._expects_sdk or self.attached_rank is not None
-
-    def look_for_sdk(self) -> bool:
-        """Return `uses_sdk` after reading the script's modules, too: one may attach it later."""
-        if not self.uses_sdk and not self.plan.own_checkpoints and not self.has_begun:
-            files = [
-                str(vars(module).get("__file__"))
-                for name, module in list(sys.modules.items())
-                if type(module) is ModuleType
-                and name.partition(".")[0] not in ("outrider", "torch")
-            ]
-            self._expects_sdk = resume_trace.names_sdk_script(files, Path())
-        return self.uses_sdk
 
     @property
     def rank(self) -> int:
@@ -66,6 +56,36 @@ class RankTrace:
     def record(self, event: TraceEvent) -> None:
         """Add an event. For any thread."""
         resume_trace.append_event(self.folder, self.plan, self.rank, event)
+
+    def count_write(self, site: int) -> int:
+        """Return the number of a write. A file counts them, since a forked child may write."""
+        with (self.folder / f"{self.plan.name}.{self.rank}.{site}").open("ab", 0) as file:
+            file.write(b".")
+            return file.tell() - 1
+
+    def record_changed_files(self) -> None:
+        """Record what was written since the last call, also by native code or other programs."""
+        files = {}
+        folders = list(self.plan.outputs)
+        while folders:
+            with contextlib.suppress(OSError), os.scandir(folders.pop()) as entries:
+                for entry in entries:
+                    if entry.is_dir(follow_symlinks=False):
+                        folders.append(entry.path)
+                    elif not entry.is_symlink():
+                        with contextlib.suppress(FileNotFoundError):
+                            files[entry.path] = (entry.stat().st_mtime_ns, entry.stat().st_size)
+        if self._files is not None:
+            for path, _version in sorted(files.items() - self._files.items()):
+                self.record(TraceEvent("changed", text=path))
+        self._files = files
+
+    def signal_if_planned(self, step: int) -> None:
+        """Send this process SIGTERM, once, if the plan has it for this step."""
+        if step == self.plan.signal_in:
+            self.plan = self.plan._replace(signal_in=None)
+            self.record(TraceEvent("signal", step))
+            signal.raise_signal(signal.SIGTERM)
 
     def stop(self, kind: EventKind = "stopped", text: str = "") -> NoReturn:
         """Record why this thread stops, and wait to be killed."""

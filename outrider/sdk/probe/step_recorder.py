@@ -6,6 +6,7 @@ schedulers then still have their restored values, and whatever each step assigns
 
 import functools
 import os
+import signal
 import threading
 import time
 import weakref
@@ -24,7 +25,7 @@ from torch.optim.optimizer import (
 from outrider.protocol.resume_trace import LOSS, RecordedValue, TraceEvent, ValueKind
 from outrider.sdk.probe.live_state import leaves, read_state
 from outrider.sdk.probe.rank_trace import RankTrace
-from outrider.sdk.probe.value_text import describe, plain_tensors
+from outrider.sdk.probe.value_text import describe, plain_tensors, record
 from outrider.sdk.torch_patches import Function, Patch, call_after
 
 _PASSES_MAX: Final = 256
@@ -53,6 +54,8 @@ class StepRecorder:
         self._weights_before_first_step: set[str | None] = set()
         #: The iterator that gave the last batch, and its count; the same at the last step's end.
         self._fetched = self._fetched_before = (0, 0)
+        self._loaded_buffers: dict[tuple[int, str], RecordedValue | None] = {}
+        self._make_deterministic()
         modules.register_module_forward_pre_hook(self._eager_hook(self._before_forward))
         modules.register_module_forward_hook(
             self._eager_hook(self._after_forward), with_kwargs=True
@@ -60,7 +63,17 @@ class StepRecorder:
         register_optimizer_step_pre_hook(self._hook(self._before_update))
         register_optimizer_step_post_hook(self._hook(self._after_update))
         call_after(Patch.BACKWARD_CHECK, self._hook(self._after_backward))
+        if trace.plan.signal_in is not None:
+            modules.register_module_forward_pre_hook(self._signal)
+            register_optimizer_step_pre_hook(self._signal)  # a compiled model runs no hook
         call_after(Patch.LOADER_CHECK, self._after_fetch)
+
+    def _make_deterministic(self) -> None:
+        """Choose deterministic kernels if the plan says so, whatever the script has chosen."""
+        if self._trace.plan.is_deterministic:
+            torch.backends.cudnn.benchmark = False
+            if not torch.are_deterministic_algorithms_enabled():
+                torch.use_deterministic_algorithms(True, warn_only=True)
 
     def discard_state(self) -> None:
         """Forget the state at an update that was not part of a step."""
@@ -80,6 +93,7 @@ class StepRecorder:
         self._state = self._model = None
         self._batch = {}
         self._passes.clear()
+        self._loaded_buffers.clear()
         self._steps += 1
         return values, bool(iterator_before) and (
             iterator != iterator_before or count < count_before
@@ -107,14 +121,28 @@ class StepRecorder:
         self.on_forward(module)
         if self._model is None and torch.is_grad_enabled() and _trained_weight(module) is not None:
             self._model = module
+            self._make_deterministic()
+            if not self._steps and _trained_weight(module).grad is None:  # after a dry run
+                self._loaded_buffers.clear()
+        for key, buffer in module._buffers.items() if self._model is not None else ():
+            if (id(module), key) not in self._loaded_buffers:
+                self._loaded_buffers[id(module), key] = record(ValueKind.LOADED_BUFFER, "", buffer)
+
+    def _signal(self, *_: Any) -> None:
+        """Send a planned SIGTERM in a step's first pass. The script's handler may raise."""
+        if torch.compiler.is_compiling() or self._trace.uses_sdk:
+            return
+        if self._passes or (self._model is not None and self._model.training):
+            self._trace.signal_if_planned(self._steps)
 
     def _after_forward(self, module: Any, arguments: Any, named: Any, *_: Any) -> None:
         if module is self._model and torch.is_grad_enabled():
             self._batch = {
-                name: RecordedValue(ValueKind.BATCH, "inputs", text)
+                name: recorded
                 for inputs in (arguments, named)
                 for name, value in leaves("the model's batch", inputs)
-                if isinstance(value, torch.Tensor) and (text := describe(value))
+                if isinstance(value, torch.Tensor)
+                and (recorded := record(ValueKind.BATCH, "inputs", value))
             }
 
     def _after_backward(self, outputs: Any = None, *_: Any) -> None:
@@ -180,7 +208,7 @@ class StepRecorder:
     def _read_state(self) -> None:
         if self._state is None:
             models = [] if self._last_model is None else [self._last_model]
-            self._state = read_state(self._updating, models)
+            self._state = read_state(self._updating, models, self._loaded_buffers)
 
     def _after_update(self, optimizer: Any, *_: Any) -> None:
         self._updating.pop()
@@ -191,6 +219,10 @@ class StepRecorder:
             self._updated.clear()
             values, is_new_pass = self.finish_step()
             trace.training_thread = (os.getpid(), threading.get_ident())
+            if trace.rank == 0:
+                trace.record_changed_files()
+            if callable(signal.getsignal(signal.SIGTERM)):
+                trace.record(TraceEvent("handler"))
             trace.record(TraceEvent("step", self._steps - 1, values, begins_epoch=is_new_pass))
             if self._steps >= trace.plan.steps:
                 trace.stop()
