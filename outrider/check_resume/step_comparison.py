@@ -199,7 +199,14 @@ class StepComparison:
         # A copy of the weights' shape may hold this step's gradients, with their noise.
         exact = _LOADED if self._is_wide else _LOADED - _COPIES
         exact |= {ValueKind.GENERATOR} if has_other_loss else set()
+        shared = [value for value in values if not value.is_one_sided and "#" in value.found]
+        texts = {text for value in shared for text in (value.expected, value.found)}
         for value in values:
+            # A checkpoint in a variable holds the live tensors under a second name.
+            is_alias = not texts.isdisjoint((value.expected, value.found))
+            is_alias |= value.expected == ABSENT and value.name.endswith("[..]")
+            if value.is_one_sided and is_alias and value.kind in (*_COPIES, ValueKind.TENSOR):
+                continue
             # A step in which the job is killed has no parts, and a first step has only one pass.
             is_of_pass = is_first and value.kind in (ValueKind.BATCH, ValueKind.LOSS)
             if value.is_one_sided and (is_of_pass or value.kind == ValueKind.PART):

@@ -199,7 +199,9 @@ def _search(groups: Iterable[list[_Found]], state: "_State") -> list[_Found]:
     """Return each object once, under the name with the fewest attributes in its first group."""
     found: dict[int, _Found] = {}
     for roots in groups:
-        queue = collections.deque((root, 0) for root in roots)
+        # A loaded checkpoint may hold an object that also has a variable of its own.
+        ordered = sorted(roots, key=lambda root: issubclass(type(root.value), _CONTAINERS))
+        queue = collections.deque((root, 0) for root in ordered)
         limit = len(found) + _OBJECTS_MAX
         while queue:
             member, depth = queue.popleft()
