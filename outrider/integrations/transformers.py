@@ -339,8 +339,11 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
             due = flow.on_epoch_end(args, state, due)
         if due.should_evaluate:
             self._run.loop.repeat_gap(lambda: self._evaluate_again(control, due))
-        elif due.should_log and hasattr(trainer, "_tr_loss"):
+            return
+        if due.should_log and hasattr(trainer, "_tr_loss"):
             totals.skip_log()
+        if due.should_log or due.should_save:  # neither runs again, and both add up this count
+            trainer.store_flos()
 
     def _evaluate_again(self, control: Any, due: Any) -> None:
         """Log, evaluate and save as the Trainer does after a step."""
