@@ -172,8 +172,11 @@ class Baseline:
         last = self.run.events("step")[-1]
         names = [name for name, value in last.values.items() if value.kind == ValueKind.PARAMETER]
         names = [name for name in names if (0, name) in self._distances]
-        spread = math.hypot(*(self.spread(0, last.step, name) for name in names))
-        return spread > _WIDE_SHARE * math.hypot(*(self._norms[0, name] for name in names))
+        # Not their sum: Adam moves a bias before a normalization by the noise alone.
+        wide = [
+            self.spread(0, last.step, name) > _WIDE_SHARE * self._norms[0, name] for name in names
+        ]
+        return 0 < len(wide) <= 2 * sum(wide)
 
     def grade(self, rank: int, step: int, value: ValuePair) -> Grade:
         """Hold a resumed job's value against the spread."""

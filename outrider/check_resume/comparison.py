@@ -83,10 +83,12 @@ def align(earlier: Sequence[CommandStart], resumed: CommandStart) -> CommandStar
         return count, step == newest, len(equal.get(step, ()))
 
     step = max({*history, newest} - {0}, key=likeness, default=0)
-    return _with_earlier_names(resumed.shifted(step), earlier[-1], step)
+    return _with_earlier_names(resumed.shifted(step), earlier, step)
 
 
-def _with_earlier_names(resumed: CommandStart, killed: CommandStart, step: int) -> CommandStart:
+def _with_earlier_names(
+    resumed: CommandStart, earlier: Sequence[CommandStart], step: int
+) -> CommandStart:
     """Rename what a resumed script reaches by another name first, such as its loaded checkpoint."""
 
     def renamed(event: TraceEvent, names: Mapping[str, str]) -> TraceEvent:
@@ -97,7 +99,8 @@ def _with_earlier_names(resumed: CommandStart, killed: CommandStart, step: int) 
 
     traces = dict(resumed.traces)
     for rank, trace in resumed.traces.items():
-        before, first = killed.steps(rank).get(step), resumed.steps(rank).get(step)
+        original = {name for event in earlier[0].events("step", rank) for name in event.values}
+        before, first = earlier[-1].steps(rank).get(step), resumed.steps(rank).get(step)
         values = pair_events(rank, before, first).values if before and first else ()
         missing: defaultdict[tuple[ValueKind, str], list[str]] = defaultdict(list)
         for value in values:
@@ -106,7 +109,7 @@ def _with_earlier_names(resumed: CommandStart, killed: CommandStart, step: int) 
         names = {
             value.name: missing[value.kind, value.found].pop(0)
             for value in values
-            if value.expected == ABSENT and missing[value.kind, value.found]
+            if value.name not in original and missing[value.kind, value.found]
         }
         traces[rank] = [renamed(event, names) for event in trace]
     return resumed._replace(traces=traces)

@@ -319,7 +319,8 @@ class StepComparison:
             return lost._replace(is_state=True)
         if is_gone or kind in (ValueKind.ATTRIBUTE, ValueKind.TENSOR):
             return lost._replace(doubt=_LATER)
-        return lost._replace(doubt=_HIDDEN) if self._is_wide else lost
+        is_hidden = self._is_wide and kind == ValueKind.VARIABLE
+        return lost._replace(doubt=_HIDDEN) if is_hidden else lost
 
 
 def in_order(
