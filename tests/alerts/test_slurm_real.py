@@ -530,8 +530,12 @@ async def test_a_job_that_is_queued_again_is_not_tied_to_the_nodes_of_its_last_r
         await until(lambda: shows("JobState=PENDING"))
         slurm.scontrol("update", f"JobId={job}", "StartTime=now")
         await until(lambda: shows("JobState=PENDING") and not shows("Reason=BeginTime"))
-        assert (await scheduler.job("j", str(job))).state == "pending"
+        found = await scheduler.job("j", str(job))
+        assert (found.state, found.is_pinned, shows("ReqNodeList=gpu2")) == ("pending", True, True)
+        assert await scheduler.running([f"j@{job}"]) == set()
+        assert await scheduler.unpin("j", str(job))
         await until(lambda: shows("JobState=RUNNING", "Restarts=2", "ReqNodeList=(null)"))
+        assert await scheduler.running([f"j@{job}"]) == {f"j@{job}"}
     finally:
         _cancel(slurm, job)
         if "DRAIN" in slurm.state("gpu2"):
