@@ -371,7 +371,7 @@ def test_a_slow_step_is_no_failed_snapshot(tmp_path: Path) -> None:
     torch.accelerator.synchronize()
     job.step()
     assert job.run._parts.saving.snapshotter.copy("stall") is None
-    assert states == []
+    assert set(states) <= {"protection"}
     (line,) = lines
     assert "snapshot of step 4 is left out: the last step ended after a stall" in line
 

@@ -210,7 +210,8 @@ def test_error_that_is_read_after_the_exit_is_added_to_its_incident() -> None:
 def test_printed_error_does_not_hide_the_kernels_report(t: float) -> None:
     xid = Signal(t=t, kind="xid", node="n2", gpu=1, value=95)
     incidents, actions = live(*sorted([*printed(ECC), EXIT, xid], key=lambda signal: signal.t))
-    assert "gpu" in [incident.culprit for incident in incidents] and ("quarantine" in actions)
+    assert "gpu" in [incident.culprit for incident in incidents]
+    assert {"drain", "restart"} <= actions  # no quarantine: the neighbour may finish
 
 
 @pytest.mark.parametrize("name", ["amdgpu_uncorrectable", "ascend_heartbeat_lost"])
@@ -221,7 +222,7 @@ def test_kernel_message_pages_until_a_rank_fails_on_its_node(name: str) -> None:
     (alone,), actions = live(reported)
     assert (alone.fault, alone.response, ("restart" in actions)) == (entry.fault, "page", False)
     (both,), actions = live(reported, EXIT)
-    assert (both.fault, both.culprit, ("quarantine" in actions)) == (entry.fault, "gpu", True)
+    assert (both.fault, both.culprit, {"drain", "restart"} <= actions) == (entry.fault, "gpu", True)
 
 
 @pytest.mark.parametrize(
