@@ -56,6 +56,11 @@ def training(folder, words, fault=None):
             if "prunes" in words:
                 run.phase("eval")
                 model[1].weight.data[0, epoch] = 0
+            if "damps" in words:
+                run.phase("eval")
+                optimizer.state[temperature]["exp_avg"].zero_()
+            if "resets" in words:
+                optimizer.state.clear()
             model(rows)
             scheduler.step()
             states = [stateful.state_dict() for stateful in objects]
@@ -97,6 +102,8 @@ def killed_and_resumed(folder, words, fault):
         ("unattached", 8),
         ("unattached random", "saved"),
         ("prunes random", 8),
+        ("damps random", 8),
+        ("resets random", 8),
         ("newer random", 8),
     ],
 )

@@ -57,6 +57,11 @@ def why_not_loaded(live: StateDict, saved: StateDict) -> str:
     return ""
 
 
+def has_tensors(tree: StateDict) -> bool:
+    """Return whether a part of a shard's tree holds any tensor."""
+    return bool(_tensors(tree))
+
+
 def _tensors(tree: StateDict) -> StateDict:
     """Return this rank's tensors and parts of tensors by their names in a shard."""
 

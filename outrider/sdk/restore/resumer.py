@@ -22,6 +22,7 @@ from outrider.sdk.restore.own_state import find_own_state
 from outrider.sdk.restore.reruns import Reruns
 from outrider.sdk.restore.resume_check import (
     LossCheck,
+    has_tensors,
     probe_output,
     why_not_loaded,
     why_other_output,
@@ -215,8 +216,8 @@ class Resumer:
     ) -> bool:
         """Return whether a state may replace the script's checkpoint of its step. Collective.
 
-        It may not if it is another run's, or if the script has changed the weights after the step:
-        its checkpoint then has the same optimizer state, and other parameters.
+        It may not if it is another run's, or if the script has changed weights or moments after the
+        step. Missing moments are completed, unless the script was seen to make such changes.
         """
         tree, facts, _ = contents
         is_comparable = "run" in facts and facts["slot"] == self._identity.slot
@@ -233,8 +234,12 @@ class Resumer:
                 }
                 for name, table in live["model"].items()
             }
-            lacks_moments = why_not_loaded({"optimizer": live["optimizer"]}, tree)
-            fits = bool(lacks_moments) or not why_not_loaded({"model": parameters}, tree)
+            moments = {"optimizer": live["optimizer"]}
+            if why_not_loaded(moments, tree):
+                is_changed = "run" in facts and facts["run"].get("changes_between_steps")
+                fits = not (is_changed or has_tensors(moments))
+            else:
+                fits = not why_not_loaded({"model": parameters}, tree)
         return on_all_ranks(fits, self._identity.world)
 
     def _log_statement(self, saved: SavedState, facts: ShardFacts, resume: RestoredLoop) -> None:
