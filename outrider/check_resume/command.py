@@ -298,7 +298,8 @@ class _Check:
         reason = f"the command ended without a step {where}"
         if start.status:
             reason = f"the command exited with status {start.status} without any fault"
-        if any("Permission denied" in line for line in start.output):
+        refusals = ("Permission denied", "readonly database")
+        if any(words in line for line in start.output for words in refusals):
             reason += f"; it may write only to {PLACEHOLDER}, --output and --allow-write"
         return reason
 

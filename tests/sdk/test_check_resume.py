@@ -213,6 +213,8 @@ NEWEST = "--resume={command} {checkpoint}"
         ("by-text", "--checkpoint=step_*", "differs", "although it had saved 12 steps"),
         ("native no-optimizer", "", "differs", "optimizer"),
         ("late-average", "", "differs", "average.weight is absent"),
+        ("on-module", "", "differs", "model.ema"),
+        ("on-parameter", "", "differs", "weight.ema"),
         ("flat", "", "differs", "flat is"),
         ("shuffled", "--accept=batches", "exact", ""),
         ("shuffled no-buffers", "--accept=batches", "differs", "running_mean"),

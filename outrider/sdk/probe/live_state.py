@@ -303,6 +303,13 @@ class _State:
             self._add(name, ValueKind.PARAMETER, owner, parameter)
             if parameter.is_leaf and parameter.grad is not None:
                 self._add(f"{name}.grad", ValueKind.GRADIENT, owner, parameter.grad)
+            for key, member in attributes_of(parameter).items():
+                if (
+                    type(member) is torch.Tensor
+                    and not key.startswith("_")
+                    and member.shape == parameter.shape
+                ):
+                    self._add(f"{name}.{key}", ValueKind.WEIGHT_COPY, owner, member)
 
     def add_optimizer(self, name: str, optimizer: Any) -> None:
         members = attributes_of(optimizer)
@@ -345,10 +352,11 @@ class _State:
             self.values[name] = RecordedValue(ValueKind.GENERATOR, name, describe(value) or "")
             return
         kind = _kind_of_attributes(value)
+        is_module = issubclass(type(value), torch.nn.Module)
         for key, member in _members(value).items():
             if key in _MODULE_ATTRIBUTES or (key in _BOOKKEEPING and kind != ValueKind.VARIABLE):
                 continue
-            if kind == ValueKind.VARIABLE:
+            if kind == ValueKind.VARIABLE or (is_module and self._is_weight_vector(member)):
                 self.add_variable(f"{name}.{key}", name, member)
             elif not self._add_weight_copies(f"{name}.{key}", name, member) and kind:
                 for label, length in _lengths(f"{name}.{key}", member):
@@ -404,6 +412,9 @@ class _State:
                 self.values.setdefault(label, recorded)
         if rest:
             self.values.setdefault(f"{name}[..]", record_together(kind, owner, rest))
+
+    def _is_weight_vector(self, value: Any) -> bool:
+        return type(value) is torch.Tensor and self._is_like_weights(value)
 
     def _is_like_weights(self, tensor: Any) -> bool:
         is_plain = tensor.is_floating_point() and not tensor.is_nested and tensor.grad_fn is None

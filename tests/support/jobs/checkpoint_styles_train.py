@@ -75,6 +75,10 @@ def train(folder, *words):
             average = copy.deepcopy(model[1])
         if "flat" in words:
             flat.lerp_(parameters_to_vector(model.parameters()).detach(), 0.1)
+        for word, holder in (("on-module", model), ("on-parameter", model[1].weight)):
+            if word in words:
+                weight = model[1].weight.detach()
+                holder.ema = getattr(holder, "ema", weight).lerp(weight, 0.1)
         if "note" in words:
             scheduler.step(loss.item())
         if "best" in words:
