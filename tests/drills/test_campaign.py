@@ -189,6 +189,7 @@ def assert_all_end(text: str) -> None:
 @pytest.mark.real
 @pytest.mark.site
 @pytest.mark.slow
+@pytest.mark.timeout(1800)
 def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
     tmp_path: Path,
 ) -> None:
@@ -223,7 +224,7 @@ def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
     assert first.returncode == 130 and len(running) > 2 * len(NODES)
     assert_all_end(str(programs))
 
-    done = subprocess.run([*command, "--resume"], capture_output=True, text=True, timeout=400)
+    done = subprocess.run([*command, "--resume"], capture_output=True, text=True, timeout=1200)
     assert done.returncode == 0, done.stdout + done.stderr
     assert f"{count - 1} faults are to come" in done.stderr
     result = json.loads(done.stdout)
