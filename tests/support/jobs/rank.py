@@ -76,7 +76,7 @@ def run_rank(command, setup, environment, options, pace, log):
     attaching.RunOptions = functools.partial(settings.RunOptions, limits=limits)
 
     def attach(**given):
-        def record_held(_):
+        def record_held(*_):
             held = list(framework.held_tensors(given["model"], given["optimizer"]))
             torch.save(
                 [(*entry[:2], entry[2].detach().clone()) for entry in held],
@@ -87,7 +87,7 @@ def run_rank(command, setup, environment, options, pace, log):
         if "STUCK" in environment:
             _hold_before_optimizer(run, *map(int, environment["STUCK"].split()))
         if "RECORD_HELD" in environment:
-            call_after(run, "restore", record_held)
+            call_after(run, "_restore", record_held)
         return run
 
     outrider.attach = (lambda **_: MagicMock(next_step=0)) if options is None else attach
