@@ -167,3 +167,14 @@ def test_a_job_whose_other_ranks_wait_is_down_if_a_fault_has_killed_one(cluster,
     send(cluster, "process_exit", "a", 1, rank=0)
     cluster.run(15)
     assert ("a@7" in cluster.council.state.outages) is has_fault
+
+
+def test_an_earlier_job_of_the_same_run_whose_exits_were_lost_is_no_neighbour(cluster):
+    for launch in ("6", "7"):
+        data = {"launch": launch, "attempt": 1}
+        cluster.signal("job", job="a", value=1, data=data | {"slots": [["n1", 0]]})
+        cluster.run(1)
+        cluster.signal("step", job="a", rank=0, value=5, data=data)
+        cluster.run(1)
+    lose_gpu(cluster, 2)
+    assert "restart a@7" in orders(cluster)

@@ -17,7 +17,8 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     is_named = gpu.gpu is not None or gpu.pci or gpu.uuid
     if vote.culprit != "gpu" or not is_named or gpu.node not in cluster.row:
         return vote
-    jobs = cluster.jobs_on(str(gpu.node))
+    listed = cluster.jobs_on(str(gpu.node))
+    jobs = [state for state in listed if not any(_follows(other, state) for other in listed)]
     uses = [(state, _uses(state, gpu, cluster)) for state in jobs]
     unknown = [state for state, is_used in uses if is_used is None and len(jobs) > 1]
     spared = unknown + [state for state, is_used in uses if is_used is False]
@@ -29,6 +30,11 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
         reason += f"; check whether {names} can still work: it is not known which GPUs they use"
     details = replace(vote.details, bystanders=sorted(state.key for state in spared))
     return replace(vote, reason=reason, details=details)
+
+
+def _follows(new: JobState, old: JobState) -> bool:
+    """Return whether a job has taken over the steps of its run. The old one's exits may be lost."""
+    return new.run == old.run and old.reported and old.progress_t < new.began_t <= new.progress_t
 
 
 def _uses(state: JobState, gpu: Subject, cluster: ClusterState) -> bool | None:
