@@ -178,3 +178,16 @@ def test_an_earlier_job_of_the_same_run_whose_exits_were_lost_is_no_neighbour(cl
         cluster.run(1)
     lose_gpu(cluster, 2)
     assert "restart a@7" in orders(cluster)
+
+
+def test_a_sibling_that_pauses_on_another_gpu_is_left_alone(cluster):
+    for launch, gpu in (("6", 1), ("7", 2)):
+        data = {"launch": launch, "attempt": 1}
+        cluster.signal("job", job="a", value=1, data=data | {"slots": [["n1", 0]]})
+        uuids = {"uuids": [[0, f"GPU-n1-{gpu}"]]}
+        cluster.signal("rank_gpus", job="a", node="n1", data=data | uuids)
+        cluster.run(1)
+        cluster.signal("step", job="a", rank=0, value=5, data=data)
+        cluster.run(1)
+    lose_gpu(cluster, 2)
+    assert {order for order in orders(cluster) if "restart" in order} == {"restart a@7"}

@@ -19,9 +19,9 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
         return vote
     listed = cluster.jobs_on(str(gpu.node))
     jobs = [state for state in listed if not any(_follows(other, state) for other in listed)]
-    uses = [(state, _uses(state, gpu, cluster)) for state in jobs]
-    unknown = [state for state, is_used in uses if is_used is None and len(jobs) > 1]
-    spared = unknown + [state for state, is_used in uses if is_used is False]
+    uses = {state.key: _uses(state, gpu, cluster) for state in listed}
+    unknown = [state for state in jobs if uses[state.key] is None and len(jobs) > 1]
+    spared = unknown + [state for state in listed if uses[state.key] is False]
     if not spared:
         return vote
     reason = vote.reason
