@@ -830,6 +830,7 @@ class JobPayload(Payload):
         user: number of the user that it runs as; the agent has it from the kernel.
         nodes_min: with how few nodes its launchers can continue; 0: it needs all.
         requests_nodes: its launchers ask the scheduler for a node in place of one that they lose.
+        fast_start: the attempt uses standbys or received caches on the reporting node.
     """
 
     slots: tuple[tuple[str, int], ...] | None = None
@@ -846,6 +847,7 @@ class JobPayload(Payload):
     owner: JobOwner | None = None
     nodes_min: int = 0
     requests_nodes: bool = False
+    fast_start: bool = False
 
 
 class RankErrorPayload(Payload):

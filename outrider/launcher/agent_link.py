@@ -64,6 +64,7 @@ class AgentLink:
         is_broken: the site has found this node broken, whether or not it acts.
         released_fence: of the last order that has returned it to service; 0: there was none.
         former_rank: the first one that the job had here, if the agent still keeps its copies.
+        is_fast_start: the attempt that is described uses standbys or received caches here.
         timeouts: those of the site for this job; None: no agent has named them.
     """
 
@@ -85,6 +86,7 @@ class AgentLink:
         self._batch_host = batch_host
         self.on_broken: Callable[[], None] = lambda: None
         self.site_acts = False
+        self.is_fast_start = False
         self.is_out_of_service = False
         self.is_quarantined = False
         self.released_fence = 0
@@ -138,6 +140,7 @@ class AgentLink:
             is_short=self._answer.parts,
             nodes_min=self._nodes_min,
             requests_nodes=self._requests_nodes,
+            fast_start=self.is_fast_start,
         )
 
     def report_exit(
@@ -254,6 +257,7 @@ def description_line(
     is_short: bool,
     nodes_min: int = 0,
     requests_nodes: bool = False,
+    fast_start: bool = False,
 ) -> bytes:
     """Return the line that describes an attempt: the place of every rank that `start` names.
 
@@ -274,6 +278,7 @@ def description_line(
         # In parts too: a witness may complete the job's description from any of them.
         nodes_min=nodes_min,
         requests_nodes=requests_nodes,
+        fast_start=fast_start or msgspec.UNSET,
     )
     nodes = list(zip(start.slots, start.ranks, strict=True))
     owner = JobOwner(**own_owner())

@@ -208,8 +208,9 @@ class Coordinator:
         self._failure_before: Failure | None = None
         #: The last attempt that has used standbys or received caches on any node.
         self._fast_attempt = 0
-        #: The first failure of the last attempt, if a rank was starting or its standby did not fit.
-        self._failed_start: RankExit | None = None
+        #: The last attempt that failed or hung in its start, and the module that did not fit then.
+        self._failed_start = -1
+        self._unfit = ""
         self._record = FailureRecord()
         self._downtime = DowntimeClock()
         self._wait_seconds = plan.wait_seconds
@@ -398,9 +399,9 @@ class Coordinator:
             discarded_attempt=layout.discarded_attempt,
             downtime=self._downtime.until(now),
             is_cold=self._has_fast_start_failed,
-            unfit=self._failed_start.unfit if self._failed_start else "",
+            unfit=self._unfit,
         )
-        self._failed_start = None
+        self._failed_start = -1
         self._downtime = DowntimeClock()
         deputies = set(self._members()[:DEPUTIES])
         for name, part in zip(layout.slots, start_parts(start), strict=True):
@@ -481,13 +482,16 @@ class Coordinator:
         text = f"rank {rank} on {name} ended with {how}"
         code = 128 - exit_.code if exit_.code < 0 else exit_.code
         if self._failure is None and (exit_.is_starting or exit_.unfit):
-            self._failed_start = exit_
+            self._failed_start = exit_.attempt
+            self._unfit = exit_.unfit
         self._fail(text, code, now, rank=rank, node=name, trained=exit_.trained, error=exit_.error)
 
     def _on_ended(self, name: str, message: Ended, now: float) -> None:
         node = self.nodes[name]
         if message.idle_seconds is not None and message.attempt == self.layout.attempt:
             self._downtime.on_last_step(now - message.idle_seconds)
+        if message.is_starting and self._stop_cause is None and self.phase is Phase.STOPPING:
+            self._failed_start = message.attempt
         if message.attempt >= node.running:
             node.running = 0
             self._stuck.discard(name)
@@ -666,7 +670,7 @@ class Coordinator:
 
     @property
     def _has_fast_start_failed(self) -> bool:
-        return self._failed_start is not None and self._failed_start.attempt == self._fast_attempt
+        return self._failed_start == self._fast_attempt
 
     def _spend_restart(self, failure: Failure, now: float) -> str:
         """Count a restart after a failure, or return why there is none."""

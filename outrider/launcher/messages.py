@@ -101,12 +101,16 @@ class RankExit(_Message, tag="exit", frozen=True, kw_only=True):
 
 
 class Ended(_Message, tag="ended", frozen=True, kw_only=True):
-    """All ranks of an attempt are gone on this node. `idle_seconds`: since their last step."""
+    """All ranks of an attempt are gone on this node.
+
+    `idle_seconds`: since their last step. `is_starting`: their first one was still to come.
+    """
 
     attempt: int
     master_port: int
     checkpoints: Checkpoints | None = None
     idle_seconds: float | None = None
+    is_starting: bool = False
 
 
 class Ping(_Message, tag="ping", frozen=True, kw_only=True):

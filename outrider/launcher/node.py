@@ -385,8 +385,6 @@ class Launcher:
             self._standbys.unfit.add(start.unfit)
         if start.is_cold:
             self._standbys.discard()
-        # The attempt before may also have hung in its start.
-        if start.is_cold or 0 < self._fast_attempt == start.attempt - 1:
             self._supervisor.send(remove=self._receiver.untried[::-1])
             self._receiver.untried.clear()
 
@@ -395,7 +393,7 @@ class Launcher:
         start_ns = time.monotonic_ns()
         self._stop_receiving()
         self._drop_failed_fast_paths(start)
-        is_fast = bool(self._receiver.untried)
+        is_fast = bool(start.restarts and (self._standbys or self._receiver.untried))
         self._start = start
         self._attempt = start.attempt
         self._stopping = False
@@ -408,6 +406,7 @@ class Launcher:
         self._standbys.is_quiet = first > 0
         self._ranks = {}
         if self._agent is not None:
+            self._agent.is_fast_start = is_fast
             self._agent.describe(options.plan.job, start)
         timeouts = self._site_timeouts(start) if first == 0 and not start.restarts else None
         if timeouts is not None:
@@ -444,8 +443,8 @@ class Launcher:
                 report=self._memory.report_path(local_rank),
                 records=options.preload is None,
             )
-            is_fast |= self._standbys.start(local_rank, rank_start)
-        if is_fast and start.restarts:
+            self._standbys.start(local_rank, rank_start)
+        if is_fast:
             self._fast_attempt = start.attempt
             self._link.send(self._make_ping())
         self._observer = None
@@ -562,12 +561,14 @@ class Launcher:
         if self._stopping and not running and self._start is not None:
             attempt = self._start.attempt
             self._start = None
+            idle_seconds = self._idle_seconds()
             self._link.send(
                 Ended(
                     attempt=attempt,
                     master_port=_free_port(),
                     checkpoints=self._checkpoints(),
-                    idle_seconds=self._idle_seconds(),
+                    idle_seconds=idle_seconds,
+                    is_starting=self._expects_steps and idle_seconds is None,
                 )
             )
 

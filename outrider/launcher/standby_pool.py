@@ -91,15 +91,18 @@ class StandbyPool:
             )
             self._send(prepare=asdict(self._standbys[local_rank]))
 
-    def start(self, local_rank: int, start: RankStart) -> bool:
-        """Start a rank; return whether it has a standby."""
+    def __len__(self) -> int:
+        return len(self._standbys)
+
+    def start(self, local_rank: int, start: RankStart) -> None:
+        """Start a rank, in its standby if it has one."""
         self._send(start=asdict(start), cold=asdict(self._cold(local_rank)))
         if local_rank not in self._environments:  # with a slot, more variables are known
             self._usable = dict(self.records)
         self._environments[local_rank] = start.environment
         self._is_prepared = False
         self._sizes.clear()
-        return self._standbys.pop(local_rank, None) is not None
+        self._standbys.pop(local_rank, None)
 
     def discard(self) -> None:
         """End all standbys."""

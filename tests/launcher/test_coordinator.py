@@ -447,6 +447,18 @@ def test_cancelled_job_is_not_restarted() -> None:
     assert job.coordinator.exit_code == 143
 
 
+@pytest.mark.parametrize("is_fast", [False, True])
+@pytest.mark.parametrize("is_starting", [False, True])
+def test_a_fast_start_that_hangs_is_followed_by_a_cold_one(is_fast, is_starting) -> None:
+    job = SimulatedJob()
+    job.send("n0", Ping(fast_attempt=int(is_fast)))
+    job.launchers["n1"].stuck = True
+    job.send("n0", RestartOrder(attempt=1, fence=8))
+    job.launchers["n1"].attempt = 0
+    job.send("n1", Ended(attempt=1, master_port=1, is_starting=is_starting))
+    assert {node.starts[1].is_cold for node in job.launchers.values()} == {is_fast and is_starting}
+
+
 def test_the_ranks_are_stopped_soon_when_one_launcher_leaves() -> None:
     """No order comes for an evicted pod, whose shard is of no use without those of the others."""
     job = SimulatedJob(nodes=2, spares=1)

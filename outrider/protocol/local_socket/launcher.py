@@ -102,6 +102,7 @@ class JobDescription(msgspec.Struct, kw_only=True):
     owner: JobOwner | msgspec.UnsetType = msgspec.UNSET
     nodes_min: _Count | msgspec.UnsetType = msgspec.UNSET
     requests_nodes: bool | msgspec.UnsetType = msgspec.UNSET
+    fast_start: bool | msgspec.UnsetType = msgspec.UNSET
     fence: _Fence = 0
 
     def __post_init__(self) -> None:
