@@ -10,15 +10,15 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.in_process import outrider
+from support.launchers import SECONDS
+from support.time_limits import patient
 
 from drills.harness.emulated_node import EmulatedNode
 from drills.harness.ports import free_port
 from outrider.check_nodes.link_inventory import active_rates_gbps
 from outrider.check_nodes.ports import encode_ports
 from outrider.cli.shell import main
-from tests.support.in_process import outrider
-from tests.support.launchers import SECONDS
-from tests.support.time_limits import patient
 
 ANY_SPEED = ["--min-gpu-speed=0", "--min-link-speed=0", "--timeout=3600", "--join-timeout=3600"]
 FEWEST_RUNS = {"outrider.check_nodes.workloads:MEASURE_SECONDS": 0}

@@ -5,12 +5,12 @@ import subprocess
 import sys
 
 import pytest
+from support.time_limits import NO_AGENT, patient
 
 from drills.harness.ports import free_ports
 from outrider.launcher.command import make_options, run
 from outrider.launcher.launch_plan import spare_script
 from outrider.launcher.preflight import PORT_OFFSET, check_arguments
-from tests.support.time_limits import NO_AGENT, patient
 
 CHECK = "--cpu --min-gpu-speed=0 --min-link-speed=0 --timeout=3600 --join-timeout=3600"
 #: Makes every process of a node multiply wrongly.

@@ -7,11 +7,12 @@ import sys
 import urllib.request
 from pathlib import Path
 
+from support.time_limits import patient
+
 from drills.harness.emulated_node import EmulatedNode
 from drills.harness.ports import free_port
 from outrider.config.security import SecuritySection, write_secret
 from testbed.fake_witness import FakeWitness
-from tests.support.time_limits import patient
 
 
 class Site:

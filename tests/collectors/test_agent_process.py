@@ -17,6 +17,8 @@ from pathlib import Path
 
 import pytest
 from agent_site import Site
+from support.launchers import RUN, SECONDS, until
+from support.time_limits import patient
 
 from collectors.agent.uplink.spool import read_segment
 from drills.harness.emulated_node import EmulatedNode
@@ -25,8 +27,6 @@ from outrider.launcher.agent_link import AgentLink, report_preflight
 from outrider.protocol import area, progress_page
 from outrider.restart_phases import RestartPhases
 from testbed.fake_witness import AgentClient
-from tests.support.launchers import RUN, SECONDS, until
-from tests.support.time_limits import patient
 
 pytestmark = pytest.mark.real
 

@@ -4,12 +4,12 @@ import shutil
 from pathlib import Path
 
 import pytest
+from support.launchers import SECONDS
+from support.time_limits import patient
 
 from detectors.operators.doctor import run_burn_in
 from drills.harness.emulated_node import EmulatedNode
 from outrider.config.site import read_config
-from tests.support.launchers import SECONDS
-from tests.support.time_limits import patient
 
 pytestmark = [
     pytest.mark.real,

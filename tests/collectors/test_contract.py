@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 from fake_ras import FakeRas
+from support.launchers import SECONDS, until
 
 from collectors import ras
 from collectors.agent.supervisor import CHECK_SECONDS
@@ -38,7 +39,6 @@ from drills.harness.emulated_node import EmulatedNode
 from outrider.config.collectors import CollectorsSection, LogEntry, MountEntry
 from outrider.metrics import METRICS
 from outrider.signals import KINDS, Signal
-from tests.support.launchers import SECONDS, until
 
 pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler")
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from agent_site import Site
+from support.launchers import SECONDS, until
 
 from drills.harness.emulated_node import EmulatedNode
-from tests.support.launchers import SECONDS, until
 
 pytestmark = [
     pytest.mark.real,

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from support.launchers import RUN, plain_environment, until
 
 from collectors.processes import DISCOVERY_SECONDS, Processes
 from collectors.runtime.pidfd import process_state
@@ -17,7 +18,6 @@ from collectors.runtime.process_tree import ProcessInfo, ProcessTree
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
 from outrider.config.collectors import CollectorsSection
 from outrider.signals import Signal
-from tests.support.launchers import RUN, plain_environment, until
 
 TASK = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "2"}
 COPIED = TASK | {"RANK": "0", "WORLD_SIZE": "2"}

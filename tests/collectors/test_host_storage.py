@@ -6,13 +6,13 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from support.launchers import until
 
 from collectors import storage as storage_module
 from collectors.host import Host, parse_field, parse_memory, parse_pressure
 from collectors.runtime.types import CallTracker, CollectorContext, NotSupported, Outcome, Readings
 from collectors.storage import Storage
 from outrider.config.collectors import CollectorsSection, MountEntry
-from tests.support.launchers import until
 
 # Formats: Documentation/accounting/psi.rst and filesystems/proc.rst of the kernel.
 PRESSURE = (

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.launchers import SECONDS
+from support.time_limits import patient
 
 from collectors.processes import Processes, ProcessInfo, identify_rank, pod_uid, select_ranks
 from collectors.runtime.types import CallTracker, CollectorContext, LocalRank, RankUpdate, Readings
@@ -23,8 +25,6 @@ from outrider.rank_environment import (
     world_of,
 )
 from outrider.signals import Signal
-from tests.support.launchers import SECONDS
-from tests.support.time_limits import patient
 
 ELASTIC = {
     "RANK": "2",

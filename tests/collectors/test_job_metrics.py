@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 from agent_site import Site
+from support.launchers import until
 
 from collectors.agent.jobs.job_metrics import ENDED_SECONDS, JOBS_MAX, JobMetrics
 from outrider.protocol import progress_page
 from outrider.signals import Signal
 from testbed.fake_witness import AgentClient
-from tests.support.launchers import until
 
 
 class Bench:

@@ -16,12 +16,12 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from support.launchers import SECONDS
 
 from collectors.kmsg import Kmsg
 from collectors.runtime.types import CallTracker, CollectorContext, CollectorError, Readings
 from outrider.config.collectors import CollectorsSection
 from outrider.signals import Signal
-from tests.support.launchers import SECONDS
 
 JOURNALD = Path("/lib/systemd/systemd-journald")
 START = """

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+from support.wrapped_logs import AROUND_LINES
 
 from collectors import logs as logs_module
 from collectors.logs import Logs, PathPattern, parse_json_step
@@ -19,7 +20,6 @@ from outrider.catalogue.message_book import MessageEntry
 from outrider.config.catalogue import CatalogueSection
 from outrider.config.collectors import CollectorsSection, LogEntry
 from outrider.signals import Signal
-from tests.support.wrapped_logs import AROUND_LINES
 
 # Shapes of PyTorch's watchdog and of NCCL's IB transport (proxy and net_ib warnings).
 WATCHDOG = (

@@ -7,12 +7,12 @@ import threading
 from collections.abc import Iterator
 
 import pytest
+from support.time_limits import NEVER_SECONDS
 
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.metrics import MetricsExposition
 from collectors.agent.base.metrics_server import SCRAPES_MAX, MetricsServer
 from outrider.system.clock import ManualClock
-from tests.support.time_limits import NEVER_SECONDS
 
 REQUEST = b"GET /metrics HTTP/1.0\r\nAuthorization: Bearer token\r\n\r\n"
 

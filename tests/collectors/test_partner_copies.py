@@ -14,6 +14,8 @@ from urllib.parse import parse_qs, urlsplit
 
 import msgspec
 import pytest
+from support.launchers import SECONDS
+from support.time_limits import NEVER_SECONDS
 
 from collectors.agent.base.slots import ConnectedRank, NodeSlots
 from collectors.agent.copies import partner_sender, partner_store
@@ -37,8 +39,6 @@ from outrider.protocol.copy_wire import (
 )
 from outrider.protocol.credentials import issue_credential
 from outrider.snapshots.digest import digest
-from tests.support.launchers import SECONDS
-from tests.support.time_limits import NEVER_SECONDS
 
 KEY = b"k" * 16
 

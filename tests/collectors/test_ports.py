@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.launchers import until
 
 from collectors.ports import Ports, _is_of_link, parse_ib_state, parse_links
 from collectors.runtime.ethtool import read_statistics
@@ -18,7 +19,6 @@ from detectors.core.witness.engine import Engine
 from outrider.config.collectors import CollectorsSection
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Node
-from tests.support.launchers import until
 
 
 class Tree:

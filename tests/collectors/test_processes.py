@@ -11,6 +11,7 @@ from pathlib import Path
 from unittest.mock import Mock, patch
 
 import pytest
+from support.launchers import plain_environment, until
 
 from collectors.processes import (
     Processes,
@@ -34,7 +35,6 @@ from collectors.runtime.types import (
 )
 from outrider.config.collectors import CollectorsSection
 from outrider.signals import Signal
-from tests.support.launchers import plain_environment, until
 
 TORCHRUN = {
     "RANK": "5",

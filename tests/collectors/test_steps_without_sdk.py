@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 import pytest
 from agent_site import Site
+from support.launchers import RUN, SECONDS, only_framework, until
+from support.time_limits import patient
 
 from outrider.signals import Signal
-from tests.support.launchers import RUN, SECONDS, only_framework, until
-from tests.support.time_limits import patient
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from support.launchers import SECONDS
 
 from collectors.agent.uplink.spool import Spool
 from collectors.agent.uplink.transport import WitnessLink
@@ -12,7 +13,6 @@ from outrider.config.witness import Member
 from outrider.protocol.wire import Order
 from outrider.signals import Signal, decode_batch
 from testbed.fake_witness import FakeWitness
-from tests.support.launchers import SECONDS
 
 pytestmark = pytest.mark.real
 

@@ -1,6 +1,6 @@
 """A real cluster with Prometheus: emulated nodes, real agents and witnesses, a job, a fault.
 
-Three nodes with GPUs, ports, kernel log and dcgm-exporter from `tests.support`, read by real
+Three nodes with GPUs, ports, kernel log and dcgm-exporter from `drills.harness`, read by real
 agents; three witnesses; the deliverer; a job with two ranks. A GPU of one node falls off the bus,
 the spare takes over its slot, and more faults are emulated on the node that was taken out.
 A second job has a NaN loss. Prometheus scrapes everything once a second.

@@ -12,8 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
-
-from tests.support.launchers import plain_environment
+from support.launchers import plain_environment
 
 pytestmark = [
     pytest.mark.real,

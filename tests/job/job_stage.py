@@ -14,10 +14,11 @@ import time
 from pathlib import Path
 from typing import Any
 
+from support.launchers import SECONDS, plain_environment, until
+from support.time_limits import NEVER_SECONDS, patient
+
 from drills.harness.ports import free_port
 from outrider.system.linux import die_with_parent
-from tests.support.launchers import SECONDS, plain_environment, until
-from tests.support.time_limits import NEVER_SECONDS, patient
 
 WORLD = 4
 STEPS = 24
@@ -34,13 +35,12 @@ class Stage:
     """Client of the parent process."""
 
     def __init__(self) -> None:
-        repository = Path(__file__).parent.parent.parent
         self._parent = subprocess.Popen(
-            [sys.executable, "-m", "tests.job.job_stage"],
+            [sys.executable, "-m", "job.job_stage"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            cwd=repository,
+            cwd=Path(__file__).parents[1],
             env=plain_environment() | patient(AWAITS_ORDERS),
             bufsize=1,
         )

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from support.launchers import until
 from torch import nn
 
 import outrider
 from outrider.sdk.settings import Limits, RunOptions
-from tests.support.launchers import until
 
 STEPS = 20
 WIDTH = 32

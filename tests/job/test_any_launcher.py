@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.time_limits import PATIENT_DETECTION, patient
 
 from drills.harness.ports import free_port
 from drills.harness.processes import send_signal
 from drills.harness.settings import free_members, make_secrets, watch_settings
 from drills.harness.site_processes import SiteProcesses
-from tests.support.time_limits import PATIENT_DETECTION, patient
 
 pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 WORLD = 4

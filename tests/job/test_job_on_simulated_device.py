@@ -7,12 +7,12 @@ import sys
 
 import pytest
 from job_stage import WORLD
+from support.launchers import until
+from support.time_limits import patient
 
 from drills.job.control import ScriptFault, order
 from drills.job.parallel import KINDS
 from outrider.snapshots import raise_fence
-from tests.support.launchers import until
-from tests.support.time_limits import patient
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.xdist_group("stage")]
 

@@ -9,9 +9,9 @@ from job_stage import WORLD
 sys.path.insert(0, str(Path(__file__).parent.parent / "collectors"))
 
 from agent_site import Site
+from support.launchers import SECONDS, until
 
 from outrider.snapshots.restore import usable_sets
-from tests.support.launchers import SECONDS, until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.xdist_group("stage")]
 

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.in_process import outrider
+from support.time_limits import PATIENT_DETECTION, patient
 
 from drills.harness.ports import free_port
 from drills.harness.settings import free_members, watch_settings
 from drills.harness.site_processes import SiteProcesses
-from tests.support.in_process import outrider
-from tests.support.time_limits import PATIENT_DETECTION, patient
 
 pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 #: The loss is finite until the file BAD exists. Then a batch is NaN, and from that step on the

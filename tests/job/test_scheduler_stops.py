@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 from job_stage import state_of
+from support.launchers import until
 
 from outrider.snapshots.restore import newest_step
-from tests.support.launchers import until
 
 pytestmark = [pytest.mark.real, pytest.mark.xdist_group("stage")]
 

@@ -6,11 +6,11 @@ import signal
 
 import pytest
 from job_stage import WORLD
+from support.launchers import SECONDS, until
 
 from outrider.sdk.save.lost_rank import LostRank, write_lost_rank
 from outrider.snapshots import raise_fence
 from outrider.snapshots.holders import read_holders
-from tests.support.launchers import SECONDS, until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.xdist_group("stage")]
 

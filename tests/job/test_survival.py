@@ -6,11 +6,11 @@ import signal
 
 import pytest
 from job_stage import BATCH, STEPS, WORLD
+from support.launchers import until
 
 from outrider.snapshots import raise_fence
 from outrider.snapshots.holders import read_holders
 from outrider.snapshots.restore import newest_step
-from tests.support.launchers import until
 
 pytestmark = [pytest.mark.real, pytest.mark.xdist_group("stage")]
 

@@ -6,9 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-
-from tests.support.launchers import RUN, Start, plain_environment
-from tests.support.time_limits import NO_AGENT, patient
+from support.launchers import RUN, Start, plain_environment
+from support.time_limits import NO_AGENT, patient
 
 
 @pytest.fixture

@@ -8,11 +8,11 @@ import time
 from pathlib import Path
 
 import pytest
+from support.launchers import SECONDS
+from support.time_limits import patient
 
 from drills.harness.ports import free_port
 from drills.harness.slurm import SlurmCluster
-from tests.support.launchers import SECONDS
-from tests.support.time_limits import patient
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

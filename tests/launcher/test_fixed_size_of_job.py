@@ -1,10 +1,10 @@
 """`--nnodes MIN:MAX` follows the size that a job's saved state needs."""
 
 import pytest
+from support.launchers import end
 
 from drills.harness.ports import free_port
 from outrider.snapshots.fixed_size import FixedSize, write_fixed_size
-from tests.support.launchers import end
 
 pytestmark = pytest.mark.real
 

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 import torch
 from support import forked_attempts
+from support.launchers import Start, end
 
 import outrider
 from outrider.launcher.rank_memory import STALLED_SECONDS
 from outrider.snapshots import raise_fence
 from outrider.snapshots.restore import newest_step
-from tests.support.launchers import Start, end
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.launchers import RUN, SECONDS, end, is_open, plain_environment, until
+from support.time_limits import NO_AGENT, patient
 
 from drills.harness.ports import free_port
 from outrider.config.security import write_secret
 from tests.collectors.agent_site import Site
-from tests.support.launchers import RUN, SECONDS, end, is_open, plain_environment, until
-from tests.support.time_limits import NO_AGENT, patient
 
 pytestmark = pytest.mark.real
 

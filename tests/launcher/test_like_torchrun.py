@@ -8,9 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-
-from tests.support.launchers import RUN, SECONDS, Start, end, plain_environment
-from tests.support.time_limits import patient
+from support.launchers import RUN, SECONDS, Start, end, plain_environment
+from support.time_limits import patient
 
 INTERACTIVE = """
 import os, signal, time

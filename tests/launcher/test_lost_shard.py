@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
+from support.launchers import Start, end
 
 from outrider.launcher.messages import RankExit, Stop
 from outrider.launcher.rank_memory import RankMemory
@@ -11,7 +12,6 @@ from outrider.protocol import launcher_notes
 from outrider.snapshots.restore import newest_step
 from tests.launcher.test_coordinator import SimulatedJob
 from tests.launcher.test_rank_memory import FIRST
-from tests.support.launchers import Start, end
 
 #: Every limit is an hour, so a job that waits for one does not end within the test's time.
 SCRIPT = """

@@ -3,11 +3,11 @@
 from pathlib import Path
 
 import pytest
+from support.launchers import Start, end
 
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.messages import Checkpoints, Ping, RestartOrder
 from tests.launcher.test_coordinator import SimulatedJob
-from tests.support.launchers import Start, end
 
 SAVES = "open('ckpt.txt', 'w').write('9')"
 LOADS_AND_REMOVES = "if os.path.exists('ckpt.txt'): open('ckpt.txt').read(); os.remove('ckpt.txt')"

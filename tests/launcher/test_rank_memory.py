@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
+from support.launchers import SECONDS, Start, end, read_until
 
 from outrider.launcher import messages
 from outrider.launcher.coordinator import KILL_SECONDS, WRITING_SECONDS_MAX
@@ -15,7 +16,6 @@ from outrider.launcher.messages import Ended, Ping, RestartOrder
 from outrider.launcher.rank_memory import RankMemory
 from outrider.protocol.launcher_notes import COPIES_VARIABLE
 from tests.launcher.test_coordinator import SimulatedJob
-from tests.support.launchers import SECONDS, Start, end, read_until
 
 FIRST = messages.Start(
     launch="l",

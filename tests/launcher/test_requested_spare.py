@@ -3,13 +3,14 @@
 import asyncio
 from dataclasses import replace
 
+from support.launchers import SECONDS
+
 from outrider.launcher import coordinator_link
 from outrider.launcher.coordinator import NO_NODE, JobPlan
 from outrider.launcher.coordinator_link import CoordinatorLink
 from outrider.launcher.job_secrets import NONE
 from outrider.launcher.launch_plan import LaunchOptions, spare_script
 from outrider.launcher.messages import Finish, Join, LauncherMember, Layout, Ping, encode
-from tests.support.launchers import SECONDS
 
 OPTIONS = LaunchOptions(
     plan=JobPlan(job="llm", nodes_min=2, nodes_max=2),

@@ -4,9 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
-
-from tests.support.launchers import Start, end
-from tests.support.time_limits import NEVER_SECONDS
+from support.launchers import Start, end
+from support.time_limits import NEVER_SECONDS
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

@@ -10,11 +10,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-
-from drills.harness.ports import free_port
-from outrider.cli.shell import main
-from outrider.launcher.coordinator_link import SILENT_SECONDS
-from tests.support.launchers import (
+from support.launchers import (
     SECONDS,
     Start,
     end,
@@ -23,7 +19,11 @@ from tests.support.launchers import (
     read_until,
     until,
 )
-from tests.support.time_limits import NEVER_SECONDS, patient
+from support.time_limits import NEVER_SECONDS, patient
+
+from drills.harness.ports import free_port
+from outrider.cli.shell import main
+from outrider.launcher.coordinator_link import SILENT_SECONDS
 
 pytestmark = pytest.mark.real
 

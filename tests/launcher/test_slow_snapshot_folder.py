@@ -5,11 +5,11 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from support.launchers import SECONDS
 
 from outrider.launcher import coordinator_link, node, supervisor_link
 from outrider.launcher.coordinator import JobPlan
 from outrider.launcher.launch_plan import LaunchOptions
-from tests.support.launchers import SECONDS
 
 
 @pytest.mark.real

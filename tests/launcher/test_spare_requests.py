@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from support.launchers import SECONDS, Start
 
 from drills.harness.ports import free_port
 from outrider.launcher import spare_requests
@@ -15,7 +16,6 @@ from outrider.launcher.coordinator import MISSING_SECONDS
 from outrider.launcher.messages import RestartOrder
 from outrider.launcher.spare_requests import SpareRequests
 from tests.launcher.test_coordinator import SimulatedJob, SimulatedLauncher
-from tests.support.launchers import SECONDS, Start
 
 
 class Queue:

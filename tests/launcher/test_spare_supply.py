@@ -9,12 +9,12 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from support.launchers import Start, end, is_open, read_until, until
 
 from drills.harness.ports import free_port
 from outrider.launcher import compile_caches, spare_supply
 from outrider.launcher.messages import Fetch, encode
 from tests.launcher.test_standbys import HEAD, PREPARED, install
-from tests.support.launchers import Start, end, is_open, read_until, until
 
 #: Stands in for a rank that has compiled: it reports its cache, and a step.
 SCRIPT = f"""{HEAD}

@@ -10,11 +10,11 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from support.launchers import Start, end, read_until
 
 from outrider.launcher.imports.namespaces import Replacement
 from outrider.launcher.imports.preloaded import LoadedStep, PreloadedImports, PreloadedModules
 from outrider.launcher.imports.record import ImportRecord, ImportStep
-from tests.support.launchers import Start, end, read_until
 
 HEAD = """
 import os, sys

@@ -5,9 +5,9 @@ import signal
 import sys
 
 import pytest
+from support.launchers import Start, end, is_open, until
 
 from drills.harness.ports import free_port
-from tests.support.launchers import Start, end, is_open, until
 
 pytestmark = pytest.mark.real
 

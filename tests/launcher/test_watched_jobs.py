@@ -5,8 +5,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-
-from tests.support.launchers import RUN, Start, end, read_until, until
+from support.launchers import RUN, Start, end, read_until, until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from tests.support.time_limits import path_with_startup
+from support.time_limits import path_with_startup
 
 SECONDS = 300.0
 RUN = (sys.executable, "-m", "outrider.cli.shell", "run")

@@ -7,10 +7,10 @@ import pytest
 from click.testing import CliRunner
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.wrapped_logs import AROUND_LINES, KERNEL_FORMS, in_kernel_form
 
 from detectors.inspect.command import inspect
 from tests.inspect.kernel.test_kernel_logs import SCENARIOS
-from tests.support.wrapped_logs import AROUND_LINES, KERNEL_FORMS, in_kernel_form
 
 XID79 = (
     "NVRM: Xid (PCI:0000:3b:00): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus."
