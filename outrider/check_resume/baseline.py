@@ -10,6 +10,7 @@ from outrider.check_resume.traces import CommandStart
 from outrider.protocol.resume_trace import LOSS, MODEL, RecordedValue, TraceEvent, ValueKind
 
 ABSENT: Final = "absent"
+VARIABLES: Final = frozenset({ValueKind.ATTRIBUTE, ValueKind.TENSOR, ValueKind.VARIABLE})
 #: So many runs of a script that is not deterministic show its spread.
 NOISY_RUNS: Final = 4
 #: `unclear`: beyond the spread, but not by so much that noise is ruled out.
@@ -27,6 +28,9 @@ _NOT_ROUNDED: Final = (
     ValueKind.GENERATOR,
     ValueKind.HYPERPARAMETER,
     ValueKind.PART,
+)
+_STATE_IF_CHANGING: Final = frozenset(
+    {ValueKind.SCHEDULER, ValueKind.SCALER, ValueKind.OPTIMIZER_ATTRIBUTE, ValueKind.WEIGHT_COPY}
 )
 #: The share of a loss that rounding may change: a step of bfloat16, and a float32 sum's order.
 _HALF_ROUNDING: Final = 2**-7
@@ -182,9 +186,11 @@ class Baseline:
         """Hold a resumed job's value against the spread."""
         if not value.differs:
             return "same"
-        is_computed = self.divergence is not None and self.changes(rank, value)
-        is_rounded = is_computed and value.kind not in _NOT_ROUNDED and not value.is_count
-        if self.is_stable(rank, value) and not (is_rounded or self._is_noisy_loss(value)):
+        is_rounded = self.divergence is not None and (
+            value.kind == ValueKind.LOSS
+            or (self.changes(rank, value) and value.kind not in _NOT_ROUNDED and not value.is_count)
+        )
+        if self.is_stable(rank, value) and not is_rounded:
             return "differs"
         spread = self.spread(rank, step, value.name)
         norm = self._norms[rank, value.name]
@@ -198,12 +204,13 @@ class Baseline:
             return "same"
         return "differs" if value.distance > _DIFFERS_FACTOR * spread else "unclear"
 
-    def _is_noisy_loss(self, value: ValuePair) -> bool:
-        return self.divergence is not None and value.kind == ValueKind.LOSS
-
     def changes(self, rank: int, value: ValuePair) -> bool:
         """Return whether the training changes a value. Options and the first step's number stay."""
         return (rank, value.name) in self._changing
+
+    def changes_in_most_steps(self, rank: int, value: ValuePair) -> bool:
+        """Return whether most steps within an epoch change a value."""
+        return self._change_margin[rank, value.name] > 0
 
     def starts_over(self, rank: int, value: ValuePair, steps: int) -> bool:
         """Return whether a schedule, so many steps after a resume, is where a new job has it."""
@@ -225,25 +232,11 @@ class Baseline:
 
     def is_state(self, rank: int, value: ValuePair) -> bool:
         """Return whether a resume that changes this value is not exact."""
-        match value.kind:
-            case (
-                ValueKind.VARIABLE
-                | ValueKind.TENSOR
-                | ValueKind.ATTRIBUTE
-                | ValueKind.WEIGHT_VECTOR
-                | ValueKind.UNREAD
-            ):
-                return False
-            case ValueKind.GENERATOR:  # a loader draws a seed for each pass, even if none is used
-                return self._change_margin[rank, value.name] > 0
-            case (
-                ValueKind.SCHEDULER
-                | ValueKind.SCALER
-                | ValueKind.OPTIMIZER_ATTRIBUTE
-                | ValueKind.WEIGHT_COPY
-            ):
-                return self.changes(rank, value)
-        return True
+        if value.kind == ValueKind.GENERATOR:  # a loader draws a seed for each pass, used or not
+            return self.changes_in_most_steps(rank, value)
+        if value.kind in _STATE_IF_CHANGING:
+            return self.changes(rank, value)
+        return value.kind not in (*VARIABLES, ValueKind.WEIGHT_VECTOR, ValueKind.UNREAD)
 
     def _loss_distance(self, pair: StepPair) -> float:
         """Return the difference of two losses, as a share of the run's mean loss."""

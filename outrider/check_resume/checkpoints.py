@@ -181,7 +181,7 @@ def _present(writes: Sequence[FileWrite]) -> list[FileWrite]:
 
 
 def _levels_to_checkpoint(file: FileWrite, writes: Sequence[FileWrite]) -> int:
-    """Return how far above a file the entry is that each save makes anew, or fills."""
+    """Return how far above a file the entry is that each save creates or fills."""
     path = PurePath(file.path)
     others = [write.path for write in writes if write.rank == file.rank and write.is_like(file)]
     if len(paths := {other for other in others if is_alike(other, file.path)}) > 1:

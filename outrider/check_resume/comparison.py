@@ -24,7 +24,6 @@ class KillOutcome(NamedTuple):
         notes: the SDK's lines about the resume.
         reason: why the result is `cannot tell`.
         compared: the kinds of state that were compared.
-        without_effect: the variables that differ although the state does not.
         first_step: of the resumed job.
         killed_in: the last step that the killed job has recorded.
         accepted, not_compared, lost, recomputed, has_diverged: see `StepComparison`.
@@ -36,7 +35,6 @@ class KillOutcome(NamedTuple):
     notes: Sequence[str] = ()
     reason: str = ""
     compared: frozenset[ValueKind] = frozenset()
-    without_effect: Sequence[str] = ()
     first_step: int | None = None
     killed_in: int | None = None
     accepted: Sequence[str] = ()
@@ -165,7 +163,6 @@ def judge(
         result="cannot tell" if reason else "within noise" if baseline.divergence else "exact",
         reason=reason,
         compared=frozenset(steps.compared),
-        without_effect=list(dict.fromkeys(lost.value.name for lost in steps.lost())),
         accepted=[*outcome.accepted, *steps.accepted],
         not_compared=steps.not_compared,
         lost=steps.lost(),
@@ -211,12 +208,9 @@ def settle(outcomes: Sequence[KillOutcome]) -> list[KillOutcome]:
             values = [item.value for item in state if (item.step, item.rank) == (step, rank)]
             difference = Difference(step, rank, values)
             return outcome._replace(result="differs", difference=difference, reason="")
-        doubts = {
-            **outcome.not_compared,
-            **{item.value.name: item.doubt for item in lost if item.doubt},
-        }
-        harmless = [name for name in outcome.without_effect if name not in doubts]
-        outcome = outcome._replace(not_compared=doubts, without_effect=harmless)
+        doubts = {item.value.name: item.doubt for item in lost if item.doubt}
+        doubts = {**outcome.not_compared, **doubts}
+        outcome = outcome._replace(not_compared=doubts)
         if doubts and outcome.has_passed:
             name, why = next(iter(doubts.items()))
             return outcome._replace(result="cannot tell", reason=f"{name}: {why}")

@@ -13,6 +13,7 @@ from outrider.protocol.resume_trace import LOSS, ValueKind
 
 _JSON_FORMAT: Final = 1
 _OTHERS_MAX: Final = 4
+_UNSETTLED_MAX: Final = 20
 _NOTES_MAX: Final = 2
 _FAILURES: Final = {
     "snapshot": "nothing was saved to resume from",
@@ -67,7 +68,7 @@ def as_text(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: Resume
     doubts = _not_compared(outcomes)
     for why in dict.fromkeys(doubts.values()):
         names = [name for name in doubts if doubts[name] == why]
-        lines.append(f"Not settled (see --accept): {_some(names)}: {why}.")
+        lines.append(f"Not settled (see --accept): {_some(names, _UNSETTLED_MAX)}: {why}.")
     if first:
         notes = dict.fromkeys(note for item in outcomes if item.difference for note in item.notes)
         lines += [f"The SDK logged: {note}" for note in list(notes)[:_NOTES_MAX]]
@@ -192,7 +193,9 @@ def _compared(outcomes: Sequence[KillOutcome]) -> list[str]:
 
 
 def _without_effect(outcomes: Sequence[KillOutcome]) -> list[str]:
-    return list(dict.fromkeys(name for outcome in outcomes for name in outcome.without_effect))
+    doubts = _not_compared(outcomes)
+    names = (lost.value.name for outcome in outcomes for lost in outcome.lost)
+    return [name for name in dict.fromkeys(names) if name not in doubts]
 
 
 def _accepted(outcomes: Sequence[KillOutcome]) -> list[str]:
@@ -208,6 +211,6 @@ def _checkpoint(baseline: Baseline) -> list[str]:
     return list(dict.fromkeys(file.path for file in files))
 
 
-def _some(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _OTHERS_MAX} more" if len(names) > _OTHERS_MAX else ""
-    return ", ".join(names[:_OTHERS_MAX]) + more
+def _some(names: Sequence[str], count: int = _OTHERS_MAX) -> str:
+    more = f" and {len(names) - count} more" if len(names) > count else ""
+    return ", ".join(names[:count]) + more

@@ -63,57 +63,38 @@ def run_start(
     Raises:
         InputError: the command cannot be started or observed, or would change the user's files.
     """
+    folder = scratch.folder
+    resume_trace.write_plan(folder, plan._replace(outputs=scratch.outputs))
+    output = folder / f"{plan.name}.log"
+    restrict = functools.partial(restrict_writes, [str(folder), *plan.allowed, *plan.caches])
+    reader = TraceReader(folder, plan)
+    has_timed_out = False
     with contextlib.ExitStack() as stack:
         try:
             read = stack.enter_context(watch_reads(map(str, scratch.file_sizes())))
         except OSError as error:
             raise InputError(f"inotify cannot watch the script's files: {error.strerror}") from None
-        start = _run(command, scratch, plan, timeout_seconds, on_steps, waits=waits_for_writes)
-    files = {
-        scratch.shorten(str(path)): OutputFile(size_bytes, resume_trace.has_tensors(path))
-        for path, size_bytes in scratch.file_sizes().items()
-    }
-    return start._replace(files=files, read=frozenset(map(scratch.shorten, read)))
-
-
-def _run(
-    command: Sequence[str],
-    scratch: Scratch,
-    plan: Plan,
-    timeout_seconds: float,
-    on_steps: Callable[[int], None],
-    *,
-    waits: bool,
-) -> CommandStart:
-    folder = scratch.folder
-    resume_trace.write_plan(folder, plan._replace(outputs=scratch.outputs))
-    output = folder / f"{plan.name}.log"
-    restrict = functools.partial(restrict_writes, [str(folder), *plan.allowed, *plan.caches])
-    try:
-        with output.open("wb") as file:
+        try:
             process = subprocess.Popen(
                 scratch.fill_in(command),
                 cwd=scratch.working,
                 env=scratch.environment(is_deterministic=plan.is_deterministic),
                 stdin=subprocess.DEVNULL,
-                stdout=file,
+                stdout=stack.enter_context(output.open("wb")),
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
                 preexec_fn=restrict,  # noqa: PLW1509 - no locks
             )
-    except OSError as error:
-        raise InputError(f"cannot be started: {error.strerror}", file=command[0]) from None
-    reader = TraceReader(folder, plan)
-    has_timed_out = False
-    try:
-        _follow(process, folder, plan, reader, timeout_seconds, on_steps)
-        if waits and not any(map(_is_interrupted, reader.traces.values())):
-            _wait_for_writes(scratch, timeout_seconds)
-    except TimeoutError:
-        has_timed_out = True
-    finally:
+        except OSError as error:
+            raise InputError(f"cannot be started: {error.strerror}", file=command[0]) from None
+        stack.callback(_kill_job, process, folder)
+        try:
+            _follow(process, folder, plan, reader, timeout_seconds, on_steps)
+            if waits_for_writes and not CommandStart(reader.traces).texts("interrupted"):
+                _wait_for_writes(scratch, timeout_seconds)
+        except TimeoutError:
+            has_timed_out = True
         status = process.returncode
-        _kill_job(process, folder)
     reader.read()
     lines = scratch.shorten(output.read_text(errors="replace")).strip().splitlines()
     traces = {
@@ -123,7 +104,12 @@ def _run(
         ]
         for rank, trace in sorted(reader.traces.items())
     }
-    start = CommandStart(traces, status, lines[-_OUTPUT_LINES:], has_timed_out)
+    files = {
+        scratch.shorten(str(path)): OutputFile(size_bytes, resume_trace.has_tensors(path))
+        for path, size_bytes in scratch.file_sizes().items()
+    }
+    paths = frozenset(map(scratch.shorten, read))
+    start = CommandStart(traces, status, lines[-_OUTPUT_LINES:], has_timed_out, files, paths)
     if reasons := start.texts("refused"):
         raise InputError(reasons[0])
     return start
@@ -188,10 +174,6 @@ def _wait_for_writes(scratch: Scratch, timeout_seconds: float) -> None:
     while (sizes := scratch.file_sizes()) != before and time.monotonic() < deadline:
         before = sizes
         time.sleep(_QUIET_SECONDS)
-
-
-def _is_interrupted(trace: Sequence[TraceEvent]) -> bool:
-    return any(event.kind == "interrupted" for event in trace)
 
 
 def _stop_of(trace: Sequence[TraceEvent]) -> TraceEvent | None:

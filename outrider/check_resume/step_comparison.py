@@ -7,6 +7,7 @@ from typing import Final, Literal, NamedTuple
 from outrider.check_resume.accepted import Accepted
 from outrider.check_resume.baseline import (
     ABSENT,
+    VARIABLES,
     Baseline,
     Grade,
     StepPair,
@@ -22,7 +23,6 @@ from outrider.protocol.resume_trace import ValueKind
 _LOADED: Final = frozenset(kind for kind in ValueKind if kind < ValueKind.BATCH)
 _DRAWN: Final = frozenset({ValueKind.BATCH, ValueKind.GENERATOR})
 _COPIES: Final = frozenset({ValueKind.WEIGHT_COPY, ValueKind.WEIGHT_VECTOR})
-_VARIABLES: Final = frozenset({ValueKind.ATTRIBUTE, ValueKind.TENSOR, ValueKind.VARIABLE})
 #: State that changes the weights only through other state, or never.
 _INDIRECT: Final = _COPIES | {ValueKind.SCHEDULER, ValueKind.OPTIMIZER_ATTRIBUTE, ValueKind.PART}
 _ADVICE: Final = "seed the script's random generators, and try --deterministic"
@@ -176,7 +176,9 @@ class StepComparison:
                 doubts += [(rank, value)] * (is_state or value.kind in _COPIES)
             elif grade == "same":
                 self.compared.update([value.kind] * is_state)
-                if self._lost.pop((rank, value.name), None):
+                lost = self._lost.get((rank, value.name))
+                if lost and not self._is_record(rank, lost[1]):
+                    del self._lost[rank, value.name]
                     self.recomputed.add(value.name)
             elif is_state and not value.is_one_sided:
                 state.setdefault(rank, []).append(value)
@@ -213,18 +215,33 @@ class StepComparison:
                 continue
             own = repeated.get(value.name)
             grade = baseline.grade(rank, step, value)
+            is_stable = baseline.is_stable(rank, value)
             if (
                 own
                 and is_first
                 and (self._had_diverged or (self._is_noisy and value.kind in exact))
             ):
                 yield own, "differs" if own.differs else "same"
-            elif own and self._is_wide and grade != "differs" and not own.is_one_sided:
-                yield own, "unclear" if own.differs else "same"
+            elif self._is_wide and not (value.is_one_sided or (is_stable and grade == "differs")):
+                # Runs with other weights are no reference: their distances have a heavy tail.
+                if own is None:
+                    yield value, "unknown" if value.differs else "same"
+                elif own.differs:
+                    yield own, "differs" if value.kind in VARIABLES else "unclear"
+                else:
+                    yield own, "same"
             elif grade == "differs" and self._may_be_noise(step, rank, value):
                 yield value, "unclear"
             else:
                 yield value, grade
+
+    def _is_record(self, rank: int, value: ValuePair) -> bool:
+        """Return whether a number has started over that, like a best score, catches up by luck."""
+        return (
+            value.kind == ValueKind.VARIABLE
+            and self._baseline.is_initial(rank, value)
+            and ("inf" in value.found or not self._baseline.changes_in_most_steps(rank, value))
+        )
 
     def _may_be_noise(self, step: int, rank: int, value: ValuePair) -> bool:
         """Return whether a large distance may come from a rare event, such as a flipped ReLU."""
@@ -249,7 +266,7 @@ class StepComparison:
             return has_schedule and (step == self._first or not self._had_diverged)
         if step > self._first:
             return False
-        if kind in _VARIABLES:  # the batch itself is in some of them
+        if kind in VARIABLES:  # the batch itself is in some of them
             is_local = kind == ValueKind.TENSOR and value.name.partition("[")[0] == value.owner
             return not is_local and self._baseline.is_initial(rank, value)
         return kind in _LOADED or kind in (ValueKind.GENERATOR, ValueKind.OPTIMIZER_ATTRIBUTE)
@@ -317,10 +334,7 @@ class StepComparison:
         is_gone = last.is_one_sided and "[" not in last.name and baseline.is_stable(rank, last)
         if is_state or (is_gone and kind == ValueKind.TENSOR):
             return lost._replace(is_state=True)
-        if is_gone or kind in (ValueKind.ATTRIBUTE, ValueKind.TENSOR):
-            return lost._replace(doubt=_LATER)
-        is_hidden = self._is_wide and kind == ValueKind.VARIABLE
-        return lost._replace(doubt=_HIDDEN) if is_hidden else lost
+        return lost._replace(doubt=_LATER) if is_gone or kind in VARIABLES else lost
 
 
 def in_order(

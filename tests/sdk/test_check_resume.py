@@ -87,7 +87,8 @@ def check(*faults, place=None):
 
 
 def check_own(*words, place=None):
-    return forked_check(own.train, "--steps=12", "train", "{scratch}", *words, place=place)
+    options = ("--steps=12", "--accept=loss_sum")
+    return forked_check(own.train, *options, "train", "{scratch}", *words, place=place)
 
 
 def test_a_script_that_resumes_exactly_passes_and_leaves_no_file(tmp_path, monkeypatch):
@@ -157,9 +158,10 @@ def test_own_checkpoints_pass_beside_those_of_the_user(tmp_path):
     (tmp_path / "runs/a").mkdir(parents=True)
     (tmp_path / "runs/a/last.pt").write_text("real")
     options = ("--steps=12", "--output=runs/a", "--resume=train runs/a accumulate dry-run")
+    options += ("--accept=loss_sum",)
     report = forked_check(own.train, *options, "train", "runs/a", "accumulate", "no-load")
     assert report["outcome"] == "exact", report["reason"]
-    assert "loss_sum" in report["without_effect"]
+    assert report["accepted"] == ["loss_sum"]
     assert [kill["resumed_at_step"] for kill in report["kills"]] == [8, 6, 2, 10]
     assert [path.read_text() for path in (tmp_path / "runs/a").iterdir()] == ["real"]
 

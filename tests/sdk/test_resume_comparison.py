@@ -42,7 +42,8 @@ def report(first, second, killed, resumed, kills=1):
         ("optimizer_attribute", "constant", "EXACT:"),
         ("generator", "{}", "DIFFERS: generator"),
         ("generator", "unused", "EXACT:"),
-        ("variable", "{}", "EXACT:"),
+        ("variable", "{}", "CANNOT TELL: variable"),
+        ("variable", "constant", "EXACT:"),
         ("attribute", "{}", "CANNOT TELL: attribute"),
         ("weight_vector", "{}", "DIFFERS: weight_vector"),
     ],
@@ -67,6 +68,29 @@ def test_a_script_without_a_seed_is_compared_with_the_killed_job(resumed, begins
     second = start(parameter="x{}")
     text = report(start(), second, start(0, 6, **job), start(4, **job | resumed))
     assert text.startswith(begins)
+
+
+@pytest.mark.parametrize(
+    ("total", "begins"), [("7.{}", "EXACT"), ("0.{}", "CANNOT TELL: variable")]
+)
+def test_without_a_seed_the_spread_neither_blames_nor_excuses_a_job(total, begins):
+    first = start(optimizer="1.{}", variable="5.{}")
+    second = start(parameter="x{}", optimizer="1.{}1", variable="9.{}")
+    job = {"parameter": "y{}", "optimizer": "500.{}"}
+    killed, resumed = start(0, 6, variable="7.{}", **job), start(4, variable=total, **job)
+    assert report(first, second, killed, resumed).startswith(begins)
+
+
+@pytest.mark.parametrize(
+    ("undisturbed", "resumed", "begins"),
+    [("00033355", "0055", "CANNOT TELL: variable"), ("01201201", "0101", "EXACT")],
+)
+def test_a_sum_recovers_with_the_next_epoch_and_a_best_score_does_not(undisturbed, resumed, begins):
+    def counting(first, texts):
+        return CommandStart({0: [step(at, variable=text) for at, text in enumerate(texts, first)]})
+
+    run = counting(0, undisturbed)
+    assert report(run, run, run, counting(4, resumed)).startswith(begins)
 
 
 def test_a_difference_is_reported_once_on_the_rank_where_it_begins():
