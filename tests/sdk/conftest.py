@@ -11,6 +11,7 @@ from support.time_limits import lengthen_sdk_limits
 from outrider.sdk import log
 
 NEED_TORCH = [
+    "test_beside_own_checkpoints.py",
     "test_check_resume.py",
     "test_corrupted_snapshots.py",
     "test_deliberate_changes.py",
@@ -19,7 +20,6 @@ NEED_TORCH = [
     "test_world_size_change.py",
     "test_inner_state.py",
     "test_ordinary_loops.py",
-    "test_own_checkpoints.py",
     "test_parameter_changes.py",
     "test_randomness.py",
     "test_runs_and_lost_steps.py",

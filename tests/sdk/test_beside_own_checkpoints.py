@@ -12,6 +12,24 @@ import outrider
 pytestmark = pytest.mark.real
 
 
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+        self.position = 0
+
+    def __iter__(self):
+        while self.position < len(self.rows):
+            self.position += 1
+            yield self.rows[self.position - 1]
+        self.position = 0
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
 def training(folder, words, fault=None):
     """Return three epochs of four steps, with a trained temperature outside the model."""
 
@@ -25,12 +43,17 @@ def training(folder, words, fault=None):
         loader = StatefulDataLoader(rows, 1 if "pairs" in words else 2)
         if "plain" in words:
             loader = torch.utils.data.DataLoader(rows, 2, shuffle=True)
+        if "stream" in words:
+            loader = StatefulDataLoader(Stream(rows), 2)
+        if "custom" in words:
+            loader = Stream(rows.chunk(4))
         objects = [model, optimizer, scheduler] + [loader] * ("position" in words)
         first = 0
         if (folder / "own.pt").exists():
             first, random, temperature.data, states = torch.load(folder / "own.pt")
             for stateful, state in zip(objects, states, strict=True):
-                stateful.load_state_dict(state)
+                if stateful is not optimizer or "no-moments" not in words:
+                    stateful.load_state_dict(state)
             if "random" in words:
                 torch.set_rng_state(random)
         extra = {"seen": 0}
@@ -59,14 +82,15 @@ def training(folder, words, fault=None):
             if "damps" in words:
                 run.phase("eval")
                 optimizer.state[temperature]["exp_avg"].zero_()
-            if "resets" in words:
+            if "resets" in words and epoch:
+                run.phase("eval")
                 optimizer.state.clear()
             model(rows)
             scheduler.step()
             states = [stateful.state_dict() for stateful in objects]
-            torch.save(
-                (epoch + 1, torch.get_rng_state(), temperature.data, states), folder / "own.pt"
-            )
+            if "older" not in words or epoch < ("none" not in words):
+                saved = (epoch + 1, torch.get_rng_state(), temperature.data, states)
+                torch.save(saved, folder / "own.pt")
             if fault == "saved" and epoch == 1:
                 kill_after_copy(run)
         run.close()
@@ -89,12 +113,10 @@ def killed_and_resumed(folder, words, fault):
 @pytest.mark.parametrize(
     ("words", "fault"),
     [
-        ("extra", 6),
         ("extra", 8),
         ("extra", "saved"),
         ("extra pairs", 8),
         ("extra plain", 8),
-        ("extra range", 8),
         ("extra range random", "saved"),
         ("plain random", "saved"),
         ("plain range random", 8),
@@ -103,7 +125,12 @@ def killed_and_resumed(folder, words, fault):
         ("unattached random", "saved"),
         ("prunes random", 8),
         ("damps random", 8),
-        ("resets random", 8),
+        ("resets random", "saved"),
+        ("no-moments", 8),
+        ("stream range random", "saved"),
+        ("custom range random", "saved"),
+        ("custom random", "saved"),
+        ("extra older range", 10),
         ("newer random", 8),
     ],
 )

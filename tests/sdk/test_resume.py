@@ -122,7 +122,9 @@ def test_refuses_an_optimizer_that_changes_what_it_loads(tmp_path):
 def test_keeps_a_checkpoint_of_the_script_that_is_newer(tmp_path, own, next_step, source):
     with Job(tmp_path) as job:
         job.train(10)
+    weights = job.model.state_dict()
     with Job(tmp_path) as job:
+        job.model.load_state_dict(weights)
         job.run.resume(own)
         assert (job.run.next_step, job.run.restored_from) == (next_step, source)
 

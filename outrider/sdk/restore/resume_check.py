@@ -8,6 +8,7 @@ recorded: the loaded tensors, the output for a fixed batch, and the first loss.
 import collections
 import contextlib
 import math
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -57,9 +58,13 @@ def why_not_loaded(live: StateDict, saved: StateDict) -> str:
     return ""
 
 
-def has_tensors(tree: StateDict) -> bool:
-    """Return whether a part of a shard's tree holds any tensor."""
-    return bool(_tensors(tree))
+def is_untouched(optimizer: Any) -> bool:
+    """Return whether an optimizer has no state, and has not loaded an empty one from a file.
+
+    `load_state_dict` adopts the keys of the loaded groups, which are not Python's interned strings.
+    """
+    keys = (key for group in optimizer.param_groups for key in group if key == "params")
+    return not any(optimizer.state.values()) and all(key is sys.intern("params") for key in keys)
 
 
 def _tensors(tree: StateDict) -> StateDict:

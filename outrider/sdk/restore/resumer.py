@@ -22,7 +22,7 @@ from outrider.sdk.restore.own_state import find_own_state
 from outrider.sdk.restore.reruns import Reruns
 from outrider.sdk.restore.resume_check import (
     LossCheck,
-    has_tensors,
+    is_untouched,
     probe_output,
     why_not_loaded,
     why_other_output,
@@ -204,7 +204,9 @@ class Resumer:
         )
         if not saved.is_resharded:  # the recorded losses and outputs are other ranks'
             self._check_restored(saved, contents)
-        self._log_statement(saved, contents.facts, resume)
+        if keeps_data and resume.end.get("counted_epoch") is None:
+            resume = resume._replace(position=None)
+        self._log_statement(saved, contents.facts, resume, steps.start)
         self.report(saved.step + 1, why, together=True)
         if identity.slot == 0 and saved.source == "archive":
             self._report_unknown_loss(saved)
@@ -217,7 +219,7 @@ class Resumer:
         """Return whether a state may replace the script's checkpoint of its step. Collective.
 
         It may not if it is another run's, or if the script has changed weights or moments after the
-        step. Missing moments are completed, unless the script was seen to make such changes.
+        step. An optimizer that it has not loaded is restored, unless it has made such changes.
         """
         tree, facts, _ = contents
         is_comparable = "run" in facts and facts["slot"] == self._identity.slot
@@ -234,15 +236,17 @@ class Resumer:
                 }
                 for name, table in live["model"].items()
             }
-            moments = {"optimizer": live["optimizer"]}
-            if why_not_loaded(moments, tree):
-                is_changed = "run" in facts and facts["run"].get("changes_between_steps")
-                fits = not (is_changed or has_tensors(moments))
-            else:
-                fits = not why_not_loaded({"model": parameters}, tree)
+            own = {"model": parameters, "optimizer": live["optimizer"]}
+            is_changed = "run" in facts and facts["run"].get("changes_between_steps")
+            optimizers = self._state.optimizers.values()
+            if not is_changed and all(is_untouched(item.inner) for item in optimizers):
+                del own["optimizer"]
+            fits = not why_not_loaded(own, tree)
         return on_all_ranks(fits, self._identity.world)
 
-    def _log_statement(self, saved: SavedState, facts: ShardFacts, resume: RestoredLoop) -> None:
+    def _log_statement(
+        self, saved: SavedState, facts: ShardFacts, resume: RestoredLoop, own_steps: int
+    ) -> None:
         slot = self._identity.slot
         is_alone = bool(resume.lost) and not has_process_group(self._identity.world)
         owner = slot if saved.is_resharded else facts.get("slot", slot)
@@ -258,7 +262,7 @@ class Resumer:
         folder = f" ({snapshot.folder})" if snapshot and saved.source != "archive" else ""
         text = f"restored step {saved.step} from {saved.source}{folder}"
         if slot == 0 or is_alone:
-            text += f": {describe_restore(self._state, self._loop, resume)}"
+            text += f": {describe_restore(self._state, self._loop, resume, own_steps)}"
         info(text, always=slot == 0 or is_alone)
 
     def _given_up(self, restored: int) -> dict[str, Any]:

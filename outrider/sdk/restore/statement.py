@@ -9,13 +9,22 @@ from outrider.sdk.state.stream_replay import is_replayed
 from outrider.sdk.state.training_state import TrainingState
 
 
-def describe_restore(state: TrainingState, loop: LoopState, resume: RestoredLoop) -> str:
-    """Return what follows the step and its source in the log."""
+def describe_restore(
+    state: TrainingState, loop: LoopState, resume: RestoredLoop, own_steps: int
+) -> str:
+    """Return what follows the step and its source in the log; `own_steps`: see `Run.resume`."""
     text = ", ".join(_restored(state, resume))
     kept = [kind for kind, _ in loop.own.small] + ["random generators"] * bool(loop.own.random)
     if kept:
         names = ", ".join(dict.fromkeys(kept)).replace("optimizer", "learning rates")
         text += f". The script's checkpoint has the same step, and what it has set stays: {names}"
+    if 0 < own_steps <= resume.step:
+        text += f". This replaces the script's checkpoint of {own_steps} steps"
+        if loop.passes is None and not loop.framework:
+            text += (
+                f", so a loop that begins there runs {resume.step + 1 - own_steps} steps twice "
+                "(`run.continue_from` keeps that checkpoint)"
+            )
     missing = "; ".join([*resume.lost, *_not_restored(state, loop, resume)])
     return f"{text}. Not restored: {missing}. `outrider check-resume` tests whether that matters"
 

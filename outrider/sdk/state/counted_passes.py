@@ -4,11 +4,14 @@ Restored after its last batch, one such loader yields nothing, and another begin
 once. `Run.epochs` repeats the saved epoch, so the second kind would train one epoch too many.
 """
 
+import contextlib
 import functools
 import inspect
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
 from typing import Any, Final
+
+from outrider.sdk.state.training_state import detached
 
 _END: Final = object()
 _observers: weakref.WeakKeyDictionary[Any, "CountedPasses"] = weakref.WeakKeyDictionary()
@@ -46,6 +49,20 @@ class CountedPasses:
         """Note the position that was loaded, and the batches of its pass."""
         self._saved = position
         self.batches = batches
+
+    def is_saved_pass_over(self) -> bool:
+        """Return whether the saved pass has no batch left; a stream is then left at its end."""
+        saved = self._saved
+        count = self.batches
+        if saved is None or isinstance(self._loader, Sized):
+            return self._is_at_end()
+        position = detached(saved)
+        with contextlib.closing(iter(self._loader)) as batches:
+            if next(batches, _END) is _END:
+                return True
+        self._loader.load_state_dict(position)
+        self.resume(position, count)
+        return False
 
     def close(self) -> None:
         """Leave the loader alone from now on."""

@@ -34,6 +34,13 @@ def is_within_pass(value: Any) -> bool:
     return is_position(value) and not value["_iterator_finished"]
 
 
+def batches_of(position: StateDict) -> int:
+    """Return how many batches of its pass precede a position."""
+    return int(
+        _without_workers(position)["_num_yielded"] + position.get("_steps_since_snapshot", 0)
+    )
+
+
 def has_position(value: Any) -> bool:
     """Return whether nested lists and dicts contain such a position."""
     return bool(positions_in(value))

@@ -18,6 +18,7 @@ from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions
 from outrider.sdk.state.counted_passes import CountedPasses
 from outrider.sdk.state.derived_epoch import DerivedEpoch, unknown_epoch
+from outrider.sdk.state.epoch_counters import EpochCounters
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.frozen import NotSmallError, freeze, freeze_plain, thaw
 from outrider.sdk.state.passes import OrderOnly, Passes
@@ -50,6 +51,7 @@ class StepEndState(TypedDict, total=False):
         batches: of the current pass of a loader that is not torchdata's.
         enumerated: the items that `Run.enumerate` has yielded in the current pass.
         at_start: digests of generators and small objects before a start that restored nothing.
+        counters: see `EpochCounters.offsets`.
         first_values: see `UnsavedState`.
     """
 
@@ -68,6 +70,7 @@ class StepEndState(TypedDict, total=False):
     batches: int
     enumerated: int
     at_start: list[bytes]
+    counters: dict[str, int]
     first_values: dict[str, bytes]
 
 
@@ -160,6 +163,8 @@ class LoopState:
         self._end: StepEndState = {}
         self.own = Moment("step", {}, {})
         self.own_steps = 0
+        #: That checkpoint has the restored step, which was the last one of its pass.
+        self._ends_pass = False
         self._at_start: list[bytes] = []
         self._derived: DerivedEpoch | None = None
         self._enumerated: int | None = None
@@ -248,6 +253,8 @@ class LoopState:
             end["passes"] = passes.passes
             end["peeks"] = passes.peeks
             end["leaves_passes"] = passes.leaves_passes
+            if passes.counters and passes.counters.offsets:
+                end["counters"] = passes.counters.offsets
             is_sure = passes.ahead.is_sure
             if ahead and ahead[0].position is not None:
                 position, epoch, end["passes"], order, _ = ahead[0]
@@ -380,9 +387,13 @@ class LoopState:
             if "fetches" in end:
                 passes.ahead = FetchedAhead(*end["fetches"])
             passes.peeks = end.get("peeks", 0)
+            if passes.counters:
+                passes.counters.offsets = end.get("counters", {})
 
     def note_start(self) -> Moment:
         """Return what the script has before a restore. If none follows, keep its digests."""
+        if self.passes is not None and not self.framework:
+            self.passes.counters = EpochCounters()
         now = Moment("step", self._random(), self._state.small.capture())
         self._at_start = list(map(_digest, [*now.random.items(), *now.small.items()]))
         return now
@@ -409,24 +420,27 @@ class LoopState:
             random = {kind: state for kind, state in random.items() if "loader" not in kind}
         self.own = Moment("step", random, loaded(before.small, resume.end.get("small", {})))
         self.own_steps = resume.step + 1
-        self._generators.apply(random)
+        epoch = resume.end.get("counted_epoch") or resume.end.get("passes", 0)
+        observer = self.passes or (None if self.framework else self._counted)
+        restored = self._generators.capture()  # a stream may draw when it is asked for a batch
+        self._ends_pass = (
+            ("pass" in resume.moments and not resume.end.get("ahead"))
+            or (epoch + 1) * self._state.data_length() == self.own_steps
+            or (observer is not None and observer.is_saved_pass_over())
+        )
+        self._generators.apply({**restored, **random})
         self._state.load_small(self.own.small, self.own.small)
         self._scheduler_step = self._state.scheduler_step()
         if self.passes is not None and not loader_positions.is_within_pass(position):
-            self.passes.has_left = position is not None or self._ends_pass(resume)
-            self.passes.leaves_at_end = True
+            self.passes.has_left = position is not None or self._ends_pass
 
     def keeps_own_position(self, steps_done: int) -> bool:
         """Return whether a tie leaves the data as it is, because its next pass might be empty."""
-        length = self._state.data_length()
-        is_unobserved = self.passes is None and not self.framework
-        return is_unobserved and length > 0 and steps_done % length == 0
-
-    def _ends_pass(self, resume: RestoredLoop) -> bool:
-        if "pass" in resume.moments and not resume.end.get("ahead"):
-            return True
-        epoch = resume.end.get("counted_epoch") or resume.end.get("passes", 0)
-        return (epoch + 1) * self._state.data_length() == resume.step + 1
+        if self.passes is not None or self.framework:
+            return False
+        if length := self._state.data_length():
+            return steps_done % length == 0
+        return self._counted is None and isinstance(self._state.data, Iterable)
 
     def verify_epoch(self, step: int) -> None:
         """Raise RestoreError if this step refutes the epoch that `epochs` has derived."""
@@ -586,7 +600,7 @@ class LoopState:
         """Log what a script that fails before its first step after a restore may not expect."""
         if self.passes is not None and self.passes.gave_nothing:
             info(
-                "the saved epoch had no batch left, so the loop over the loader was empty. The "
+                "a resumed epoch had no batch left, so the loop over the loader was empty. The "
                 "code after it has to allow for that, for example with `total / max(1, batches)`",
                 always=self._should_log,
             )
@@ -642,7 +656,7 @@ class LoopState:
     ) -> bool:
         """Prepare `epochs` after a tie; return whether it goes on after the saved epoch."""
         state = self._state
-        ends_pass = self._ends_pass(resume)
+        ends_pass = self._ends_pass
         if state.data is None:
             is_known = ends_pass or was_finished or "next" in resume.moments
             if count > 1 and (self.counted_epoch is None or not is_known):
@@ -654,10 +668,9 @@ class LoopState:
             # Of the code at an epoch's end, only the effect on attached objects can be undone.
             is_done = "pass" in resume.moments or was_finished or state.has_unattached_scheduler()
             self.passes.has_left = ends_pass and is_done
-            self.passes.leaves_at_end = False
             if self.passes.has_left:
                 return True
-        elif self.keeps_own_position(self.own_steps) and resume.position is not None:
+        elif (ends_pass or self.keeps_own_position(self.own_steps)) and resume.position is not None:
             state.data.load_state_dict(resume.position)
         if ends_pass or "next" in resume.moments:
             state.load_small(resume.end.get("small", {}), self.own.small)

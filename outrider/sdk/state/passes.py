@@ -2,7 +2,7 @@
 
 A loader's position holds nothing about the loop around it. A restarted script may come to the
 loader in the saved epoch, in the next one (it divides the step by the loader's length), or in the
-first one again. The sampler's epoch shows which.
+first one again. The sampler's epoch shows which, or else the script's own counter.
 
 `Passes` serves a script's own loop: it handles peeks and batches that were fetched ahead, and
 reports what a resume changes. `OrderOnly` keeps only the sample order, for a framework's loop.
@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 from outrider.sdk.log import warn_once
 from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions
+from outrider.sdk.state.epoch_counters import EpochCounters
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
 from outrider.sdk.state.randomness import RandomGenerators, RandomState
 from outrider.sdk.state.rng_state import TorchState
@@ -25,6 +26,7 @@ from outrider.sdk.state.training_state import detached
 
 #: More steps than a loop makes of the batches that it has fetched ahead.
 _STEPS_WITHOUT_FETCH: Final = 16
+_END: Final = object()
 
 
 class Loop(Protocol):
@@ -133,9 +135,9 @@ class Passes(OrderOnly):
         divided: the remainder, if the resumed script has divided the number of the next step.
         skipped: passes of earlier epochs were run without batches.
         is_over: the script had ended its training in the saved pass, whose rest is left out.
-        gave_nothing: the saved pass had no batch left, and no step has followed.
+        gave_nothing: a pass had no batch left, and no step has followed.
         has_left: by its own checkpoint, the script is past the saved pass.
-        leaves_at_end: so it is if that pass has no batch left.
+        counters: of a script that may take its epoch from a checkpoint of its own.
         begun_at: the batches that the current pass had before a restart, until its first step.
     """
 
@@ -159,14 +161,15 @@ class Passes(OrderOnly):
         self.skipped = False
         self.is_over = False
         self.gave_nothing = False
-        self.has_left = self.leaves_at_end = False
+        self.has_left = False
+        self.counters: EpochCounters | None = None
         self.begun_at = 0
         self._steps_since_fetch = 0
         self._trained_in_pass = False
         self._within_pass = False
         self._saved: LoaderPosition | None = None
         self._returned = False
-        self._skipped_epoch: int | None = None
+        self._was_behind = 0
         #: The saved position, until a later pass is trained on.
         self._resumed: LoaderPosition | None = None
         #: The generators before each batch that is fetched again, and after the last of them.
@@ -191,6 +194,8 @@ class Passes(OrderOnly):
             )
         if self._resumed is not None and self.passes > self._resumed.passes:
             self._check_epoch_advances(self._resumed)
+        if self.counters and not (self._trained_in_pass and self._has_trained):
+            self.counters.count(self.passes)
         self._saved = None
         self.begun_at = 0
         self._trained_in_pass = self._has_trained = True
@@ -224,8 +229,23 @@ class Passes(OrderOnly):
         self.order = saved.order
         self._trained_in_pass = True
 
+    def is_saved_pass_over(self) -> bool:
+        """Return whether the saved pass has no batch left. A stream is asked for its next one."""
+        if (saved := self._saved) is None:
+            return False
+        if _has_length(self.loader):
+            return loader_positions.batches_of(saved.position) >= len(self.loader)
+        iterator = self._rebuild(saved._replace(position=detached(saved.position)))
+        del loader_hooks.observers[iterator]
+        is_over = next(iterator, _END) is _END
+        self.loader.load_state_dict(saved.position)
+        self._returned = False
+        return is_over
+
     def iterate(self, plain: Callable[[], Any]) -> Any:
         """Make the iterator of the saved pass, or of a new one."""
+        if self.counters and not self.has_epoch:
+            self.counters.read()
         self._within_pass = False
         was_left = self.loader._iterator is not None and not self._is_exhausted()
         if was_left:
@@ -322,18 +342,21 @@ class Passes(OrderOnly):
             self._continue_epochs_of_fabric(saved.epoch)
         epoch = self._epoch()
         shift = 0 if epoch is None or saved.epoch is None else epoch - saved.epoch
-        if shift < 0 and self.divided is None and epoch != self._skipped_epoch:
-            self._skipped_epoch = epoch
-            self.skipped = True
+        behind = -shift
+        if self.counters and not (shift or saved.epoch) and self._peeks_done >= self.peeks:
+            counted = self.counters.current()
+            behind = 0 if counted is None else saved.passes - counted
+        if behind > 0 and self.divided is None and behind != self._was_behind:
+            self._was_behind = behind
+            self.skipped = self.gave_nothing = True
             return iter(())
         random = self.generators.capture()
         iterator = self._rebuild(saved)
-        has_left = self.has_left or (self.leaves_at_end and self._is_at_end())
         is_later = shift > 0 or (self.divided == 0 and self._is_at_end())
-        if has_left or (is_later and not self.has_epoch):
+        if self.has_left or (is_later and not self.has_epoch):
             del loader_hooks.observers[iterator]
             next(iterator, None)  # a sampler applies its loaded state when it is first asked
-            if has_left:
+            if self.has_left:
                 self.generators.apply(random)
             self._refetches = []
             self.ahead.dropped()
@@ -386,4 +409,7 @@ class Passes(OrderOnly):
 
 
 def _has_length(loader: Any) -> bool:
-    return hasattr(loader.dataset, "__len__")
+    try:
+        return len(loader) >= 0
+    except (TypeError, NotImplementedError):
+        return False
