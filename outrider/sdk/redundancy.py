@@ -206,7 +206,7 @@ class Redundancy:
             self._periodic.copies_each_step = False
             copier.close()
             self._copier.end_each_step()
-        self._periodic.copies_each_step = self.step_copier is not None
+        self._periodic.copies_each_step = self._side.copies_each_step = self.step_copier is not None
 
     def _describe(self, step: int) -> Description:
         """Note what decides whether the job can change its size; return the large objects' part."""

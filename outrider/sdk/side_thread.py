@@ -102,6 +102,7 @@ class SideThread(threading.Thread):
         self._progress_page = progress_page.SideWriter(self._progress.memory)
         self._files: AgentFiles | None = None
         self._has_agent_area = False
+        self.copies_each_step = False
         self._partners = ("", "")
         self._copies_key = ""
         #: The agent does not have this rank's partner yet.
@@ -286,6 +287,7 @@ class SideThread(threading.Thread):
             rank_hello(self._identity),
             copy_bytes=copy_bytes,
             node_ranks=len(self._identity.node_slots),
+            partner_nodes=self._partner_nodes() or None,
             restores=self._files is None and self._identity.attempt > 1,
             gpu_uuid=self._gpu_uuid or "",
             partner=self._partners[0],
@@ -293,6 +295,12 @@ class SideThread(threading.Thread):
             copies_key=self._copies_key,
             saves=not copy_bytes and not self._copier.not_saved,
         )
+
+    def _partner_nodes(self) -> int:
+        # Without a launcher's memory to fall back on, a refused rank asks for its own copies alone.
+        if not self.copies_each_step or (self._refusal and not self._identity.copies):
+            return 0
+        return (self._identity.world - 1) // local_ranks()
 
     def _wanted_bytes(self) -> int:
         """Return the capacity to ask for. A larger one would replace the area and its copies."""

@@ -13,9 +13,7 @@ from outrider.config.agent import AgentSection
 from outrider.protocol.area import area_bytes
 
 
-@pytest.mark.parametrize("order", [("own", "partner"), ("partner", "own")])
-@pytest.mark.parametrize(("areas", "admitted"), [(3, [0, 0]), (7, [4, 0]), (8, [4, 4])])
-def test_ranks_of_a_node_are_admitted_together(tmp_path, order, areas, admitted):
+def node_with(tmp_path, areas):
     own, partner = tmp_path / "own", tmp_path / "partner"
     own.mkdir()
     partner.mkdir()
@@ -25,6 +23,33 @@ def test_ranks_of_a_node_are_admitted_together(tmp_path, order, areas, admitted)
     store = CopyStore(
         PartnerSettings(address="", port=0, keys=(), bytes_per_second=0, **folders, **budget)
     )
+    return table, store
+
+
+@pytest.mark.parametrize(("areas", "admitted"), [(7, 0), (8, 4)])
+def test_a_job_is_admitted_with_its_partner_whose_room_no_other_takes(tmp_path, areas, admitted):
+    table, store = node_with(tmp_path, areas)
+    common = {"copy_bytes": 1, "node_ranks": 4, "uid": os.getuid()}
+    ranks = [ConnectedRank(job="a.b", slot=n, rank=n, partner_nodes=1, **common) for n in range(8)]
+    for rank in ranks[:4]:
+        table.assign(rank, lambda *_: None)
+    assert len(table) == admitted
+    if admitted:
+        other = ConnectedRank(job="a", slot=0, rank=0, copy_bytes=1)
+        assert table.lacks_room(other)
+        with pytest.raises(OSError, match="no room"):
+            store.keep(other, 0, 1, lambda _: "digest")
+        assert all(store.keep(rank, 0, 1, lambda _: "digest") for rank in ranks[4:])
+        table.drop(next(iter(table)))
+        assert not table.lacks_room(ranks[0]), "a claim that is in use counts once"
+    for slot in table:
+        slot.remove()
+
+
+@pytest.mark.parametrize("order", [("own", "partner"), ("partner", "own")])
+@pytest.mark.parametrize(("areas", "admitted"), [(3, [0, 0]), (7, [4, 0]), (8, [4, 4])])
+def test_ranks_of_a_node_are_admitted_together(tmp_path, order, areas, admitted):
+    table, store = node_with(tmp_path, areas)
     for slot in range(8):
         rank = ConnectedRank(
             job="j", slot=slot, rank=slot, copy_bytes=1, node_ranks=4, uid=os.getuid()

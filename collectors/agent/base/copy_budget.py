@@ -1,9 +1,15 @@
-"""The one budget of a node for all copies: those of its own ranks, and those of its partners'."""
+"""The one budget of a node for all copies: those of its own ranks, and those of its partners'.
+
+A rank is admitted with a claim for the copies that its partner nodes will send. Until those have
+arrived, the claim counts as used memory.
+"""
 
 import contextlib
+from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
+from urllib.parse import unquote
 
 #: The unit of `st_blocks`.
 _BLOCK_BYTES: Final = 512
@@ -25,6 +31,16 @@ def use_of(areas: Iterable[Path]) -> MemoryUse:
             size += found.st_size
             pending += max(0, found.st_size - found.st_blocks * _BLOCK_BYTES)
     return MemoryUse(size, pending)
+
+
+def unused_claims(claims: Iterable[tuple[str, int]], partner_areas: Iterable[Path]) -> int:
+    """Return the bytes that jobs have claimed for partners' copies, less those that they hold."""
+    left: Counter[str] = Counter()
+    for job, size_bytes in claims:
+        left[job] += size_bytes
+    for path in partner_areas:
+        left[unquote(path.name.rsplit(".", 2)[0])] -= use_of([path]).size_bytes
+    return (+left).total()
 
 
 def why_over_budget(more_bytes: int, use: MemoryUse, free_bytes: float, budget_bytes: int) -> str:

@@ -20,7 +20,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from collectors.agent.base.copy_budget import MemoryUse, use_of, why_over_budget
+from collectors.agent.base.copy_budget import MemoryUse, unused_claims, use_of, why_over_budget
 from collectors.agent.base.removed_areas import RemovedAreas, open_rank_file
 from collectors.runtime.files import list_folder, replace_file
 from outrider.job_keys import job_key
@@ -126,6 +126,7 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     second_partner: str = ""
     copies_key: str = ""
     node_ranks: int = 1
+    partner_nodes: int = 0
     restores: bool = False
     previous_key: str = ""
     disowned: bool = False
@@ -143,6 +144,11 @@ class ConnectedRank(msgspec.Struct, frozen=True, kw_only=True):
     def job_key(self) -> str:
         return job_key(self.job, self.launch)
 
+    @property
+    def claim(self) -> tuple[str, int]:
+        """Its job, and its share of the memory for the copies of partner nodes, in bytes."""
+        return self.job, self.copy_bytes and self.partner_nodes * area.area_bytes(self.copy_bytes)
+
     def is_of(self, job: str | None, launch: str | None) -> bool:
         """Return whether an order for a job's name and id means this rank; None: any."""
         return job in (None, self.job) and (not launch or self.launch in ("", launch))
@@ -157,6 +163,16 @@ def of_newest_start(ranks: Collection[ConnectedRank]) -> set[ConnectedRank]:
     in_order = sorted(ranks, key=lambda rank: (rank.start_ticks, rank.attempt))
     newest = {(rank.job, rank.uid): (rank.launch, rank.attempt) for rank in in_order}
     return {rank for rank in ranks if (rank.launch, rank.attempt) == newest[rank.job, rank.uid]}
+
+
+def described_ranks(folder: Path) -> dict[ConnectedRank, Path]:
+    """Return the ranks that have a description in a folder, each with its copy area."""
+    found = {}
+    for path in sorted(folder.glob("*.json")):
+        with contextlib.suppress(OSError, *UNREADABLE):  # it was removed meanwhile
+            rank = msgspec.json.decode(path.read_bytes(), type=ConnectedRank)
+            found[rank] = path.with_suffix(".copy")
+    return found
 
 
 class Slot:
@@ -301,6 +317,7 @@ class Slot:
             self.rank,
             partner=hello.partner,
             second_partner=hello.second_partner,
+            partner_nodes=hello.partner_nodes,
             copies_key=hello.copies_key,
             saves=hello.saves,
             dump_prefix=hello.dump_prefix,
@@ -644,16 +661,17 @@ class NodeSlots:
         return self._why_over_budget(rank, size)
 
     def _why_over_budget(self, rank: ConnectedRank, size_bytes: int) -> str:
-        """Judge a rank with those of its job that are still to come: all copies or none help."""
-        admitted = sum(
-            (slot.rank.job_key, slot.rank.attempt) == (rank.job_key, rank.attempt)
-            for slot in self
-            if slot.rank.copy_bytes
-        )
-        kept = use_of(self._partner_folder.glob("*.copy") if self._partner_folder else ())
+        """Judge a rank with its job's ranks that are still to come, and with their partners."""
+        ranks = [slot.rank for slot in self if slot.rank.copy_bytes]
+        admitted = [r for r in ranks if (r.job_key, r.attempt) == (rank.job_key, rank.attempt)]
+        coming = [rank] * max(1, rank.node_ranks - len(admitted))
+        others = [other for other in ranks if other.job != rank.job]
+        areas = list(self._partner_folder.glob("*.copy")) if self._partner_folder else []
+        kept = use_of(areas)
         pending = sum(slot.pending_bytes for slot in self)
         use = MemoryUse(self.size_bytes() + kept.size_bytes, pending + kept.pending_bytes)
-        more_bytes = max(1, rank.node_ranks - admitted) * size_bytes
+        claims = (each.claim for each in (*others, *admitted, *coming))
+        more_bytes = len(coming) * size_bytes + unused_claims(claims, areas)
         return why_over_budget(more_bytes, use, free_bytes(), self._budget_bytes)
 
     def _reserve(self, slot: Slot, done: Callable[[Slot | None, str], None]) -> None:

@@ -9,11 +9,10 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
-from urllib.parse import quote
 
 import msgspec
 
-from collectors.agent.base.slots import ConnectedRank
+from collectors.agent.base.slots import ConnectedRank, described_ranks
 from outrider.config.witness import Member
 from outrider.own_packages import module_command
 from outrider.protocol.credentials import NodeCredential
@@ -125,14 +124,8 @@ class PartnerCopies:
 
     def kept(self, job: str | None = None) -> list[tuple[ConnectedRank, Path]]:
         """Return the ranks, of one job or all, whose copies are kept here, each with its area."""
-        found = []
-        pattern = "*.json" if job is None else f"{quote(job, safe='')}.*.json"
-        for path in sorted(self.folder.glob(pattern)):
-            with contextlib.suppress(OSError, *UNREADABLE):
-                rank = msgspec.json.decode(path.read_bytes(), type=ConnectedRank)
-                if job in (None, rank.job):
-                    found.append((rank, path.with_suffix(".copy")))
-        return found
+        found = described_ranks(self.folder).items()
+        return [(rank, path) for rank, path in found if job in (None, rank.job)]
 
     def asks_for_room(self) -> bool:
         """Return whether a copy was refused for lack of room since `take_request_for_room`."""

@@ -20,7 +20,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from collectors.agent.base.removed_areas import open_rank_file
-from collectors.agent.base.slots import ConnectedRank, of_newest_start
+from collectors.agent.base.slots import ConnectedRank, described_ranks, of_newest_start
 from collectors.agent.copies.partner import COUNTS_FILE, CopyCounts, PartnerSettings
 from collectors.agent.copies.partner_messages import (
     GO_ON,
@@ -42,7 +42,6 @@ from outrider.protocol.copy_wire import (
     send_header,
 )
 from outrider.protocol.credentials import NodeCredential
-from outrider.protocol.wire import UNREADABLE
 from outrider.snapshots.digest import SLOW_KIND, Digest, digest_kind
 from outrider.witness_client import REQUEST_ERRORS, WitnessClient
 
@@ -231,11 +230,7 @@ class CopySender:
         if (listed := self._listed) is not None and listed[0] == changed:
             return listed[1]
         is_settled = abs(time.time() - changed / 1e9) > SETTLED_SECONDS
-        found = {}
-        for path in sorted(self._slots.glob("*.json")):
-            with contextlib.suppress(OSError, *UNREADABLE):  # the slot was removed meanwhile
-                rank = msgspec.json.decode(path.read_bytes(), type=ConnectedRank)
-                found[rank] = path.with_suffix(".copy")
+        found = described_ranks(self._slots)
         newest = of_newest_start(found)
         found = {rank: path for rank, path in found.items() if rank.partner and rank in newest}
         self._listed = (changed, found) if is_settled else None

@@ -547,6 +547,7 @@ class RankManager:
 
     def on_rank_hello(self, rank: ConnectedRank, connection: Connection) -> None:
         """Assign memory files to a rank and pass it their descriptors."""
+        most = self._partner.partners if self._partner.destination else 0
         second = rank.second_partner if self._partner.partners > 1 else ""
         rank = msgspec.structs.replace(
             rank,
@@ -554,6 +555,7 @@ class RankManager:
             start_ticks=process_start_ticks(rank.pid),
             partner=self._partner.resolve(rank.partner),
             second_partner=self._partner.resolve(second),
+            partner_nodes=min(rank.partner_nodes, most),
         )
         self._assign(rank, connection, self._loop.clock.monotonic() + EVICTION_SECONDS)
 

@@ -40,6 +40,7 @@ class RankHello:
         partner, second_partner: nodes that are to keep copies of its state as well.
         copies_key: with which a later attempt fetches these copies, here or from a partner.
         node_ranks: the job's ranks on this node, whose copies are admitted together.
+        partner_nodes: how many nodes may send copies of the same size, which are admitted with it.
         restores: it wants the last attempt's copies before its own area is allocated.
     """
 
@@ -64,6 +65,7 @@ class RankHello:
     second_partner: str = ""
     copies_key: Annotated[str, re.compile(r"[0-9a-f]{,32}")] = ""
     node_ranks: _OptionalCount = None
+    partner_nodes: _OptionalCount = None
     restores: bool = False
 
 
