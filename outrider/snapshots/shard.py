@@ -324,8 +324,8 @@ def not_finite(
             piece = torch.frombuffer(data, dtype=dtype, count=count, offset=at)
             piece = torch.view_as_real(piece) if dtype.is_complex else piece
             piece = piece.float() if dtype.itemsize == 1 else piece
-            # Either end is NaN if any value is; five times as fast as testing each value.
-            if not all(is_valid(end) for end in piece.aminmax()):
+            # A finite sum has only finite terms. Else either end is NaN if any value is.
+            if not math.isfinite(piece.sum()) and not all(map(is_valid, piece.aminmax())):
                 return name
     return None
 
@@ -358,7 +358,11 @@ def mapped(path: Path) -> Iterator[memoryview]:
 
 
 def read_shard(
-    source: Path | memoryview, without: Collection[str] = (), *, base: Path | None = None
+    source: Path | memoryview,
+    without: Collection[str] = (),
+    *,
+    base: Path | None = None,
+    borrowed: tuple[str, ...] = (),
 ) -> ShardContents:
     """Read a shard from a file or from memory. Its tensors are copies.
 
@@ -366,6 +370,7 @@ def read_shard(
         source: the shard.
         without: keys of the tree to leave out.
         base: has the rest, if `source` is a delta (`outrider.snapshots.delta_shards`).
+        borrowed: tensors whose names begin so are views, if the shard is in memory.
 
     Raises:
         RestoreError: it is not a complete shard.
@@ -378,7 +383,10 @@ def read_shard(
             with mapped(part) if isinstance(part, Path) else part[:] as data:
                 entries, metadata, start = read_header(data, where)
                 for name, entry in entries.items():
-                    tensors[name] = _copy_of(tensor_view(data, start, entry))
+                    if isinstance(part, memoryview) and name.startswith(borrowed):
+                        tensors[name] = tensor_view(part, start, entry)
+                    else:
+                        tensors[name] = _copy_of(tensor_view(data, start, entry))
             table = json.loads(metadata)
             tree |= {key: value for key, value in table["tree"].items() if key not in without}
         return ShardContents(decode(tree, tensors), table["facts"], tensors)

@@ -174,7 +174,7 @@ class Resumer:
                 self.report(steps.start, why, together=True)
                 return None
             verified = time.monotonic()
-            contents = read_shard(saved.shard, base=saved.base)
+            contents = read_shard(saved.shard, base=saved.base, borrowed=self._state.copied_in())
         assert facts is not None
         is_tie = saved.step < steps.start
         if is_tie and not self._can_complete_own(saved, contents, facts):

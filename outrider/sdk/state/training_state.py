@@ -716,6 +716,14 @@ class TrainingState:
             self.list_tensors()
         self._buffer_copies.update()  # the next forward pass changes them
 
+    def copied_in(self) -> tuple[str, ...]:
+        """Return the prefixes of the saved tensors that `load` neither keeps nor changes."""
+        return tuple(
+            f"model/{name}/"
+            for name, model in self.models.items()
+            if ("model", name) in self._in_place or all(map(_is_loaded_by_torch, model.modules()))
+        )
+
     def model_tensors(self) -> list[Any]:
         """Return the listed tensors of all models."""
         return [tensor for name in self.models for tensor in self._tensors["model", name].values()]
@@ -740,6 +748,15 @@ class TrainingState:
         if type(stateful).__name__ == "OptimizerParamScheduler":
             stateful.num_steps = 0  # Megatron's adds the saved steps to those it has
         stateful.load_state_dict(saved)
+
+
+def _is_loaded_by_torch(module: Any) -> bool:
+    """Return whether a module's saved tensors reach no hook or method that could keep them."""
+    methods = (module.load_state_dict, module._load_from_state_dict, module.set_extra_state)
+    tensors = (*module.parameters(recurse=False), *module.buffers(recurse=False))
+    owners = (str(getattr(item, "__module__", "")) for item in (*methods, *map(type, tensors)))
+    is_plain = all(name == "torch" or name.startswith("torch.nn.") for name in owners)
+    return is_plain and not module._load_state_dict_pre_hooks
 
 
 def _retype_buffers(listed: Mapping[str, Any], saved: Mapping[str, Any]) -> None:
