@@ -762,6 +762,11 @@ class Coordinator:
         self.layout = replace(self.layout, running=False)
         rank = self._failed_rank
         stop = Stop(attempt=attempt, grace_seconds=grace_seconds, reason=reason, rank=rank)
+        if self._stop_is_own and self._failure and not self._failure.is_planned:
+            present = {name for name, node in self.nodes.items() if not node.is_silent(now)}
+            moves = self._moves(present - self._drained, now)
+            if all(moves.values()) and len(moves) < len(self.layout.slots):
+                stop = replace(stop, moves=len(moves))
         for name, node in self.nodes.items():
             if node.running and node.lost_t is None:
                 self._outgoing.append((name, stop))

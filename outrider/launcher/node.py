@@ -518,7 +518,7 @@ class Launcher:
             return
         self._stopping = True
         if stop.grace_seconds > 0:
-            self._memory.announce_failure(stop.rank)
+            self._memory.announce_failure(stop.rank, -1 if self._leaving else stop.moves)
             self._end_ranks(signal.SIGTERM, stop.grace_seconds)
         elif self._ending is None or not self._is_writing():
             self._signal_ranks(signal.SIGKILL)
@@ -707,6 +707,7 @@ class Launcher:
         if self._leaving:
             return
         self._leaving = number
+        self._memory.announce_failure(-1)  # its copies end with it
         self._link.over = True
         passed_on = signal.SIGINT if number == signal.SIGINT else signal.SIGTERM
         asked_ns = time.monotonic_ns()

@@ -74,10 +74,10 @@ class RankMemory:
             NOTES_VARIABLE: f"{folder}/{files.notes}",
         }
 
-    def announce_failure(self, rank: int) -> None:
-        """Notify the local ranks that this rank of their attempt has exited; -1: none has."""
+    def announce_failure(self, rank: int, moves: int = -1) -> None:
+        """Pass these fields of a `Stop` on to the local ranks."""
         for files in self._files.values():
-            note_failed_rank(files.notes, rank)
+            note_failed_rank(files.notes, rank, moves)
 
     def discard_copies(self) -> None:
         """Free all copies: the job continues without this node."""

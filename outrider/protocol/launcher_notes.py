@@ -7,6 +7,7 @@ writes it. The other has the notes below, which the rank writes unless they say 
     0   1 if the script resumes from Outrider's snapshots
     8   when a snapshot that the rank writes last made progress, CLOCK_MONOTONIC in nanoseconds
     16  from the launcher: 1 + the rank whose exit has ended the attempt; 0: none is known
+    24  from the launcher: 1 + the nodes that spares replace, if the job restarts at once; else 0
     256 the times of its start (`start_times`)
 
 Standard library only.
@@ -27,6 +28,7 @@ WRITING_SECONDS: Final = 1.0
 _NUMBER: Final = struct.Struct("<q")
 _NOTES: Final = struct.Struct("<qq")
 _FAILED_RANK_OFFSET: Final = 16
+_MOVES_OFFSET: Final = 24
 
 
 class Notes(NamedTuple):
@@ -44,18 +46,27 @@ def read_notes(descriptor: int) -> Notes:
     return Notes(bool(resumes), writing_ns)
 
 
-def note_failed_rank(descriptor: int, rank: int) -> None:
-    """Notify a rank that another has exited, and so saves nothing. For the launcher; -1: none."""
-    os.pwrite(descriptor, _NUMBER.pack(rank + 1), _FAILED_RANK_OFFSET)
+def note_failed_rank(descriptor: int, rank: int, moves: int = -1) -> None:
+    """Set a rank's `failed_rank` and `restart_moves`; -1: none. For the launcher."""
+    os.pwrite(descriptor, _NOTES.pack(rank + 1, moves + 1), _FAILED_RANK_OFFSET)
 
 
 def failed_rank() -> int | None:
     """Return the rank whose exit has ended this attempt; None: no launcher has named one."""
+    return _read(_FAILED_RANK_OFFSET)
+
+
+def restart_moves() -> int | None:
+    """Return how many nodes the coming restart replaces; None: none is sure to come."""
+    return _read(_MOVES_OFFSET)
+
+
+def _read(offset: int) -> int | None:
     with (
         contextlib.suppress(KeyError, OSError, struct.error),
         open(os.environ[NOTES_VARIABLE], "rb", buffering=0) as file,
     ):
-        (number,) = _NUMBER.unpack(os.pread(file.fileno(), _NUMBER.size, _FAILED_RANK_OFFSET))
+        (number,) = _NUMBER.unpack(os.pread(file.fileno(), _NUMBER.size, offset))
         if number > 0:
             return int(number) - 1
     return None

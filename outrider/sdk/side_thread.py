@@ -518,6 +518,7 @@ class SideThread(threading.Thread):
         has_time = now < sigterm_t + self._limits.grace_seconds
         if has_time and self._is_uploading():
             return
+        is_over = is_over or (not has_time and self._snapshotter.can_leave_unwritten())
         may_be_ordered = has_time and self._awaits_command()
         if saved_step >= self._copier.last_step or (is_over and not may_be_ordered):
             self._exit(EXIT_SIGTERM, "sigterm", "SIGTERM")

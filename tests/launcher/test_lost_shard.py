@@ -30,6 +30,9 @@ SCRIPT = """
     model = torch.nn.Linear(1, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     limits = Limits(stall_seconds=3600.0)
+    if survivors == "write":  # to a storage that never finishes
+        limits = Limits(stall_seconds=3600.0, grace_seconds=0.0)
+        outrider.sdk.save.writer.write_shard = lambda *_, **__: time.sleep(3600)
     plan = RunOptions(always_copy=True, limits=limits)
     run = outrider.attach(model=model, optimizer=optimizer, plan=plan, seed=1)
     if run.restore() is not None:
@@ -65,13 +68,14 @@ OPTIONS = ("--nproc-per-node=3", "--preload=torch")
 
 @pytest.mark.slow(quick=["hang"])
 @pytest.mark.real
-@pytest.mark.parametrize("survivors", ["raise", "hang"])
-def test_a_sharded_job_restarts_from_memory(start: Start, tmp_path: Path, survivors: str) -> None:
-    given = {"arguments": ("012", survivors), "agent": None, "snapshots": tmp_path / "snapshots"}
+@pytest.mark.parametrize("survivors", ["raise", "hang", "write"])
+def test_a_job_restarts_from_memory(start: Start, tmp_path: Path, survivors: str) -> None:
+    states = "000" if survivors == "write" else "012"
+    given = {"arguments": (states, survivors), "agent": None, "snapshots": tmp_path / "snapshots"}
     status, output, errors = end(start(SCRIPT, *OPTIONS, "--max-restarts=1", **given))
     assert status == 0, errors
-    for rank in range(3):
-        assert f"rank {rank} has {10.0 * rank + 3} after step 3 from memory" in output, errors
+    for rank, state in enumerate(map(int, states)):
+        assert f"rank {rank} has {10.0 * state + 3} after step 3 from memory" in output, errors
 
 
 @pytest.mark.slow
@@ -95,6 +99,16 @@ def test_every_node_learns_which_rank_has_exited_first() -> None:
     sent = job.coordinator.advance(job.now + 1)
     ranks = {node: message.rank for node, message in sent if isinstance(message, Stop)}
     assert ranks == {"n0": 3, "n1": 3}
+
+
+@pytest.mark.parametrize(("spares", "lost", "moves"), [(0, "", 0), (1, "n1", 1), (0, "n1", -1)])
+def test_survivors_learn_whether_a_restart_follows_at_once(spares, lost, moves) -> None:
+    job = SimulatedJob(2, spares)
+    if lost:
+        job.kill(lost)
+    job.exit("n0", 1)
+    sent = job.coordinator.advance(job.now + 1)
+    assert {message.moves for _, message in sent if isinstance(message, Stop)} == {moves}
 
 
 def test_the_next_attempt_knows_of_no_failed_rank(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -35,14 +35,17 @@ def test_memory_and_losses_follow_the_plan_of_the_ranks(found, keeps_copies, gig
     ("found", "in_place", "on_spare"),
     [
         (SHARDED, True, True),
-        (SLOW_NETWORK, True, None),
-        (HYBRID, True, None),
+        (SLOW_NETWORK, True, True),
+        (replace(SHARDED, send_every=2), True, None),
+        (HYBRID, True, True),
+        (replace(HYBRID, copied=frozenset({0, 1})), True, True),
         (Holders(), None, None),
     ],
 )
 def test_restart_needs_no_storage_if_the_last_step_is_in_memory(found, in_place, on_spare):
-    copier = Mock(last_step=8, area=Mock(sent_step=8 if found.copied else -1))
-    context = Mock(identity=Mock(world=4), holders=Mock(found=found), copier=copier)
+    sent_step = 4 if found.send_every else 8 if found.copied else -1
+    copier = Mock(last_step=8, area=Mock(sent_step=sent_step))
+    context = Mock(identity=Mock(world=4, slot=0), holders=Mock(found=found), copier=copier)
     context.writer.progressing.return_value = [Mock(number=1)]
     Snapshotter(context, None).report_writing(1.0, agent_keeps_copies=True)
     report = context.notify.call_args.kwargs

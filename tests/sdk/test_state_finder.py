@@ -146,12 +146,12 @@ class Job:
             copies.view(label)[:] = data
             copies.set_label(label)
 
-    def compare(self, send_every=0):
+    def compare(self, send_every=0, copied=()):
         """Record that all ranks made copies, and which nodes keep them."""
         slots = range(self.world)
         nodes = {slot: f"n{slot}" for slot in slots}
         holders = Holders(
-            copied=frozenset(slots),
+            copied=frozenset(copied or slots),
             copies_key=KEY,
             send_every=send_every,
             nodes=nodes,
@@ -563,6 +563,8 @@ def test_a_copy_does_not_make_an_unsound_snapshot_usable(single, change):
         ({"second": [15]}, 0, 15),
         ({"partner": [], "second": [15]}, 0, 15),
         ({"home": [15]}, 5, 15),
+        ({"partner": [14], "home": [15]}, 2, 15),
+        ({"partner": [14]}, 2, 14),
         ({"home": [15]}, 0, None),
     ],
     ids=str,
@@ -572,6 +574,15 @@ def test_a_rank_that_has_moved_gets_its_copy_from_a_node_that_keeps_it(job, kept
     job.copy(0, 14, 15)
     job.kept = kept
     assert job.resumes() == ([(step, "memory"), (step, "partner")] if step else [None, None])
+
+
+def test_slots_that_copy_for_their_replicas_fetch_a_common_step(tmp_path, monkeypatch):
+    job = Job(tmp_path, 4, monkeypatch)
+    job.record("aabb")
+    job.compare(copied=(0, 2))
+    job.copy(0, 13, 14)
+    job.kept = {"partner": [14, 15]}
+    assert [state and state[0] for state in job.resumes()] == [14] * 4
 
 
 @pytest.mark.parametrize(("older", "expected"), [(14, (14, "partner")), (9, (10, "disk"))])

@@ -160,10 +160,11 @@ class CopyReceiver:
         self, connection: socket.socket, nonce: bytes, signed: SignedHeader, request: FetchRequest
     ) -> None:
         areas = self._areas_of(request.fetch, request.slot)
-        found = next((found for found in areas if signed.is_signed(found[1], nonce)), None)
-        if found is None:
+        found = [found for found in areas if signed.is_signed(found[1], nonce)]
+        if not found:
             return
-        path, key, uid = found
+        # A rank's own area has later steps than those that are held for sending.
+        path, key, uid = max(found, key=lambda each: _newest_step(each[0], request))
         self._admit(connection, f"user {uid}")
         with os.fdopen(open_rank_file(path), "rb") as file:
             labels = area.read_labels(file.fileno())
@@ -226,6 +227,14 @@ class CopyReceiver:
         if header.rank.slot != header.rank.rank:
             return ()  # a key is for one rank, and copies are kept by slot
         return (self._credential.copy_key(header.sender, header.rank.job, header.rank.rank),)
+
+
+def _newest_step(path: Path, request: FetchRequest) -> int:
+    """Return the newest of the requested steps in an area; -1: it has none."""
+    with contextlib.suppress(OSError), os.fdopen(open_rank_file(path), "rb") as file:
+        steps = (label.step for label in area.read_labels(file.fileno()))
+        return max((step for step in steps if request.first <= step <= request.last), default=-1)
+    return -1
 
 
 def _send_slow_digest(

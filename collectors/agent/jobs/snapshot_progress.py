@@ -12,6 +12,11 @@ from outrider.signals import Signal, needs_disk, reported_key
 REPORT_SECONDS = 1.0
 
 
+def _needs(signal: Signal) -> tuple[bool, bool]:
+    """Return whether its rank needs the disk for any restart, and for a move to a spare."""
+    return needs_disk(signal), signal.source != "agent" and not signal.data.get("on_other_node")
+
+
 class SnapshotProgress:
     """Passes the newest `writing` signal of each job to `emit`, one in `REPORT_SECONDS` at most."""
 
@@ -24,7 +29,7 @@ class SnapshotProgress:
     def add(self, signal: Signal) -> None:
         """Note that a rank was writing at the signal's time; one that needs the disk goes first."""
         unsent = self._unsent.get(reported_key(signal))
-        if unsent is None or needs_disk(signal) or not needs_disk(unsent):
+        if unsent is None or _needs(signal) >= _needs(unsent):
             self._unsent[reported_key(signal)] = signal
         self.flush(signal.t)
 

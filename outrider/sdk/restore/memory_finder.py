@@ -1,11 +1,12 @@
 """Find the newest step that all ranks can restore from copies in memory.
 
 A rank asks its own node first, then its partners. The ranks that have no copy get a replica's
-(`from_replicas`). If steps are still missing, replicas ask the nodes that they have left, and all
+(`from_replicas`). If steps are still missing, ranks ask the nodes that they have left, and all
 wait for a silent node that may have them (`late_copies`).
 """
 
 import contextlib
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import cast
 
@@ -98,7 +99,8 @@ class MemoryFinder:
 
     def copies_of(self, steps: range) -> Iterator[SavedState]:
         """Yield this slot's copies of these steps: those at hand, then those that nodes keep."""
-        yield from [copy for copy in self.at_hand if copy.step in steps]
+        wanted = (copy for copy in self.at_hand if copy.step in steps)
+        yield from sorted(wanted, key=lambda copy: -copy.step)
         for address in [address for address in self._holders if address not in self._silent]:
             yield from self._fetch(address, steps)
 
@@ -107,11 +109,14 @@ class MemoryFinder:
         return list(filter(None, [self._silent_agent, *self._silent.values()]))
 
     def ask_former_node(self, steps: range) -> bool:
-        """Ask the node that a replica has left for these steps, once; return whether it had one."""
+        """Ask the node that this rank has left for these steps, once; return whether it had one."""
         slot = self._identity.slot
         address, node = self._last.homes.get(slot), self._last.nodes.get(slot, "")
         has_moved = node != self._node.agent().node
-        if self._has_asked_former_node or self._last.copied or not (address and has_moved):
+        may_be_newer = (
+            self._last.send_every or not self._last.copied
+        ) and address not in self._silent
+        if self._has_asked_former_node or not (may_be_newer and address and has_moved):
             return False
         self._has_asked_former_node = True
         self._holders[address] = node
@@ -211,11 +216,27 @@ class MemoryFinder:
             warn_once(why, f"copy of step {copy.step} skipped: {why}")
         return why is None
 
+    def _fetch_common_step(self, steps: range) -> None:
+        """Let the slots that copy their steps for their replicas get the same step. Collective."""
+        world = self._identity.world
+        takes_part = self._identity.slot in self._last.copied and len(self._last.copied) < world
+
+        def of_copying_slots(step: int) -> tuple[int, int]:
+            negated, highest = all_reduce_max([-step if takes_part else -sys.maxsize, step], world)
+            return min(-negated, highest), highest
+
+        agree_on_step(
+            lambda last: self._newest(range(steps.start, last + 1)) if takes_part else None,
+            steps.stop - 1,
+            of_copying_slots,
+        )
+
     def _from_replicas(self, steps: range) -> SavedState | None:
         """Return the newest of these steps that a replica of every rank has in memory."""
         identity = self._identity
         if not has_process_group(identity.world):
             return None
+        self._fetch_common_step(steps)
         is_saved = self._fits is not None
         usable = [
             copy

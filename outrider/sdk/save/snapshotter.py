@@ -17,7 +17,7 @@ from outrider.protocol.copy_wire import fetch_copy
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.overhead import OverheadBudget
 from outrider.sdk.save.copier import Copier, StateChangingError, UnverifiedStepError
-from outrider.sdk.save.launcher_area import claim_for
+from outrider.sdk.save.launcher_area import AreaOnDisk, claim_for
 from outrider.sdk.save.memory_claims import NoMemoryError
 from outrider.sdk.save.writer import WriteRequest
 from outrider.sdk.save.writer_threads import SnapshotWriter, WriteResult
@@ -223,31 +223,35 @@ class Snapshotter:
                     on_other_node=(in_memory and self._is_on_other_node()) or None,
                 )
 
+    def can_leave_unwritten(self) -> bool:
+        """Return whether the launchers are waiting to restart the job from its copies."""
+        copier = self._context.copier
+        moves = launcher_notes.restart_moves()
+        if moves is None or not self._restarts_from_memory() or isinstance(copier.area, AreaOnDisk):
+            return False
+        if self._context.holders.found.copied:
+            return not moves and copier.newest() is not None
+        return moves <= 1 and copier.newest(copier.last_step) is not None
+
     def _restarts_from_memory(self) -> bool:
         """Return whether a restart on the same nodes finds all that a snapshot would have.
 
-        Either every state has a replica, or every slot has to copy its steps. Only `outrider run`
-        keeps the ranks on their nodes.
+        Once the ranks are compared, every state has a replica or is copied after each step. Only
+        `outrider run` keeps the ranks on their nodes.
         """
-        found = self._context.holders.found
-        world = self._identity.world
-        has_replicas = bool(found.first) and not found.copied
-        is_complete = world == 1 or len(found.copied) == world or has_replicas
-        return is_complete and bool(self._identity.copies)
-
-    def _is_replicated(self) -> bool:
-        """Return whether all slots hold the same state, on more than one node."""
-        found = self._context.holders.found
-        return self._identity.world > 1 and set(found.first) == {0} and not found.copied
+        is_compared = self._identity.world == 1 or self._context.holders.found.first
+        return bool(is_compared and self._identity.copies)
 
     def _is_on_other_node(self) -> bool:
         """Return whether a spare could get this rank's state from a replica or a partner node."""
+        found = self._context.holders.found
+        if self._identity.slot not in found.copied:
+            return self._identity.world > 1
         area = self._context.copier.area
-        # The newest copy may still be on its way.
-        due_step = self._context.copier.last_step - self._context.holders.found.every
-        has_arrived = area is not None and area.sent_step >= max(0, due_step)
-        # A partner that gets only some steps has an older state than the snapshot would.
-        return self._is_replicated() or (has_arrived and not self._context.holders.found.send_every)
+        # The newest copy that is due may still be on its way.
+        every = found.send_every or found.every
+        due_step = (self._context.copier.last_step // every - 1) * every
+        return area is not None and area.sent_step >= max(0, due_step)
 
     def result(self, number: int) -> bool | None:
         """Return whether the snapshot of this command succeeded; None: not finished."""
