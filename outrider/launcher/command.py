@@ -44,17 +44,24 @@ if TYPE_CHECKING:
 
 #: How long the name of the first node may take to resolve, seconds.
 NAME_SECONDS: Final = 300.0
-#: Options of torchrun that need its own rendezvous or processes: accepted, without effect.
-IGNORED: Final = ("--rdzv-backend", "--rdzv-conf", "--monitor-interval", "--start-method")
-#: Options of torchrun, each with the values that ask for what the launcher does anyway. Any other
-#: gets a warning and no error, because commands that earlier releases have run may contain it.
-UNSUPPORTED: Final = {
+#: Options of torchrun for its own parts, with the values that ask for what the launcher does.
+BUILT_IN: Final = {
+    "--rdzv-backend": ("static", "c10d"),
+    "--start-method": ("spawn",),
     "--event-log-handler": ("null",),
     "--logs-specs": ("default",),
-    "--signals-to-handle": ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"),
-    "--duplicate-stdout-filters": (),
-    "--duplicate-stderr-filters": (),
 }
+#: Key of `--rdzv-conf` -> field of `JobPlan`.
+RENDEZVOUS: Final = {
+    "timeout": "node_seconds",
+    "join_timeout": "node_seconds",
+    "last_call_timeout": "join_seconds",
+}
+#: Options that a requested spare gets as they were given.
+PASSED_ON: Final = (
+    *("role", "numa_binding", "rdzv_conf", "signals_to_handle", "redirects", "tee"),
+    *("local_ranks_filter", "duplicate_stdout_filters", "duplicate_stderr_filters"),
+)
 #: What `--preload torch` loads. The first optimizer imports `torch._dynamo`.
 TORCH: Final = (
     "torch",
@@ -161,24 +168,26 @@ def _option(*names: str, **settings: Any) -> Callable[[_Function], _Function]:
     """Return an option that can also be set by torchrun's variable, such as `PET_NNODES`."""
     long = next(name for name in names if name.startswith("--"))
     variable = f"PET_{long[2:].replace('-', '_').upper()}"
-    return click.option(*names, envvar=variable, **settings)
+    return click.option(*names, **{"envvar": variable} | settings)
 
 
-def _ignored_options(function: _Function) -> _Function:
-    for name in IGNORED:
-        function = click.option(name, hidden=True, expose_value=False)(function)
-    for name in UNSUPPORTED:
-        function = _option(name, hidden=True, expose_value=False, callback=_warn)(function)
+def _built_in_options(function: _Function) -> _Function:
+    def check(_context: click.Context, option: click.Parameter, text: str | None) -> None:
+        if text and text not in BUILT_IN[option.opts[0]]:
+            _decline(f"{option.opts[0]} {text} is not supported")
+
+    for name in BUILT_IN:
+        function = _option(name, hidden=True, expose_value=False, callback=check)(function)
     return function
 
 
-def _warn(_context: click.Context, option: click.Parameter, text: str | None) -> None:
-    name = option.opts[0]
-    values = {value.strip() for value in (text or "").split(",")}
-    if others := ",".join(sorted(values - {"", *UNSUPPORTED[name]})):
-        click.echo(
-            f"outrider: warning: {name} {others} is not supported and has no effect", err=True
-        )
+def _say(text: str) -> None:
+    click.echo(f"outrider: {text}", err=True)
+
+
+def _decline(reason: str) -> None:
+    """Refuse an option but not the job: earlier releases have run commands that contain it."""
+    _say(f"warning: {reason}; the job runs without it")
 
 
 class Arguments(TypedDict):
@@ -216,6 +225,10 @@ class Arguments(TypedDict):
     run_path: bool
     role: str
     numa_binding: str | None
+    rdzv_conf: str
+    signals_to_handle: str
+    duplicate_stdout_filters: str
+    duplicate_stderr_filters: str
     script: str
     arguments: tuple[str, ...]
 
@@ -225,7 +238,6 @@ class Arguments(TypedDict):
         "allow_interspersed_args": False,
         "token_normalize_func": lambda name: ABBREVIATIONS.get(name, name.replace("_", "-")),
     },
-    epilog="Options that only torchrun's own rendezvous needs are accepted and ignored.",
 )
 @_option(
     "--nnodes", help="Number of nodes, or MIN:MAX. Default: the nodes of the Slurm step, else 1."
@@ -315,6 +327,7 @@ class Arguments(TypedDict):
 @_option("--local-ranks-filter", help="Show the output of these local ranks only, such as 0,1.")
 @_option(
     "--shutdown-timeout",
+    envvar=["PET_SHUTDOWN_TIMEOUT", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"],
     type=click.FloatRange(0),
     default=30.0,
     show_default=True,
@@ -329,7 +342,12 @@ class Arguments(TypedDict):
     type=click.Choice(numa_binding.MODES),
     help="Bind each rank to CPUs near the GPU of its local rank.",
 )
-@_ignored_options
+@_option("--rdzv-conf", default="", hidden=True)
+@_option("--signals-to-handle", default="", hidden=True)
+@_option("--duplicate-stdout-filters", default="", hidden=True)
+@_option("--duplicate-stderr-filters", default="", hidden=True)
+@_option("--monitor-interval", hidden=True, expose_value=False)  # an exit is seen at once
+@_built_in_options
 @click.argument("script")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def run(**given: Any) -> int:
@@ -338,10 +356,6 @@ def run(**given: Any) -> int:
     Takes torchrun's options and sets the same variables. Run it once on each node, for example
     under srun. With --spares, or with more nodes than --nnodes, a spare replaces a lost node.
     """
-
-    def say(text: str) -> None:
-        click.echo(f"outrider: {text}", err=True)
-
     environment = dict(os.environ)
     # Every program that this process starts would inherit them, and look like a rank to the agent.
     # The ranks get them back as `task_variables`.
@@ -352,25 +366,25 @@ def run(**given: Any) -> int:
         from outrider.launcher.coordinator import NO_NODE
         from outrider.launcher.preflight import run_preflight
 
-        if (result := run_preflight(options, given["spares"], environment, say)) is None:
+        if (result := run_preflight(options, given["spares"], environment, _say)) is None:
             return NO_NODE
         options = replace(options, preflight=result)
     if not given["watch"] or _listens(options.agent):
-        return _run(options, say)
+        return _run(options)
     if options.plan.nodes_max > 1 or given["spares"]:
         raise InputError("is for one machine; several nodes need an agent each", key="--watch")
-    with watched_site(say, options.log_dir) as agent:
+    with watched_site(_say, options.log_dir) as agent:
         plan = replace(options.plan, guards_orders=options.plan.guards_checkpoints)
         config = Path(agent).parents[1] / "outrider.toml"
-        return _run(replace(options, plan=plan, agent=agent, watched_config=config), say)
+        return _run(replace(options, plan=plan, agent=agent, watched_config=config))
 
 
-def _run(options: "LaunchOptions", say: Callable[[str], None]) -> int:
+def _run(options: "LaunchOptions") -> int:
     from outrider.launcher.coordinator_link import LauncherError
     from outrider.launcher.node import Launcher
 
     async def serve() -> int:
-        return await Launcher(options, say).run()
+        return await Launcher(options, _say).run()
 
     try:
         return asyncio.run(serve())
@@ -430,6 +444,7 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         first_attempt=first_attempt_in(start_of(environment)),
         master_port=None if endpoint and endpoint[1] == master_port else master_port,
         grace_seconds=given["shutdown_timeout"],
+        **_rendezvous_times(given["rdzv_conf"]),
     )
     request_spare = _words(given["request_spare"], "--request-spare")
     preflight_options = _words(given["preflight_options"], "--preflight-options")
@@ -441,11 +456,15 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         if endpoint
     )
     binding = given["numa_binding"]
+    shown = _shown_streams(given, ranks)
+    filters = (given["duplicate_stdout_filters"], given["duplicate_stderr_filters"])
+    log_dir = given["log_dir"]
+    if not log_dir and (any(filters) or {given["redirects"], given["tee"]} != {"0"}):
+        log_dir = Path(tempfile.mkdtemp(prefix="outrider-logs-"))
+        _say(f"the output of this node's ranks is kept in {log_dir}")
     secret_file, secrets = _given_secrets(given["secret_file"] or "")
     if endpoint and not join:
-        parts.wait_for_name(
-            endpoint[0], NAME_SECONDS, lambda text: click.echo(f"outrider: {text}", err=True)
-        )
+        parts.wait_for_name(endpoint[0], NAME_SECONDS, _say)
     return parts.LaunchOptions(
         plan=plan,
         node=given["node"] or environment.get("SLURMD_NODENAME") or socket.gethostname(),
@@ -463,19 +482,40 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         batch_host=given["batch_host"] or ("" if join else parts.batch_host(environment)),
         request_spare=request_spare,
         join=join,
-        log_dir=given["log_dir"],
+        log_dir=log_dir,
         hooks=not given["no_hooks"],
         status_file=given["status_file"],
-        shown=_shown_streams(given, ranks),
+        shown=shown,
+        filters=filters,
+        signals=tuple(_signals(given["signals_to_handle"])),
         role=given["role"],
-        numa_binding=binding,
-        cpus=numa_binding.cpus_of_ranks(binding, ranks) if binding else [],
+        passed_on={name.replace("_", "-"): given.get(name) or None for name in PASSED_ON},
+        cpus=numa_binding.cpus_of_ranks(binding, ranks, _decline) if binding else [],
         environment=own,
         secret_file=secret_file,
         given_secrets=secrets,
         task_variables={name: environment[name] for name in RANK_VARIABLES & environment.keys()},
         preflight_options=preflight_options if given["preflight"] else None,
     )
+
+
+def _rendezvous_times(text: str) -> dict[str, Any]:
+    times = {}
+    for item in text.replace(" ", "").replace(",", " ").split():
+        key, _, seconds = item.partition("=")
+        if key in RENDEZVOUS and seconds.isdecimal():
+            times[RENDEZVOUS[key]] = float(seconds)
+        else:
+            _decline(f"--rdzv-conf {key} is not one of {', '.join(RENDEZVOUS)}, in seconds")
+    return times
+
+
+def _signals(text: str) -> Iterator[signal.Signals]:
+    for name in text.replace(",", " ").split():
+        if name in signal.Signals.__members__.keys() - {"SIGKILL", "SIGSTOP", "SIGCHLD", "SIGCLD"}:
+            yield signal.Signals[name]
+        else:
+            _decline(f"--signals-to-handle {name} cannot be passed on")
 
 
 def _words(text: str, key: str) -> tuple[str, ...]:

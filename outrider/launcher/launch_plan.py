@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import shlex
+import signal
 import socket
 import sys
 import time
@@ -48,8 +49,9 @@ class LaunchOptions:
         log_dir: where the output of ranks is kept; None: it is not.
         log_bytes_max: size at which such a file is rotated.
         status_file: where the job's exit status is written; None: nowhere.
-        shown: as for `RankOutput`.
-        role, numa_binding: those options; `cpus`: of each local rank, if they are bound.
+        shown, filters: as for `RankOutput`.
+        signals: further ones for the ranks; `cpus`: of each local rank, if they are bound.
+        passed_on: options for a requested spare, as they were given.
         request_spare: command that has a script on its standard input run on one more node.
         join: launchers of the running job that this one is a spare for.
         prefix: each line of output begins with its rank, if the job has several.
@@ -79,7 +81,9 @@ class LaunchOptions:
     status_file: Path | None = None
     shown: tuple[int, ...] | None = None
     role: str = "default"
-    numa_binding: str | None = None
+    filters: tuple[str, str] = ("", "")
+    signals: tuple[signal.Signals, ...] = ()
+    passed_on: dict[str, object] = field(default_factory=dict)
     cpus: list[list[int]] = field(default_factory=list)
     environment: dict[str, str] = field(default_factory=dict)
     request_spare: tuple[str, ...] = ()
@@ -215,7 +219,6 @@ def spare_script(
 ) -> str:
     """Return a shell script that starts one more launcher of this job, on any node."""
     plan = options.plan
-    hidden = (f"{rank}:{3 - shown}" for rank, shown in enumerate(options.shown or ()) if shown < 3)
     values = {
         "join": ",".join(map(endpoint_text, members)),
         "rdzv-endpoint": options.endpoint and endpoint_text(options.endpoint),
@@ -229,9 +232,7 @@ def spare_script(
         "batch-host": options.batch_host,
         "log-dir": options.log_dir,
         "status-file": options.status_file,
-        "redirects": ",".join(hidden) or None,
-        "role": options.role,
-        "numa-binding": options.numa_binding,
+        **options.passed_on,
     }
     words = [sys.executable, "-m", "outrider.cli.shell", "run"]
     words += [f"--{name}={value}" for name, value in values.items() if value is not None]

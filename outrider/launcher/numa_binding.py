@@ -7,9 +7,9 @@ Source: torch/numa/binding.py.
 import json
 import subprocess
 import sys
+from collections.abc import Callable
 from typing import Final
 
-from outrider.errors import InputError
 from outrider.launcher.rank_start import INTERPRETER
 
 MODES: Final = ("node", "socket", "exclusive", "core-complex")
@@ -17,20 +17,16 @@ MODES: Final = ("node", "socket", "exclusive", "core-complex")
 ANSWER_SECONDS: Final = 600.0
 
 
-def cpus_of_ranks(mode: str, ranks: int) -> list[list[int]]:
-    """Return the CPUs of each local rank. Raises InputError."""
+def cpus_of_ranks(mode: str, ranks: int, decline: Callable[[str], None]) -> list[list[int]]:
+    """Return the CPUs of each local rank; or none, after a call of `decline` with the reason."""
     words = [*INTERPRETER, __name__, mode, str(ranks)]
     try:
-        done = subprocess.run(
-            words, capture_output=True, text=True, timeout=ANSWER_SECONDS, check=False
-        )
-    except subprocess.TimeoutExpired:
-        raise InputError("the GPUs' driver does not answer", key="--numa-binding") from None
-    if done.returncode:
-        reason = done.stderr.strip().rpartition("\n")[2] or f"status {done.returncode}"
-        raise InputError(f"torch finds no CPUs for the GPUs: {reason}", key="--numa-binding")
-    cpus: list[list[int]] = json.loads(done.stdout.splitlines()[-1])
-    return cpus
+        output = subprocess.check_output(words, stderr=subprocess.PIPE, timeout=ANSWER_SECONDS)
+    except (subprocess.TimeoutExpired, subprocess.CalledProcessError) as error:
+        reason = (error.stderr or b"no answer").decode(errors="replace").strip().rpartition("\n")[2]
+        decline(f"--numa-binding: torch finds no CPUs for the GPUs ({reason})")
+        return []
+    return list(json.loads(output.splitlines()[-1]))
 
 
 def main() -> None:

@@ -7,6 +7,7 @@ thread of its own.
 
 import contextlib
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -57,6 +58,8 @@ class _Stream:
     progress_due_t: float = 0.0
     whole_lines: bool = True
     read_t: float = 0.0
+    wanted: tuple[bytes, ...] = ()
+    unfiltered: bytes = b""
 
 
 class RankOutput:
@@ -67,6 +70,7 @@ class RankOutput:
         bytes_max: size at which a file is moved to `NAME.1` (without a folder: emptied).
         shown: what the console shows of each local rank: 1 output, 2 errors, 3 both; None: all.
         show_message: writes one of the launcher's own messages; it may block.
+        filters: torchrun's `--duplicate-stdout-filters`, and those for errors.
 
     Raises:
         InputError: the folder cannot be written.
@@ -78,7 +82,9 @@ class RankOutput:
         bytes_max: int,
         shown: tuple[int, ...] | None,
         show_message: Callable[[str], None],
+        filters: tuple[str, str] = ("", ""),
     ) -> None:
+        self._filters = [re.findall(rb"(?:,,|[^,])+", os.fsencode(text)) for text in filters]
         self._keep = folder is not None
         self.folder = folder or Path(tempfile.mkdtemp(prefix="outrider-run-"))
         try:
@@ -116,9 +122,9 @@ class RankOutput:
             path = self.folder / f"rank-{rank}.attempt-{attempt}.{name}"
             path.touch(mode=0o600)
             size = path.stat().st_size
-            self._streams.append(
-                _Stream(local_rank, path, sink, prefix, shown, size, whole_lines=not alone)
-            )
+            stream = _Stream(local_rank, path, sink, prefix, shown, size, whole_lines=not alone)
+            stream.wanted = tuple(text.replace(b",,", b",") for text in self._filters[bit - 1])
+            self._streams.append(stream)
             paths.append(path)
         return paths[0], paths[1]
 
@@ -201,6 +207,14 @@ def _tolerating_errors(sink: BinaryIO) -> Iterator[None]:
 
 
 def _show(stream: _Stream, chunk: bytes) -> None:
+    if stream.wanted:
+        *lines, stream.unfiltered = (stream.unfiltered[-CHUNK_BYTES:] + chunk).split(b"\n")
+        found = (line for line in lines if any(text in line for text in stream.wanted))
+        path = stream.path.with_name(f"filtered_std{stream.path.suffix[1:]}.log")
+        with contextlib.suppress(OSError):
+            path.touch(mode=0o600)
+            with path.open("ab") as file:
+                file.write(b"".join(stream.prefix + line + b"\n" for line in found))
     if not stream.shown:
         return
     if not stream.prefix:

@@ -3,6 +3,7 @@
 import os
 import pty
 import select
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +11,9 @@ from pathlib import Path
 import pytest
 from support.launchers import RUN, SECONDS, Start, end, plain_environment
 from support.time_limits import patient
+
+from outrider.launcher.command import make_options, run
+from outrider.launcher.launch_plan import spare_script
 
 INTERACTIVE = """
 import os, signal, time
@@ -98,9 +102,22 @@ def test_options_of_torchrun_take_effect_or_are_named(start: Start, tmp_path: Pa
     )
     script = "import os; print(os.environ['ROLE_NAME'], *os.sched_getaffinity(0))"
     options = ("--numa-binding=node", "--role=r", "--redirects=1", "--tee=1:1", "--logs-specs=x")
+    options += ("--log-dir=logs", "--duplicate-stdout-filters=x,r ")
     startup = f"import sys; sys.path.insert(0, {str(tmp_path)!r})"
     _, output, errors = end(start(script, "--nproc=2", *options, startup=startup))
     assert output == f"[rank1] r {cpus[-1]}\n", errors
     assert "--logs-specs x is not supported" in errors
+    assert output in (tmp_path / "logs/filtered_stdout.log").read_text()
     status, _, errors = end(start(script, f"--nproc={len(cpus) + 2}", options[0], startup=startup))
-    assert (status, errors.count("\n")) == (2, 1) and "--numa-binding" in errors
+    assert (status, errors.count("\n")) == (0, 1) and "--numa-binding" in errors
+
+
+def test_time_outs_and_signals_are_followed_or_declined(capsys: pytest.CaptureFixture[str]) -> None:
+    words = ["--rdzv-conf=join_timeout=900,is_host=1", "--signals-to-handle=SIGALRM,SIGKILL"]
+    options = make_options(run.make_context("run", [*words, "-m", "train"]).params, {})
+    assert (options.plan.node_seconds, options.signals) == (900, (signal.SIGALRM,))
+    assert [line.split()[3] for line in capsys.readouterr().err.splitlines()] == [
+        "is_host",
+        "SIGKILL",
+    ]
+    assert all(word in spare_script(options, "1", []) for word in words)
