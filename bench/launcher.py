@@ -98,6 +98,8 @@ for batch in torch.utils.data.DataLoader(torch.randn(100 if first else 1, 64)):
     optimizer.step()
     optimizer.zero_grad()
     ends.append(time.monotonic())
+    if len(ends) == 1:
+        start_cpu = 2 * time.process_time() + launcher_seconds()
     if len(ends) == 5:
         before = launcher_seconds()
 if not first:
@@ -108,6 +110,7 @@ elif dist.get_rank() == 1:
     memory = [open(f"/proc/{pid}/smaps_rollup").read().split("Pss:")[1] for pid in parents]
     step = statistics.median(b - a for a, b in zip(ends[4:], ends[5:]))
     note("cost", 1000 * step, 100 * share, sum(int(text.split()[0]) for text in memory) / 1024)
+    note("cost", start_cpu)
     note("killed", time.monotonic())
     os.kill(os.getpid(), signal.SIGKILL)
 dist.barrier()
@@ -130,6 +133,7 @@ class Figures(NamedTuple):
     step_ms: float
     core_percent: float
     memory_mib: float
+    first_start_cpu_seconds: float
 
 
 def measure(command: list[str], environment: dict[str, str]) -> Figures:
@@ -293,12 +297,14 @@ def main() -> None:
     others = [median.restart_seconds for name, median in medians.items() if "outrider" not in name]
     print(
         f"{'median':22}{'restart s':>10}{'/ best other':>14}{'step ms':>9}{'% core':>8}{'MiB':>6}"
+        "  first start, CPU s"
     )
     for name, result in medians.items():
         ratio = result.restart_seconds / min(others, default=float("nan"))
         print(
             f"{name:22}{result.restart_seconds:10.2f}{ratio:14.2f}{result.step_ms:9.2f}"
             f"{result.core_percent:8.2f}{result.memory_mib:6.0f}"
+            f"{result.first_start_cpu_seconds:20.2f}"
         )
 
 

@@ -143,29 +143,14 @@ class AgentLink:
             fast_start=self.is_fast_start,
         )
 
-    def report_exit(
-        self,
-        job: str,
-        start: Start,
-        rank: int,
-        pid: int,
-        code: int,
-        *,
-        ended: bool,
-        error: str = "",
-        leaves: bool = False,
-    ) -> None:
-        """Report a rank's end; see `exit_line`."""
-        line = exit_line(job, start, rank, pid, code, ended=ended, error=error, leaves=leaves)
-        self._send(line)
-
     def report_restart(self, job: str, start: Start, phases: RestartPhases) -> None:
         """Report where the time until an attempt's first step went."""
         report = RestartReport(job=job, launch=start.launch, attempt=start.attempt, phases=phases)
         if self._answer.phases:
-            self._send(encode(ClientLine(restarted=report)))
+            self.send(encode(ClientLine(restarted=report)))
 
-    def _send(self, line: bytes) -> None:
+    def send(self, line: bytes) -> None:
+        """Send a line now, or when the agent is back."""
         if self._writer is not None and not self._writer.is_closing():
             self._writer.write(line)
         else:

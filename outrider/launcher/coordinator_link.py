@@ -17,11 +17,9 @@ import contextlib
 import itertools
 import math
 import resource
-import threading
 import time
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -53,6 +51,7 @@ from outrider.launcher.messages import (
     encode,
 )
 from outrider.launcher.spare_requests import SpareRequests
+from outrider.launcher.threads import in_thread
 from outrider.protocol.wire import UNREADABLE
 from outrider.snapshots import files
 from outrider.snapshots.errors import SnapshotError
@@ -123,7 +122,7 @@ class SuccessorFile:
         self._root = root
         self._job = job
         self._endpoint = endpoint
-        self._thread: threading.Thread | None = None
+        self._work: asyncio.Future[Any] | None = None
 
     async def announce(self, own: Address) -> bool:
         """Write where the job is coordinated now; return whether that succeeded."""
@@ -149,21 +148,10 @@ class SuccessorFile:
 
     async def _in_thread(self, work: Callable[[], _Result]) -> _Result | None:
         """Return a result, or None. A mount that hangs holds one thread, and not the exit."""
-        if self._thread is not None and self._thread.is_alive():
-            return None
-        result: Future[_Result | None] = Future()
-        result.set_running_or_notify_cancel()
-
-        def run() -> None:
-            try:
-                result.set_result(work())
-            except (OSError, ValueError, *UNREADABLE):
-                result.set_result(None)
-
-        self._thread = threading.Thread(target=run, name="successor", daemon=True)
-        self._thread.start()
-        with contextlib.suppress(TimeoutError):
-            return await asyncio.wait_for(asyncio.wrap_future(result), ANSWER_SECONDS)
+        if self._work is None or self._work.done():
+            self._work = result = in_thread(work)
+            with contextlib.suppress(OSError, ValueError, *UNREADABLE):  # also TimeoutError
+                return await asyncio.wait_for(asyncio.shield(result), ANSWER_SECONDS)
         return None
 
 

@@ -36,7 +36,7 @@ class IncidentReport:
     Args:
         config: the site's configuration file.
         describe_hang: returns lines on where the ranks are blocked.
-        last_step_t: returns the wall-clock time of the job's last step; 0: there is none.
+        last_step_t: returns the monotonic time of the job's last step; 0: there is none.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class IncidentReport:
         while True:
             await asyncio.sleep(POLL_SECONDS)
             await self.report()
-            seconds = self._pauses.check(self._last_step_t(), time.time())
+            seconds = self._pauses.check(self._last_step_t(), time.monotonic())
             if seconds and self._opened <= self._ended and (lines := await self._describe_hang()):
                 self._log(
                     f"no progress: no optimizer step for {seconds:.0f} s, and no incident so far. "

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from outrider import timeout_order
 from outrider.launcher import parent_job
-from outrider.launcher.agent_link import AgentLink
+from outrider.launcher.agent_link import AgentLink, exit_line
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.code_changes import CodeWatch
 from outrider.launcher.coordinator import SILENCE_LIMIT_SECONDS, WRITING_SECONDS_MAX
@@ -61,6 +61,7 @@ from outrider.launcher.spare_supply import Receiver, Supplier
 from outrider.launcher.standby_pool import StandbyPool
 from outrider.launcher.start_observer import StartObserver
 from outrider.launcher.supervisor_link import SupervisorLink
+from outrider.launcher.threads import in_thread
 from outrider.protocol.start_times import Mark
 from outrider.snapshots.layout import job_folder
 from outrider.system.linux import free_ports
@@ -111,7 +112,9 @@ class Launcher:
 
     def __init__(self, options: LaunchOptions, say: Callable[[str], None]) -> None:
         self._options = options
-        self._output = RankOutput(options.log_dir, options.log_bytes_max, options.shown, say)
+        self._output = RankOutput(
+            options.log_dir, options.log_bytes_max, options.shown, say, options.filters
+        )
         self._log = self._output.show_message
         self._node = options.node
         self._start: Start | None = None
@@ -174,7 +177,7 @@ class Launcher:
         self._standbys: StandbyPool = StandbyPool(options, self._supervisor.send, self._log)
         self._fast_attempt = 0
         self._expects_steps = False  # the script is known to run an optimizer
-        self._observer: StartObserver | None = None
+        self._observer = StartObserver()
         self._receiver = Receiver(self._link.connect, self._prepare_standbys, self._log)
         #: While this is a spare: the attempt that runs, and the task that fetches from its nodes.
         self._receiving: tuple[int, asyncio.Task[None]] | None = None
@@ -182,10 +185,10 @@ class Launcher:
     async def run(self) -> int:
         """Run until the job is over; return the exit status."""
         loop = asyncio.get_running_loop()
+        for number in (signal.SIGUSR1, signal.SIGUSR2, *self._options.signals):
+            loop.add_signal_handler(number, self._signal_ranks, number)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
             loop.add_signal_handler(number, self._on_signal, number)
-        for number in (signal.SIGUSR1, signal.SIGUSR2):
-            loop.add_signal_handler(number, self._signal_ranks, number)
         try:
             if self._agent is not None:
                 self._node = await self._agent.connect(self._options.plan.job) or self._node
@@ -251,7 +254,7 @@ class Launcher:
                 address=options.address,
                 port=self._link.port,
                 ranks=options.ranks,
-                master_port=_free_port(),
+                master_port=free_ports(1)[0],
                 node_rank=options.node_rank,
                 attempt=attempt,
                 site_acts=self._agent is not None and self._agent.site_acts,
@@ -293,12 +296,9 @@ class Launcher:
         return seen if seen.evidence else None
 
     def _last_step_t(self) -> float:
-        """Return the wall-clock time of the running attempt's last step; 0: there is none."""
-        times = [0.0]
-        for rank in self._ranks.values():
-            with contextlib.suppress(OSError):
-                times.append(_step_file(rank).stat().st_mtime)
-        return max(times)
+        """Return the monotonic time of this node's last step in the attempt; 0: there is none."""
+        last = (self._memory.marks(local_rank).get(Mark.LAST_STEP) for local_rank in self._ranks)
+        return max((step.ns / 1e9 for step in last if step), default=0.0)
 
     async def _describe_hang(self) -> list[str]:
         """Ask the running ranks for their stacks, and compare them."""
@@ -380,19 +380,15 @@ class Launcher:
             if self._agent is not None and self._agent.is_out_of_service:
                 self._standbys.discard()  # a GPU cannot be reset while a process has it open
 
-    def _drop_failed_fast_paths(self, start: Start) -> None:
-        if start.unfit:
-            self._standbys.unfit.add(start.unfit)
+    def _start_ranks(self, start: Start) -> None:
+        options = self._options
+        self._observer = StartObserver()
+        self._stop_receiving()
+        self._standbys.unfit.add(start.unfit)
         if start.is_cold:
             self._standbys.discard()
             self._supervisor.send(remove=self._receiver.untried[::-1])
             self._receiver.untried.clear()
-
-    def _start_ranks(self, start: Start) -> None:
-        options = self._options
-        start_ns = time.monotonic_ns()
-        self._stop_receiving()
-        self._drop_failed_fast_paths(start)
         is_fast = bool(start.restarts and (self._standbys or self._receiver.untried))
         self._start = start
         self._attempt = start.attempt
@@ -439,7 +435,6 @@ class Launcher:
                 timeouts=asdict(timeouts) if timeouts and local_rank == 0 else None,
                 evidence=self._memory.evidence_path(local_rank) if guards else "",
                 stack=str(_stack_file(rank)) if options.watched_config else "",
-                stepped=str(_step_file(rank)) if options.watched_config else "",
                 report=self._memory.report_path(local_rank),
                 records=options.preload is None,
             )
@@ -447,46 +442,47 @@ class Launcher:
         if is_fast:
             self._fast_attempt = start.attempt
             self._link.send(self._make_ping())
-        self._observer = None
         if options.kind != "command":
-            self._observer = StartObserver(self._memory, count, start_ns)
             self._spawn(self._follow_start(self._observer))
-        if first == 0:  # in a thread that nothing waits for: the files' storage may hang
-            loop = asyncio.get_running_loop()
-            threading.Thread(target=self._check_code, args=(loop,), daemon=True).start()
+        if first == 0:
+            self._spawn(self._check_code())
 
-    def _check_code(self, loop: asyncio.AbstractEventLoop) -> None:
-        is_script = self._options.kind == "script"
-        if line := self._code.check([Path(self._options.arguments[0])] if is_script else []):
-            with contextlib.suppress(RuntimeError):  # the launcher has ended meanwhile
-                loop.call_soon_threadsafe(self._log, f"warning: {line}")
+    async def _check_code(self) -> None:
+        scripts = [Path(self._options.arguments[0])] if self._options.kind == "script" else []
+        if line := await in_thread(self._code.check, scripts):
+            self._log(f"warning: {line}")
 
     async def _follow_start(self, observer: StartObserver) -> None:
-        while self._observer is observer and self._is_training():
-            await asyncio.sleep(observer.wait_seconds(time.monotonic_ns()))
+        while self._observer is observer and self._is_training() and not observer.has_stepped:
             self._observe_start()
+            await asyncio.sleep(1.0 if observer.has_run_long else TICK_SECONDS)
 
     def _observe_start(self) -> None:
         """Act on what the ranks have reported of their start."""
         observer, start = self._observer, self._start
-        if observer is None or start is None:
+        if observer.has_stepped or start is None:
             return
-        news = observer.check(time.monotonic_ns(), has_ended=not self._is_training())
-        is_first_node = self._ranks[0].rank == 0
-        self._supplier.folders |= news.cache_folders
-        if news.imports:
-            self._prepare_standbys(news.imports)
-        if is_first_node:
-            for line in news.lines:
-                self._log(line)
-            if news.sources:
-                threading.Thread(target=self._code.add, args=(news.sources,), daemon=True).start()
-        if not news.marks:
+        marks = list(map(self._memory.marks, self._ranks))
+        stepped = [Mark.FIRST_STEP in reached for reached in marks]
+        observer.has_stepped = all(stepped)
+        has_settled = observer.has_settled(sum(map(self._memory.report_size, self._ranks)))
+        if self._is_training() and not (observer.has_stepped or has_settled):
             return
-        self._observer = None
-        self._receiver.untried.clear()
-        if is_first_node and start.downtime is not None:
-            phases = restart_phases(start.downtime, observer.start_ns, news.marks)
+        records = list(map(self._memory.imports, self._ranks))
+        self._supplier.folders.update(*(record.cache_folders.items() for record in records))
+        if has_settled or any(stepped):
+            self._prepare_standbys(records)
+        if observer.has_stepped:
+            self._receiver.untried.clear()
+        if self._ranks[0].rank:
+            return
+        if (changed := max(record.changed for record in records)) != observer.changed:
+            observer.changed = changed
+            self._log(f"{changed} has changed: the ranks import again")
+        if sources := records[0].sources:
+            threading.Thread(target=self._code.add, args=(sources,), daemon=True).start()
+        if observer.has_stepped and start.downtime is not None:
+            phases = restart_phases(start.downtime, observer.start_ns, marks)
             self._log(f"the restart took {phases}")
             if self._agent is not None:
                 self._agent.report_restart(self._options.plan.job, start, phases)
@@ -514,7 +510,7 @@ class Launcher:
     def _stop_ranks(self, stop: Stop) -> None:
         """End the ranks of an attempt, then report that they are gone."""
         if self._start is None or self._start.attempt > stop.attempt:
-            self._link.send(Ended(attempt=stop.attempt, master_port=_free_port()))
+            self._link.send(Ended(attempt=stop.attempt, master_port=free_ports(1)[0]))
             return
         self._stopping = True
         if stop.grace_seconds > 0:
@@ -557,25 +553,19 @@ class Launcher:
 
     def _check_ended(self) -> None:
         """Report the end of a stopped attempt when its last rank is gone."""
-        running = any(rank.code is None for rank in self._ranks.values())
-        if self._stopping and not running and self._start is not None:
+        if self._stopping and not self._is_training() and self._start is not None:
             attempt = self._start.attempt
             self._start = None
-            idle_seconds = self._idle_seconds()
+            step_t = self._last_step_t()
             self._link.send(
                 Ended(
                     attempt=attempt,
-                    master_port=_free_port(),
+                    master_port=free_ports(1)[0],
                     checkpoints=self._checkpoints(),
-                    idle_seconds=idle_seconds,
-                    is_starting=self._expects_steps and idle_seconds is None,
+                    idle_seconds=time.monotonic() - step_t if step_t else None,
+                    is_starting=self._expects_steps and not step_t,
                 )
             )
-
-    def _idle_seconds(self) -> float | None:
-        """Return the time since a rank of this node finished a step; None: none has."""
-        last = (self._memory.marks(local_rank).get(Mark.LAST_STEP) for local_rank in self._ranks)
-        return min(((time.monotonic_ns() - step.ns) / 1e9 for step in last if step), default=None)
 
     async def _finish(self, finish: Finish) -> None:
         """End the ranks that still run, and this launcher."""
@@ -608,8 +598,8 @@ class Launcher:
         match message:
             case {"started": {"local_rank": int(local_rank), "pid": int(pid)}}:
                 self._ranks[local_rank].pid = pid
-            case {"exit": {"local_rank": int(local_rank), "code": int(code), "ran_long": ran_long}}:
-                self._on_exit(local_rank, code, trained=bool(ran_long))
+            case {"exit": {"local_rank": int(local_rank), "code": int(code)}}:
+                self._on_exit(local_rank, code, trained=self._observer.has_run_long)
             case {"standby_ready": dict(report)}:
                 self._standbys.on_ready(**report)
             case {"standby_exit": dict(report)}:
@@ -638,16 +628,10 @@ class Launcher:
         if code > 0 and not ended:
             rank.error = last_exception(last_lines(rank.files))
         if self._agent is not None:
-            job = self._options.plan.job
-            self._agent.report_exit(
-                job,
-                self._start,
-                rank.rank,
-                rank.pid,
-                code,
-                ended=ended,
-                error=rank.error,
-                leaves=bool(self._leaving),
+            process = (self._options.plan.job, self._start, rank.rank, rank.pid)
+            leaves = bool(self._leaving)
+            self._agent.send(
+                exit_line(*process, code, ended=ended, error=rank.error, leaves=leaves)
             )
         if self._stopping:
             self._check_ended()
@@ -747,10 +731,6 @@ class Launcher:
                 self._log(f"a rank has not saved its state: {result}")
 
 
-def _step_file(rank: LaunchedRank) -> Path:
-    return rank.files[1].with_suffix(".step")
-
-
 def _stack_file(rank: LaunchedRank) -> Path:
     return rank.files[1].with_suffix(".stack")
 
@@ -803,7 +783,3 @@ async def _write_copies(arguments: dict[str, object]) -> str:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
     return result
-
-
-def _free_port() -> int:
-    return free_ports(1)[0]

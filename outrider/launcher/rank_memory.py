@@ -68,11 +68,7 @@ class RankMemory:
         files.slot = slot
         files.attempt = start.attempt
         files.began_ns = time.monotonic_ns()
-        folder = f"/proc/{os.getpid()}/fd"
-        return {
-            COPIES_VARIABLE: f"{folder}/{files.copies}",
-            NOTES_VARIABLE: f"{folder}/{files.notes}",
-        }
+        return {COPIES_VARIABLE: _path(files.copies), NOTES_VARIABLE: _path(files.notes)}
 
     def announce_failure(self, rank: int, moves: int = -1) -> None:
         """Pass these fields of a `Stop` on to the local ranks."""
@@ -88,7 +84,7 @@ class RankMemory:
         """Return the copy area of a local rank; None: it has no copy of a step."""
         descriptor = self._files[local_rank].copies
         has_copy = any(label.cause == EACH_STEP for label in read_labels(descriptor))
-        return f"/proc/{os.getpid()}/fd/{descriptor}" if has_copy else None
+        return _path(descriptor) if has_copy else None
 
     def notes(self, local_rank: int) -> Notes:
         """Return what the processes of a local rank have noted, in any attempt."""
@@ -96,11 +92,11 @@ class RankMemory:
 
     def evidence_path(self, local_rank: int) -> str:
         """Return the file in which a rank records its use of checkpoints."""
-        return f"/proc/{os.getpid()}/fd/{self._files[local_rank].evidence}"
+        return _path(self._files[local_rank].evidence)
 
     def report_path(self, local_rank: int) -> str:
         """Return the file to which a rank appends its `ImportRecord`."""
-        return f"/proc/{os.getpid()}/fd/{self._files[local_rank].report}"
+        return _path(self._files[local_rank].report)
 
     def report_size(self, local_rank: int) -> int:
         """Return the size of that file in bytes."""
@@ -132,7 +128,9 @@ class RankMemory:
         """Free all files."""
         while self._files:
             _, files = self._files.popitem()
-            os.close(files.copies)
-            os.close(files.notes)
-            os.close(files.evidence)
-            os.close(files.report)
+            for descriptor in (files.copies, files.notes, files.evidence, files.report):
+                os.close(descriptor)
+
+
+def _path(descriptor: int) -> str:
+    return f"/proc/{os.getpid()}/fd/{descriptor}"

@@ -6,7 +6,6 @@ Standard library only, because the script inherits all that is loaded here.
 import builtins
 import contextlib
 import faulthandler
-import gc
 import importlib
 import os
 import runpy
@@ -16,15 +15,14 @@ import sys
 import threading
 import time
 import types
-from collections.abc import Callable, Mapping
-from importlib.machinery import ModuleSpec, PathFinder
+from collections.abc import Mapping
 from typing import Any, Final, NoReturn
 
 from outrider.launcher.checkpoint_use import CheckpointUse
 from outrider.launcher.compile_caches import folders_in_use
 from outrider.launcher.imports.hooks import IMPORT_SYSTEM, ImportHooks, ImportObserver
 from outrider.launcher.imports.own_code import ImportAccount, OwnCode
-from outrider.launcher.imports.preloaded import PreloadedImports, PreloadedModules
+from outrider.launcher.imports.preloaded import LoadedStep, PreloadedImports
 from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.imports.recorder import ImportRecorder
 from outrider.launcher.rank_start import Preparation, RankStart
@@ -58,11 +56,11 @@ class RankProcess:
     """Runs the script as `python SCRIPT ARGUMENTS` would.
 
     Args:
-        preloaded: what this process has loaded from a record; None: nothing.
+        preloaded: what this process has loaded from a record.
     """
 
     def __init__(
-        self, preparation: Preparation, start: RankStart, preloaded: PreloadedModules | None
+        self, preparation: Preparation, start: RankStart, preloaded: list[LoadedStep]
     ) -> None:
         self._preparation = preparation
         self._start = start
@@ -84,10 +82,12 @@ class RankProcess:
             faulthandler.register(STACK_SIGNAL, descriptor, all_threads=False)
         if start.watch_steps:
             _report_stacks_from_the_start()
-        if self._preparation.modules:
-            _import_named(self._preparation.modules)
-        if self._preloaded is None or "torch" not in self._preloaded.step_of:
-            _AfterTorch(self._watch_torch).install()
+        for name in self._preparation.modules:
+            # Whatever a module raises, the script that imports it shows to the user.
+            with contextlib.suppress(Exception, SystemExit):
+                importlib.import_module(name)
+        if "torch" in sys.modules and not any("torch" in step.modules for step in self._preloaded):
+            self._watch_torch()
         if self._checkpoints is not None:
             self._checkpoints.install()
         self._follow_imports()
@@ -107,12 +107,12 @@ class RankProcess:
         preparation = self._preparation
         package = preparation.arguments[0].partition(".")[0] if preparation.kind == "module" else ""
         own = OwnCode(preparation.folder, package)
-        account = ImportAccount(own, start.report)
+        account = ImportAccount(own, start.report, self._watch_torch)
         begin_marks(lambda: account.spent_ns)
         set_mark(Mark.PROCESS)
         observers: list[ImportObserver] = [account]
         checks = None
-        if self._preloaded is not None:
+        if self._preloaded:
             checks = PreloadedImports(
                 self._preloaded, start.environment, self._on_mismatch, self._watch_torch
             )
@@ -142,9 +142,9 @@ class RankProcess:
             if self._checkpoints is not None:
                 self._checkpoints.install_in_torch()
             torch_patches.call_after(torch_patches.Patch.NEW_OPTIMIZER, self._on_optimizer)
-            _after_steps(self._on_step)
-            if start.stepped:
-                _touch_after_steps(start.stepped)
+            # torch keeps its wrapper in an attribute, which a method cannot have.
+            hook = sys.modules["torch"]._disable_dynamo(lambda *_: self._on_step())
+            sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(hook)
             if start.watch_steps:
                 from outrider.sdk.automatic_steps import AutomaticSteps
 
@@ -239,37 +239,6 @@ def _connect_without_backoff(variables: Mapping[str, str]) -> None:
     rendezvous._create_c10d_store = create_when_open
 
 
-def _import_named(modules: list[str]) -> None:
-    """Import those modules of `--preload` that the standby has not."""
-    gc.disable()
-    for name in modules:
-        # Whatever a module raises, the script that imports it shows to the user.
-        with contextlib.suppress(Exception, SystemExit):
-            importlib.import_module(name)
-    gc.freeze()
-    gc.enable()
-
-
-def _after_steps(function: Callable[..., None]) -> None:
-    # torch keeps its wrapper in an attribute, which a method cannot have.
-    hook = sys.modules["torch"]._disable_dynamo(lambda *_: function())
-    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(hook)
-
-
-def _touch_after_steps(path: str) -> None:
-    """Let a file's time be that of the last run of an optimizer, to within a second."""
-    due_t = 0.0
-
-    def touch(*_: Any) -> None:
-        nonlocal due_t
-        if (now := time.monotonic()) >= due_t:
-            due_t = now + 1.0
-            with contextlib.suppress(OSError), open(path, "ab") as file:
-                os.utime(file.fileno())
-
-    _after_steps(touch)
-
-
 def _check_process_group(site: SiteTimeouts) -> None:
     """Warn if the collectives' time-out does not fit. Only a rank can read it, by private names."""
     with contextlib.suppress(AttributeError, RuntimeError, ValueError):
@@ -281,30 +250,3 @@ def _check_process_group(site: SiteTimeouts) -> None:
         )
         for text in collective_warnings(site, distributed.get_backend(), seconds):
             print(f"outrider: warning: {text}", file=sys.stderr)
-
-
-class _AfterTorch:
-    """Calls a function as soon as torch is loaded: now, or when the script imports it."""
-
-    def __init__(self, function: Callable[[], None]) -> None:
-        self._function = function
-
-    def install(self) -> None:
-        if "torch" in sys.modules:
-            self._function()
-        else:
-            sys.meta_path.insert(0, self)
-
-    def find_spec(self, name: str, *_: Any) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name) if name == "torch" else None
-        if spec is None or spec.loader is None:
-            return None
-        load = spec.loader.exec_module
-
-        def load_and_call(module: types.ModuleType) -> None:
-            load(module)
-            sys.meta_path.remove(self)
-            self._function()
-
-        spec.loader.exec_module = load_and_call  # type: ignore[method-assign]
-        return spec

@@ -53,7 +53,6 @@ class RankStart:
         timeouts: the fields of `SiteTimeouts`, for the one rank that checks its process group.
         evidence: file that records its use of checkpoints; empty: that is not observed.
         stack: file that its stack is appended to on `STACK_SIGNAL`; empty: none.
-        stepped: file that is touched after its steps; empty: none.
         report: file that its `ImportRecord` is appended to.
         records: it records its imports, unless they were done in advance.
     """
@@ -65,7 +64,6 @@ class RankStart:
     timeouts: Any
     evidence: str
     stack: str
-    stepped: str
     report: str
     records: bool
 

@@ -18,9 +18,8 @@ import tempfile
 import threading
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from concurrent.futures import Future
 from pathlib import Path
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -30,6 +29,7 @@ from outrider.launcher.compile_caches import CacheFile
 from outrider.launcher.handshake import AuthenticationError
 from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.messages import Fetch, LauncherMember, encode
+from outrider.launcher.threads import in_thread
 from outrider.protocol.wire import UNREADABLE
 
 PART_BYTES: Final = 1 << 20
@@ -45,7 +45,6 @@ LONGEST_WAIT_SECONDS: Final = 600.0
 ANSWER_SECONDS: Final = 60.0
 
 _Index = Annotated[int, msgspec.Meta(ge=0)]
-_Result = TypeVar("_Result")
 
 
 class OfferedFolder(msgspec.Struct, frozen=True):
@@ -95,7 +94,7 @@ class Supplier:
         """Answer a spare until it disconnects. Raises what the channel raises."""
         async with self._turn:
             if time.monotonic() - self._offered_t >= FIRST_WAIT_SECONDS:
-                self._offer = await _in_thread(_make_offer, self._imports(), set(self.folders))
+                self._offer = await in_thread(_make_offer, self._imports(), set(self.folders))
                 self._line = msgspec.json.encode(self._offer) + b"\n"
                 self._offered_t = time.monotonic()
             offer, line = self._offer, self._line
@@ -107,7 +106,7 @@ class Supplier:
                 file = folder.files[read.file]
             except IndexError:
                 return
-            content = await _in_thread(
+            content = await in_thread(
                 compile_caches.read_part, Path(folder.path), file, read.offset, PART_BYTES
             )
             await self._send(channel, msgspec.json.encode(_Part(content)) + b"\n")
@@ -202,7 +201,7 @@ class Receiver:
         ):
             channel.send(encode(Fetch()))
             offer = msgspec.json.decode(await _answer(channel), type=Offer)
-            defaults = await _in_thread(compile_caches.default_folders)
+            defaults = await in_thread(compile_caches.default_folders)
             for index, folder in enumerate(offer.folders):
                 target = Path(defaults.get(folder.default_of, folder.path))
                 await self._fetch_folder(channel, index, folder, target)
@@ -211,13 +210,13 @@ class Receiver:
     async def _fetch_folder(
         self, channel: AuthenticatedChannel, index: int, folder: OfferedFolder, target: Path
     ) -> None:
-        for numbers in await _in_thread(_missing, target, folder.files):
+        for numbers in await in_thread(_missing, target, folder.files):
             files = {number: folder.files[number] for number in numbers}
             size_bytes = sum(file.size_bytes for file in files.values())
             try:
                 if self._received_bytes + size_bytes > BYTES_MAX:
                     raise OSError(f"they have more than {BYTES_MAX >> 30} GiB")
-                entry = await _in_thread(_NewEntry, target, list(files.values()))
+                entry = await in_thread(_NewEntry, target, list(files.values()))
             except OSError as error:
                 if (text := str(error)) not in self._warnings:
                     self._warnings.add(text)
@@ -226,11 +225,11 @@ class Receiver:
             try:
                 if await _fetch_entry(channel, index, files, entry):
                     self.untried += map(str, entry.paths)
-                    await _in_thread(entry.publish)
+                    await in_thread(entry.publish)
                     self._received_files += len(files)
                     self._received_bytes += size_bytes
             finally:
-                await _in_thread(entry.close)
+                await in_thread(entry.close)
 
 
 async def _fetch_entry(
@@ -245,7 +244,7 @@ async def _fetch_entry(
             offset += len(content)
             if not content or offset > file.size_bytes:
                 return False
-            await _in_thread(entry.append, file, content)
+            await in_thread(entry.append, file, content)
     return True
 
 
@@ -289,18 +288,3 @@ class _NewEntry:
 
 async def _answer(channel: AuthenticatedChannel) -> bytes:
     return await asyncio.wait_for(channel.receive(), ANSWER_SECONDS)
-
-
-async def _in_thread(function: Callable[..., _Result], *arguments: object) -> _Result:
-    """Call a function that uses files. A mount that hangs must not hold the launcher's exit."""
-    result: Future[_Result] = Future()
-    result.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            result.set_result(function(*arguments))
-        except Exception as error:
-            result.set_exception(error)
-
-    threading.Thread(target=run, name="compile caches", daemon=True).start()
-    return await asyncio.wrap_future(result)

@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from outrider.launcher.imports import process_state
-from outrider.launcher.imports.preloaded import PreloadedModules
-from outrider.launcher.imports.record import ImportRecord
+from outrider.launcher.imports.file_reads import Versions, first_changed
+from outrider.launcher.imports.preloaded import LoadedStep
+from outrider.launcher.imports.record import ImportRecord, digest_of
 from outrider.launcher.imports.replay import Replay
 from outrider.launcher.rank_process import RankProcess, become_script
 from outrider.launcher.rank_start import Preparation, RankStart, exec_standby
@@ -39,31 +40,39 @@ class Standby:
         self._current_folder = os.getcwd()
         self._cpus = os.sched_getaffinity(0)
         self._waiting = contextlib.ExitStack()
+        self._steps: list[LoadedStep] = []
+        self._files: Versions = {}
 
     def run(self) -> NoReturn:
         """Import, wait, and become the rank."""
         preparation = self._preparation
         become_script(preparation)
-        if not self._is_called():
-            self._yield_memory()
         for number in (1, 2):  # what imports print belongs into the files of the next attempt
             with open(memory_file("outrider-output"), "wb") as file:
                 os.dup2(file.fileno(), number)
         os.environ.update(preparation.environment)
-        modules = self._load()
-        start = RankStart(**preparation.start) if preparation.start else self._wait(modules)
+        if not self._is_called():
+            self._yield_memory()
+            self._load()
+        start = RankStart(**preparation.start) if preparation.start else self._wait()
         self._waiting.close()
         known = preparation.environment
         news = {name: text for name, text in start.environment.items() if known.get(name) != text}
-        if modules.steps and (change := modules.what_has_changed(news)):
+        if self._steps and (change := self._what_has_changed(news)):
             ImportRecord(changed=change).append_to(start.report)
             self._begin_again(replace(preparation, record="", start=asdict(start)))
         self._control.close()
         _move_output(1, start.output)
         _move_output(2, start.errors)
         os.environ.update(news)
-        is_recorded = bool(modules.steps) and not preparation.modules
-        RankProcess(preparation, start, modules if is_recorded else None).run()
+        RankProcess(preparation, start, [] if preparation.modules else self._steps).run()
+
+    def _what_has_changed(self, variables: dict[str, str]) -> str:
+        """Return what invalidates the imports. A script's edit can change their conditions."""
+        read = (name for name in variables if any(step.depends_on(name) for step in self._steps))
+        edited = (path for path, known in self._record.sources.items() if digest_of(path) != known)
+        files = map(first_changed, [self._files, *(step.files for step in self._steps)])
+        return next(read, "") or next(edited, "") or next(filter(None, files), "")
 
     def _is_called(self) -> bool:
         return bool(self._preparation.start or select.select([self._control], [], [], 0)[0])
@@ -75,23 +84,23 @@ class Standby:
             _OOM_SCORE.write_bytes(b"1000")
             self._waiting.callback(_OOM_SCORE.write_bytes, score)
 
-    def _load(self) -> PreloadedModules:
-        if self._is_called():
-            return PreloadedModules([], {}, ())
+    def _load(self) -> None:
         replay = Replay(self._preparation.unknown, self._give_up)
         steps = (step for step in self._record.steps if not self._is_called())
         gc.disable()  # imports make objects that stay, and each collection would visit them again
         if self._preparation.modules:
-            replay.load_named(steps)
+            for step in steps:
+                replay.steps.append(replay.load(step))
         else:
             replay.load_recorded(steps)
         gc.freeze()
         gc.enable()
-        return PreloadedModules(replay.steps, self._record.sources, replay.files)
+        self._steps = replay.steps
+        self._files = replay.files
 
-    def _wait(self, modules: PreloadedModules) -> RankStart:
+    def _wait(self) -> RankStart:
         report = {
-            "modules": len(modules.step_of),
+            "modules": sum(len(step.modules) for step in self._steps),
             "size_bytes": process_state.private_bytes(),
             "steps": len(self._record.steps),
             "end": self._record.end,

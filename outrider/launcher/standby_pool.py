@@ -152,7 +152,8 @@ class StandbyPool:
         if local_rank not in self._standbys:
             return
         was_ready = self._sizes.pop(local_rank, None) is not None
-        if was_ready and -code in (signal.SIGUSR1, signal.SIGUSR2):  # Slurm signals all processes
+        passed_on = {signal.SIGUSR1, signal.SIGUSR2, *self._options.signals} - {signal.SIGTERM}
+        if was_ready and -code in passed_on:  # Slurm signals all processes
             self._send(prepare=asdict(self._standbys[local_rank]))
             return
         del self._standbys[local_rank]

@@ -6,7 +6,7 @@ The launcher starts this process with a socket, and both sides send JSON objects
   `{"start": RankStart, "cold": Preparation}`, `{"kill": SIGNAL}` for all ranks, and
   `{"remove": [PATH]}` for files that the following ranks must not find;
 - from here: `{"ready": true}`, `{"started": {"local_rank", "pid"}}`,
-  `{"exit": {"local_rank", "code", "ran_long"}}`, `{"standby_ready": {"local_rank", ..}}`,
+  `{"exit": {"local_rank", "code"}}`, `{"standby_ready": {"local_rank", ..}}`,
   `{"standby_exit": {"local_rank", "code"}}`.
 """
 
@@ -27,22 +27,11 @@ from outrider.launcher.rank_start import Preparation, exec_standby
 from outrider.system.linux import die_with_parent
 
 #: Slurm signals every process of a step. The ranks would die with this one, before they saved.
-IGNORED_SIGNALS: Final = (
-    signal.SIGTERM,
-    signal.SIGINT,
-    signal.SIGHUP,
-    signal.SIGQUIT,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-)
+IGNORED_SIGNALS: Final = set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}
 #: How often the children of a command that was asked to end are checked, seconds.
 CHILDREN_SECONDS: Final = 0.05
 #: How long the launcher may take to pass on a SIGTERM that has already ended a command, seconds.
 SIGTERM_SECONDS: Final = 2.0
-#: Longest accepted line; an environment may have hundreds of kilobytes.
-LINE_BYTES_MAX: Final = 8 << 20
-#: A rank that lived longer did not fail at its start, seconds.
-START_SECONDS: Final = 60.0
 #: Time for the exit handlers of a standby that is not needed, seconds.
 DISCARD_SECONDS: Final = 2.0
 _TERMINATED: Final = (-signal.SIGTERM, 128 + signal.SIGTERM)
@@ -72,7 +61,6 @@ class _RunningRank:
     """
 
     preparation: Preparation
-    began_t: float
     code: int | None = None
     children_until: float = -math.inf
 
@@ -142,12 +130,11 @@ class Supervisor:
     def _receive(self) -> bytes | None:
         """Return what has arrived; empty: the launcher is gone; None: nothing."""
         try:
-            chunk = self._control.recv(1 << 16, socket.MSG_DONTWAIT)
+            return self._control.recv(1 << 16, socket.MSG_DONTWAIT)
         except BlockingIOError:
             return None
         except OSError:
             return b""
-        return b"" if len(self._buffer) > LINE_BYTES_MAX else chunk
 
     def _send(self, message: Mapping[str, object]) -> None:
         with contextlib.suppress(OSError):  # the next receive notices that the launcher is gone
@@ -163,7 +150,7 @@ class Supervisor:
         standby = self._standbys.pop(cold.local_rank, None) or _spawn(replace(cold, start=start))
         with standby.control, contextlib.suppress(OSError):  # its exit is reported
             standby.control.sendall(json.dumps(start).encode() + b"\n")
-        self._ranks[standby.pid] = _RunningRank(cold, time.monotonic())
+        self._ranks[standby.pid] = _RunningRank(cold)
         self._send({"started": {"local_rank": cold.local_rank, "pid": standby.pid}})
 
     def _discard(self) -> None:
@@ -203,13 +190,7 @@ class Supervisor:
                 continue
             del self._ranks[pid]
             _signal_group(pid, signal.SIGKILL)  # data loaders and other children of the rank
-            ran_long = time.monotonic() - rank.began_t > START_SECONDS
-            report = {
-                "local_rank": rank.preparation.local_rank,
-                "code": rank.code,
-                "ran_long": ran_long,
-            }
-            self._send({"exit": report})
+            self._send({"exit": {"local_rank": rank.preparation.local_rank, "code": rank.code}})
 
     def _signal_all(self, number: int) -> None:
         """Signal every rank. SIGKILL and SIGINT reach its children, SIGTERM those of a command."""

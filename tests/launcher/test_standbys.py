@@ -12,8 +12,9 @@ from unittest.mock import Mock
 import pytest
 from support.launchers import Start, end, read_until
 
+from outrider.launcher.imports.file_reads import first_changed, version
 from outrider.launcher.imports.namespaces import Replacement
-from outrider.launcher.imports.preloaded import LoadedStep, PreloadedImports, PreloadedModules
+from outrider.launcher.imports.preloaded import LoadedStep, PreloadedImports
 from outrider.launcher.imports.record import ImportRecord, ImportStep
 
 HEAD = """
@@ -230,6 +231,7 @@ def test_code_that_was_edited_since_the_start_is_run(start: Start, tmp_path: Pat
         ("VALUE = [k for k in os.environ if k.startswith('A_')]", "os.environ['A_B'] = ''"),
         ("import random\nVALUE = random.random()", "import random; random.seed(1)"),
         ("VALUE = sys.stderr is sys.stdout", "sys.stderr = sys.stdout"),
+        ("VALUE = os.path.exists('made')", "open('made', 'w').close()"),
         ("VALUE = 1", "sys.path.insert(0, os.path.abspath('other'))"),
     ],
 )
@@ -341,7 +343,7 @@ def test_warning_filters_have_the_same_order_as_under_python(start, tmp_path, be
     (tmp_path / "flag").touch()
     second, warm = job.restart()[1]
     assert second == under_python(tmp_path)
-    assert len(warm) == 7
+    assert len(warm) == 6 and "lib_resets removes filters" in job.log
 
 
 LOGGING_LIBRARY = """
@@ -456,18 +458,46 @@ def test_torch_is_preloaded_with_the_scripts_variables_seeds_and_defaults(start,
     assert "the restart took" in job.log
 
 
+LOOKS_AT_FILES = """
+import glob, importlib.metadata, pathlib, tempfile
+glob.glob("out/*.ckpt"), os.path.exists("a"), pathlib.Path("b").is_dir(), os.access("c", os.R_OK)
+os.path.realpath("latest"), os.path.isdir("."), list(importlib.metadata.distributions())
+with tempfile.TemporaryDirectory(dir=".") as own:
+    os.listdir(own)
+"""
+
+
+@pytest.mark.real
+def test_files_that_an_import_has_looked_for_are_noticed(tmp_path: Path) -> None:
+    install(tmp_path, a=LOOKS_AT_FILES)
+    script = """
+        from outrider.launcher.imports import file_reads, record, replay
+        os.makedirs("out"), os.makedirs("other"), os.symlink("out", "latest")
+        step = replay.Replay((), print).load(record.ImportStep(modules=["lib_a"]))
+        for name in ("unrelated", "out/0.ckpt", "a", "b", "c"):
+            open(name, "x").close()
+            print(os.path.relpath(file_reads.first_changed(step.files) or "none"))
+            os.remove(name)
+        os.remove("latest"), os.symlink("other", "latest")
+        print(os.path.relpath(file_reads.first_changed(step.files)))
+    """
+    words = [sys.executable, "-c", HEAD + textwrap.dedent(script)]
+    found = subprocess.check_output(words, cwd=tmp_path, text=True)
+    assert found.split() == ["none", "out", "a", "b", "c", "latest"]
+
+
 @pytest.mark.parametrize("differs_in", ["time", "size", "inode"])
 def test_a_library_file_that_differs_in_one_attribute_is_noticed(tmp_path, differs_in):
     library = tmp_path / "lib.py"
     library.write_text("VALUE = 1")
     os.utime(library, ns=(0, 0))
-    warm = PreloadedModules([], {}, [str(library)])
-    assert warm.what_has_changed(()) == ""
+    warm = {str(library): version(str(library))}
+    assert first_changed(warm) == ""
     written = tmp_path / "new.py" if differs_in == "inode" else library
     written.write_text("VALUE = 22" if differs_in == "size" else "VALUE = 2")
     os.utime(written, (0, int(differs_in == "time")))
     written.replace(library)
-    assert warm.what_has_changed(()) == str(library)
+    assert first_changed(warm) == str(library)
 
 
 @pytest.mark.parametrize(
@@ -480,9 +510,8 @@ def test_a_librarys_patch_is_repeated_only_over_what_it_had_replaced(before, aft
         "modules": frozenset({"lib"}),
         "recorded": ImportStep(modules=["lib"], statement=["lib"]),
         "patches": [Replacement("other", namespace, "f", "original", "library's")],
-        "filters": Mock(),
     }
     on_mismatch = Mock()
-    warm = PreloadedModules([LoadedStep(**empty | own)], {}, [])
+    warm = [LoadedStep(**empty | own)]
     PreloadedImports(warm, (), on_mismatch, Mock()).on_request(["lib"], sys._getframe())
     assert (namespace["f"], on_mismatch.call_count) == (after, mismatches)

@@ -11,14 +11,14 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from importlib.machinery import ModuleSpec
 from types import FrameType
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 #: `warnings` and tracebacks skip frames of this file name, as they must skip the wrappers.
 IMPORT_SYSTEM: Final = "<frozen importlib._bootstrap>"
 _BOOTSTRAP: Final[Any] = importlib._bootstrap
 
 
-class ImportObserver(Protocol):
+class ImportObserver:
     """Is called in the thread that imports."""
 
     def on_request(self, names: Sequence[str], caller: FrameType) -> None:

@@ -6,11 +6,12 @@ import sys
 import sysconfig
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from types import FrameType
 from typing import Final
 
+from outrider.launcher.imports.hooks import ImportObserver
 from outrider.launcher.imports.record import ImportRecord, digest_of
 
 _STANDARD: Final = os.path.dirname(os.__file__), sysconfig.get_path("platstdlib")
@@ -56,17 +57,19 @@ def _holds_libraries(folder: str) -> bool:
         return False
 
 
-class ImportAccount:
+class ImportAccount(ImportObserver):
     """Adds up the main thread's time in installed modules, and notes the project's own files.
 
     Args:
         report: the file of the rank's `ImportRecord`.
+        on_torch: called when torch has been loaded.
 
     Attributes:
         spent_ns: the time so far. A module of the project may run the whole training.
     """
 
-    def __init__(self, own: OwnCode, report: str) -> None:
+    def __init__(self, own: OwnCode, report: str, on_torch: Callable[[], None]) -> None:
+        self._on_torch = on_torch
         self.spent_ns = 0
         self._own = own
         self._report = report
@@ -89,6 +92,8 @@ class ImportAccount:
             self._began_ns = time.monotonic_ns()
 
     def after_load(self, spec: ModuleSpec, *, is_loaded: bool) -> None:
+        if is_loaded and spec.name == "torch":
+            self._on_torch()
         if spec is self._outermost:
             self._outermost = None
             self.spent_ns += time.monotonic_ns() - self._began_ns

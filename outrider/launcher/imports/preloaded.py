@@ -4,17 +4,17 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import PathFinder
 from types import FrameType
 
 from outrider.launcher.imports import process_state
-from outrider.launcher.imports.hooks import with_packages
+from outrider.launcher.imports.file_reads import Versions, first_changed
+from outrider.launcher.imports.hooks import ImportObserver, with_packages
 from outrider.launcher.imports.namespaces import Replacement
-from outrider.launcher.imports.record import SECRET_NAME, ImportStep, digest_of
+from outrider.launcher.imports.record import SECRET_NAME, ImportStep
 from outrider.launcher.imports.variable_reads import is_scanned_for
-from outrider.launcher.imports.warning_filters import FilterChanges
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,7 +27,8 @@ class LoadedStep:
         scanned: the constants of its code that has gone through all variables.
         changes: the variables that it has set; `state_changes`: the parts of `shared_state`.
         patches: what it has replaced in other packages.
-        filters: what it has done to the filters of `warnings`.
+        filters: those of `warnings` after it, with None for earlier ones.
+        files: those that it has read or looked for.
         loggers: those that it has created.
         origins: top-level module -> where `sys.path` led for it.
         new_folders: what it has added to `sys.path`, with the positions.
@@ -42,7 +43,8 @@ class LoadedStep:
     before: dict[str, str]
     changes: dict[str, str | None]
     patches: list[Replacement]
-    filters: FilterChanges
+    filters: list[object]
+    files: Versions
     loggers: list[logging.Logger]
     origins: dict[str, str | None]
     new_folders: list[tuple[int, str]]
@@ -58,44 +60,11 @@ class LoadedStep:
         return variable in self.read or is_scanned_for(variable, self.scanned)
 
 
-class PreloadedModules:
-    """What a standby has loaded.
-
-    Args:
-        sources: path -> digest of the project's files that the recorded rank has run.
-        files: those that the imports have read.
-    """
-
-    def __init__(
-        self,
-        steps: Sequence[LoadedStep],
-        sources: Mapping[str, str],
-        files: Iterable[str],
-    ) -> None:
-        self.steps = steps
-        self.step_of = {name: at for at, step in enumerate(steps) for name in step.modules}
-        #: The names in an import statement -> the last step that it has led to.
-        self.last_of = {tuple(step.recorded.statement): at for at, step in enumerate(steps)}
-        self._sources = sources
-        self._versions = {path: _version(path) for path in files}
-
-    def what_has_changed(self, variables: Collection[str]) -> str:
-        """Return a file, or one of these variables, that makes the modules invalid; empty: none.
-
-        The project's own code is run anew in any case, but an edit can change what precedes an
-        import.
-        """
-        edited = (path for path, digest in self._sources.items() if digest_of(path) != digest)
-        replaced = (path for path, version in self._versions.items() if _version(path) != version)
-        read = (name for name in variables if any(step.depends_on(name) for step in self.steps))
-        return next(read, "") or next(edited, "") or next(replaced, "")
-
-
-class PreloadedImports:
+class PreloadedImports(ImportObserver):
     """Lets a script's imports of preloaded modules have the effects that they would have had.
 
     Args:
-        per_rank: the variables that the launcher sets, which `what_has_changed` has checked.
+        per_rank: the variables that the launcher sets, which the standby has checked.
         on_mismatch: called with a module that the script must not use, and the reason. It does not
             return.
         on_torch: called when the script has imported torch, if that is preloaded.
@@ -103,16 +72,19 @@ class PreloadedImports:
 
     def __init__(
         self,
-        modules: PreloadedModules,
+        steps: Sequence[LoadedStep],
         per_rank: Collection[str],
         on_mismatch: Callable[[str, str], None],
         on_torch: Callable[[], None],
     ) -> None:
-        self._modules = modules
+        self._steps = steps
+        self._step_of = {name: at for at, step in enumerate(steps) for name in step.modules}
+        #: The names in an import statement -> the last step that it has led to.
+        self._last_of = {tuple(step.recorded.statement): at for at, step in enumerate(steps)}
         self._per_rank = per_rank
         self._on_mismatch = on_mismatch
         self._on_torch = on_torch
-        self._pending = set(range(len(modules.steps)))
+        self._pending = set(range(len(steps)))
         self._state = process_state.shared_state()
         self._pid = os.getpid()
         self._lock = threading.RLock()
@@ -120,15 +92,14 @@ class PreloadedImports:
     @property
     def has_pending_effects(self) -> bool:
         """Whether a module that this rank has not imported yet would change something."""
-        steps = (self._modules.steps[index] for index in self._pending.copy())
+        steps = (self._steps[index] for index in self._pending.copy())
         return any(
-            step.changes or step.patches or step.new_folders or step.filters for step in steps
+            step.changes or step.patches or step.new_folders or any(step.filters) for step in steps
         )
 
     def on_request(self, names: Sequence[str], caller: FrameType) -> None:
-        step_of = self._modules.step_of
-        wanted = {step_of.get(name, -1) for name in (*with_packages(names[0]), *names)}
-        wanted.add(stated := self._modules.last_of.get(tuple(names), -1))
+        wanted = {self._step_of.get(name, -1) for name in (*with_packages(names[0]), *names)}
+        wanted.add(stated := self._last_of.get(tuple(names), -1))
         # In a fork, such as a data loader, the copy of the lock may be held.
         if self._pending.isdisjoint(wanted) or os.getpid() != self._pid:
             return
@@ -136,27 +107,21 @@ class PreloadedImports:
             indices = self._with_earlier(wanted & self._pending)
             self._pending.difference_update(indices)
             if stated in indices:
-                self._check_state(self._modules.steps[stated])
+                self._check_state(self._steps[stated])
             self._reach(indices)
-        if step_of.get("torch", -1) in indices:
+        if self._step_of.get("torch", -1) in indices:
             self._on_torch()
-
-    def before_load(self, spec: ModuleSpec) -> None:
-        """Do nothing: this module is not preloaded."""
-
-    def after_load(self, spec: ModuleSpec, *, is_loaded: bool) -> None:
-        """Do nothing."""
 
     def _with_earlier(self, wanted: set[int]) -> list[int]:
         """Return pending steps with those that they need, and those that have given no sign.
 
         Others stay pending: only a first start may import them.
         """
-        steps = self._modules.steps
+        steps = self._steps
         found = self._with_needed(wanted)
         for index in sorted(self._pending - found):
             if index < max(wanted, default=0) and not steps[index].is_named:
-                top = self._modules.step_of.get(steps[index].recorded.modules[0].partition(".")[0])
+                top = self._step_of.get(steps[index].recorded.modules[0].partition(".")[0])
                 if top == index or top in found or top not in self._pending:
                     found |= self._with_needed({index})
         return sorted(found)
@@ -165,7 +130,7 @@ class PreloadedImports:
         found: set[int] = set()
         while indices := (indices & self._pending) - found:
             found |= indices
-            indices = {need for at in indices for need in self._modules.steps[at].recorded.needs}
+            indices = {need for at in indices for need in self._steps[at].recorded.needs}
         return found
 
     def _check_state(self, step: LoadedStep) -> None:
@@ -175,8 +140,8 @@ class PreloadedImports:
 
     def _reach(self, indices: Sequence[int]) -> None:
         for index in indices:
-            step = self._modules.steps[index]
-            last = self._modules.steps[indices[-1]]
+            step = self._steps[index]
+            last = self._steps[indices[-1]]
             if reason := self._mismatch(step, last):
                 self._on_mismatch(step.recorded.modules[0], reason)
             # Unless the script has set the variable again before the last of these steps.
@@ -196,7 +161,8 @@ class PreloadedImports:
                     )
             for position, folder in step.new_folders:
                 sys.path.insert(position, folder)
-            step.filters.apply()
+            if any(step.filters):
+                process_state.set_filters(step.filters)
             for log in step.loggers:  # `logging.config` disables those that exist
                 log.disabled = False
 
@@ -213,6 +179,8 @@ class PreloadedImports:
         public = [name for name in differing if not SECRET_NAME.search(name)]
         if name := next(read, "") or process_state.named_in(step.libraries, public):
             return f"{name} has another value"
+        if path := first_changed(step.files):
+            return f"{path} has changed"
         for module, origin in step.origins.items():
             if origin_of(module, sys.path) != origin:
                 return f"{module} is found in another place"
@@ -223,11 +191,3 @@ def origin_of(module: str, path: Sequence[str]) -> str | None:
     """Return the file that a search path has for a top-level module; None: it has none."""
     spec = PathFinder.find_spec(module, list(path))
     return spec.origin if spec is not None else None
-
-
-def _version(path: str) -> tuple[int, int, int] | None:
-    try:
-        status = os.stat(path)
-    except OSError:
-        return None
-    return status.st_ino, status.st_size, status.st_mtime_ns

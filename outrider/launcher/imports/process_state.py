@@ -8,6 +8,7 @@ import os
 import random
 import signal
 import sys
+import warnings
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
@@ -39,14 +40,6 @@ _TORCH_SETTINGS: Final = (
     "_get_cudnn_sdp_enabled",
     "_get_math_sdp_enabled",
 )
-_SIGNALS: Final = (
-    signal.SIGTERM,
-    signal.SIGINT,
-    signal.SIGHUP,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-    signal.SIGCHLD,
-)
 
 
 def shared_state() -> dict[str, object]:
@@ -63,7 +56,7 @@ def shared_state() -> dict[str, object]:
         _DEFAULTS: torch_defaults(),
         GPU_MEMORY: (_gpu_contexts(), _gpu_allocations()),
     }
-    for number in _SIGNALS:
+    for number in signal.Signals:
         state[f"the handler of {number.name}"] = signal.getsignal(number)
     for log in loggers():
         if log.level:
@@ -182,6 +175,13 @@ def set_variables(changes: Mapping[str, str | None]) -> None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
+
+
+def set_filters(filters: Iterable[object]) -> None:
+    """Replace the filters of `warnings`. None stands for the present ones."""
+    listed = (each for item in filters for each in ([item] if item else warnings.filters))
+    warnings.filters[:] = dict.fromkeys(listed)  # type: ignore[index]
+    warnings._filters_mutated()  # type: ignore[attr-defined]
 
 
 def native_libraries() -> set[str]:

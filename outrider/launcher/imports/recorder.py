@@ -11,13 +11,13 @@ from importlib.machinery import ModuleSpec
 from types import FrameType
 
 from outrider.launcher.imports import process_state
-from outrider.launcher.imports.hooks import with_packages
+from outrider.launcher.imports.hooks import ImportObserver, with_packages
 from outrider.launcher.imports.namespaces import Namespaces, namespace_of
 from outrider.launcher.imports.own_code import OwnCode
 from outrider.launcher.imports.record import SECRET_NAME, ImportRecord, ImportStep
 
 
-class ImportRecorder:
+class ImportRecorder(ImportObserver):
     """Follows the imports of the main thread.
 
     Args:

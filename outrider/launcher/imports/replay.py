@@ -3,21 +3,22 @@
 import contextlib
 import importlib
 import os
+import posix
 import sys
+import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator
 from inspect import CO_OPTIMIZED
 from types import CodeType
 from typing import Any, Final, NoReturn
 
 from outrider.launcher.imports import process_state
+from outrider.launcher.imports.file_reads import FileReads, Versions, version
 from outrider.launcher.imports.namespaces import Namespaces, Replacement, namespace_of
 from outrider.launcher.imports.preloaded import LoadedStep, origin_of
 from outrider.launcher.imports.record import SECRET_NAME, ImportStep
 from outrider.launcher.imports.variable_reads import is_scanned_for, variable_reads
-from outrider.launcher.imports.warning_filters import filter_changes, filters_restored
 
-#: Files whose content says nothing about the code.
-_VOLATILE: Final = ("/proc/", "/sys/", "/dev/")
+_FILE_EVENTS: Final = frozenset({"open", "os.stat", "os.listdir", "os.scandir", "os.mkdir"})
 
 
 class Replay:
@@ -29,12 +30,13 @@ class Replay:
 
     Attributes:
         steps: those that are loaded.
-        files: those that they have read.
+        files: their modules and native libraries.
     """
 
     def __init__(self, unknown: Collection[str], give_up: Callable[[int, str], NoReturn]) -> None:
         self.steps: list[LoadedStep] = []
-        self.files: set[str] = set()
+        self.files: Versions = {}
+        self._file_reads = FileReads()
         self._unknown = set(unknown)
         self._give_up = give_up
         self._namespaces = Namespaces()
@@ -43,27 +45,25 @@ class Replay:
         self._replaced_by_script: dict[str, set[str]] = {}  # full name -> its words
         self._read: set[str] = set()
         self._scanned: set[str] = set()
-        self._has_scanned = False
         self._loading_pid = 0
-
-    def load_named(self, steps: Iterable[ImportStep]) -> None:
-        """Import the modules of `--preload`, whose effects precede the script."""
-        for step in steps:
-            self.steps.append(self._load(step))
+        sys.addaudithook(self._audit)
 
     def load_recorded(self, steps: Iterable[ImportStep]) -> None:
         """Repeat imports, and take back the effects that `PreloadedImports` puts in their place."""
         variables = process_state.variables()
         path = list(sys.path)
-        sys.addaudithook(self._audit)
-        with filters_restored():
-            for step in steps:
-                self._set_conditions(step)
-                loaded = self._load(step)
-                if other := set(loaded.state_changes).difference(step.changes):
-                    self._object(f"changes {min(other)} only if it precedes the script")
-                self.steps.append(loaded)
-        self.files.update(folder for folder in sys.path if folder.endswith("-packages"))
+        filters = list(warnings.filters)
+        for step in steps:
+            self._set_conditions(step)
+            before = set(warnings.filters)
+            loaded = self.load(step)
+            if other := set(loaded.state_changes).difference(step.changes):
+                self._object(f"changes {min(other)} only if it precedes the script")
+            if before.difference(warnings.filters):
+                self._object("removes filters of `warnings`")
+            self.steps.append(loaded)
+        self.files |= {f"{at}/": version(f"{at}/") for at in sys.path if at.endswith("-packages")}
+        process_state.set_filters(filters)
         process_state.set_variables(process_state.differences(process_state.variables(), variables))
         sys.path[:] = path
         for loaded in reversed(self.steps):
@@ -80,18 +80,19 @@ class Replay:
         for name in set(step.replaced) - self._replaced_by_imports:
             self._replaced_by_script[name] = set(name.split("."))
 
-    def _load(self, step: ImportStep) -> LoadedStep:
+    def load(self, step: ImportStep) -> LoadedStep:
+        """Import a step, and leave its effects in place."""
         path = list(sys.path)
         before = process_state.variables()
         libraries = process_state.native_libraries()
         state = process_state.shared_state()
         loggers = set(process_state.loggers())
+        filters = {id(item): item for item in warnings.filters}  # one that is set again is new
         self._read = set()
         self._scanned = set()
-        self._has_scanned = False
         self._loading_pid = os.getpid()
         try:
-            with variable_reads(self._on_read, self._on_scan), filter_changes() as filters:
+            with variable_reads(self._on_read, self._on_scan), self._file_reads.observed() as files:
                 for name in step.modules:
                     importlib.import_module(name)
         except (Exception, SystemExit) as error:
@@ -108,7 +109,8 @@ class Replay:
             changes=process_state.differences(before, process_state.variables()),
             state_changes=process_state.changes(state, process_state.shared_state()),
             patches=self._patches(added),
-            filters=filters,
+            files=files,
+            filters=[None if id(item) in filters else item for item in warnings.filters],
             loggers=[log for log in set(process_state.loggers()) - loggers if not log.disabled],
             origins={name: origin_of(name, path) for name in added if "." not in name},
             new_folders=[(at, folder) for at, folder in enumerate(sys.path) if folder not in path],
@@ -121,11 +123,11 @@ class Replay:
             self._object("takes GPU memory")
         if name := process_state.named_in(step.libraries, self._hidden):
             self._object(f"loads native code that may read {name}")
-        self.files.update(step.libraries)
+        self.files |= {path: version(path) for path in step.libraries}
         for namespace in namespaces:
             if isinstance(file := namespace.get("__file__"), str):
-                self.files.add(file)
-            values = list(namespace.values()) if self._has_scanned else ()
+                self.files[file] = version(file)
+            values = list(namespace.values()) if step.scanned else ()
             if any(type(value) is dict and "OUTRIDER_LAUNCHER" in value for value in values):
                 self._object("keeps a copy of all variables")
 
@@ -152,22 +154,24 @@ class Replay:
             self._object(f"reads {name}")
 
     def _on_scan(self, constants: set[str]) -> None:
-        self._has_scanned = True
         self._scanned |= constants
         for name in self._unknown:
             if is_scanned_for(name, constants):
                 self._on_read(name)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if not self._loading_pid or event not in ("open", "exec"):
+        if not self._loading_pid or self._loading_pid != os.getpid():
             return
-        if self._loading_pid != os.getpid():
-            return
-        if isinstance(arguments[0], CodeType):
+        if event == "exec" and isinstance(arguments[0], CodeType):
             self._on_code(arguments[0])
-        elif isinstance(arguments[0], str | os.PathLike):
-            with contextlib.suppress(OSError, ValueError):
-                self._on_open(os.path.abspath(os.fsdecode(arguments[0])), arguments[2])
+        elif event in _FILE_EVENTS:
+            flags = arguments[2] if event == "open" else 0
+            with contextlib.suppress(OSError, ValueError, TypeError):  # a descriptor has no path
+                path = os.path.abspath(os.fsdecode(arguments[0] or "."))
+                caller = sys._getframe(1).f_globals.get("__name__", "")
+                self._file_reads.on_event(event, path, flags, caller)
+                if flags & os.O_TRUNC and posix.stat(path).st_size:  # the running rank may use it
+                    self._object(f"overwrites {path}")
 
     def _on_code(self, code: CodeType) -> None:
         if self._replaced_by_script:
@@ -176,14 +180,6 @@ class Replay:
             for name, words in self._replaced_by_script.items():
                 if words <= used:
                     self._object(f"uses {name}, which the script has replaced")
-
-    def _on_open(self, path: str, flags: int) -> None:
-        if path.endswith(".pyc") or path.startswith(_VOLATILE) or os.path.isdir(path):
-            return
-        if not flags & (os.O_WRONLY | os.O_RDWR):
-            self.files.add(path)
-        elif flags & os.O_TRUNC and os.path.getsize(path):  # the running rank may be using it
-            self._object(f"overwrites {path}")
 
 
 def _names_at_import(code: CodeType) -> Iterator[str]:

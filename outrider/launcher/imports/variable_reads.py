@@ -55,7 +55,7 @@ def is_scanned_for(name: str, constants: Collection[str]) -> bool:
 
 def _constants(frame: FrameType | None) -> set[str]:
     """Return the strings in the code of a frame and its callers, up to that of their module."""
-    found: set[str] = set()
+    found = {"="}  # no name has it, and it shows a scan without constants
     while frame is not None:
         for constant in frame.f_code.co_consts:
             for text in constant if isinstance(constant, tuple | frozenset) else (constant,):
