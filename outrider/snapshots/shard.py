@@ -53,8 +53,9 @@ _DTYPES: Final = {
 }
 _CODES: Final = {name: code for code, name in _DTYPES.items()}
 _SCALARS: Final = frozenset({type(None), bool, int, float, str})
-#: Scanned at a time: it fits the processor's cache, and the interpreter's lock is released between.
-_PIECE_BYTES: Final = 1 << 20
+#: Scanned at a time: torch's threads wait for each other after each piece.
+_PIECE_BYTES: Final = 32 << 20
+_LARGE_DATA_BYTES: Final = 1 << 20
 
 #: Names, and tensors, numbers or dictionaries of such: what torch's `state_dict` returns, or a part
 #: of it. Its objects decide what is in it, and the type checker has no types for torch.
@@ -258,7 +259,7 @@ def assemble(
 
 def head_of(header: bytes, data_bytes: int) -> bytes:
     """Return what comes before the tensors in a file: length, header and padding."""
-    is_large = data_bytes >= _PIECE_BYTES or len(header) > _LARGE_HEADER_BYTES
+    is_large = data_bytes >= _LARGE_DATA_BYTES or len(header) > _LARGE_HEADER_BYTES
     padding = -(_LENGTH.size + len(header)) % (_ALIGN_LARGE if is_large else _ALIGN)
     return b"".join([_LENGTH.pack(len(header) + padding), header, b" " * padding])
 

@@ -76,7 +76,9 @@ def test_goes_back_to_the_periodic_snapshot_without_usable_copies(cluster, fault
     assert report.data["steps"] == 2 and why in report.text
 
 
-@pytest.mark.parametrize(("fault", "lost"), [("rank", 0), ("node", 2), ("job+node", 2)])
+@pytest.mark.parametrize(
+    ("fault", "lost"), [("rank", 0), ("node", 2), ("job+node", 2), ("moved", 0)]
+)
 def test_a_slow_network_costs_steps_only_if_a_node_is_lost(cluster, fault, lost):
     found = cluster.trial("fsdp2-small", fault, 0, settled=True, send_every=4)
     assert (found.problem, found.lost) == ("", lost)
