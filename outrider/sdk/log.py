@@ -6,6 +6,9 @@ import os
 from outrider import rank_environment
 from outrider.system import node_peers
 
+NOT_SAVED_REMEDY = (
+    "Let it load its own checkpoints after a restart, or see 'Which jobs are saved' in docs/sdk.md"
+)
 NO_SNAPSHOTS = (
     "OUTRIDER_SNAPSHOTS is not set: nothing is saved or restored, so a restart loses the steps; "
     "set it to a folder that all nodes share"

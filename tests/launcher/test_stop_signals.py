@@ -24,7 +24,7 @@ SAVES_ON_REQUEST = """
         print("still saving", flush=True)
     print("saved")
 """
-#: The fork server runs as `__main__`, whose limits cannot be set at an import.
+#: The supervisor runs as `__main__`, whose limits cannot be set at an import.
 WAITS_FOR_THE_LAUNCHER = """
 import os, __main__
 os.register_at_fork(before=lambda: setattr(__main__, "SIGTERM_SECONDS", 3600))

@@ -23,7 +23,7 @@ from typing import Any, Final
 from outrider.protocol.area import EACH_STEP, CopyArea, Label
 from outrider.protocol.progress_page import is_updating
 from outrider.sdk.devices.device import CopyDevice
-from outrider.sdk.log import warn_once
+from outrider.sdk.log import NOT_SAVED_REMEDY, warn_once
 from outrider.sdk.save import launcher_area
 from outrider.sdk.save.device_steps import DeviceSteps, LeftBehind
 from outrider.sdk.save.launcher_area import AreaOnDisk, RankArea
@@ -162,11 +162,7 @@ class Copier:
             return
         self.not_saved = why
         self.drop()
-        warn_once(
-            "not saved",
-            f"this job is watched, not saved: {why}. "
-            "After a restart it begins from its own checkpoints, if it loads any",
-        )
+        warn_once("not saved", f"this job is watched, not saved: {why}. {NOT_SAVED_REMEDY}")
 
     def size_bytes(self) -> int:
         """Return the size of a copy now.

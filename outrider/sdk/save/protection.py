@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable
 from typing import Final
 
-from outrider.sdk.log import NO_SNAPSHOTS, info
+from outrider.sdk.log import NO_SNAPSHOTS, NOT_SAVED_REMEDY, info
 from outrider.sdk.save.memory_claims import local_ranks
 from outrider.sdk.save.snapshotter import RankContext
 from outrider.snapshots.holders import Holders
@@ -57,7 +57,7 @@ class ProtectionReport:
         if identity.rank or context.progress.progress_page.step < 0:
             return
         found = context.holders.found
-        why = context.copier.not_saved
+        why = context.copier.not_saved and f"{context.copier.not_saved}. {NOT_SAVED_REMEDY}"
         if not why and identity.root is None:
             why = identity.root_refused or NO_SNAPSHOTS
         is_compared = identity.world == 1 or found.step >= 0
