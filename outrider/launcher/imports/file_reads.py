@@ -53,8 +53,8 @@ class FileReads:
     def on_event(self, event: str, path: str, flags: int, caller: str) -> None:
         """Note an audit event of the module `caller`. `flags`: those of `open`."""
         is_listed = event in ("os.listdir", "os.scandir")
-        is_search = caller.startswith(_PACKAGE_FINDERS) or (is_listed and caller == __name__)
-        if is_search or f"{path}/".startswith(self._ignored):
+        is_search = is_listed and caller.startswith((*_PACKAGE_FINDERS, __name__))
+        if is_search or ".pyc" in os.path.basename(path) or f"{path}/".startswith(self._ignored):
             return
         if (event == "os.mkdir" or flags & os.O_CREAT) and version(path) is None:
             self._ignored += (f"{path}/",)
