@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.launchers import RUN, Start, plain_environment
+from support.launchers import RUN, Start, end_with_tests, plain_environment
 from support.time_limits import NO_AGENT, patient
 
 
@@ -42,6 +42,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
             text=True,
             env=environment | ({"OUTRIDER_AGENT": agent} if agent else {}),
             cwd=tmp_path,
+            preexec_fn=end_with_tests,
         )
         started.append(process)
         return process

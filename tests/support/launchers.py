@@ -11,6 +11,8 @@ from typing import Any
 
 from support.time_limits import path_with_startup
 
+from outrider.system.linux import die_with_parent
+
 SECONDS = 300.0
 RUN = (sys.executable, "-m", "outrider.cli.shell", "run")
 
@@ -30,6 +32,11 @@ def only_framework(name: str) -> dict[str, str]:
     """Return variables that hide the other frameworks, which a rank would import for seconds."""
     others = {"transformers", "matplotlib", "datasets", "deepspeed", "torchao"} - {name}
     return {"PYTHONPATH": path_with_startup(), "HIDDEN_PACKAGES": " ".join(sorted(others))}
+
+
+def end_with_tests() -> None:
+    """Serve as `preexec_fn`: a test run that a signal ends tears no fixture down."""
+    die_with_parent(os.getppid())
 
 
 def is_open(port: int) -> bool:

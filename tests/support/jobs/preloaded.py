@@ -4,6 +4,7 @@ That process ignores an ImportError, and Megatron's environment has no other fra
 """
 
 import gc
+import os
 
 import torch._dynamo
 import torch.distributed.checkpoint
@@ -16,7 +17,10 @@ from support.jobs import cluster, exported  # noqa: F401
 
 import outrider.integrations.hooks
 import outrider.sdk.attaching  # noqa: F401
+from outrider.system.linux import die_with_parent
 
+# A fork server stays while its children run, and the ranks end only with it.
+die_with_parent(os.getppid())
 with torch.autograd.profiler.record_function("imports at its first use"):
     pass
 gc.freeze()
