@@ -1,5 +1,6 @@
 """A restart waits for a snapshot while its ranks make progress, on both kinds of ledger."""
 
+import random
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -146,10 +147,13 @@ async def test_other_and_outdated_reports_hold_nothing_back(
     assert await seconds_until_due(site, 20, **signal) == 5
 
 
-@pytest.mark.parametrize("ages", [(0, 2, 9), (0, 9, 2), (9, 2, 0)], ids=str)
+@pytest.mark.parametrize("seed", range(5))
 async def test_the_newest_progress_counts_in_whatever_order_reports_arrive(
-    site: Office, ages: tuple[int, ...]
+    site: Office, seed: int
 ) -> None:
+    chance = random.Random(seed)
+    ages = [0, *(chance.uniform(0, 10) for _ in range(4))]
+    chance.shuffle(ages)
     assert await seconds_until_due(site, 10, limit=10) is None
     for age in ages:
         report(site, observed_s=site.clock.monotonic() - age)
