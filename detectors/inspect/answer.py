@@ -9,6 +9,7 @@ from detectors.inspect.findings import CountedError, Finding, strongest_first
 from detectors.inspect.input.kinds import program_report, reason_for_uncertainty
 from detectors.inspect.kernel.program_xids import is_open_gpu_error
 from outrider.errors import InputError
+from outrider.protocol.wire import JsonObject
 
 
 class FilesVerdict(NamedTuple):
@@ -45,6 +46,13 @@ class JobOutcome:
         incidents = (found for found in self.verdict.findings if found.needs_operator)
         nodes = (found.subject.node or found.failure.node for found in incidents)
         return list(dict.fromkeys(filter(None, nodes)))
+
+    def to_json(self) -> JsonObject:
+        """Return the public JSON object."""
+        survived = [
+            {"times": times, **(line.to_json() if line else {})} for line, times in self.survived
+        ]
+        return {"job": self.name, "outcome": self.outcome.name.lower(), "survived": survived}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

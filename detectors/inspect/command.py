@@ -41,6 +41,7 @@ _SKIPPED_SHOWN: Final = 5
 @config_option
 @click.option("--all", "show_all", is_flag=True, help="Show findings with response `ignore` too.")
 @click.option("--json", "as_json", is_flag=True, help="Print each finding as one line of JSON.")
+@click.option("--outcomes", is_flag=True, help="With --json, add a line with each job's outcome.")
 @click.option("--verbose", is_flag=True, help="Explain why findings were dropped or ranked lower.")
 @click.option(
     "--share",
@@ -55,6 +56,7 @@ def inspect(
     config: Path | None,
     show_all: bool,
     as_json: bool,
+    outcomes: bool,
     verbose: bool,
     share: bool,
     **of_history: Any,
@@ -104,6 +106,8 @@ def inspect(
             source.note = quiet if share else warn
         with reading_progress(inputs.sources) as progress:
             answer = answer_for(inputs, context, spool, progress)
+        for job in answer.jobs if as_json and outcomes else ():
+            click.echo(json.dumps(job.to_json(), ensure_ascii=False))
         return _print(answer, context, show_all=show_all, as_json=as_json, share=share)
     except (OutriderError, click.ClickException, click.Abort, BrokenPipeError):
         raise

@@ -12,7 +12,6 @@ from detectors.inspect.input.result_lines import continues_after, is_only_a_resu
 from detectors.inspect.input.sources import Source
 from detectors.inspect.input.unknown_lines import (
     early_stops,
-    errors_of_commands,
     failures_before,
     unknown_of_job,
 )
@@ -65,15 +64,10 @@ def judge(batches: Sequence[FileBatch], context: Context, *, is_kind_guessed: bo
         return FilesVerdict(findings, None)
     for source, forms in kernel_logs:
         unknown += [(source, line) for line in unknown_of_kernel(source, forms, context.messages)]
-    for source in _job_logs(batches):
-        for line in errors_of_commands(source, context.messages):
-            is_notice = is_only_a_notice(line.text, has_finished=False)
-            if not (is_notice or is_only_a_result(line.text) or continues_after(source, line.line)):
-                unknown.append((source, line))
-                # That note says that nothing has failed.
-                findings = [found for found in findings if found.fault != "job.planned_stop"]
     if unknown:
-        return FilesVerdict(findings, _unknown_failure(unknown))
+        return FilesVerdict(
+            findings, quoting_error(unknown, "a failure that Outrider does not know")
+        )
     has_only_notes = all(found.data.message and not found.severity for found in findings)
     if is_understood or not has_only_notes or any(source.is_cut_off for source in sources):
         return FilesVerdict(findings, None)
@@ -92,11 +86,11 @@ def unjudged_scrapes(batches: Sequence[FileBatch], *, is_kind_guessed: bool) -> 
     ]
 
 
-def _unknown_failure(unknown: list[tuple[Source, EvidenceLine]]) -> InputError:
+def quoting_error(unknown: list[tuple[Source, EvidenceLine]], what: str) -> InputError:
     """Return the error that quotes the first unknown lines of the first file that has some."""
     source = unknown[0][0]
     first, *rest = dict.fromkeys(line for other, line in unknown if other is source)
-    why = f"line {first.line} reports a failure that Outrider does not know: {first.text[:200]!r}"
+    why = f"line {first.line} reports {what}: {first.text[:200]!r}"
     why += "".join(
         f"; so does line {line.line}: {line.text[:200]!r}" for line in rest[:_MORE_QUOTED]
     )

@@ -71,16 +71,27 @@ TEARDOWN = "  what():  NCCL error in: a.cpp:7, invalid usage\nSegmentation fault
         SACCT,
         NPU.format(1),
         AMD.format(1),
-        steps(1, 5) + END + TEARDOWN,
-        steps(1, 5) + GOAL + "KeyError: 'summary'\n",
         "ModuleNotFoundError: No module named 'apex'\nERROR: could not set the clocks\n" + GOAL,
-        steps(1, 5) + GOAL + steps(6, 3) + TEARDOWN,
         "ERROR: the first mirror failed\n" + steps(1, 5),
         "[900.0] amdgpu 0000:46:00.0: 3 correctable hardware errors detected in umc block\n",
     ],
 )
 def test_healthy_input_has_no_finding(text: str) -> None:
     assert ask(text)[:2] == (0, [])
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        END + TEARDOWN,
+        END + "slurmstepd: error: unable to remove the job's cgroup\n",
+        GOAL + "KeyError: 'summary'\n",
+        GOAL + steps(6, 3) + TEARDOWN,
+    ],
+)
+def test_errors_below_the_end_are_neither_healthy_nor_a_failure(end: str) -> None:
+    status, findings, *_ = ask(steps(1, 5) + end)
+    assert (status, [found["response"] for found in findings]) == (1, ["watch"])
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,7 @@
 """A run's outcome, the errors that it survived, and evidence that is shown wherever it stands."""
 
+import json
+
 import pytest
 from click.testing import CliRunner
 from inspect_cases import nccl_timeout
@@ -22,8 +24,8 @@ def steps(count, before=""):
     return "".join(f"{before}step {n}/20 | loss {2 / n:.3f}\n" for n in range(1, count + 1))
 
 
-def answer(text):
-    done = CliRunner().invoke(inspect, ["-"], input=text, standalone_mode=False)
+def answer(text, *options):
+    done = CliRunner().invoke(inspect, [*options, "-"], input=text, standalone_mode=False)
     return 2 if done.exception else done.return_value, f"{done.stdout}{done.exception or ''}"
 
 
@@ -69,11 +71,34 @@ def test_a_recurring_error_at_the_end_hides_no_failure(end, words):
     ids=["end", "stop", "trainer"],
 )
 @pytest.mark.parametrize(
-    "error", ["CRITICAL the bucket is read-only", "could not write the weights", "KeyError: 7"]
+    "error",
+    [
+        "CRITICAL the bucket is read-only",
+        "could not write the weights",
+        "KeyError: 7",
+        "the upload timed out",
+    ],
 )
 def test_an_end_does_not_erase_the_error_above_it(error, end):
     status, text = answer(f"{steps(20)}{error}\n{end}")
     assert status and error in text
+
+
+@pytest.mark.parametrize(
+    "line", ["srun: error: n1: task 0: Exited with exit code 1", "exit code 1"]
+)
+def test_a_bad_exit_is_explained_by_a_stop_but_not_by_a_regular_end(line):
+    status, text = answer(f"{steps(20)}{END}{line}\n")
+    assert status == 2 and line in text and "ended well" not in text
+    assert answer(f"{steps(10)}{STOP}{line}\n")[0] == 0
+
+
+def test_json_has_a_line_that_is_no_finding_only_on_request():
+    log = steps(20, CAUGHT) + END
+    assert answer(log, "--json") == (0, "")
+    run = json.loads(answer(log, "--json", "--outcomes")[1])
+    assert run["outcome"] == "ended_well"
+    assert run["survived"] == [{"times": 20, "line": 4, "text": CAUGHT.splitlines()[-1]}]
 
 
 def test_the_last_lines_of_a_dead_process_may_follow_the_report():

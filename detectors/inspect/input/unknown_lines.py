@@ -3,7 +3,6 @@
 They identify no fault. They prevent a healthy verdict, and are quoted for the reader.
 """
 
-import sys
 from collections.abc import Iterator
 from itertools import islice, zip_longest
 from typing import Final
@@ -21,7 +20,6 @@ from outrider.parsers.training.trailing_errors import (
     LINES_AFTER_MAX,
     REGULAR_END_KINDS,
     entry_of_trailing_error,
-    is_diagnostic,
     is_own_failure,
     reports_early_stop,
     reports_failure,
@@ -99,12 +97,6 @@ def unknown_of_job(source: Source, book: MessageBook) -> list[EvidenceLine]:
         elif record.kind in ("step", "progress"):
             break
     return found[::-1]
-
-
-def errors_of_commands(source: Source, book: MessageBook) -> list[EvidenceLine]:
-    """Return the unknown errors of commands after the last progress, however the run has ended."""
-    lines = failures_before(source, sys.maxsize, book)
-    return [line for line in lines if is_diagnostic(line.text)][::-1]
 
 
 def failures_before(

@@ -1,8 +1,8 @@
 """Count a log's error lines, known or not, above and below its last progress. None is judged."""
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Set
-from dataclasses import dataclass
 from typing import Final
 
 from detectors.inspect.findings import CountedError, EvidenceLine
@@ -15,16 +15,7 @@ from outrider.parsers.text.rules import Record
 from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX, is_own_failure
 
 #: An unknown line without any of these is not looked at.
-_WORDS: Final = (
-    b"rror",
-    b"ERROR",
-    b"CRITICAL",
-    b"FATAL",
-    b"ailed",
-    b"annot ",
-    b"ould not",
-    b"nable to",
-)
+_WORDS: Final = b"rror|ERROR|CRITICAL|FATAL|ailed|annot |ould not|nable to".split(b"|")
 _LEVEL: Final = re.compile(r"(?:^|[\s\[|:])(?:ERROR|CRITICAL|FATAL)[\s\]|:]+\S")
 _LOWER_LEVEL: Final = re.compile(r"\b(?:INFO|DEBUG|WARN(?:ING)?)\b|(?i:level|verbosity)")
 _NOT_ZERO: Final = re.compile(rb"\d{2,}|[1-9]")
@@ -32,7 +23,7 @@ _PROGRESS_KINDS: Final = ("step", "progress", "loss_line")
 _ERROR_KINDS: Final = frozenset(
     {"exception", "cause", "cuda_error", "nccl_error", "storage_error", "checkpoint_failed"}
 )
-#: Different errors that a tally keeps. Further ones are only counted.
+#: Different errors that are kept. Further ones are only counted.
 _FORMS_MAX: Final = 200
 _CACHED_MAX: Final = 5000
 
@@ -41,23 +32,6 @@ def has_error_level(text: str) -> bool:
     """Return whether a program has logged a line as an error, whatever its words are."""
     level = _LEVEL.search(without_mentions(text), 0, 200)
     return level is not None and not _LOWER_LEVEL.search(text, 0, level.start() + 1)
-
-
-@dataclass(slots=True)
-class _Tally:
-    """Lines that differ only in their digits, with the first of them. None: all further ones."""
-
-    errors: dict[bytes | None, CountedError]
-
-    def add(self, form: bytes | None, error: CountedError) -> None:
-        if form not in self.errors and len(self.errors) >= _FORMS_MAX:
-            form = None
-        known = self.errors.get(form, CountedError(None if form is None else error.first, 0))
-        self.errors[form] = CountedError(known.first, known.times + error.times)
-
-    def update(self, other: "_Tally") -> None:
-        for form, error in other.errors.items():
-            self.add(form, error)
 
 
 class LoggedErrors:
@@ -69,14 +43,16 @@ class LoggedErrors:
 
     def __init__(self) -> None:
         self.late: dict[str | None, dict[bytes, EvidenceLine]] = {}
-        self._survived = _Tally({})
-        self._pending = _Tally({})
-        self._all = _Tally({})
+        #: Lines that differ only in their digits -> the first of them.
+        self._first: dict[bytes, EvidenceLine] = {}
+        self._survived = Counter[EvidenceLine | None]()
+        self._pending = Counter[EvidenceLine | None]()
+        self._all = Counter[EvidenceLine | None]()
         self._is_error: dict[bytes, bool] = {}
 
     def begin_file(self) -> None:
         """Continue with another file, whose steps do not show what followed these errors."""
-        self._pending = _Tally({})
+        self._pending.clear()
 
     def add_block(
         self,
@@ -95,21 +71,22 @@ class LoggedErrors:
         steps = (at for at in reversed(list(records)) if records[at].kind in _PROGRESS_KINDS)
         if (progress := next(steps, -1)) >= 0:
             self._survived.update(self._pending)
-            self._pending = _Tally({})
+            self._pending.clear()
             self.late[start.file] = {}
         late = self.late.get(start.file, {})
         for at, form, text in self._errors(block, outline, records, in_tracebacks):
             line = EvidenceLine(line=start.line + at, text=text, file=start.file)
-            error = CountedError(line, 1)
-            self._all.add(form, error)
-            (self._survived if at < progress else self._pending).add(form, error)
+            if len(self._first) < _FORMS_MAX:
+                self._first.setdefault(form, line)
+            self._all[self._first.get(form)] += 1
+            (self._survived if at < progress else self._pending)[self._first.get(form)] += 1
             if at > progress and at not in ignored and (form in late or len(late) < _FORMS_MAX):
                 late[form] = line
 
     def counted(self, *, with_late: bool) -> list[CountedError]:
         """Return those that progress has followed, or all; the most frequent first."""
-        errors = (self._all if with_late else self._survived).errors.values()
-        return sorted(errors, key=lambda error: (error.first is None, -error.times))
+        errors = self._all if with_late else self._survived
+        return [CountedError(*counted) for counted in errors.most_common()]
 
     def _errors(
         self, block: bytes, outline: bytes, records: Mapping[int, Record], in_tracebacks: Set[int]

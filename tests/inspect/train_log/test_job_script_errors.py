@@ -41,7 +41,6 @@ def test_error_of_a_command_is_quoted_whatever_its_words(end: str, line: str) ->
         "output: /scratch/a",
         "val: error 0.12",
         "Test error: 4.2 on average",
-        "slurmstepd: error: unable to remove the job's cgroup",
     ],
 )
 def test_notice_or_result_is_no_error(line: str) -> None:
