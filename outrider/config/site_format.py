@@ -18,6 +18,7 @@ CHANGES: Final = {
         "policy names or selects it",
         "the start and the first five steps of an attempt have at least `compile_seconds`, also "
         "where a shorter limit is set",
+        "a resume whose first loss is within 20 % of the recorded one is shown, and has no alert",
     ),
 }
 FORMAT: Final = max(CHANGES)

@@ -302,11 +302,11 @@ class RankParts:
             has_lost_state=lambda: self._context.lost_slot() is not None,
         )
 
-    def report_mismatch(self, why: str) -> None:
+    def report_mismatch(self, why: str, **data: Any) -> None:
         """Log and report why a resumed job differs from the saved one; empty: it does not."""
         if why:
             warn_once(why, f"the job does not continue as it was saved: {why}")
-            self._notify_snapshot("mismatch", self.training.progress.finished, why)
+            self._notify_snapshot("mismatch", self.training.progress.finished, why, **data)
 
     def _publish_node(self, step: int) -> None:
         """Write the RNG and loader states of this node's ranks for an emergency snapshot."""

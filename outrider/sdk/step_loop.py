@@ -337,7 +337,8 @@ class StepLoop:
         """
         self._saving.periodic.step_ended(loss)
         if loss is not None and (why := self._parts.training.losses.add(step, loss)):
-            self._parts.report_mismatch(why)
+            is_near = self._parts.training.losses.is_near(loss)
+            self._parts.report_mismatch(why, reason="near_loss" if is_near else "loss")
         before = self._scaler_updates
         self._scaler_updates = self._state.scaler_updates()
         changed = (

@@ -77,6 +77,7 @@ def test_compares_the_first_loss_with_the_recorded_ones(tmp_path, sdk_log, steps
         job.train(3)
         until(lambda: agent.events_of("snapshot", state="mismatch" if complaint else "restored"))
     agent.stop()
+    assert bool(agent.events_of("snapshot", reason="near_loss")) == ((steps, scale) == (11, 1.05))
     restored, *others = sdk_log()
     others = [line for line in others if "does not continue as it was saved" in line]
     assert "restored step 9" in restored

@@ -142,6 +142,12 @@ class LossCheck:
             self.recent.append(loss)
         return why
 
+    def is_near(self, loss: float) -> bool:
+        """Return whether the first loss is as close to the recorded one as another batch's is."""
+        return self._recorded is not None and math.isclose(
+            loss, self._recorded, rel_tol=_LOSS_SHARE
+        )
+
     def _compare(self, loss: float) -> str:
         text = f"the loss of step {self._step} is {loss:.6g}"
         if self._recorded is not None and math.isfinite(self._recorded):
