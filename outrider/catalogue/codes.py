@@ -215,6 +215,7 @@ class CodeMeaning:
         if_repeated: the repair if the same link reports this error again and again.
         outlasts_reset: the line shows damage that a reset does not repair.
         is_inferred: the driver has reported the fault in words, without this code.
+        lacks_severity: only the kernel's line would show whether it is fatal.
     """
 
     code: Code
@@ -231,6 +232,7 @@ class CodeMeaning:
     if_repeated: Repair | None = None
     outlasts_reset: bool = False
     is_inferred: bool = False
+    lacks_severity: bool = False
 
     @property
     def gravity(self) -> tuple[int, bool]:
@@ -411,7 +413,8 @@ def _read_nvlink5(code: Code, severity: str | None, reason: int | None) -> CodeM
             note=f"link down for reason {reason}: caused by software or a user",
         )
     if severity is None:
-        return _plain(code, response="page", repair="investigate", note="no severity on the line")
+        note = "no severity on the line"
+        return _plain(code, response="page", repair="investigate", note=note, lacks_severity=True)
     return _plain(code, note="the line says Fatal")
 
 

@@ -19,6 +19,7 @@ from detectors.core.rules.gpus.gpu_xid_cases import (
     SLACK_SECONDS,
     TEARDOWN_SECONDS,
     CodeCase,
+    CodeLine,
     Role,
 )
 from outrider.catalogue.codes import CodeBook, CodeMeaning, read_code, read_repeated
@@ -634,11 +635,16 @@ class GpuXidRule(Rule):
             response, decisive = "drain", True
         if case.old and not cause.reading.decisive:
             response = "watch"
-        if response in ("drain", "restart") and not decisive and self.thresholds.needs_second_layer:
+        # NVML's event of an NVLink error may come before or after the line that has its severity.
+        awaits_line = response == "page" and cause.reading.lacks_severity and not layered
+        is_unproven = response in ("drain", "restart") and not decisive
+        if (awaits_line or is_unproven) and self.thresholds.needs_second_layer:
             if case.page_at is None:
                 case.page_at = now + PAGE_AFTER_SECONDS
                 self.wake_at(case.page_at)
-            if case.waited:
+            if awaits_line:
+                response = "page" if case.waited and not self._is_nonfatal(cause) else "watch"
+            elif case.waited:
                 response = "page" if _needs_operator(case) else "watch"
         name = "SXid" if cause.reading.code.code > 9999 else "Xid"
         text = "" if cause.reading.is_inferred else f"{name} {cause.reading.code.code}: "
@@ -649,6 +655,14 @@ class GpuXidRule(Rule):
                 text += f"; {verdict.reading.note} (Xid {verdict.reading.code.code})"
         sure = decisive or response in ("page", "watch")
         self._suspect(case, now, response=response, sure=sure, decisive=decisive, text=text)
+
+    def _is_nonfatal(self, event: CodeLine) -> bool:
+        """Return whether the kernel has reported the same error, and as harmless."""
+        return any(
+            line.gpu is event.gpu and line.reading.code is event.reading.code
+            for case in self.cases.get(event.gpu.node, ())
+            for line in case.of_role("note")
+        )
 
     def _report_notes(self, case: CodeCase, now: float) -> None:
         """Show errors without a known cause.
