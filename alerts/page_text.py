@@ -115,14 +115,13 @@ def _page(
     outages = [] if incident.state in ENDED else list(incident.standstills.values())
     # A phone shows the first words only.
     job = f"Job {names['job']}, " if names["job"] and not incident.subject.job else ""
-    state = "broken" if _still_out_of_service(incident) else incident.state
-    title = f"{_ending(incident, alert)}{summary} {job}{subject} [{fault}, {state}]"
+    title = f"{_ending(incident, alert)}{summary} {job}{subject}"
     parts = [
         *(_one_line(full_text(outage)) for outage in outages),
         *map(_one_line, _refused_restarts(incident)),
         _one_line(_still_out_of_service(incident)),
         _one_line(f"What happened: {incident.explanation or 'no explanation recorded'}"),
-        _one_line(f"Culprit: {incident.culprit} ({subject}). Response: {incident.response}."),
+        _one_line(f"Culprit: {incident.culprit} ({subject}). Class: {fault}."),
         "" if outages else _job_ids(incident),
         _evidence(incident),
         _votes(incident),
@@ -291,7 +290,7 @@ def _actions(incident: IncidentView) -> str:
             lines.append(f"  step {line.detail.step} is saved")  # not every job has state to save
         if line.action not in _ACTIONS or line.event not in ("action", "refused"):
             continue
-        if line.refused and line not in newest:
+        if line not in newest:
             continue
         target = line.target
         moves = ", ".join(

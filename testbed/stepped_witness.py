@@ -63,7 +63,7 @@ class SteppedWitness(Witness):
         """Take a signal as from an agent."""
         self._judge(None, signal)
 
-    async def turn(self) -> list[OutboxRow]:
+    async def turn(self, *, delivers: bool = True) -> list[OutboxRow]:
         """Do the periodic work once, and return what is delivered."""
         self.engine.advance()
         self.history.advance()
@@ -72,7 +72,7 @@ class SteppedWitness(Witness):
         assert lease is not None
         self.leader.term = lease.term
         await self.leader._work()
-        rows = await self.ledger.due(self.clock.monotonic())
+        rows = await self.ledger.due(self.clock.monotonic()) if delivers else []
         for row in rows:
             await self.ledger.mark_done(row.id)
         return rows

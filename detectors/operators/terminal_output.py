@@ -215,7 +215,8 @@ def node_texts(status: StatusView) -> list[Text]:
             alike.setdefault(replace(row, advice=""), []).append(node)
     lines = []
     for row, nodes in alike.items():
-        state = state_word(row) + (", quarantined" if row.is_removed else "")
+        removal = "quarantined" if row.removal is Removal.DONE else f"quarantine {row.removal}"
+        state = state_word(row) + (f", {removal}" if row.is_removed else "")
         why = f"{row.reason or 'incident'} {row.incident[:8]}".strip()
         text = f"{state}: {compress(nodes)} ({why})"
         if advice := node_advice(nodes[0], row):

@@ -403,6 +403,9 @@ shared_vantage_ok = true    # all three fail with this machine; in production us
 [ledger]
 path = "{state}/ledger.db"
 
+[alerts]
+console_url = "http://127.0.0.1:{ports[0][0]}/console/#/incident/{{incident}}"
+
 [security]    # `outrider up` creates files that do not exist
 node_key_file = "{state}/secrets/nodes"
 node_credential_file = "{state}/secrets/this-node"

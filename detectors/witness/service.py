@@ -629,7 +629,9 @@ class Witness:
             reports=self._reports,
             unreached_severities=self._unreached,
         )
-        self._direct_path.follow(self._services, self.clock.monotonic())
+        now = self.clock.monotonic()
+        self._direct_path.follow(self._services, now)
+        self.leader.awaits_deliverer = self._direct_path.awaits_deliverer(now)
 
     # --- status ---
 

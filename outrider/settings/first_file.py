@@ -241,6 +241,9 @@ def configuration(answers: Answers) -> str:
         lines += [f"path = {_text(state / 'ledger.db')}"]
     if answers.folder:
         lines += ["", "[snapshots]", f"root = {_text(answers.folder / 'snapshots')}"]
+    host = f"[{members[0]}]" if ":" in members[0] else members[0]
+    console = f"http://{host}:{HTTP_PORT}/console/#/incident/{{incident}}"
+    lines += ["", "[alerts]", f"console_url = {_text(console)}  # as a browser reaches it"]
     if answers.alertmanager:
         urls = _text(answers.alertmanager)
         lines += ["", "[[alerts.alertmanagers]]", 'name = "alertmanager"', f"urls = [{urls}]"]
@@ -282,6 +285,8 @@ def chart_values(name: str, alertmanager: str, mode: str = "observe") -> str:
     if alertmanager:
         lines += [
             "config: |",
+            "  [alerts]  # the link works through `kubectl port-forward`; put your ingress here",
+            '  console_url = "http://127.0.0.1:9480/console/#/incident/{incident}"',
             "  [[alerts.alertmanagers]]",
             '  name = "alertmanager"',
             f"  urls = [{_text(alertmanager)}]",

@@ -153,7 +153,7 @@ def test_page_of_every_fault_class_has_next_step(fault: str) -> None:
         "site",
         Redactor(),
     )
-    assert fault in page.title
+    assert fault in page.body and fault not in page.title
     assert "Next: " in page.body
     assert "{" not in page.body
     assert page.labels["alertname"] == alert_name(fault)
@@ -295,7 +295,7 @@ async def test_real_apprise_posts_to_a_receiver(leader: Leader, urls: Path) -> N
         )
         attempt = await sender.send(row("r", "incident.confirmed", incident="i1"), 0.0)
     assert attempt.outcome == "accepted"
-    assert "node.lost" in got[0]["title"]
+    assert "A node is lost" in got[0]["title"]
 
 
 async def test_report_lists_refused_actions_and_outcomes(leader: Leader) -> None:

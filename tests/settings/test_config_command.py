@@ -55,6 +55,7 @@ def test_writes_what_slurm_knows(here: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert found["ledger.endpoints"] == tuple(f"http://m{n}:2379" for n in (1, 2, 3))
     assert found["alerts.slurm[0].name"] == "slurm"
     assert found["alerts.alertmanagers[0].urls"] == ("http://alerts:9093",)
+    assert found["alerts.console_url"].endswith(":9481/console/#/incident/{incident}")
     assert "valid; alps, 2 nodes, 3 witnesses, observe" in run("check", "--config", "outrider.toml")
 
 

@@ -105,7 +105,7 @@ class Site:
             witness.engine.advance()
             await asyncio.sleep(0)
             await witness.engine.stored()
-            for row in await witness.turn():
+            for row in await witness.turn(delivers=self.has_deliverer):
                 self.rows.append(row)
                 if row.type.startswith("incident."):
                     await self._page(row.incident)
@@ -222,7 +222,7 @@ async def test_a_better_diagnosis_of_a_hang_resolves_nothing(running, cause):
         await site.wait(10)
         ticket = ["gpu.fallen_off_bus warning firing"] * (cause == "gpu")
         assert site.alerts == ["job.hang warning firing", *ticket]
-        assert "job.hang" not in site.page.title
+        assert "job.hang" not in site.page.body
         site.start_job("n2", "n1")
         await site.wait(15)
         assert site.alerts == ["job.hang warning firing over", *ticket]
@@ -248,6 +248,53 @@ async def test_the_rules_take_over_from_a_deliverer_that_stays_down(running):
         await site.wait(25)
         [labels] = site.metric("outrider_alert_undelivered")
         assert labels[:4] == ("gpu.fallen_off_bus", "warning", "", "n0")
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+async def test_a_restart_that_waits_for_the_deliverer_is_no_second_page(running, comes_back):
+    async with running(more=PAGER) as site:
+        site.has_deliverer = False
+        site.lose_gpu()
+        await site.wait(150)
+        assert site.metric("outrider_site_health")["jobs",] == 2
+        assert [labels[1] for labels in site.metric("outrider_alert_undelivered")] == ["warning"]
+        site.has_deliverer = True
+        await site.wait(90)
+        assert "restart" in site.orders and site.page.body.count("  restart llm") == 1
+        if comes_back:
+            site.start_job("n1")
+        await site.wait(95)
+        assert site.alerts[1:] == ["gpu.fallen_off_bus critical firing"] * (not comes_back)
+
+
+async def test_a_deliverer_that_is_never_away_for_long_holds_back_no_page(running):
+    async with running(more=PAGER) as site:
+        site.lose_gpu()
+        for site.has_deliverer, seconds in [(False, 50), (True, 3)] * 5:
+            await site.wait(seconds)
+        assert "gpu.fallen_off_bus critical firing" in site.alerts
+
+
+async def test_a_loss_that_differs_a_little_after_a_resume_hides_no_larger_difference(running):
+    async with running() as site:
+        for reason, alerts in (
+            ("near_loss", []),
+            ("loss", ["job.resume_mismatch critical firing"]),
+        ):
+            site.of_job("snapshot", 9, state="mismatch", reason=reason)
+            await site.wait(5)
+            assert site.alerts == alerts and await site.witness.ledger.incidents(1)
+
+
+@pytest.mark.parametrize("reports", ["event", "event Nonfatal", "Nonfatal event", "event Fatal"])
+async def test_the_kernels_line_decides_whether_an_nvlink_event_is_a_fault(running, reports):
+    async with running(job=()) as site:
+        for report in reports.split():
+            data = {"by": "event"} if report == "event" else {"severity": report.lower()}
+            site.report("xid", 145, "n0", data, gpu=0)
+            await site.wait(2)
+        await site.wait(65)
+        assert site.alerts == ["gpu.nvlink warning firing"] * ("Nonfatal" not in reports)
 
 
 @pytest.mark.slow(quick=["3"])

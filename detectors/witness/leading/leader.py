@@ -44,6 +44,7 @@ from detectors.witness.leading.snapshot_waits import (
 )
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.operator_input import CouncilCommand, InForce, read_commands
+from detectors.witness.status.alert_states import without_overdue_restarts
 from detectors.witness.status.metrics import DecisionCounts
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet
@@ -298,6 +299,9 @@ class Leader:
         self._recent = RecentSignals()
         self._waits = SnapshotWaits(policy or Policy())
         self._site_format = (policy or Policy()).format
+        #: Whether orders wait for the deliverer, and whether the last commit held a page for that.
+        self.awaits_deliverer = False
+        self._holds_page = False
         self._recovery_times = RecoveryMilestones()
         self._restart_reports = RestartReports()
         self._filter = EventFilter()
@@ -535,6 +539,7 @@ class Leader:
         )
         has_times = self._recovery_times or self._restart_reports
         is_due = has_news or (has_times and now >= self._recovery_times_due)
+        is_due = is_due or (self._holds_page and not self.awaits_deliverer)
         if is_due or now >= self._results_due:
             state = self._encoded(council)
             if is_due or state != self._stored:
@@ -628,7 +633,11 @@ class Leader:
             writes.add_command(command.event)
         for decision in this_round.decisions:
             writes.add_decision(decision)
-        writes.notify(council.state.conditions, lambda name: council.muted_by(name, writes.now))
+        conditions = council.state.conditions
+        if self.awaits_deliverer:
+            conditions = without_overdue_restarts(conditions)
+        self._holds_page = conditions != council.state.conditions
+        writes.notify(conditions, lambda name: council.muted_by(name, writes.now))
         commit = Commit(
             term=self.term,
             fence_before=self._state.fence,

@@ -18,6 +18,8 @@ from outrider.job_keys import job_key
 #: Responses of which operators are notified, also where the actions were refused.
 NOTIFY: Final = ("page", "drain", "restart")
 _STALLS: Final = with_symptom("stall")
+#: Reasons of a job whose restart was ordered, and has not happened.
+_OVERDUE: Final = ("restarting", "failed", "no_effect")
 
 
 def is_notable(record: IncidentRecord) -> bool:
@@ -73,6 +75,14 @@ def next_alerts(
         alert = _new_alert(record, severity, "", wall)
         alerts.insert(0, replace(alert, is_over=not lasts(alert)))
     return tuple(alerts)
+
+
+def without_overdue_restarts(conditions: Mapping[str, JobCondition]) -> dict[str, JobCondition]:
+    """Return conditions in which a restart that a dead deliverer holds up wakes no second time."""
+    return {
+        key: replace(job, needs_person=False) if job.reason_code in _OVERDUE else job
+        for key, job in conditions.items()
+    }
 
 
 def urgent_alerts(record: IncidentRecord) -> Iterator[IncidentAlert]:

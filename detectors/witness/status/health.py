@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final
 
 from msgspec import UNSET
@@ -24,6 +25,10 @@ from outrider.site_health import (
 
 #: A deliverer or a pager that is away for less is being restarted, seconds.
 FALLBACK_SECONDS: Final = 30.0
+#: After so long without a deliverer, the rule `OutriderDelivererDown` has paged, seconds.
+DELIVERER_PAGED_SECONDS: Final = 90.0
+#: Time for the restarts that have waited for it, once it is back, seconds.
+CATCH_UP_SECONDS: Final = 180.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,6 +147,8 @@ class DirectPath:
         self._alertmanagers = settings.alertmanagers
         self._notify = settings.notify if counts_notify and not settings.alertmanagers else ()
         self._failing_since: dict[str, float] = {}
+        self._down_since = inf
+        self._caught_up_t = -inf
 
     def follow(self, services: ServiceFacts, now: float) -> None:
         """Note which pagers are not reached now."""
@@ -151,6 +158,13 @@ class DirectPath:
             for name in names
             if not services.has_deliverer or name in services.failing_pagers
         }
+        self._down_since = inf if services.has_deliverer else min(self._down_since, now)
+        if now >= self._down_since + DELIVERER_PAGED_SECONDS:
+            self._caught_up_t = now + CATCH_UP_SECONDS
+
+    def awaits_deliverer(self, now: float) -> bool:
+        """Return whether the page about the deliverer explains why restarts are overdue."""
+        return now >= self._down_since or now < self._caught_up_t
 
     def delivers(self, alert: IncidentAlert, now: float) -> bool:
         """Return whether a pager gets an alert from the deliverer."""
