@@ -1,7 +1,7 @@
 """A real agent, witness and deliverer: from a line of the kernel log to signed webhooks."""
 
 import pytest
-from support.time_limits import PATIENT_DETECTION
+from support.time_limits import PATIENT_DETECTION, patient
 
 from drills.harness.emulated_node import EmulatedKernelLog
 from drills.harness.ports import free_port
@@ -47,6 +47,7 @@ timeout_seconds = 60
         return [message["data"] for message in about_gpu if message["type"] == kind]
 
     with SiteProcesses(tmp_path / "site.toml", tmp_path) as site:
+        site.environment |= patient()
         site.start_witness("w1")
         site.start_deliverer()
         site.start_agent("n1")

@@ -7,6 +7,7 @@ import sys
 import urllib.request
 from pathlib import Path
 
+from support.launchers import end_with_tests
 from support.time_limits import patient
 
 from drills.harness.emulated_node import EmulatedNode
@@ -47,7 +48,7 @@ class Site:
             f'[agent]\nrun_dir = "{folder}/run"\n'
             f"udp_port = {self.udp_port}\nmetrics_port = {self.metrics_port}\n"
             "heartbeat_seconds = 0.1\npage_seconds = 0.02\nstep_signal_seconds = 0.0\n"
-            "order_wait_seconds = 1.0\nprobe_seconds = 10.0\nmetrics_seconds = 0.1\n"
+            "order_wait_seconds = 1.0\nmetrics_seconds = 0.1\n"
             f"collect = {str(node is not None).lower()}\n{extra}\n"
             f'[security]\nheartbeat_key_file = "{folder}/key"\n'
             f'agent_token_file = "{folder}/token"\n{members}'
@@ -65,7 +66,9 @@ class Site:
                 | (self.node.environment() if self.node else {})
                 | {"PYTHONWARNINGS": "error"}
             )
-            process = subprocess.Popen(command, stderr=log, stdout=log, env=environment)
+            process = subprocess.Popen(
+                command, stderr=log, stdout=log, env=environment, preexec_fn=end_with_tests
+            )
         self.processes.append(process)
         return process
 

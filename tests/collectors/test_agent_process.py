@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from agent_site import Site
 from support.launchers import RUN, SECONDS, until
-from support.time_limits import patient
+from support.time_limits import NEVER_SECONDS, patient
 
 from collectors.agent.uplink.spool import read_segment
 from drills.harness.emulated_node import EmulatedNode
@@ -335,16 +335,17 @@ def test_stops_a_rank_that_connects_after_its_attempt_was_stopped(
 @pytest.mark.parametrize(
     ("seconds", "cases"),
     [
-        (10.0, {"reply": ("agent", "closed"), "refused": ("closed", "closed")}),
+        (NEVER_SECONDS, {"reply": ("agent", "closed"), "refused": ("closed", "closed")}),
         (0.2, {"mute": ("silent", "closed"), "none": ("silent", "silent")}),
     ],
     ids=["answered", "timed out"],
 )
 def test_probe_distinguishes_running_stopped_and_dead_agents(make_site, seconds, cases) -> None:
     site = make_site()
-    settings = site.config.read_text()
-    site.config.write_text(settings.replace("probe_seconds = 10.0", f"probe_seconds = {seconds}"))
-    process = site.start()
+    process = site.start(  # a site file allows at most 10 s
+        startup="from outrider.protocol.probes import Prober\n"
+        f"Prober.seconds = property(lambda _: {seconds}, lambda *_: None)"
+    )
     witness = site.witnesses[0]
     witness.wait(lambda w: w.heartbeats)
     with udp_socket() as silent, udp_socket() as closed:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.in_process import outrider
-from support.time_limits import PATIENT_OUTRIDER
+from support.time_limits import patient_drill
 
 from drills.drill.campaign.command import choose_kinds, draw
 from drills.drill.campaign.results import (
@@ -28,6 +28,7 @@ from drills.drill.command import _choose_faults
 from drills.faults import KINDS, SHORT_NAMES, FaultKind
 from drills.faults.kind import DECLARED
 from drills.harness.network import Loopback
+from drills.harness.processes import OUTRIDER
 from drills.harness.training.campaign_site import NODES
 from drills.harness.training.monitoring import find_program
 from drills.job.control import ScriptControl, ScriptFault, end_after, order
@@ -189,7 +190,7 @@ def assert_all_end(text: str) -> None:
 @pytest.mark.real
 @pytest.mark.site
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(1800)  # it needs five minutes of processor time
 def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
     tmp_path: Path,
 ) -> None:
@@ -199,12 +200,12 @@ def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
         faults.append("disk-hung")
     count = len(faults)
     out = tmp_path / "out"
-    command = [*PATIENT_OUTRIDER, "drill", "--campaign", str(count), "--hang-limit=120"]
+    command = [*OUTRIDER, "drill", "--campaign", str(count), "--hang-limit=120"]
     command += ["--fault", ",".join(faults), "--picture", str(tmp_path / "campaign.png")]
     command += ["--out", str(out), "--json"]
     programs = tmp_path / "programs"  # in the PATH of every process of the campaign
     programs.mkdir()
-    env = os.environ | {"PATH": f"{programs}:{os.environ['PATH']}"}
+    env = os.environ | patient_drill() | {"PATH": f"{programs}:{os.environ['PATH']}"}
 
     broken = programs / "prometheus-alertmanager"
     broken.symlink_to("/bin/false")
@@ -224,7 +225,7 @@ def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
     assert first.returncode == 130 and len(running) > 2 * len(NODES)
     assert_all_end(str(programs))
 
-    done = subprocess.run([*command, "--resume"], capture_output=True, text=True, timeout=1200)
+    done = subprocess.run([*command, "--resume"], env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert f"{count - 1} faults are to come" in done.stderr
     result = json.loads(done.stdout)

@@ -9,16 +9,17 @@ import time
 from pathlib import Path
 
 import pytest
-from support.time_limits import PATIENT_OUTRIDER
+from support.time_limits import patient_drill
+
+from drills.harness.processes import OUTRIDER
 
 pytestmark = pytest.mark.real
-OUTRIDER = [*PATIENT_OUTRIDER, "drill"]
+DRILL = [*OUTRIDER, "drill"]
 
 
-def drill(*arguments: str, **kwargs) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run(
-        [*OUTRIDER, *arguments], capture_output=True, text=True, timeout=400, **kwargs
-    )
+def drill(*arguments: str, **variables: str) -> "subprocess.CompletedProcess[str]":
+    env = os.environ | patient_drill() | variables
+    return subprocess.run([*DRILL, *arguments], env=env, capture_output=True, text=True)
 
 
 def processes_in(folder: Path) -> list[str]:
@@ -75,7 +76,8 @@ def test_recovers_from_a_killed_rank_with_identical_training(tmp_path: Path) -> 
 def test_an_interrupted_drill_leaves_no_process(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     child = subprocess.Popen(
-        [*OUTRIDER, "--fault", "kill", "--out", str(tmp_path / "drill")],
+        [*DRILL, "--fault", "kill", "--out", str(tmp_path / "drill")],
+        env=os.environ | patient_drill(),
         stderr=subprocess.PIPE,
         text=True,
     )
@@ -120,7 +122,7 @@ def test_does_not_empty_a_folder_of_other_files(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_reports_missing_torch_in_one_line(tmp_path: Path) -> None:
     (tmp_path / "torch.py").write_text("raise ImportError('No module named torch')\n")
-    done = drill("--out", str(tmp_path / "drill"), env=os.environ | {"PYTHONPATH": str(tmp_path)})
+    done = drill("--out", str(tmp_path / "drill"), PYTHONPATH=str(tmp_path))
     assert (
         done.returncode == 2
         and "torch" in done.stderr

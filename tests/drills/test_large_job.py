@@ -1,6 +1,7 @@
 """What a start and a recovery cost grows with the job, not with its square. Counts, never times."""
 
 import pytest
+from support.time_limits import NEVER_SECONDS, PATIENT_DETECTION, patient
 
 from testbed.large_job.scenario import LargeJob
 from testbed.large_job.site import LargeSite
@@ -25,8 +26,13 @@ LEDGER_BYTES_FIXED = 100_000
 
 
 @pytest.mark.parametrize("nodes", [15, 150])
-async def test_the_cost_for_each_node_does_not_grow_with_the_job(tmp_path, nodes):
-    site = LargeSite(tmp_path, nodes, 1, 600.0, etcd=False)
+async def test_the_cost_for_each_node_does_not_grow_with_the_job(tmp_path, monkeypatch, nodes):
+    for name, value in patient().items():
+        monkeypatch.setenv(name, value)
+    site = LargeSite(tmp_path, nodes, 1, NEVER_SECONDS, etcd=False)
+    config = tmp_path / "site.toml"
+    settings = config.read_text().replace("[detection]\n", PATIENT_DETECTION)
+    config.write_text(settings.replace("[ledger]\n", "[ledger]\nlease_seconds = 60\n"))
     async with site.running():
         job = LargeJob(site, 0.5)
         async with job.running():

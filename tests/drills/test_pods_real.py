@@ -1,13 +1,15 @@
 """A short campaign in real pods: the chart, the Dockerfile's images and a Job with defaults."""
 
 import json
+import os
 import signal
 import subprocess
 from pathlib import Path
 
 import pytest
-from support.time_limits import PATIENT_OUTRIDER
+from support.time_limits import patient_drill
 
+from drills.harness.processes import OUTRIDER
 from testbed.pods.needs import missing_on_machine
 
 MISSING = missing_on_machine()
@@ -30,11 +32,11 @@ SECONDS = 900
 def test_a_job_with_default_settings_recovers_with_equal_losses(
     images: Path, tmp_path: Path
 ) -> None:
-    command = [*PATIENT_OUTRIDER, "drill", "--scheduler=kubernetes", f"--campaign={len(EXPECTED)}"]
+    command = [*OUTRIDER, "drill", "--scheduler=kubernetes", f"--campaign={len(EXPECTED)}"]
     command += [f"--fault={','.join(EXPECTED)}", "--hang-limit=60", f"--out={tmp_path}", "--json"]
     command.append(f"--images={images}")
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    with subprocess.Popen(command, text=True, **pipes) as drill:
+    with subprocess.Popen(command, env=os.environ | patient_drill(), text=True, **pipes) as drill:
         try:
             output, errors = drill.communicate(timeout=SECONDS)
         finally:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.jobs.cluster import Cluster, Job, until
+from support.time_limits import patient
 
 from outrider.snapshots.restore import newest_step, usable_sets
 
@@ -40,6 +41,7 @@ def cluster(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
         with Cluster(tmp_path_factory.mktemp("jobs"), kinds, steps=9, pace=0.0) as nodes:
+            nodes.agents.environment = patient()
             yield nodes
 
 

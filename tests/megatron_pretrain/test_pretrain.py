@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from support.jobs import cluster as jobs
 from support.jobs.cluster import WORLD, Cluster, Job, until
+from support.time_limits import patient
 from torch.distributed.checkpoint import FileSystemReader, TensorStorageMetadata
 
 from outrider.protocol.area import CopyArea
@@ -45,6 +46,7 @@ def cluster(tmp_path_factory):
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
         patch.setattr(jobs, "KINDS", KINDS)
         with Cluster(tmp_path_factory.mktemp("jobs"), KINDS, steps=ITERATIONS) as nodes:
+            nodes.agents.environment = patient()
             nodes.start_agents()
             yield nodes
 

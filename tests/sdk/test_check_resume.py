@@ -16,6 +16,7 @@ import torch
 from support.forked_checks import Forked, forked_check
 from support.jobs import checkpoint_styles_train as styles
 from support.jobs import own_checkpoints_train as own
+from support.time_limits import NO_AGENT, patient
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import outrider
@@ -368,6 +369,7 @@ def test_a_wrapper_that_starts_the_real_job_is_kept_from_its_folder(tmp_path, st
     done = subprocess.run(
         [*shell, "check-resume", "--steps", "6", "--", *wrapper, "train.py"],
         cwd=tmp_path / "project",
+        env=os.environ | patient(NO_AGENT),
         capture_output=True,
         text=True,
         timeout=500,

@@ -17,27 +17,20 @@ from types import SimpleNamespace
 import pytest
 import torch
 from sdk_fakes import FakeAgent, other_ranks_hold_the_same, until
+from support.time_limits import LONG
 
 import outrider
 from outrider.protocol.area import CopyArea
 from outrider.sdk import overhead
 from outrider.sdk.save import missing_copies
 from outrider.sdk.save.copier import StateChangingError
-from outrider.sdk.settings import Limits, RankIdentity, RunOptions
+from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.watch.failures import StallDetector
 from outrider.snapshots import RestoreError, StaleFenceError, raise_fence, replicas
 from outrider.snapshots.restore import newest_step
 from outrider.snapshots.shard import read_shard
 
-FAST = Limits(
-    poll_seconds=0.005,
-    stall_seconds=3600,
-    hold_seconds=3600,
-    reconnect_seconds=0.05,
-    patience_seconds=0.2,
-    publish_seconds=60,
-    freeze_seconds=3600,
-)
+FAST = dataclasses.replace(LONG, poll_seconds=0.005, hold_seconds=3600, reconnect_seconds=0.05)
 
 
 class Loader:
@@ -756,7 +749,9 @@ def test_a_superseded_rank_writes_nothing_and_exits(job, agent, tmp_path):
     assert newest_step(tmp_path / "snapshots", "j") is None
 
 
-def test_an_unresponsive_agent_does_not_delay_close(job, tmp_path):
+def test_an_unresponsive_agent_does_not_delay_close(job, tmp_path, monkeypatch):
+    for limit in ("_CLOSE_SECONDS", "_LAST_EVENTS_SECONDS"):
+        monkeypatch.setattr(f"outrider.sdk.side_thread.{limit}", 0.1)
     with socket.socket(socket.AF_UNIX) as deaf:
         deaf.bind(str(tmp_path / "agent.sock"))
         deaf.listen()

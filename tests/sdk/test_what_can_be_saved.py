@@ -12,22 +12,17 @@ from unittest import mock
 import pytest
 import torch
 from sdk_fakes import FakeAgent, other_ranks_hold_the_same, until
+from support.time_limits import LONG
 
 import outrider
-from outrider.sdk.settings import Limits, RankIdentity, RunOptions
+from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.watch import compute_timer
 from outrider.snapshots import replicas
 from outrider.snapshots.restore import newest_step
 
-FAST = Limits(
-    poll_seconds=0.005,
-    stall_seconds=3600,
-    hold_seconds=1.0,
-    patience_seconds=0.2,
-    publish_seconds=60,
-)
+FAST = dataclasses.replace(LONG, poll_seconds=0.005, hold_seconds=1.0)
 #: The tests start one rank only, so `close` would wait in vain for the others.
-WITHOUT_PEERS = dataclasses.replace(FAST, publish_seconds=0.2)
+WITHOUT_PEERS = dataclasses.replace(FAST, patience_seconds=0.2, publish_seconds=0.2)
 
 
 class Wrapper:

@@ -4,20 +4,17 @@ A test that exercises a limit sets it itself, and holds back what the limit wait
 
 - As a plug-in of pytest, this file lengthens the services' limits in the tests' own process.
 - `lengthen_sdk_limits` does that for the SDK; forked ranks inherit it.
-- `patient` does it for launchers, ranks and agents that a test starts.
-- As a program, it is the `outrider` command, for drills.
+- `patient` does it for the processes that a test starts, and `patient_drill` for a drill.
 """
 
-import dataclasses
 import importlib
-import inspect
 import os
-import sys
 from pathlib import Path
+
+from support.startup.sitecustomize import set_limit
 
 from outrider.sdk.settings import Limits
 
-PATIENT_OUTRIDER = (sys.executable, "-P", __file__)
 LONG_SECONDS = 120.0
 #: Longer than a test may take, so one that needs such a limit to expire fails on every machine.
 NEVER_SECONDS = 3600
@@ -28,6 +25,7 @@ SERVICE_LIMITS = {
     "detectors.ledger.etcd_replica": "APPLY_SECONDS",
     "detectors.ledger.sqlite": "BUSY_SECONDS",
     "detectors.operators.doctor": "HANDSHAKE_SECONDS LAG_SECONDS_MAX WITNESS_SECONDS_MAX",
+    "detectors.witness.api.client": "Client.timeout_seconds",
     "detectors.witness.api.server": "HANDSHAKE_SECONDS UNPROVEN_SECONDS",
     "detectors.witness.history.leader_history": "ANSWER_SECONDS",
 }
@@ -40,9 +38,12 @@ DRILL_LIMITS = {
 }
 SDK_LIMITS = {
     "outrider.sdk.agent_connection": "_FIRST_ANSWER_SECONDS",
+    "outrider.sdk.checked_run": "_SNAPSHOT_SECONDS",
     "outrider.sdk.save.early_copies": "_QUEUE_SECONDS",
     "outrider.sdk.save.memory_claims": "_LOCK_SECONDS",
     "outrider.sdk.save.periodic": "_QUEUE_SECONDS",
+    "outrider.sdk.settings": "Limits.patience_seconds Limits.publish_seconds Limits.stuck_seconds",
+    "outrider.sdk.side_thread": "_CLOSE_SECONDS _LAST_EVENTS_SECONDS",
     "outrider.snapshots.writer_claim": "STORAGE_SECONDS",
 }
 NODE_LIMITS = SDK_LIMITS | {
@@ -57,6 +58,7 @@ NODE_LIMITS = SDK_LIMITS | {
     "outrider.check_nodes.idle": "NVML_SECONDS",
     "outrider.check_nodes.messages": "GRACE_SECONDS",
     "outrider.check_nodes.workers": "EXIT_SECONDS",
+    "outrider.check_resume.starts": "_STRAGGLER_SECONDS",
     "outrider.launcher.agent_link": "ANSWER_SECONDS",
     "outrider.launcher.command": "START_SECONDS END_SECONDS",
     "outrider.launcher.coordinator": (
@@ -73,8 +75,6 @@ NODE_LIMITS = SDK_LIMITS | {
     "outrider.launcher.spare_requests": "WITHDRAW_SECONDS",
     "outrider.launcher.step_pauses": "PAUSE_SECONDS",
     "outrider.sdk.overhead": "FIRST_SECONDS",
-    "outrider.sdk.settings": "Limits.publish_seconds",
-    "outrider.sdk.side_thread": "_CLOSE_SECONDS _LAST_EVENTS_SECONDS",
     "outrider.system.site_commands": "SCONTROL_SECONDS",
 }
 #: For a launcher whose `OUTRIDER_AGENT` names a socket at which nothing listens.
@@ -98,56 +98,51 @@ LONG = Limits(
 )
 
 
-def _entries(table):
-    return [(module, name) for module, names in table.items() for name in names.split()]
+def _each(table, seconds):
+    return {f"{path}:{name}": seconds for path, names in table.items() for name in names.split()}
 
 
-def _lengthen(table, replace=setattr):
-    for path, name in _entries(table):
-        module = importlib.import_module(path)
-        assert hasattr(module, name), f"{path} has no limit {name}"
-        replace(module, name, LONG_SECONDS)
+def _set_here(limits, replace=setattr):
+    for limit, seconds in limits.items():
+        path, name = limit.split(":")
+        set_limit(importlib.import_module(path), name, seconds, replace)
+
+
+def _variables(limits):
+    words = (f"{limit}:{seconds}" for limit, seconds in limits.items())
+    return {"PYTHONPATH": path_with_startup(), "TIME_LIMITS": " ".join(words)}
 
 
 def pytest_sessionstart():
-    from detectors.witness.api.client import Client
-
-    _lengthen(SERVICE_LIMITS)
-    Client.__init__.__defaults__ = (LONG_SECONDS,)
+    _set_here(_each(SERVICE_LIMITS, LONG_SECONDS))
 
 
 def lengthen_sdk_limits(replace=setattr):
-    """Replace the defaults of `Limits`, and the limits that are constants."""
-    replace(inspect.unwrap(Limits.__init__), "__kwdefaults__", dataclasses.asdict(LONG))
-    _lengthen(SDK_LIMITS, replace)
+    """Make `LONG` the default, and lengthen the limits that are constants."""
+    stalls = {"outrider.sdk.settings": "Limits.stall_seconds Limits.freeze_seconds"}
+    _set_here(_each(SDK_LIMITS, LONG_SECONDS) | _each(stalls, NEVER_SECONDS), replace)
 
 
 def patient(limits: dict[str, float] | None = None, startup: str = "") -> dict[str, str]:
-    """Return variables with which `NODE_LIMITS` do not expire in a process or its children.
+    """Return variables with which the limits do not expire in a process or its children.
 
     Args:
         limits: `MODULE:NAME` -> seconds, for those that the test exercises.
         startup: code that each Python runs first.
     """
-    names = map(":".join, _entries(NODE_LIMITS))
-    seconds = dict.fromkeys(names, NEVER_SECONDS) | (limits or {})
-    return {
-        "PYTHONPATH": path_with_startup(),
-        "TIME_LIMITS": " ".join(f"{name}:{value}" for name, value in seconds.items()),
+    seconds = _each(SERVICE_LIMITS | NODE_LIMITS, NEVER_SECONDS) | (limits or {})
+    return _variables(seconds) | {
         "STARTUP_CODE": startup,
         "PET_SHUTDOWN_TIMEOUT": str(NEVER_SECONDS),
     }
 
 
+def patient_drill() -> dict[str, str]:
+    """Return variables that lift a drill's bounds on time. Its site keeps the product's limits."""
+    campaign = {"drills.drill.campaign.command:LENIENCY": 20}
+    return _variables(_each(DRILL_LIMITS, LONG_SECONDS) | campaign)
+
+
 def path_with_startup() -> str:
     folders = [str(Path(__file__).with_name("startup")), os.environ.get("PYTHONPATH")]
     return os.pathsep.join(filter(None, folders))
-
-
-if __name__ == "__main__":
-    from drills.drill.campaign import command
-    from outrider.cli.shell import main
-
-    _lengthen(DRILL_LIMITS)
-    command.LENIENCY = 20.0
-    main()

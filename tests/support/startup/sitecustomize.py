@@ -20,15 +20,19 @@ def hide(packages):
     sys.modules.update(dict.fromkeys(packages))
 
 
-def set_limit(module, name, seconds):
-    """Replace a constant, or with `CLASS.FIELD` a class's attribute or default."""
+def set_limit(module, name, seconds, replace=setattr):
+    """Replace a constant, or with `CLASS.NAME` a class's attribute or its argument's default."""
     kind, _, name = name.rpartition(".")
     owner = getattr(module, kind) if kind else module
-    assert hasattr(owner, name), f"{module.__name__} has no limit {name}"
-    if hasattr(owner, "__dataclass_fields__"):
-        getattr(owner.__init__, "__wrapped__", owner.__init__).__kwdefaults__[name] = float(seconds)
+    init = getattr(owner.__init__, "__wrapped__", owner.__init__)
+    if name in (getattr(init, "__kwdefaults__", None) or ()):
+        replace(init, "__kwdefaults__", init.__kwdefaults__ | {name: seconds})
+    elif hasattr(owner, name):
+        replace(owner, name, seconds)
     else:
-        setattr(owner, name, float(seconds))
+        is_last_argument = kind and name == init.__code__.co_varnames[init.__code__.co_argcount - 1]
+        assert is_last_argument, f"{module.__name__} has no limit {name}"
+        replace(init, "__defaults__", (*init.__defaults__[:-1], seconds))
 
 
 class LimitSetter:
@@ -37,7 +41,7 @@ class LimitSetter:
     def __init__(self, text):
         self._limits = {}
         for module, name, seconds in (word.split(":") for word in text.split()):
-            self._limits.setdefault(module, {})[name] = seconds
+            self._limits.setdefault(module, {})[name] = float(seconds)
 
     def find_spec(self, name, path=None, target=None):
         if name == "torch":
@@ -56,7 +60,8 @@ class LimitSetter:
         return spec
 
 
-if hidden := os.environ.get("HIDDEN_PACKAGES"):
-    hide(hidden.split())
-sys.meta_path.insert(0, LimitSetter(os.environ.get("TIME_LIMITS", "")))
-exec(os.environ.get("STARTUP_CODE", ""), {})
+if __name__ == "sitecustomize":
+    if hidden := os.environ.get("HIDDEN_PACKAGES"):
+        hide(hidden.split())
+    sys.meta_path.insert(0, LimitSetter(os.environ.get("TIME_LIMITS", "")))
+    exec(os.environ.get("STARTUP_CODE", ""), {})
