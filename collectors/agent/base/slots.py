@@ -165,13 +165,15 @@ def of_newest_start(ranks: Collection[ConnectedRank]) -> set[ConnectedRank]:
     return {rank for rank in ranks if (rank.launch, rank.attempt) == newest[rank.job, rank.uid]}
 
 
-def described_ranks(folder: Path) -> dict[ConnectedRank, Path]:
-    """Return the ranks that have a description in a folder, each with its copy area."""
+def described_ranks(folder: Path, job: str | None = None) -> dict[ConnectedRank, Path]:
+    """Return the ranks, of one job or all, that a folder describes, each with its copy area."""
     found = {}
-    for path in sorted(folder.glob("*.json")):
+    pattern = "*.json" if job is None else f"{quote(job, safe='')}.*.json"
+    for path in sorted(folder.glob(pattern)):
         with contextlib.suppress(OSError, *UNREADABLE):  # it was removed meanwhile
             rank = msgspec.json.decode(path.read_bytes(), type=ConnectedRank)
-            found[rank] = path.with_suffix(".copy")
+            if job in (None, rank.job):
+                found[rank] = path.with_suffix(".copy")
     return found
 
 

@@ -124,8 +124,7 @@ class PartnerCopies:
 
     def kept(self, job: str | None = None) -> list[tuple[ConnectedRank, Path]]:
         """Return the ranks, of one job or all, whose copies are kept here, each with its area."""
-        found = described_ranks(self.folder).items()
-        return [(rank, path) for rank, path in found if job in (None, rank.job)]
+        return list(described_ranks(self.folder, job).items())
 
     def asks_for_room(self) -> bool:
         """Return whether a copy was refused for lack of room since `take_request_for_room`."""

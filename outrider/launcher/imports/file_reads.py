@@ -61,7 +61,8 @@ class FileReads:
             self._files.pop(path, None)
         elif not flags & (os.O_WRONLY | os.O_TRUNC):
             path += "/" * is_listed
-            self._files.setdefault(path, version(path))
+            if path not in self._files:
+                self._files[path] = version(path)
 
 
 def _audited(function: Callable[..., object]) -> Callable[..., object]:
