@@ -32,6 +32,8 @@ IGNORED_SIGNALS: Final = set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP, 
 CHILDREN_SECONDS: Final = 0.05
 #: How long the launcher may take to pass on a SIGTERM that has already ended a command, seconds.
 SIGTERM_SECONDS: Final = 2.0
+#: Longest accepted line; an environment may have hundreds of kilobytes.
+LINE_BYTES_MAX: Final = 8 << 20
 #: Time for the exit handlers of a standby that is not needed, seconds.
 DISCARD_SECONDS: Final = 2.0
 _TERMINATED: Final = (-signal.SIGTERM, 128 + signal.SIGTERM)
@@ -130,11 +132,12 @@ class Supervisor:
     def _receive(self) -> bytes | None:
         """Return what has arrived; empty: the launcher is gone; None: nothing."""
         try:
-            return self._control.recv(1 << 16, socket.MSG_DONTWAIT)
+            chunk = self._control.recv(1 << 16, socket.MSG_DONTWAIT)
         except BlockingIOError:
             return None
         except OSError:
             return b""
+        return b"" if len(self._buffer) > LINE_BYTES_MAX else chunk
 
     def _send(self, message: Mapping[str, object]) -> None:
         with contextlib.suppress(OSError):  # the next receive notices that the launcher is gone

@@ -82,8 +82,9 @@ def training(folder, words, fault=None):
             if "damps" in words:
                 run.phase("eval")
                 optimizer.state[temperature]["exp_avg"].zero_()
-            if "resets" in words and epoch:
+            if "later" in words and epoch:
                 run.phase("eval")
+            if "resets" in words and (epoch or "later" not in words):
                 optimizer.state.clear()
             model(rows)
             scheduler.step()
@@ -113,10 +114,12 @@ def killed_and_resumed(folder, words, fault):
 @pytest.mark.parametrize(
     ("words", "fault"),
     [
+        ("extra", 6),
         ("extra", 8),
         ("extra", "saved"),
         ("extra pairs", 8),
         ("extra plain", 8),
+        ("extra range", 8),
         ("extra range random", "saved"),
         ("plain random", "saved"),
         ("plain range random", 8),
@@ -125,7 +128,8 @@ def killed_and_resumed(folder, words, fault):
         ("unattached random", "saved"),
         ("prunes random", 8),
         ("damps random", 8),
-        ("resets random", "saved"),
+        ("resets random", 8),
+        ("resets later random", "saved"),
         ("no-moments", 8),
         ("stream range random", "saved"),
         ("custom range random", "saved"),
