@@ -23,9 +23,7 @@ def main() -> int:
     forked_check = importlib.import_module("support.forked_checks").forked_check
 
     def check(words: str) -> Any:
-        # It prints a sum that it does not save. Without a seed, its clock looks like lost state.
-        options = ["--steps=14", "--accept=loss_sum", *["--accept=began"] * ("unseeded" in words)]
-        return forked_check(script.train, *options, "train", "{scratch}", *words.split())
+        return forked_check(script.train, "--steps=14", "train", "{scratch}", *words.split())
 
     has_failed = False
     for variant in ("plain", "noise"):
@@ -39,7 +37,11 @@ def main() -> int:
             print(f"{fault} ({source}): {detail or report['reason'] or 'exact'}", flush=True)
         print(f"{variant}: found {found} of {len(script.FAULTS)}, named {named}, passed {passed}")
         has_failed |= found < 18 or named < 16 or passed > 0
-    alarms = {words: report for words in CORRECT if not (report := check(words))["passed"]}
+    alarms = {
+        words: (report["outcome"], report["reason"])
+        for words in CORRECT
+        if not (report := check(words))["passed"]
+    }
     print(f"correct variants that do not pass: {alarms or 'none'}")
     return int(has_failed or bool(alarms))
 
