@@ -319,12 +319,14 @@ class Run:
         is_saved = step <= max(self._saving.snapshotter.written, progress.restored_on_disk)
         if not self.plan.saves_at_end:
             return
+        # Slot 0 makes the comparison, and a replica does not know that the step is saved.
+        if not is_saved or self.place.slot == 0:
+            self._parts.redundancy.wait_for_comparison()
         if is_saved:
             if self._saving.archiver is not None and step == progress.restored_on_disk >= 0:
                 # The attempt that saved it may not have uploaded it.
                 self._saving.archiver.add(step)
             return
-        self._parts.redundancy.wait_for_comparison()
         self.writer.join_all(self.plan.limits.patience_seconds)
         if self.writer.has_committed(step):
             return

@@ -147,6 +147,22 @@ def test_a_periodic_snapshot_has_the_state_of_ranks_that_have_just_diverged(tmp_
 
 
 @pytest.mark.slow
+def test_rank_0_compares_the_last_records_although_its_last_step_is_saved(tmp_path):
+    def train(record):
+        run, step, _ = attach(tmp_path, 1, save_every_steps=2)
+        check = run._parts.redundancy._replica_check
+        publish = check._publish
+        check._publish = lambda: publish() if run._last_saved == 1 else check._holders
+        step()
+        step()
+        until(lambda: dist.get_rank() or run._parts.saving.snapshotter.written == 1)
+        run.close()
+        record(run._parts.saving.holders.found.step)
+
+    assert records(job(tmp_path, 1, train)) == [[1], [1]]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("world", "said"), [(2, "the resume is not exact"), (1, "RestoreError")])
 def test_a_small_value_that_was_lost_with_its_node_is_named(tmp_path, world, said):
     def train(_):

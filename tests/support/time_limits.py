@@ -130,10 +130,8 @@ def patient(limits: dict[str, float] | None = None, startup: str = "") -> dict[s
         limits: `MODULE:NAME` -> seconds, for those that the test exercises.
         startup: code that each Python runs first.
     """
-    seconds = _each(SERVICE_LIMITS | NODE_LIMITS, NEVER_SECONDS)
-    # It must expire if rank 0 ends on a saved step before it has compared the ranks' last records.
-    seconds["outrider.sdk.settings:Limits.patience_seconds"] = 30
-    return _variables(seconds | (limits or {})) | {
+    seconds = _each(SERVICE_LIMITS | NODE_LIMITS, NEVER_SECONDS) | (limits or {})
+    return _variables(seconds) | {
         "STARTUP_CODE": startup,
         "PET_SHUTDOWN_TIMEOUT": str(NEVER_SECONDS),
     }
