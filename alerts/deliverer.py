@@ -11,6 +11,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final
 
 import msgspec
@@ -35,14 +36,13 @@ from alerts.registry import make_senders
 from alerts.schedulers import watch
 from alerts.schedulers.base import Scheduler, SchedulerSender
 from alerts.schedulers.launcher import RESTART, LauncherRestarts
-from alerts.schedulers.outdated import LateOrders
 from alerts.schedulers.unpin import pinned_jobs, unpin
 from alerts.schedulers.witness_client import Report, SignalSender
 from alerts.sender import Attempt, Pager, Sender
 from alerts.webhook_schema import read_message
 from detectors.ledger import make_ledger
 from detectors.ledger.protocol import Audit, Ledger, LedgerError, OutboxRow, RowState
-from detectors.ledger.views import read_leader_state
+from detectors.ledger.views import CouncilView, read_leader_state
 from detectors.witness.api import server
 from detectors.witness.fleet_file import POLL_SECONDS as FLEET_POLL_SECONDS
 from detectors.witness.fleet_file import FleetFile
@@ -58,6 +58,7 @@ from outrider.errors import InputError, OutriderError
 from outrider.fleet import leaf_of
 from outrider.incident_alerts import ALERT_CHANGED
 from outrider.incidents import ResultDetail
+from outrider.job_keys import job_key
 from outrider.metrics import METRICS
 from outrider.node_conditions import Removal
 from outrider.protocol.wire import UNREADABLE
@@ -93,6 +94,10 @@ BLOCKED_SECONDS: Final = 0.1
 STANDBY_SECONDS: Final = 0.5
 #: How long a replica of the ledger may lag behind our own writes, seconds; usually milliseconds.
 REPLICA_LAG_SECONDS: Final = 1.0
+#: How long one reading of the leader's records serves, seconds. They are large after a mass fault.
+RECORDS_SECONDS: Final = 1.0
+#: An order for a scheduler is compared with those records if it is older than this, seconds.
+LATE_SECONDS: Final = 10.0
 #: How long a pager counts as failing after its last attempt, seconds.
 PAGER_ERROR_SECONDS: Final = 3600.0
 #: The sections of the configuration that a deliverer reads at its start.
@@ -297,7 +302,7 @@ class Deliverer:
         self.disabled_targets = DisabledTargets(self.ledger, breakers)
         self.pause = ActionPause(self.ledger)
         self.launchers = LauncherRestarts(self.ledger, check=self.settings.spare_check)
-        self._late_orders = LateOrders(self.ledger)
+        self._records = (-inf, CouncilView())
         self._in_flight: set[str] = set()
         #: Row whose attempt just ended -> (its attempts before, until when to remember it).
         self._recent: dict[str, tuple[int, float]] = {}
@@ -343,9 +348,10 @@ class Deliverer:
         """Read a scheduler and take the steps that the jobs' records ask for, until cancelled."""
         reader = watch.SchedulerWatch(self.ledger, scheduler, self.settings.node_reports_seconds)
         while True:
-            await asyncio.sleep(watch.POLL_SECONDS)
+            await asyncio.sleep(RECORDS_SECONDS)
             try:
-                for job in pinned_jobs(await reader.once()) if self._may_send() else ():
+                is_due = self._may_send() and await reader.is_due()
+                for job in pinned_jobs(await reader.once()) if is_due else ():
                     await self.pause.refresh()
                     if self._may_send() and not self.pause.is_on:
                         await unpin(scheduler, job, self.ledger)
@@ -518,15 +524,13 @@ class Deliverer:
 
     async def _send(self, route: Route, row: OutboxRow) -> Attempt:
         try:
-            if dropped := await self._drop_if_outdated(route, row):
+            if dropped := await self._drop_if_unwanted(route, row):
                 return dropped
             if row.type != RESTART:
                 return await route.sender.send(row, time.time())
             done = await self.launchers.restart(row)
             if isinstance(done, Attempt):
                 return done
-            if dropped := await self._drop_if_outdated(route, row):  # its launchers were awaited
-                return dropped
             if isinstance(route.sender, SchedulerSender):
                 await self.launchers.wait_for_nodes(row)
             return await route.sender.send(done, time.time())
@@ -537,10 +541,26 @@ class Deliverer:
             reason = f"internal error: {error!r}"
             return Attempt(outcome="retry", reason=reason, reason_code="internal")
 
-    async def _drop_if_outdated(self, route: Route, row: OutboxRow) -> Attempt | None:
-        if not isinstance(route.sender, SchedulerSender):
+    async def _drop_if_unwanted(self, route: Route, row: OutboxRow) -> Attempt | None:
+        """Return the outcome of an order that has waited, if the records no longer ask for it."""
+        now = time.monotonic()
+        is_late = now >= row.deadline - row.deadline_seconds + LATE_SECONDS
+        if not (is_late and isinstance(route.sender, SchedulerSender)):
             return None
-        return await self._late_orders.drop_if_outdated(row, time.monotonic())
+        if now >= self._records[0] + RECORDS_SECONDS:
+            self._records = (now, read_leader_state((await self.ledger.leader_state()).council))
+        try:
+            order = read_message(row.body).data
+        except UNREADABLE:
+            return None  # the sender reports it
+        about = job_key(order.job or "", order.launch) if row.type == RESTART else order.node or ""
+        if self._records[1].wants(row.action, about, order.attempt or 0, row.decision_id):
+            return None
+        code = "old_attempt" if row.type == RESTART else "old_fence"
+        reason = f"not carried out: {about} no longer needs this order"
+        return Attempt(
+            outcome="accepted", reason=reason, reason_code=code, detail=ResultDetail(result=code)
+        )
 
     def _targets(self, row: OutboxRow) -> list[str]:
         if row.target:
@@ -658,7 +678,7 @@ async def serve(config: Config) -> None:
         senders = make_senders(settings, ledger, config.get(SiteSection).name, switches, report)
         security = config.get(SecuritySection)
         tokens = security.viewer_tokens() if security.viewer_token_file else ()
-        async with metrics.serve(settings, ledger, tokens), scheduler_reports(config, ledger):
+        async with metrics.serve(settings, ledger, tokens), scheduler_reports(config):
             holder = f"deliverer-{time.monotonic_ns():x}"
             jitter = random.Random()  # noqa: S311
             reporter = ServiceReporter(DELIVERER, config, _SECTIONS, ledger)
@@ -702,8 +722,8 @@ async def follow_switches(config: Config, switches: dict[str, str]) -> None:
 
 
 @contextlib.asynccontextmanager
-async def scheduler_reports(config: Config, ledger: Ledger) -> AsyncIterator[None]:
-    """Pass on to the witnesses the schedulers' data: reports of nodes, and stops of jobs.
+async def scheduler_reports(config: Config) -> AsyncIterator[None]:
+    """Pass on to the witnesses what the schedulers report of nodes.
 
     Needs witnesses in the configuration, and a key or a token of the agents.
     """
@@ -712,17 +732,9 @@ async def scheduler_reports(config: Config, ledger: Ledger) -> AsyncIterator[Non
     if send is None:
         yield
         return
-    from alerts.schedulers.kueue_watch import KueueWatch
     from alerts.schedulers.node_reports import readers
-    from alerts.schedulers.slurm_suspensions import SuspensionReporter
 
-    watched = [
-        cluster for cluster in settings.kubernetes if cluster.watch_kueue and cluster.rank_map
-    ]
-    work = [*readers(settings, send)]
-    work += [KueueWatch(cluster, ledger, send).run() for cluster in watched]
-    work += [SuspensionReporter(slurm, ledger, send).run() for slurm in settings.slurm]
-    tasks = [asyncio.ensure_future(coroutine) for coroutine in work]
+    tasks = [asyncio.ensure_future(coroutine) for coroutine in readers(settings, send)]
     try:
         yield
     finally:

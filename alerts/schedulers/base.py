@@ -7,8 +7,8 @@ changes nothing, and one that was already carried out succeeds. The contract tes
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextlib import AbstractContextManager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Final, Literal, Protocol, runtime_checkable
@@ -136,25 +136,49 @@ class Scheduler(Protocol):
         ...
 
 
-#: Takes the next step of a restart. Returns its result, or the seconds to wait before the next.
-RestartStep = Callable[[], Awaitable[Done | float]]
+#: One try at a step, given the seconds waited for it. False: not yet; True: the next may follow.
+StepTry = Callable[[float], Awaitable[Done | bool]]
+#: The steps of a restart: tries, pauses in seconds, and a result, after which nothing is run.
+RestartSteps = AsyncGenerator[StepTry | float | Done, None]
 #: Waits for at least so many seconds.
 StepPause = Callable[[float], Awaitable[None]]
+#: Pause between two tries at a step, seconds. It grows to ten times that.
+POLL_SECONDS: Final = 0.2
 
 
 @runtime_checkable
 class SteppedRestarts(Protocol):
     """A scheduler that leaves the waits of a restart to its caller. This is optional."""
 
-    def restart_steps(self, order: Data) -> AbstractContextManager[RestartStep]: ...
+    def restart_steps(self, order: Data) -> RestartSteps: ...
 
 
-async def take_steps(scheduler: SteppedRestarts, order: Data, wait: StepPause) -> Done:
-    """Carry out a restart. `wait` is called between any two steps."""
-    with scheduler.restart_steps(order) as step:
-        while not isinstance(result := await step(), Done):
-            await wait(result)
+async def take_steps(steps: RestartSteps, wait: StepPause = asyncio.sleep) -> Done:
+    """Carry out a restart. `wait` is called between any two steps or tries."""
+    async with aclosing(steps):
+        async for step in steps:
+            result = await repeat(step, wait) if callable(step) else step
+            if isinstance(result, Done):
+                return result
+            await wait(0.0 if result is True else result)
+    raise AssertionError("a restart ends with its result")
+
+
+async def repeat(step: StepTry, wait: StepPause = asyncio.sleep) -> Done | bool:
+    """Try a step until it succeeds or raises."""
+    waited = 0.0
+    while not (result := await step(waited)):
+        pause = min(max(POLL_SECONDS, waited / 5), 10 * POLL_SECONDS)
+        await wait(pause)
+        waited += pause
     return result
+
+
+def not_yet(waited: float, seconds: float, reason: str) -> bool:
+    """Return False, or end this delivery after `seconds`. The next one continues from there."""
+    if waited >= seconds:
+        raise SchedulerError(reason, "busy", again=True)
+    return False
 
 
 @runtime_checkable
@@ -239,7 +263,7 @@ class SchedulerSender:
             return refusal
         try:
             if is_restart and isinstance(self.scheduler, SteppedRestarts):
-                done = await take_steps(self.scheduler, message.data, self.wait)
+                done = await take_steps(self.scheduler.restart_steps(_timed(message)), self.wait)
             else:
                 done = await carry_out(self.scheduler, message)
         except SchedulerError as error:

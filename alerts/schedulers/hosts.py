@@ -19,10 +19,12 @@ import msgspec
 from alerts.schedulers.base import (
     Done,
     NodeState,
+    RestartSteps,
     SchedulerError,
     order_job,
     order_node,
     still_needed,
+    take_steps,
 )
 from alerts.schedulers.drain_reason import read_fence, reason_text
 from alerts.schedulers.ranks import (
@@ -130,17 +132,21 @@ class HostsScheduler:
         return Done(status="done", note=f"{node} is in service again")
 
     async def restart(self, order: Data) -> Done:
+        return await take_steps(self.restart_steps(order))
+
+    async def restart_steps(self, order: Data) -> RestartSteps:
         name = order_job(order)
         async with self._restarting:
             with self._locked_state() as state:
                 job = self._job(state, name)
                 if (done := _already_done(job, order)) is not None:
-                    return done
+                    yield done
                 if job.fence < order.fence or job.stage == "running":
                     job = self._next_attempt(state, name, job, order)
                     self._write_job(state, name, job)
             lost = {item.from_ for item in order.replace}
             await self._run_all(self._target.stop, name, job, dict.fromkeys(job.old), may_fail=lost)
+            yield 0.0
             job = self._set_stage(name, job, "starting")
             path = write_map(self._folder, make_map(name, job.attempt, job.fence, job.nodes))
             await self._run_all(
@@ -154,7 +160,7 @@ class HostsScheduler:
             self._set_stage(name, job, "running")
         note = f"{name} starts attempt {job.attempt} on {', '.join(dict.fromkeys(job.nodes))}"
         detail = ResultDetail(attempt=job.attempt, nodes=tuple(job.nodes))
-        return Done(status="done", note=note, detail=detail)
+        yield Done(status="done", note=note, detail=detail)
 
     def _next_attempt(self, state: HostsState, name: str, job: HostsJob, order: Data) -> HostsJob:
         placed = set(nodes_before(order))

@@ -5,7 +5,6 @@ replaces lists as a whole, so patches carry the `resourceVersion` that was read:
 changed the object in between, the server answers 409 and the change is computed again.
 """
 
-import asyncio
 import contextlib
 import json
 import time
@@ -32,8 +31,6 @@ __all__ = ["LIST_CHUNKS_MAX", "LIST_LIMIT", "Conflict", "Expired", "KubeApi", "M
 
 #: Attempts after conflicts. A node's status changes every few seconds, its spec rarely.
 CONFLICTS_MAX: Final = 8
-#: Pause before a watch is started again, seconds, in case the server ends each one at once.
-WATCH_PAUSE_SECONDS: Final = 0.05
 MERGE: Final = "application/merge-patch+json"
 STRATEGIC: Final = "application/strategic-merge-patch+json"
 
@@ -93,12 +90,6 @@ class KubeApi:
         """Return all objects, and the resource version to watch from."""
         chunks = [chunk async for chunk in self.list_chunks(path, **query)]
         return [item for items, _ in chunks for item in items], chunks[-1][1]
-
-    async def version(self, path: str) -> str:
-        """Return the resource version from which to watch a collection, without listing it."""
-        async with contextlib.aclosing(self.list_chunks(path, limit="1")) as chunks:
-            _, version = await anext(chunks)
-        return version
 
     async def change(
         self, path: str, make_patch: Callable[[JsonObject], JsonObject | None]
@@ -198,26 +189,6 @@ class KubeApi:
             # A watch may break at any time, even within a line, or send invalid events. The
             # caller lists again.
             return
-
-    async def wait_deleted(
-        self, path: str, uids: set[str], seconds: float, **query: str
-    ) -> set[str]:
-        """Wait until the objects `uids` no longer exist. Return those that still do."""
-        end = time.monotonic() + seconds
-        while True:
-            items, version = await self.list(path, **query)
-            uids = uids & {item["metadata"]["uid"] for item in items}
-            if not uids or time.monotonic() >= end:
-                return uids
-            try:
-                async for kind, item in self.watch(path, version, end - time.monotonic(), **query):
-                    if kind == "DELETED":
-                        uids.discard(item["metadata"]["uid"])
-                        if not uids:
-                            return uids
-            except Expired:
-                pass
-            await asyncio.sleep(WATCH_PAUSE_SECONDS)
 
     def _headers(self) -> dict[str, str]:
         if not self._token_file:

@@ -25,11 +25,8 @@ from outrider.protocol.wire import JsonObject
 FENCE: Final = "outrider.dev/fence"
 INCIDENT: Final = "outrider.dev/incident"
 REASON: Final = "outrider.dev/reason"
-#: The newest attempt that was ended, by Outrider or by Kueue.
+#: The newest attempt that was ended.
 ATTEMPT: Final = "outrider.dev/attempt"
-#: The attempt that the rank map gives to pods that were replaced singly. It begins only if none
-#: of the other launchers is left to continue theirs.
-REPLACED_ATTEMPT: Final = "outrider.dev/replaced-attempt"
 #: Longest chain of owners. Pod -> Job -> JobSet -> TrainJob -> Workload is four.
 OWNERS_MAX: Final = 5
 #: Longest name of an object: a DNS subdomain (RFC 1123).
@@ -203,15 +200,10 @@ def map_name(job: str) -> str:
     return MAP_PREFIX + safe_name(job, subdomain, r"[^a-z0-9]+", NAME_MAX - len(MAP_PREFIX))
 
 
-def map_data(job: str, attempt: int, fence: int, order: Data | None) -> dict[str, str]:
-    """Return the data of the ConfigMap: environment variables, and the map if it is known.
-
-    Args:
-        attempt: the next one.
-        order: None if no slot moves (Kueue stopped the job); an existing map is then kept.
-    """
+def map_data(job: str, attempt: int, fence: int, order: Data) -> dict[str, str]:
+    """Return the ConfigMap's data for the next `attempt`: variables, and the map if it is known."""
     data = {"OUTRIDER_JOB": job, "OUTRIDER_ATTEMPT": str(attempt), "OUTRIDER_FENCE": str(fence)}
-    if order is not None and order.slots:
+    if order.slots:
         ranks = make_map(job, attempt, fence, [node or "" for node in order.slots])
         data["WORLD_SIZE"] = str(len(order.slots))
         data["ranks.json"] = msgspec.json.encode(ranks).decode()

@@ -3,10 +3,10 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
-from alerts.schedulers.base import SchedulerError
+from alerts.schedulers.base import SchedulerError, not_yet
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
 from alerts.schedulers.kube_objects import Owner, Owners
 from alerts.schedulers.kube_owners import suspend_patch
@@ -26,8 +26,6 @@ from outrider.units import rfc3339_text
 POD_END_SECONDS: Final = 60.0
 #: By this finalizer a Job counts a pod that ends.
 _TRACKING: Final = "batch.kubernetes.io/job-tracking"
-#: Pauses between two lists of a job's pods grow from the first to the second, seconds.
-_PAUSE_SECONDS: Final = (0.1, 3.0)
 
 
 class JobPods:
@@ -137,37 +135,18 @@ class JobPods:
                 return condition_text(event)
         return ""
 
-    async def end_lost(self, pods: list[JsonObject], lost: set[str], job: str) -> None:
-        """Wait until the job's controller has deleted its pods; finish that on lost nodes.
-
-        A pod that ended before the controller let go of it would count as a failure.
-        """
-        stuck = [pod for pod in pods if pod["spec"].get("nodeName") in lost]
-        uids = {pod["metadata"]["uid"] for pod in stuck}
-
-        async def are_deleted() -> bool:
-            found = await self.list_all(stuck[0]["metadata"]["namespace"], job)
-            metadata = (pod["metadata"] for pod in found)
-            return all(meta.get("deletionTimestamp") for meta in metadata if meta["uid"] in uids)
-
-        if stuck and not await _until(are_deleted, POD_END_SECONDS):
-            reason = f"the job's controller did not end its pods within {POD_END_SECONDS:g} s"
-            raise SchedulerError(reason, "busy", again=True)
-        await self.end(stuck, lost)
-        await self.wait_ended(pods, job)
-
-    async def wait_ended(self, pods: list[JsonObject], job: str) -> None:
-        """Wait until these pods of a job are deleted."""
-        selector = f"{self._label}={job}"
-        for namespace in {pod["metadata"]["namespace"] for pod in pods}:
-            uids = {
-                pod["metadata"]["uid"] for pod in pods if pod["metadata"]["namespace"] == namespace
-            }
-            path = f"/api/v1/namespaces/{namespace}/pods"
-            left = await self._api.wait_deleted(path, uids, POD_END_SECONDS, labelSelector=selector)
-            if left:
-                reason = f"{len(left)} pods did not end within {POD_END_SECONDS:g} s"
-                raise SchedulerError(reason, "busy", again=True)
+    async def are_deleted(
+        self, pods: list[JsonObject], job: str, waited: float, *, may_linger: bool = False
+    ) -> bool:
+        """Return whether these pods of a job are gone, or with `may_linger` marked for that."""
+        uids = {pod["metadata"]["uid"] for pod in pods}
+        found = await self.list_all(pods[0]["metadata"]["namespace"], job) if pods else ()
+        left = sum(
+            meta["uid"] in uids and not (may_linger and meta.get("deletionTimestamp"))
+            for meta in (pod["metadata"] for pod in found)
+        )
+        reason = f"{left} pods did not end within {POD_END_SECONDS:g} s"
+        return not left or not_yet(waited, POD_END_SECONDS, reason)
 
     async def suspend(self, owner: Owner, job: str) -> bool:
         """Suspend a job; return False if another has, who then decides when it resumes."""
@@ -190,31 +169,34 @@ class JobPods:
 
         await self._api.change(owner.path, make_patch)
 
-    async def watch_start(
-        self, owner: Owner, workload: Owner | None, job: str, count: int, seconds: float
-    ) -> str:
-        """Wait until `count` pods run; return what is still on its way after `seconds`, if any.
+    async def check_start(
+        self,
+        owner: Owner,
+        workload: Owner | None,
+        job: str,
+        count: int,
+        seconds: float,
+        waited: float,
+    ) -> str | None:
+        """Return what is still on its way of `count` pods; None: that may take until `seconds`.
 
         Raises:
             SchedulerError: the job has failed, or stays pending; with the words of Kubernetes.
         """
-        pods: list[JsonObject] = []
-
-        async def have_started() -> bool:
-            ended = why_ended(await self._api.get(owner.path))
-            if ended is not None and ended[0]:
-                reason = f"{owner.kind} {owner.name} has failed: {ended[1]}"
-                raise SchedulerError(reason, "job_failed", again=False)
-            pods[:] = [
-                pod
-                for pod in await self.list_all(owner.namespace, job)
-                if not pod["metadata"].get("deletionTimestamp") and pod_phase(pod) != "Failed"
-            ]
-            running = all(pod_phase(pod) in ("Running", "Succeeded") for pod in pods)
-            return ended is not None or (running and len(pods) >= max(1, count))
-
-        if await _until(have_started, seconds):
+        ended = why_ended(await self._api.get(owner.path))
+        if ended is not None and ended[0]:
+            reason = f"{owner.kind} {owner.name} has failed: {ended[1]}"
+            raise SchedulerError(reason, "job_failed", again=False)
+        pods = [
+            pod
+            for pod in await self.list_all(owner.namespace, job)
+            if not pod["metadata"].get("deletionTimestamp") and pod_phase(pod) != "Failed"
+        ]
+        running = all(pod_phase(pod) in ("Running", "Succeeded") for pod in pods)
+        if ended is not None or (running and len(pods) >= max(1, count)):
             return ""
+        if waited < seconds:
+            return None
         waiting = [(pod["metadata"]["name"], why) for pod in pods if (why := why_waiting(pod))]
         if waiting:
             more = f" with {len(waiting) - 1} others" if waiting[1:] else ""
@@ -270,14 +252,3 @@ class JobPods:
             is_new = error.code == "refused" and "uid" in error.reason
             if not is_new and (error.code != "unauthorised" or pod["metadata"].get("finalizers")):
                 raise
-
-
-async def _until(holds: Callable[[], Awaitable[bool]], seconds: float) -> bool:
-    end = time.monotonic() + seconds
-    pause, longest = _PAUSE_SECONDS
-    while not await holds():
-        if (left := end - time.monotonic()) <= 0:
-            return False
-        await asyncio.sleep(min(pause, left))
-        pause = min(2 * pause, longest)
-    return True

@@ -62,7 +62,8 @@ def scheduled_job(job: JsonObject, pods: list[JsonObject]) -> ScheduledJob:
     if is_suspended(job) and KUEUE_QUEUE in labels:
         return ScheduledJob(state="pending", reason="Kueue has not admitted it")
     if is_suspended(job):
-        return ScheduledJob(state="pending" if SUSPENDED in labels else "suspended")
+        is_ours = SUSPENDED in labels
+        return ScheduledJob(state="pending" if is_ours else "suspended", is_evicted=not is_ours)
     phase = ((job.get("status") or {}).get("state") or {}).get("phase", "Running")
     if phase not in JOB_STATES:
         return ScheduledJob(state="unknown", reason=str(phase))

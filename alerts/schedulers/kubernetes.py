@@ -17,16 +17,19 @@ import math
 import re
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, TypeVar
 
 from alerts.schedulers.base import (
     Done,
+    RestartSteps,
     SchedulerError,
     order_job,
     order_node,
     still_needed,
+    take_steps,
 )
 from alerts.schedulers.drain_reason import reason_text
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
@@ -37,7 +40,6 @@ from alerts.schedulers.kube_objects import (
     ATTEMPT,
     FENCE,
     INCIDENT,
-    REPLACED_ATTEMPT,
     VOLCANO_JOB,
     Owner,
     Owners,
@@ -48,6 +50,7 @@ from alerts.schedulers.kube_objects import (
 from alerts.schedulers.kube_owners import can_replace_pods, way_to_restart
 from alerts.schedulers.kube_pods import JobPods
 from alerts.schedulers.kube_states import (
+    KUEUE_QUEUE,
     SUSPENDED,
     is_live,
     is_suspended,
@@ -56,7 +59,7 @@ from alerts.schedulers.kube_states import (
     why_ended,
 )
 from alerts.schedulers.kube_workloads import Workloads
-from alerts.schedulers.kueue import Kueue
+from alerts.schedulers.kueue import Kueue, workload_state
 from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import JobObject, ScheduledJob, SchedulerState
@@ -159,6 +162,17 @@ class KubernetesScheduler(KubeNodes):
         if job.state == "starting" and (why := await self._job_pods.why_not_created(owner, pods)):
             state: SchedulerState = "partial" if any(map(is_live, pods)) else "pending"
             return ScheduledJob(state=state, reason=why, is_blocked=True)
+        is_kueues = KUEUE_QUEUE in (owner.body["metadata"].get("labels") or {})
+        if (
+            is_kueues
+            and self._target.watch_kueue
+            and not (job.has_ended or job.state == "cancelled")
+        ):
+            with suppress(SchedulerError):  # its own state is known all the same
+                workload = await self._kueue.find_by_owner([owner])
+                if workload and (kueue := workload_state(workload.body)).is_stopped_on_purpose:
+                    state = "pending" if kueue.active else "suspended"
+                    return ScheduledJob(state=state, reason=kueue.evicted, is_evicted=True)
         return job
 
     async def locate(
@@ -236,6 +250,9 @@ class KubernetesScheduler(KubeNodes):
         return replace(removal, note=f"{removal.note}; {len(pods)} pods without ranks replaced")
 
     async def restart(self, order: Data) -> Done:
+        return await take_steps(self.restart_steps(order))
+
+    async def restart_steps(self, order: Data) -> RestartSteps:
         job = order_job(order)
         if order.namespace not in (None, *self._target.namespaces):
             reason = (
@@ -248,45 +265,46 @@ class KubernetesScheduler(KubeNodes):
         seen = pods or [pod for found in labelled.values() for pod in found if is_live(pod)]
         submitted_again = Done(status="job_over", note=f"{job} was submitted again since")
         if are_of_another_launch(seen, order.launch):
-            return submitted_again
+            yield submitted_again
         without_pods = [name for name in self._namespaces_of(order) if name not in labelled]
         found = await self._find_owners(order, pods, without_pods)
         if isinstance(found, Done):
-            return found
+            yield found
+            return
         chain, workload = found
         owner = chain[-1]
         is_known = self._jobs.known(job, order.launch or "") == owner.job_object()
         if is_later_job(chain, order, is_identified=bool(pods) or is_known):
-            return submitted_again
+            yield submitted_again
         self._jobs.remember(job, order.launch or "", owner.job_object())
         if (ended := why_ended(owner.body)) is not None:
-            return _ended(owner, *ended)
+            yield _ended(owner, *ended)
         if read_number(owner.annotations, REPLACED_FENCE, -1) > order.fence:
-            return Done(status="old_fence", note="a later order has replaced pods")
+            yield Done(status="old_fence", note="a later order has replaced pods")
+        if _keeps_other_pods(order, chain, pods):
+            steps = self._replace_pods(order, owner, pods)
+        else:
+            steps = self._restart_all(order, chain, workload, pods)
         try:
-            if _keeps_other_pods(order, chain, pods):
-                return await self._replace_pods(order, owner, pods)
-            return await self._restart_all(order, chain, workload, pods)
+            async with aclosing(steps):
+                async for step in steps:
+                    yield step
         except Missing as missing:
-            if missing.path != owner.path:
-                raise
-            return Done(status="job_over", note=f"{job} was deleted")
+            yield _if_deleted(missing, owner)
 
-    async def _replace_pods(self, order: Data, owner: Owner, pods: list[JsonObject]) -> Done:
+    async def _replace_pods(
+        self, order: Data, owner: Owner, pods: list[JsonObject]
+    ) -> RestartSteps:
         """Replace the pods of the nodes that a job leaves. Its other launchers wait for the new."""
         if read_number(owner.annotations, FENCE, -1) > order.fence:
-            return Done(status="old_fence", note="a later order has restarted all pods")
+            yield Done(status="old_fence", note="a later order has restarted all pods")
         left = {item.from_ for item in order.replace}
         up_to = max(pod["metadata"]["creationTimestamp"] for pod in pods)
         if read_number(owner.annotations, REPLACED_FENCE, -1) == order.fence:
             up_to = owner.annotations[REPLACED_UP_TO]  # a new pod may have got the same node
         # If no launcher is left to count attempts, the next must not look like the job's first.
         attempt = max(order.attempt or 1, read_number(owner.annotations, ATTEMPT, 0))
-        marks = {
-            REPLACED_FENCE: str(order.fence),
-            REPLACED_UP_TO: up_to,
-            REPLACED_ATTEMPT: str(attempt + 1),
-        }
+        marks = {REPLACED_FENCE: str(order.fence), REPLACED_UP_TO: up_to}
         await self._api.patch(owner.path, {"metadata": {"annotations": marks}})
         await self._write_map(owner, order, attempt)
         old = [
@@ -294,69 +312,55 @@ class KubernetesScheduler(KubeNodes):
             for pod in pods
             if pod["spec"].get("nodeName") in left and pod["metadata"]["creationTimestamp"] <= up_to
         ]
+        note = f"{owner.kind} {owner.name}: {len(old)} of {len(pods)} pods replaced"
+        done = Done(status="done", note=note, detail=ResultDetail(kind=owner.kind, pods=len(old)))
         async with self.avoiding(order, left):
             await self._job_pods.replace(old, await self.lost_nodes(order))
-            late = await self._watch_start(owner, None, order_job(order), len(pods))
-        note = f"{owner.kind} {owner.name}: {len(old)} of {len(pods)} pods replaced"
-        return Done(
-            status="done",
-            note=f"{note}; {late}" if late else note,
-            detail=ResultDetail(kind=owner.kind, pods=len(old)),
-        )
+            yield partial(self._check_start, owner, None, order_job(order), len(pods), done)
 
     async def _restart_all(
         self, order: Data, chain: list[Owner], workload: Owner | None, pods: list[JsonObject]
-    ) -> Done:
+    ) -> RestartSteps:
         """End all pods of a job, which gives all its nodes back to the cluster."""
+        job = order_job(order)
         owner = chain[-1]
         is_begun = read_number(owner.annotations, FENCE, -1) >= order.fence
         way = self._restart_method(chain, workload, is_begun=is_begun)
+        check_start = partial(self._check_start, owner, workload, job)
         ending = await self._mark_ending(owner, order, pods)
-        if isinstance(ending, Done):
-            if ending.status == "already":  # the deliverer may have ended while it watched
-                count = read_number(owner.annotations, PODS, 1)
-                await self._watch_start(owner, workload, order_job(order), count)
-            return ending
+        if isinstance(ending, Done):  # if it is this order's, its deliverer may have ended early
+            count = read_number(owner.annotations, PODS, 1)
+            yield partial(check_start, count, ending) if ending.status == "already" else ending
+            return
         left = order.suspects().union(item.from_ for item in order.replace)
         async with self.avoiding(order, left - {item.to for item in order.replace}):
-            return await self._end_attempt(order, owner, workload, way, pods, ending)
-
-    async def _end_attempt(
-        self,
-        order: Data,
-        owner: Owner,
-        workload: Owner | None,
-        way: str,
-        pods: list[JsonObject],
-        ending: EndingAttempt,
-    ) -> Done:
-        """End the pods of an attempt, and watch those of the next one start."""
-        job = order_job(order)
-        lost = await self.lost_nodes(order)
-        await self._write_map(owner, order, ending.attempt)
-        old = [pod for pod in pods if pod["metadata"]["creationTimestamp"] <= ending.up_to]
-        placement = "its pods restart on other nodes"
-        left_to = None
-        if workload is not None and way == "requeue":
-            left_to = await self._requeue(workload, order, old, lost)
-            placement = left_to or "Kueue places it again"
-        elif way == "volcano":
-            await self._restart_volcano(owner, order)
-            await self._job_pods.end_lost(old, lost, job)
-        elif way == "suspend":
-            left_to = await self._suspend_and_resume(owner, order, old, lost)
-            placement = left_to or placement
-        else:
-            await self._job_pods.end(old, lost)
-            await self._job_pods.wait_ended(old, job)
-        await self._mark_ended(owner, order)
-        if not left_to and (late := await self._watch_start(owner, workload, job, ending.pods)):
-            placement += f"; {late}"
-        return Done(
-            status="done",
-            note=f"{owner.kind} {owner.name}: attempt {ending.attempt} ended, {placement}",
-            detail=ResultDetail(kind=owner.kind, pods=len(pods), kueue=workload is not None),
-        )
+            lost = await self.lost_nodes(order)
+            await self._write_map(owner, order, ending.attempt)
+            old = [pod for pod in pods if pod["metadata"]["creationTimestamp"] <= ending.up_to]
+            stuck = [pod for pod in old if pod["spec"].get("nodeName") in lost]
+            requeued = workload if way == "requeue" else None
+            left_to = None
+            if requeued and (left_to := await self._kueue.deactivate(requeued, order.fence)):
+                old = stuck = []
+            elif way == "volcano":
+                await self._restart_volcano(owner, order)
+            elif way == "suspend" and not await self._job_pods.suspend(owner, job):
+                left_to = "it stays suspended, as it was before"
+            if way != "evict":  # a pod that ended before its controller let go would be a failure
+                yield partial(self._job_pods.are_deleted, stuck, job, may_linger=True)
+            await self._job_pods.end(old if way == "evict" else stuck, lost)
+            yield partial(self._job_pods.are_deleted, old, job)
+            if requeued and not left_to:
+                yield partial(self._kueue.is_quota_free, requeued)
+                await self._kueue.activate(requeued)
+            elif way == "suspend":
+                await self._job_pods.resume(owner, lambda current: _has_later_order(current, order))
+            await self._mark_ended(owner, order)
+            then = "Kueue places it again" if requeued else "its pods restart on other nodes"
+            note = f"{owner.kind} {owner.name}: attempt {ending.attempt} ended, {left_to or then}"
+            detail = ResultDetail(kind=owner.kind, pods=len(pods), kueue=workload is not None)
+            done = Done(status="done", note=note, detail=detail)
+            yield done if left_to else partial(check_start, ending.pods, done)
 
     async def _write_map(self, owner: Owner, order: Data, ended_attempt: int) -> None:
         if self._target.rank_map:
@@ -487,21 +491,17 @@ class KubernetesScheduler(KubeNodes):
         # Kueue resumes a job that it has admitted, so that one is suspended through its Workload.
         return "requeue" if workload is not None and way == "suspend" else way
 
-    async def _watch_start(self, owner: Owner, workload: Owner | None, job: str, pods: int) -> str:
-        seconds = self._target.start_seconds
-        if not seconds:
-            return ""
-        return await self._job_pods.watch_start(owner, workload, job, pods, seconds)
-
-    async def _suspend_and_resume(
-        self, owner: Owner, order: Data, old: list[JsonObject], lost: set[str]
-    ) -> str | None:
-        """Let the job's controller end the pods and make new ones. Return why it does not."""
-        job = order_job(order)
-        is_ours = await self._job_pods.suspend(owner, job)
-        await self._job_pods.end_lost(old, lost, job)
-        await self._job_pods.resume(owner, lambda current: _has_later_order(current, order))
-        return None if is_ours else "it stays suspended, as it was before"
+    async def _check_start(
+        self, owner: Owner, workload: Owner | None, job: str, pods: int, done: Done, waited: float
+    ) -> Done | bool:
+        """Return the order's result once its pods run, or their time is over."""
+        if not (seconds := self._target.start_seconds):
+            return done
+        try:
+            late = await self._job_pods.check_start(owner, workload, job, pods, seconds, waited)
+        except Missing as missing:
+            return _if_deleted(missing, owner)
+        return late is not None and replace(done, note=f"{done.note}; {late}".removesuffix("; "))
 
     async def _mark_ending(
         self, owner: Owner, order: Data, pods: list[JsonObject]
@@ -563,20 +563,6 @@ class KubernetesScheduler(KubeNodes):
 
         await self._api.change(owner.path, make_patch)
 
-    async def _requeue(
-        self, workload: Owner, order: Data, old: list[JsonObject], lost: set[str]
-    ) -> str | None:
-        """Let Kueue end the pods and place the job again. Return why it does not.
-
-        The Workload is inactive until the pods are deleted and its quota is free.
-        """
-        if (reason := await self._kueue.deactivate(workload, order.fence)) is not None:
-            return reason
-        await self._job_pods.end_lost(old, lost, order_job(order))
-        await self._kueue.wait_quota_free(workload)
-        await self._kueue.activate(workload)
-        return None
-
     async def _restart_volcano(self, owner: Owner, order: Data) -> None:
         """Order Volcano to restart all pods of a job.
 
@@ -612,6 +598,12 @@ def _keeps_other_pods(order: Data, chain: list[Owner], pods: list[JsonObject]) -
 
 def _has_later_order(owner: JsonObject, order: Data) -> bool:
     return read_number(owner["metadata"].get("annotations") or {}, FENCE, -1) > order.fence
+
+
+def _if_deleted(missing: Missing, owner: Owner) -> Done:
+    if missing.path != owner.path:
+        raise missing
+    return Done(status="job_over", note=f"{owner.name} was deleted")
 
 
 def _ended(owner: Owner, has_failed: bool, words: str) -> Done:

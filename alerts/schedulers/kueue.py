@@ -7,13 +7,10 @@ Source: Kueue documentation, "Workload" (Active) and "Preemption"; API reference
 kueue.x-k8s.io/v1beta2 (conditions and reasons).
 """
 
-import asyncio
-import time
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from alerts.schedulers.base import SchedulerError
+from alerts.schedulers.base import SchedulerError, not_yet
 from alerts.schedulers.kube_api import KubeApi, Missing
 from alerts.schedulers.kube_objects import Owner, Owners
 from outrider.protocol.wire import JsonObject
@@ -27,22 +24,17 @@ JOB_UID: Final = "kueue.x-k8s.io/job-uid"
 HELD: Final = "outrider.dev/held"
 #: How long Kueue may take to free the quota after the pods ended, seconds; usually one or two.
 QUOTA_SECONDS: Final = 30.0
-POLL_SECONDS: Final = 0.2
-#: Jobs in one selector, which is part of a URL.
-UIDS_MAX: Final = 64
-
-#: Reasons of intended evictions -> reason of the `process_exit` signal, for the rules in
-#: `detectors.core.rules.jobs.exits`. Other reasons may be due to a fault: pods that did not become
-#: ready (`PodsReadyTimeout`), failed nodes (`NodeFailures`).
-INTENDED: Final = {
-    "Preempted": "preempted",
-    "FlavorMigration": "requeued",
-    "AdmissionCheck": "requeued",
-    "ClusterQueueStopped": "requeued",
-    "LocalQueueStopped": "requeued",
-    "EvictedOnManagerCluster": "requeued",
-    "Deactivated": "cancelled",
-}
+#: Reasons of intended evictions. Others may be due to a fault: pods that did not become ready
+#: (`PodsReadyTimeout`), failed nodes (`NodeFailures`).
+INTENDED: Final = (
+    "Preempted",
+    "FlavorMigration",
+    "AdmissionCheck",
+    "ClusterQueueStopped",
+    "LocalQueueStopped",
+    "EvictedOnManagerCluster",
+    "Deactivated",
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,9 +44,6 @@ class WorkloadState:
     Attributes:
         reserved: it holds quota.
         evicted: why Kueue evicted it; empty if it did not.
-        evicted_at: when, as the server writes it.
-        preempted: the kind of preemption.
-        pods_ready: None if Kueue does not track it.
         held: Outrider deactivated it.
     """
 
@@ -62,21 +51,13 @@ class WorkloadState:
     reserved: bool
     finished: bool
     evicted: str
-    evicted_at: str
-    preempted: str
-    pods_ready: bool | None
     held: bool
 
     @property
-    def intended_stop(self) -> str:
-        """The exit reason of an intended eviction; empty if a fault may be the cause."""
-        if self.held or not self.evicted:
-            return ""
-        if self.evicted.startswith("Deactivated"):
-            cause = self.evicted.removeprefix("DeactivatedDueTo")
-            reasons = {"MaximumExecutionTimeExceeded": "time_limit", "RequeuingLimitExceeded": ""}
-            return reasons.get(cause, "cancelled")
-        return INTENDED.get(self.evicted, "")
+    def is_stopped_on_purpose(self) -> bool:
+        """Whether it was evicted, and neither by Outrider nor because of a fault."""
+        has_failed = self.evicted.endswith("RequeuingLimitExceeded")
+        return self.evicted.startswith(INTENDED) and not (self.held or has_failed)
 
 
 def workload_state(workload: JsonObject) -> WorkloadState:
@@ -88,27 +69,13 @@ def workload_state(workload: JsonObject) -> WorkloadState:
         return bool(conditions.get(name, {}).get("status") == "True")
 
     evicted = conditions["Evicted"] if is_true("Evicted") else None
-    preempted = conditions["Preempted"] if is_true("Preempted") else None
-    ready = conditions.get("PodsReady", {}).get("status")
     return WorkloadState(
         active=(workload.get("spec") or {}).get("active") is not False,
         reserved=is_true("QuotaReserved"),
         finished=is_true("Finished"),
         evicted=str(evicted.get("reason") or "Unknown") if evicted else "",
-        evicted_at=str(evicted.get("lastTransitionTime") or "") if evicted else "",
-        preempted=str(preempted.get("reason") or "") if preempted else "",
-        pods_ready=None if ready is None else ready == "True",
         held=HELD in (workload["metadata"].get("annotations") or {}),
     )
-
-
-def job_name(workload: JsonObject, label: str) -> str | None:
-    """Return the job's name by the label of its pods; None if Outrider does not watch the job."""
-    for podset in (workload.get("spec") or {}).get("podSets") or ():
-        labels = ((podset.get("template") or {}).get("metadata") or {}).get("labels") or {}
-        if label in labels:
-            return str(labels[label])
-    return None
 
 
 class Kueue:
@@ -140,14 +107,6 @@ class Kueue:
             raise SchedulerError(reason, "busy", again=True)
         return None
 
-    async def of_jobs(self, folder: str, uids: Sequence[str]) -> list[JsonObject]:
-        """Return the Workloads of the jobs with these uids."""
-        items: list[JsonObject] = []
-        for first in range(0, len(uids), UIDS_MAX):
-            selector = f"{JOB_UID} in ({','.join(uids[first : first + UIDS_MAX])})"
-            items += (await self._api.list(folder, labelSelector=selector))[0]
-        return items
-
     async def deactivate(self, workload: Owner, fence: int) -> str | None:
         """Deactivate a Workload.
 
@@ -173,18 +132,11 @@ class Kueue:
         await self._api.change(workload.path, make_patch)
         return reasons[0] if reasons else None
 
-    async def wait_quota_free(self, workload: Owner) -> None:
-        """Wait until Kueue has freed the Workload's quota, because its pods have ended.
-
-        Raises:
-            SchedulerError: it takes too long; the next attempt continues from here.
-        """
-        end = time.monotonic() + QUOTA_SECONDS
-        while workload_state(await self._api.get(workload.path)).reserved:
-            if time.monotonic() >= end:
-                reason = f"Kueue has not freed the quota of {workload.name}"
-                raise SchedulerError(reason, "busy", again=True)
-            await asyncio.sleep(POLL_SECONDS)
+    async def is_quota_free(self, workload: Owner, waited: float) -> bool:
+        """Return whether Kueue has freed the Workload's quota, because its pods have ended."""
+        is_reserved = workload_state(await self._api.get(workload.path)).reserved
+        reason = f"Kueue has not freed the quota of {workload.name}"
+        return not is_reserved or not_yet(waited, QUOTA_SECONDS, reason)
 
     async def activate(self, workload: Owner) -> None:
         """Activate a Workload that Outrider deactivated."""

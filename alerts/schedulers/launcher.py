@@ -6,12 +6,12 @@ the launchers start no attempt in time, the controller is told, and decides what
 that need a new node end the attempt and wait for it; some request it themselves.
 """
 
-import time
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
+from alerts.schedulers.base import repeat
 from alerts.schedulers.spare_check import refuse_unfit_spares
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, read_message
@@ -74,14 +74,16 @@ class LauncherRestarts:
             await self._ledger.put_orders(_orders(row, order, known))
             placement = order.placement or Placement()
             seconds = self._start_seconds + (SAVE_SECONDS if placement.graceful else 0)
-            deadline = time.monotonic() + seconds
-            while not known.is_after(order):
-                left = deadline - time.monotonic()
-                if left <= 0:
-                    # A leader up to 0.3 would give no further order.
-                    return _no_start(seconds) if placement.in_allocation else for_scheduler
-                await self._ledger.changed(min(left, 1.0))
-                known = await self._next_attempt(order, known) or known
+            seen = [known]
+
+            async def is_answered(waited: float) -> bool:
+                seen[0] = await self._next_attempt(order, seen[0]) or seen[0]
+                return seen[0].is_after(order) or waited >= seconds
+
+            await repeat(is_answered)
+            if not (known := seen[0]).is_after(order):
+                # A leader up to 0.3 would give no further order.
+                return _no_start(seconds) if placement.in_allocation else for_scheduler
         return Attempt(
             outcome="accepted",
             reason=f"attempt {known.attempt} started in the job's allocation",

@@ -12,22 +12,24 @@ it belongs to the same submission, and sets `OUTRIDER_ATTEMPT` to `$((SLURM_REST
 """
 
 import asyncio
-import contextlib
 import re
 import time
 import zlib
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Set
+from collections.abc import Awaitable, Callable, Collection, Iterable, Set
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from alerts.schedulers.base import (
+    POLL_SECONDS,
     Done,
     NodeState,
-    RestartStep,
+    RestartSteps,
     SchedulerError,
+    not_yet,
     order_job,
     order_node,
     still_needed,
@@ -76,8 +78,6 @@ from outrider.job_keys import id_of, name_of
 STEPS_END_SECONDS: Final = 3.0
 #: How long a job's placement is not saved again, seconds: when all nodes of a switch are drained.
 JOBS_SECONDS: Final = 2.0
-#: Pause between two readings of a job that ends or starts, seconds. It grows to ten times that.
-POLL_SECONDS: Final = 0.2
 #: So many nodes are read one by one, and more in one request for all.
 FEW_NODES: Final = 4
 #: Pause between the end of one attempt and the start of the next, seconds. A node refuses a job
@@ -97,15 +97,12 @@ class _Requeue:
     """How far one order has come. Each step reads the job again: a pause may lie between two.
 
     Attributes:
-        waited: the pauses so far within `step`, seconds.
         restarts: the job's count when the order was checked, and later when the job was placed.
         nodes: of each slot; `required`, `excluded`: what Slurm is asked for.
         earlier_result: the order was carried out before, and only its start is still watched.
     """
 
     order: Data
-    step: Callable[["_Requeue"], Awaitable[Done | float]]
-    waited: float = 0.0
     number: int = 0
     restarts: int = 0
     nodes: list[str] = field(default_factory=list)
@@ -114,20 +111,6 @@ class _Requeue:
     problem: str = ""
     has_run: bool = False
     earlier_result: Done | None = None
-
-    def go_to(
-        self, step: Callable[["_Requeue"], Awaitable[Done | float]], pause: float = 0.0
-    ) -> float:
-        """Choose the next step, and return the pause before it."""
-        self.step = step
-        self.waited = pause
-        return pause
-
-    def again(self) -> float:
-        """Return the pause before the same step is taken again. It grows."""
-        pause = min(max(POLL_SECONDS, self.waited / 5), 10 * POLL_SECONDS)
-        self.waited += pause
-        return pause
 
 
 class SlurmScheduler:
@@ -188,7 +171,14 @@ class SlurmScheduler:
                 raise
             return ScheduledJob(state="gone")
         is_pinned = await self._exclusions_without_pins(job) is not None
-        return msgspec.structs.replace(_scheduled(job), is_pinned=is_pinned)
+        is_counted = "SUSPENDED" in job.states or job_state(job.states) == "running"
+        return msgspec.structs.replace(
+            _scheduled(job),
+            is_pinned=is_pinned,
+            switched_wall=job.suspend_wall,
+            # Slurm's clock of the job keeps running after a signal.
+            ran_seconds=job.seconds_before_suspend if is_counted and job.suspend_wall else None,
+        )
 
     async def running(self, jobs: Collection[str]) -> set[str]:
         numbers = await self._polls.running()
@@ -252,20 +242,24 @@ class SlurmScheduler:
         return Done(status="done", note=f"{node.name} is in service again")
 
     async def restart(self, order: Data) -> Done:
-        return await take_steps(self, order, self._sleep)
+        return await take_steps(self.restart_steps(order), self._sleep)
 
-    @contextlib.contextmanager
-    def restart_steps(self, order: Data) -> Iterator[RestartStep]:
+    async def restart_steps(self, order: Data) -> RestartSteps:
         order = msgspec.structs.replace(order, launch=order.launch and job_id_of(order.launch))
-        requeue = _Requeue(order, self._check_order)
+        requeue = _Requeue(order)
         # Two nodes that fail together cause two orders; the later one replaces both nodes.
         self._under_way.append(requeue)
         try:
-            yield lambda: requeue.step(requeue)
+            yield await self._check_order(requeue) or 0.0
+            if requeue.earlier_result is None:
+                yield partial(self._end_attempt, requeue)
+                yield await self._place(requeue) or CREDENTIAL_SECONDS
+                yield await self._let_start(requeue) or POLL_SECONDS
+            yield partial(self._check_start, requeue)
         finally:
             self._under_way.remove(requeue)
 
-    async def _check_order(self, requeue: _Requeue) -> Done | float:
+    async def _check_order(self, requeue: _Requeue) -> Done | None:
         """Find the job, and what is left to do for it. This step changes nothing."""
         order = requeue.order
         job = await self._find_job(order_job(order), order)
@@ -280,7 +274,7 @@ class SlurmScheduler:
                 return done
             requeue.number = job.job_id
             requeue.earlier_result = done
-            return requeue.go_to(self._check_start, POLL_SECONDS)
+            return None
         if _is_elsewhere(job, order) and not self._has_run_there(job, order):
             reason = f"job {job.job_id} has none of the nodes on which {order.job} ran"
             if job.states & RUNNING and job.restarts >= (order.attempt or 1):
@@ -293,7 +287,7 @@ class SlurmScheduler:
         requeue.restarts = job.restarts
         requeue.nodes, requeue.problem = self._next_slots(job, order)
         await self._check_nodes(job, order)
-        return requeue.go_to(self._end_attempt)
+        return None
 
     def _has_run_there(self, job: SlurmJob, order: Data) -> bool:
         """Return whether the rank map ties a job to an order whose nodes it no longer has.
@@ -309,7 +303,7 @@ class SlurmScheduler:
             return False
         return saved.fence > 0 or not set(saved.nodes).isdisjoint(nodes_before(order))
 
-    async def _end_attempt(self, requeue: _Requeue) -> Done | float:
+    async def _end_attempt(self, requeue: _Requeue, waited: float) -> Done | bool:
         """Bring the job into the queue and hold it there, until its steps have ended."""
         job = await self._api.job(requeue.number)
         if "RUNNING" in job.states and job.restarts > requeue.restarts:
@@ -322,15 +316,13 @@ class SlurmScheduler:
             _check_can_be_requeued(job)
             job = await self._hold(job)  # has no effect if the job has ended since it was read
         if "COMPLETING" not in job.states and job.states & {"PENDING", *ENDED}:
-            return requeue.go_to(self._place)
-        if requeue.waited >= STEPS_END_SECONDS:
+            return True
+        if waited >= STEPS_END_SECONDS:
             await self._set_silent_nodes_down(requeue.order)
-        if requeue.waited >= self._target.settle_seconds:  # the next delivery continues from here
-            reason = f"job {job.job_id} is still {'+'.join(sorted(job.states))}"
-            raise SchedulerError(reason, "busy", again=True)
-        return requeue.again()
+        reason = f"job {job.job_id} is still {'+'.join(sorted(job.states))}"
+        return not_yet(waited, self._target.settle_seconds, reason)
 
-    async def _place(self, requeue: _Requeue) -> Done | float:
+    async def _place(self, requeue: _Requeue) -> Done | None:
         """Write the rank map, and ask for the order's nodes."""
         order = requeue.order
         job = await self._api.job(requeue.number)
@@ -350,16 +342,16 @@ class SlurmScheduler:
             _exclusion(users | requeue.excluded),
             f"Comment={_comment(job, requeue, 'placed')}",
         )
-        return requeue.go_to(self._let_start, CREDENTIAL_SECONDS)
+        return None
 
-    async def _let_start(self, requeue: _Requeue) -> Done | float:
+    async def _let_start(self, requeue: _Requeue) -> Done | None:
         """Release the job, unless that is left to a later order."""
         async with self._releasing:
             job = await self._api.job(requeue.number)
             if done := self._if_overtaken(job, requeue.order):
                 return done
             await self._release(job, f"Comment={_comment(job, requeue, 'released')}")
-        return requeue.go_to(self._check_start, POLL_SECONDS)
+        return None
 
     def _write_map(self, requeue: _Requeue, nodes: list[str], *, is_final: bool = True) -> None:
         order = requeue.order
@@ -573,7 +565,7 @@ class SlurmScheduler:
             if changes:
                 await self._api.update(name, *changes)  # it has started already
 
-    async def _check_start(self, requeue: _Requeue) -> Done | float:
+    async def _check_start(self, requeue: _Requeue, waited: float) -> Done | bool:
         """See whether the job runs, and let it have more nodes the longer it waits.
 
         Raises:
@@ -594,13 +586,13 @@ class SlurmScheduler:
         if requeue.has_run and "RUNNING" in job.states:  # nodes refuse a job within milliseconds
             return self._started(requeue, job.nodes)
         requeue.has_run = "RUNNING" in job.states
-        share = requeue.waited / max(3 * POLL_SECONDS, self._target.start_seconds)
+        share = waited / max(3 * POLL_SECONDS, self._target.start_seconds)
         if share >= 1 / 3 and _is_passed_over(job):
             kept = _still_excluded(job, order, is_late=share >= 2 / 3)
             if _has_our_pins(job) or job.held or kept != set(job.excluded):
                 await self._take_any_nodes(job, kept)
         if share < 1:
-            return requeue.again()
+            return False
         if "PENDING" not in job.states:
             return self._started(requeue, ())  # its nodes are booting, or it was requeued again
         if job.held and (kept := _never_taken(job, order)) != set(job.excluded):

@@ -1,6 +1,6 @@
 """Read the state of a scheduler's nodes and jobs, and store it in the ledger. It only reads.
 
-The jobs' controller reads that (`detectors.core.leader.scheduler_view`). All jobs are checked
+Leader and witnesses read that (`detectors.core.leader.scheduler_view`). All jobs are checked
 together at intervals. Only one that is in trouble, or that does not run, is read by itself.
 """
 
@@ -21,11 +21,11 @@ from alerts.schedulers.base import (
     UnstartedWork,
 )
 from detectors.core.leader.scheduler_view import JobObject, ScheduledJob, SchedulerView
-from detectors.ledger.protocol import SCHEDULER_VIEW, Control, Ledger
+from detectors.ledger.protocol import SCHEDULER_VIEW, SCHEDULERS, Control, Ledger
 from detectors.ledger.views import CouncilView, read_leader_state
 from outrider.errors import InputError
 from outrider.incidents import PROGRAM_FAILED, JobCondition, Lifecycle
-from outrider.job_keys import by_key, by_name, id_of, name_of
+from outrider.job_keys import by_key, by_name, id_of, job_key, name_of
 
 #: Interval of the questions about jobs, seconds.
 POLL_SECONDS: Final = 5.0
@@ -74,11 +74,22 @@ class SchedulerWatch:
         self._located: dict[str, JobObject | None] = {}
         #: The last view in the ledger, and when it was written. One of another deliverer may be.
         self._written = (SchedulerView(), float("-inf"))
+        self._read_t = -inf
+        #: Job that is about to count as hung -> the number of the witnesses' question.
+        self._questions: dict[str, int] = {}
+        self._last_question = 0
+
+    async def is_due(self) -> bool:
+        """Return whether the interval is over, or a witness needs an answer sooner."""
+        orders = await self._ledger.read_orders(SCHEDULERS, self._last_question, JOBS_MAX // 2)
+        self._questions = {job_key(order.job or "", order.launch): order.number for order in orders}
+        self._last_question = max(self._questions.values(), default=self._last_question)
+        return bool(orders) or self._ledger.clock.monotonic() >= self._read_t + POLL_SECONDS
 
     async def once(self) -> CouncilView:
         """Read what is due, store the view if need be, and return the records that were used."""
         council = read_leader_state((await self._ledger.leader_state()).council)
-        now = self._ledger.clock.monotonic()
+        now = self._read_t = self._ledger.clock.monotonic()
         is_waiting = any(job.reason_code == "no_node" for job in council.conditions.values())
         intervals = filter(None, (self._nodes_seconds, WAITING_SECONDS if is_waiting else 0.0))
         if any(now - self._nodes_t >= seconds for seconds in intervals):
@@ -206,11 +217,13 @@ class SchedulerWatch:
             for key in sorted(self._missing)
             if key in self._listed or steady[key].state is not Lifecycle.TRAINING
         }
+        asked |= {key: steady[key] for key in self._questions if key in steady}
         self._asked_t = {key: t for key, t in self._asked_t.items() if key in council.jobs}
 
-        def urgency(key: str) -> tuple[bool, bool, int, float]:
+        def urgency(key: str) -> tuple[bool, bool, bool, int, float]:
             is_starting = asked[key].state is Lifecycle.STARTING
             return (
+                key not in self._questions,
                 key in steady,
                 is_starting,
                 -down[key].gpus if key in down else 0,
@@ -245,12 +258,18 @@ class SchedulerWatch:
                     job = ScheduledJob(state="unknown")
             if job and self._is_news(key, condition, job):
                 found[key] = msgspec.structs.replace(
-                    job, launch=id_of(key), attempt=condition.attempt, problem=problem
+                    job,
+                    launch=id_of(key),
+                    attempt=condition.attempt,
+                    problem=problem,
+                    question=self._questions.get(key, 0),
                 )
         return by_name(found)
 
     def _is_news(self, key: str, condition: JobCondition, job: ScheduledJob) -> bool:
         """Return whether an answer says more about a job than its ranks do."""
+        if key in self._questions and (job.is_stopped or job.switched_wall):
+            return True
         if condition.state is Lifecycle.STARTING:
             return job.state == "failed"
         if condition.reason_code or condition.state not in _STEADY:

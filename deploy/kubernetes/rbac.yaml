@@ -68,10 +68,10 @@ rules:
   - apiGroups: ["bus.volcano.sh"]
     resources: ["commands"]
     verbs: ["create"]
-  # Kueue: hold a job's Workload and let it go (spec.active); watch for evictions.
+  # Kueue: hold a job's Workload and let it go (spec.active); read why it was evicted.
   - apiGroups: ["kueue.x-k8s.io"]
     resources: ["workloads"]
-    verbs: ["get", "list", "watch", "patch"]
+    verbs: ["get", "list", "patch"]
   # The rank map of a job (rank_map = false does without).
   - apiGroups: [""]
     resources: ["configmaps"]

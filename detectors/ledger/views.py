@@ -553,10 +553,15 @@ class CouncilView(msgspec.Struct):
         record = self.jobs.get(job)
         return (record and record.condition) or self.conditions.get(job)
 
-    def needs_no_restart(self, job: str, attempt: int) -> bool:
-        """Return whether a job makes steps, runs a later attempt than this one, or is forgotten."""
-        keys = (key for key in (*self.jobs, *self.conditions) if may_be_same(key, job))
-        return all(
+    def wants(self, action: str, about: str, attempt: int, decision_id: str) -> bool:
+        """Return whether the record of a node or a job still asks for an order."""
+        if not self.has_job_controller or action not in ("quarantine", "drain", "restart"):
+            return True
+        if action != "restart":
+            return about in self.nodes and self.nodes[about].is_removed
+        newest = self.ordered_restart(about)
+        keys = (key for key in (*self.jobs, *self.conditions) if may_be_same(key, about))
+        return (newest is None or newest.decision_id in ("", decision_id)) and not all(
             (found.state is Lifecycle.TRAINING and found.reason_code != UNSEEN)
             or (found.state is Lifecycle.RUNNING and found.attempt > attempt)
             for found in filter(None, map(self.condition_of, keys))

@@ -63,6 +63,7 @@ from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.intake.heartbeat_receiver import DATAGRAMS_PER_ITERATION, HeartbeatReceiver
 from detectors.witness.intake.node_rights import NodeRights
 from detectors.witness.intake.routine_queue import RoutineQueue
+from detectors.witness.intake.scheduler_stops import SchedulerStops
 from detectors.witness.leading.leader import Leader
 from detectors.witness.local_state.acknowledged import AcknowledgedStore
 from detectors.witness.local_state.engine_memory_files import EngineMemoryFiles
@@ -224,6 +225,7 @@ class Witness:
             policy,
         )
         self.recent_state = RecentState(fleet, self.clock, engine.key_of)
+        self._scheduler_stops = SchedulerStops()
         self.engine.on_dropped = self._drop_job
         self.history = HistoryRecorder(
             self.recent_state, self.clock, kept.with_name("history"), self.section.history_days
@@ -555,6 +557,8 @@ class Witness:
                 # A witness that has just started reads it late, and must keep what came since.
                 age_seconds = RELEASED_SECONDS - (control.seconds_left or 0.0)
                 self._observe_maintenance(control, "off", age_seconds if is_first else 0.0)
+        for signal in self._scheduler_stops.signals(controls, now, self.clock.wall()):
+            self._on_signal(signal)
         # A leader up to 0.3 names the job without its id.
         self.rights.assigned = {
             key: assigned.get(key, assigned[job.job])

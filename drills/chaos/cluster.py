@@ -9,9 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from alerts.schedulers.base import SchedulerSender
-from alerts.schedulers.slurm_suspensions import SuspensionReporter
 from alerts.sender import Sender
-from detectors.ledger.protocol import Ledger
 from drills.chaos.models.agents import EmulatedAgents
 from drills.chaos.models.kubernetes_model import KubernetesModel
 from drills.chaos.models.launchers import Launchers
@@ -22,7 +20,6 @@ from drills.chaos.models.training import StorageModel, TrainingModel
 from drills.chaos.site import ChaosSite
 from drills.chaos.story import WITNESSES, FailureKind, JobSpec, Kind, Story
 from outrider.config.alerts import SpareCheck
-from outrider.signals import Signal
 from outrider.system.site_commands import CommandResult
 
 #: Failures of Outrider that leave it able to see and to decide.
@@ -137,14 +134,9 @@ class ChaosCluster:
         """Return whether Outrider has a failure."""
         return any(kind not in _RECEIVER_FAILURES for kind, _ in +self.failures)
 
-    def scheduler_target(
-        self, check: SpareCheck, ledger: Ledger
-    ) -> tuple[Sender, list[SuspensionReporter]]:
-        """Return what a deliverer runs for the scheduler."""
-        sender = SchedulerSender(self.scheduler.adapter(), (), 12, check)
-        if not isinstance(slurm := self.scheduler, SlurmModel):
-            return sender, []
-        return sender, [SuspensionReporter(slurm.target, ledger, self._report_as_service, slurm)]
+    def scheduler_target(self, check: SpareCheck) -> Sender:
+        """Return the scheduler as a target of a deliverer."""
+        return SchedulerSender(self.scheduler.adapter(), (), 12, check)
 
     async def check_spare(self, words: Sequence[str], seconds: float, **_: int) -> CommandResult:
         """Run the site's check of a spare."""
@@ -155,10 +147,6 @@ class ChaosCluster:
 
     def _reaches(self, witness: str) -> bool:
         return not self.failures[FailureKind.CUT_FROM_NODES, witness]
-
-    async def _report_as_service(self, signals: Sequence[Signal]) -> bool:
-        sent = [await self._site.send_signals(name, None, list(signals)) for name in WITNESSES]
-        return any(sent)
 
     async def _fetch_orders(self, witness: str, machine: Machine) -> None:
         after = 0

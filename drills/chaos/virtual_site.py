@@ -13,8 +13,8 @@ import sqlite3
 import time
 import traceback
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Final, NoReturn, Protocol, TypeVar
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Final, NoReturn, TypeVar
 
 import msgspec
 import structlog
@@ -62,12 +62,6 @@ TRANSIT_SECONDS: Final = 0.01
 ORDER_WAIT_SECONDS: Final = 60.0
 
 
-class Service(Protocol):
-    """Work of a deliverer's process besides its deliveries."""
-
-    async def run(self) -> None: ...
-
-
 @contextlib.contextmanager
 def collecting_errors(errors: list[str]) -> Iterator[None]:
     """Add the errors that services log to `errors`, and print nothing."""
@@ -95,7 +89,7 @@ class VirtualSite:
         databases: the ledger, behind those that it has replaced.
         failures: (kind, service or "") -> how many such failures last now.
         receiver_types: the webhooks that the receiver gets; empty: all.
-        scheduler_target: returns a further target of a deliverer, and what runs beside it.
+        scheduler_target: returns a further target of a deliverer.
     """
 
     def __init__(self, config: Config, loop: VirtualLoop, seed: int) -> None:
@@ -105,7 +99,7 @@ class VirtualSite:
         self.databases = [sqlite3.connect(":memory:", isolation_level=None)]
         self.failures: Counter[tuple[FailureKind, str]] = Counter()
         self.receiver_types: tuple[str, ...] = ()
-        self.scheduler_target: Callable[[Ledger], tuple[Sender, Sequence[Service]]] | None = None
+        self.scheduler_target: Callable[[], Sender] | None = None
         self._loop = loop
         self._backup = b""
         self._processes: dict[str, VirtualProcess] = {}
@@ -156,13 +150,9 @@ class VirtualSite:
         senders: list[Sender] = [_VirtualSender(self, receiver)]
         holder = f"{name}-{time.monotonic_ns():x}"
         settings = self.config.get(AlertsConfig)
-        async with asyncio.TaskGroup() as tasks:
-            if self.scheduler_target is not None:
-                sender, services = self.scheduler_target(ledger)
-                senders.append(sender)
-                for service in services:
-                    tasks.create_task(service.run())
-            await Deliverer(ledger, settings, senders, holder, self.chance).run()
+        if self.scheduler_target is not None:
+            senders.append(self.scheduler_target())
+        await Deliverer(ledger, settings, senders, holder, self.chance).run()
 
     async def transit(self) -> None:
         """Wait as long as a message is on its way."""

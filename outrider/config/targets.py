@@ -192,7 +192,7 @@ class KubernetesTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     #: `pods` ends only the pods and keeps the quota; do not use it with topology-aware scheduling,
     #: which would place a pod on the same node again.
     kueue: Literal["requeue", "pods"] = "requeue"
-    #: Whether to watch Kueue's Workloads, so that a preempted job is not reported as a fault.
+    #: Whether to read why Kueue has evicted a job, so that a pre-emption is not taken for a fault.
     watch_kueue: bool = True
     #: Seconds for which a restarted job is watched. If it fails or its pods find no node in this
     #: time, the restart counts as failed, and the alert includes the reason. 0: it is not watched.

@@ -13,7 +13,6 @@ from kube_openapi import misfit
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_objects import map_name
 from alerts.schedulers.kubernetes import KubernetesScheduler
-from alerts.schedulers.kueue_watch import KueueWatch
 from alerts.schedulers.node_reports import read_kubernetes
 from alerts.webhook_schema import Data
 from outrider.config.targets import KubernetesTarget
@@ -38,9 +37,7 @@ def right(method: str, path: str) -> tuple[str, str, str] | None:
     return group or "", f"{resource}/{part}" if part else resource, verb
 
 
-async def use_all_operations(
-    ledger, kind: str, queue: str, token: str
-) -> set[tuple[str, str, str]]:
+async def use_all_operations(kind: str, queue: str, token: str) -> set[tuple[str, str, str]]:
     """Use every operation of the scheduler with one kind of job. Return the rights needed."""
     kube = Kube(kind, ["n1", "n2", "n9"], ["n1", "n2"], queue=queue)
     server = TestServer(kube.application())
@@ -50,9 +47,6 @@ async def use_all_operations(
     )
     scheduler = KubernetesScheduler(target)
     await scheduler.open()
-
-    async def tell(_: object) -> bool:
-        return True
 
     def order(fence: int, attempt: int) -> Data:
         return Data(
@@ -73,19 +67,12 @@ async def use_all_operations(
         await scheduler.restart(order(2, 1))
         await scheduler.restart(order(3, 2))
         await scheduler.release(order(4, 2))
-        lasting = {pod["metadata"]["uid"] for pod in kube.pods.values()}
-        left = await scheduler._api.wait_deleted(
-            "/api/v1/namespaces/default/pods", lasting, 0.1
-        )  # pods that end slowly
-        assert left == lasting
+        for _ in range(2):  # a list, and then a watch
+            scheduler._workloads._read_t = float("-inf")
+            await scheduler.running([])
         if kube.kueue is not None:
             kube.evict("Preempted")
-            watch = KueueWatch(target, ledger, tell)
-            await watch._api.open()
-            await watch.once(
-                "default", "/apis/kueue.x-k8s.io/v1beta2/namespaces/default/workloads", 1.0
-            )
-            await watch._api.close()
+            await scheduler.job("j1", "")
             await scheduler.restart(order(5, 3))
         else:
             kube.pods.clear()
@@ -100,7 +87,6 @@ async def use_all_operations(
 
 
 async def test_kubernetes_role_grants_exactly_the_rights_needed(
-    leader,
     tmp_path: Path,
 ) -> None:
     token = tmp_path / "token"
@@ -110,9 +96,9 @@ async def test_kubernetes_role_grants_exactly_the_rights_needed(
     for kind in CHAINS:
         if kind != "Pod":
             needed |= await use_all_operations(
-                leader.ledger, kind, "gpus" if kind != "VolcanoJob" else "", str(token)
+                kind, "gpus" if kind != "VolcanoJob" else "", str(token)
             )
-            needed |= await use_all_operations(leader.ledger, kind, "", str(token))
+            needed |= await use_all_operations(kind, "", str(token))
     granted = set()
     for part in yaml.safe_load_all((ROOT / "deploy/kubernetes/rbac.yaml").read_text()):
         for rule in part.get("rules", ()):

@@ -8,6 +8,7 @@ import json
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import kube_cluster
 import msgspec
@@ -18,7 +19,7 @@ from kube_crds import misfit_of_custom, misfit_of_custom_patch
 from kube_fake import Kube
 from kube_openapi import misfit, misfit_of_eviction, misfit_of_patch
 
-from alerts.schedulers.base import SchedulerError, SchedulerSender, carry_out
+from alerts.schedulers.base import SchedulerError, SchedulerSender, carry_out, take_steps
 from alerts.schedulers.kube_objects import Owner
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.webhook_schema import Data, Message
@@ -450,16 +451,32 @@ async def test_repeat_after_crash_ends_only_old_pods(both) -> None:
 
 
 @pytest.mark.parametrize("ending", ["410", "410 event", "half a line", ""])
-async def test_restarts_broken_watch(start, ending: str) -> None:
+async def test_a_broken_watch_loses_no_workload(start, monkeypatch, ending: str) -> None:
+    monkeypatch.setattr("alerts.schedulers.kube_workloads.FRESH_SECONDS", 0.0)
+    kube, scheduler = await start("Job")
+    keys = {f"j1@{kube.top['metadata']['uid']}"}
+    kube.watch_ends = [ending]
+    assert [await scheduler.running(keys) for _ in range(2)] == [keys, keys]
+
+
+@pytest.mark.parametrize("event", ["[]", "{}", '{"type": "ERROR", "object": "x"}', "[" * 3000, "7"])
+async def test_an_invalid_event_only_ends_its_watch(start, monkeypatch, event: str) -> None:
     kube, scheduler = await start()
-    kube.watch_ends = [ending] * 3
-    gone = await scheduler._api.wait_deleted("/api/v1/namespaces/default/pods", {"pod-1"}, 0.3)
-    assert gone == {"pod-1"}, "it is still there, and the wait ended"
-    kube._remove("j1-0-1")
-    assert (
-        await scheduler._api.wait_deleted("/api/v1/namespaces/default/pods", {"pod-1"}, 5.0)
-        == set()
-    )
+    monkeypatch.setattr(kube, "_watch", AsyncMock(return_value=web.Response(text=event + "\n")))
+    watch = scheduler._api.watch("/api/v1/namespaces/default/pods", "1", 60.0)
+    assert [found async for found in watch] == []
+
+
+async def test_a_pause_can_stop_a_restart_before_the_job_is_resumed(start) -> None:
+    kube, scheduler = await start("Job")
+    kube.top["spec"].pop("podFailurePolicy", None)
+    suspended = []
+
+    async def wait(seconds):
+        suspended.append(kube.top["spec"]["suspend"])
+
+    assert (await take_steps(scheduler.restart_steps(RESTART), wait)).status == "done"
+    assert suspended[:2] == [True, True] and not kube.top["spec"]["suspend"]
 
 
 async def test_reports_wrong_token_and_reads_file_again(both, tmp_path: Path) -> None:
@@ -740,20 +757,19 @@ async def test_a_restart_that_ends_does_not_mark_a_later_order_as_done(both, mon
     """An Xid arrives while the job restarts in place, and the amended order fails once."""
     kube, scheduler = both
     amended = msgspec.structs.replace(RESTART, fence=8)
-    wait_ended = scheduler._job_pods.wait_ended
 
-    async def amend_meanwhile(pods: list, job: str) -> None:
+    async def amend_meanwhile(*arguments) -> None:
         monkeypatch.undo()
-        await wait_ended(pods, job)
         assert kube.placed() == ["n1", "n2", "n3"]
         with monkeypatch.context() as patch, pytest.raises(SchedulerError):
             patch.setattr(scheduler._job_pods, "end", refuse)
             await scheduler.restart(amended)
+        await scheduler._mark_ended(*arguments)
 
     async def refuse(*_: object) -> None:
         raise SchedulerError("too many requests", "busy", again=True)
 
-    monkeypatch.setattr(scheduler._job_pods, "wait_ended", amend_meanwhile)
+    monkeypatch.setattr(scheduler, "_mark_ended", amend_meanwhile)
     await scheduler.restart(order(job="j1", attempt=1, slots=("n1", "n2", "n3")))
     assert (await scheduler.restart(amended)).status == "done"
     assert kube.placed() == ["n1", "n9", "n3"]

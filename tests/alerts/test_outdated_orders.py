@@ -3,12 +3,10 @@
 import msgspec
 import pytest
 
-from alerts.schedulers.outdated import outcome_if_outdated
 from detectors.ledger.views import CouncilView
-from testbed.deliveries import row
 
-RESTART = msgspec.structs.replace(row("a", "job.restart.requested", job="llm"), action="restart")
-DRAIN = msgspec.structs.replace(row("b", "node.drain.requested", node="n1"), action="drain")
+RESTART = ("restart", "llm", 1, "a")
+DRAIN = ("drain", "n1", 0, "b")
 
 
 def council(**fields):
@@ -32,13 +30,13 @@ def job_in(state):
     ],
 )
 def test_an_order_is_dropped_once_its_job_trains_or_its_node_was_released(order, state, is_dropped):
-    assert (outcome_if_outdated(order, council(**state)) is not None) is is_dropped
+    assert council(**state).wants(*order) is not is_dropped
 
 
 @pytest.mark.parametrize(
     ("newest", "is_dropped"),
     [
-        (RESTART.decision_id, False),
+        ("a", False),
         ("later", True),
         pytest.param("", False, id="migrated without its id"),
     ],
@@ -46,17 +44,15 @@ def test_an_order_is_dropped_once_its_job_trains_or_its_node_was_released(order,
 def test_a_restart_is_dropped_once_another_has_replaced_it(newest, is_dropped):
     restart = {"attempt": 1, "incident": "i1", "decided_t": 0.0, "decision_id": newest}
     state = council(version=5, conditions=job_in("waiting"), jobs={"llm": {"restart": restart}})
-    assert (outcome_if_outdated(RESTART, state) is not None) is is_dropped
+    assert state.wants(*RESTART) is not is_dropped
 
 
 @pytest.mark.parametrize(("attempt", "is_dropped"), [(1, False), (2, True)])
 def test_a_job_without_steps_is_back_only_in_a_later_attempt(attempt, is_dropped):
-    order = row("a", "job.restart.requested", job="llm", attempt=1)
     state = council(jobs={"llm": {"condition": {"state": "running", "attempt": attempt}}})
-    outcome = outcome_if_outdated(msgspec.structs.replace(order, action="restart"), state)
-    assert (outcome is not None) is is_dropped
+    assert state.wants(*RESTART) is not is_dropped
 
 
 @pytest.mark.parametrize("order", [RESTART, DRAIN])
 def test_nothing_is_dropped_under_a_leader_of_an_earlier_release(order):
-    assert outcome_if_outdated(order, council(version=3)) is None
+    assert council(version=3).wants(*order)

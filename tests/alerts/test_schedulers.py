@@ -16,7 +16,13 @@ from aiohttp.test_utils import TestServer
 from kube_fake import TOKEN, Kube
 
 from alerts.deliverer import ActionPause
-from alerts.schedulers.base import Scheduler, SchedulerError, SchedulerSender, still_needed
+from alerts.schedulers.base import (
+    Scheduler,
+    SchedulerError,
+    SchedulerSender,
+    still_needed,
+    take_steps,
+)
 from alerts.schedulers.drain_reason import read_fence, reason_text
 from alerts.schedulers.hosts import HostsScheduler
 from alerts.schedulers.kube_objects import map_name
@@ -1073,12 +1079,16 @@ async def test_what_a_person_does_between_two_steps_of_a_restart_stays(
 ):
     world = FakeSlurm(tmp_path)
     scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
-    with scheduler.restart_steps(RESTART) as step:
-        for _ in range(steps):
-            await step()
-        assert world.one.held
-        changed = world.one = replace(world.one, states=frozenset({state}), held=False)
-        assert ((await step()).status, world.one) == (status, changed)
+    seen = []
+
+    async def wait(seconds):
+        if len(seen) + 1 == steps:
+            assert world.one.held
+            world.one = replace(world.one, states=frozenset({state}), held=False)
+        seen.append(world.one)
+
+    done = await take_steps(scheduler.restart_steps(RESTART), wait)
+    assert (done.status, world.one) == (status, seen[steps - 1])
 
 
 async def test_the_next_step_waits_for_the_end_of_a_pause(monkeypatch):

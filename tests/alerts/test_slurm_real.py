@@ -20,12 +20,11 @@ from alerts.schedulers.base import Done, SchedulerError
 from alerts.schedulers.node_reports import ReportReader, read_slurm
 from alerts.schedulers.slurm import SlurmScheduler
 from alerts.schedulers.slurm_api import RestApi, make_api
-from alerts.schedulers.slurm_suspensions import suspension_signal
 from alerts.webhook_schema import Data
+from detectors.witness.intake.scheduler_stops import suspension_signal
 from drills.harness.slurm import SlurmCluster, slurm_major_version
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import Replace
-from outrider.protocol.wire import Order
 from testbed.deliveries import until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
@@ -603,10 +602,9 @@ async def test_a_suspended_job_is_reported_and_not_requeued(
 ) -> None:
     number = int(slurm.sbatch("-N1", "--requeue", f"--output={tmp_path}/log", "--wrap=sleep 300"))
     api = scheduler._api
-    question = Order(number=1, id="q", order="copy", job="j1", launch=str(number))
 
     async def answer() -> str | None:
-        signal = suspension_signal(question, await api.job(number), "slurm", 0.0, time.time())
+        signal = suspension_signal("j1", await scheduler.job("j1", str(number)), 0.0, time.time())
         return signal and signal.value
 
     try:

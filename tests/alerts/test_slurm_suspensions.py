@@ -1,16 +1,20 @@
 """A job that Slurm has suspended is neither a hang nor restarted."""
 
+import asyncio
 import time
 from datetime import datetime
 
+import msgspec
 import pytest
 
+from alerts.schedulers import watch
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.slurm import SlurmScheduler
 from alerts.schedulers.slurm_api import SlurmJob, parse_job, parse_lines
-from alerts.schedulers.slurm_suspensions import SuspensionReporter, suspension_signal
 from alerts.webhook_schema import Data
 from detectors.ledger.protocol import SCHEDULERS
+from detectors.ledger.views import CouncilView
+from detectors.witness.intake.scheduler_stops import SchedulerStops, suspension_signal
 from detectors.witness.webhook_bodies import copy_orders
 from drills.harness.core_cluster import Cluster
 from outrider.config.policy import Policy
@@ -18,6 +22,7 @@ from outrider.config.targets import SlurmTarget
 from outrider.fleet import Job
 from outrider.incidents import CopyRequest
 
+TARGET = SlurmTarget(name="slurm", rank_map_dir="/")
 JOB = Job(job="j1", launch="17", slots=(("n1", 0),))
 
 
@@ -39,15 +44,19 @@ class ReadOnlySlurm:
             raise SchedulerError("invalid job id", "no_such_job", again=False)
         return self._job
 
+    async def running(self) -> set[int]:
+        return {17, 18}
+
 
 def run_beside_slurm(cluster: Cluster, job: SlurmJob, seconds: int) -> None:
     """Answer the witnesses' questions a second later. Slurm's clock is that of the cluster."""
+    scheduled = asyncio.run(SlurmScheduler(TARGET, ReadOnlySlurm(job)).job("j1", "17"))
     for _ in range(seconds):
         asked = len(cluster.copies())
         cluster.run(1.0)
         for request in cluster.copies()[asked:]:
             for order in copy_orders(request, JOB):
-                signal = suspension_signal(order.order, job, "slurm", cluster.now, cluster.now)
+                signal = suspension_signal("j1", scheduled, cluster.now, cluster.now)
                 if order.to == SCHEDULERS and signal is not None:
                     cluster.deliver(signal)
 
@@ -108,26 +117,28 @@ def test_a_job_that_was_suspended_with_its_witnesses_does_not_hang() -> None:
     assert "job.hang" not in cluster.confirmed()
 
 
-async def test_slurm_is_asked_once_for_each_question(leader) -> None:
+async def test_a_witness_gets_one_answer_for_each_question(leader, monkeypatch) -> None:
     ledger = leader.ledger
-    api = ReadOnlySlurm(slurm_job("SUSPENDED"))
-    sent = []
-
-    async def report(signals) -> bool:
-        sent.extend(signals)
-        return True
-
+    api = ReadOnlySlurm(slurm_job("SUSPENDED", 5.0, 4))
+    jobs = {key: {"condition": {"state": "training"}} for key in ("j1@17", "j1@18")}
+    council = msgspec.convert({"jobs": jobs}, CouncilView)
+    monkeypatch.setattr(watch, "read_leader_state", lambda _: council)
+    monkeypatch.setattr(watch, "POLL_SECONDS", float("inf"))
     for number, (launch, stalled) in enumerate([("17", True), ("18", True), ("17", False)]):
         request = CopyRequest(
             decision_id=f"c{number}", job=f"j1@{launch}", reason="", stalled=stalled
         )
         await ledger.put_orders(copy_orders(request, Job(job="j1", launch=launch, slots=JOB.slots)))
-    reporter = SuspensionReporter(SlurmTarget(name="slurm", rank_map_dir="/"), ledger, report, api)
-    await reporter.once()
-    await reporter.once()
+    reader = watch.SchedulerWatch(ledger, SlurmScheduler(TARGET, api), 0.0)
+    stops = SchedulerStops()
+    sent = []
+    for _ in range(2):
+        if await reader.is_due():
+            await reader.once()
+        sent += stops.signals(await ledger.controls(), 9.0, 9.0)
     assert api.asked == [17, 18]
     assert [(signal.job, signal.value, signal.data) for signal in sent] == [
-        ("j1", "suspended", {"launch": "17", "ran_s": 0})
+        ("j1", "suspended", {"launch": "17", "ran_s": 4, "observed_s": 9.0})
     ]
 
 

@@ -1,6 +1,6 @@
 """A stop that a scheduler reports for a whole job is not a fault.
 
-Kueue reports preemptions this way, see `alerts.schedulers.kueue_watch`.
+Deliverers up to 0.4 report Kueue's pre-emptions this way.
 """
 
 import pytest

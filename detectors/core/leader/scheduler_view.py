@@ -56,6 +56,10 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
         reported_t: when a webhook receiver reported this, on the ledger's clock. It is about
             whichever attempt ran then. None: the scheduler was asked.
         start: how often the scheduler has started it; 0: it replaces launchers without counting.
+        is_evicted: a person or a queue has had its processes ended, and it may be started again.
+        switched_wall: when it was last suspended or resumed, seconds since 1970; 0: never.
+        ran_seconds: how long it had run until then; None: unknown.
+        question: number of the witnesses' request that this answers; 0: they have made none.
     """
 
     state: SchedulerState
@@ -68,6 +72,15 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
     is_pinned: bool = False
     reported_t: float | None = None
     start: int = 0
+    is_evicted: bool = False
+    switched_wall: float = 0.0
+    ran_seconds: float | None = None
+    question: int = 0
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether its scheduler keeps it from working. Ranks that save at their end do not hang."""
+        return self.state in ("suspended", "ending") or self.is_evicted
 
     @property
     def has_ended(self) -> bool:

@@ -361,9 +361,8 @@ class _ModelApi(KubeApi):
     ) -> AsyncIterator[tuple[str, JsonObject]]:
         """End soon, as a server may: the client lists again."""
         await asyncio.sleep(0.5)
-        if "labelSelector" not in query:
-            raise Expired  # the model keeps no events
-        yield "BOOKMARK", {}
+        yield "BOOKMARK", {"metadata": {"resourceVersion": version}}
+        raise Expired  # the model keeps no events
 
     async def _request(
         self,

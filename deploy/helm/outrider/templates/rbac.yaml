@@ -136,7 +136,7 @@ rules:
     verbs: ["create"]
   - apiGroups: ["kueue.x-k8s.io"]
     resources: ["workloads"]
-    verbs: ["get", "list", "watch", "patch"]
+    verbs: ["get", "list", "patch"]
   - apiGroups: [""]
     resources: ["configmaps"]
     verbs: ["create", "patch"]
