@@ -227,6 +227,7 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
         explained_by: the rule of causality by which it was merged into its cause.
         explains: fault class that was merged into it -> by which rule.
         left_to_owner: it is the error of a program that has not asked to be restarted.
+        leaves_suspect: no restart cures this error, but it may be that of a node.
         has_faulty_part: a fault that was merged into it needs a new part, so that is its repair.
     """
 
@@ -242,6 +243,7 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
     explained_by: str | None = None
     explains: dict[str, str] | None = None
     left_to_owner: bool | None = None
+    leaves_suspect: bool | None = None
     has_faulty_part: bool | None = None
 
 

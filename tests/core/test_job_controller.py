@@ -20,7 +20,7 @@ from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.views import CouncilView
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import FaultRule, Policy, ScopeRule
-from outrider.incidents import Lifecycle, OperatorEvent, OutageChange, Vote
+from outrider.incidents import Lifecycle, OperatorEvent, OutageChange, State, Vote
 from outrider.launcher.agent_link import exit_line
 from outrider.signals import Signal
 
@@ -417,6 +417,7 @@ def test_a_requeue_that_ends_a_later_attempt_of_the_launchers_is_paged_too():
     cluster = running()
     lose_gpu(cluster)
     start_on(cluster, "n1", "n5", "n3", "n4", steps=False)
+    describe(cluster, launcher=True)
     for rank in range(4):
         cluster.kill(rank, -15)
     cluster.run(3)
@@ -752,7 +753,7 @@ def test_a_job_whose_fault_only_pages_is_shown_with_that_fault():
     cluster = running(faults={"job.rank_exit": FaultRule(response="page")})
     cluster.kill(1)
     cluster.run(3)
-    assert condition(cluster).reason_code == "not_ordered"
+    assert condition(cluster).reason_code == "policy"
     assert "job.rank_exit" in condition(cluster).why
 
 
@@ -1002,7 +1003,7 @@ def test_the_end_of_every_outage_is_reported_when_a_job_gets_the_gpus_of_several
 
 
 @pytest.mark.parametrize(
-    ("end", "word"), [("displaced", "j2"), ("given up", "no budget"), ("over", "over")]
+    ("end", "word"), [("displaced", "has ended"), ("given up", "no budget"), ("over", "over")]
 )
 def test_an_outage_without_a_cause_is_resolved_with_the_reason_and_time_of_its_end(end, word):
     cluster = running(faults={"job.rank_exit": FaultRule(response="page")})
@@ -1027,7 +1028,7 @@ def test_an_outage_without_a_cause_is_resolved_with_the_reason_and_time_of_its_e
 def test_a_dead_job_for_which_no_restart_was_decided_keeps_its_nodes():
     cluster = running(faults={"job.rank_exit": FaultRule(response="page")})
     stop_all_ranks(cluster, 1)
-    assert condition(cluster).reason_code == "not_ordered" and not job_state(cluster).is_inactive
+    assert condition(cluster).reason_code == "policy" and not job_state(cluster).is_inactive
 
 
 def test_a_new_leader_forgets_a_job_that_is_over_before_its_first_turn():
@@ -1176,4 +1177,56 @@ def test_a_pause_that_is_over_is_not_given_as_the_reason_of_an_outage():
     assert condition(cluster).reason_code == "paused"
     cluster.command("resume")
     cluster.run(5)
-    assert condition(cluster).reason_code == "not_ordered"
+    assert condition(cluster).reason_code == "policy"
+
+
+@pytest.mark.parametrize("is_false_alarm", [False, True])
+def test_a_wanted_restart_outlasts_its_incident(is_false_alarm):
+    cluster = running()
+    cluster.command("pause")
+    lose_gpu(cluster)
+    (cause,) = cluster.council.open.values()
+    if is_false_alarm:
+        cluster.command("false_alarm", cause.id)
+    else:
+        cluster.council.store.close(cause, State.RESOLVED, "", cluster.now)
+    cluster.run(20)
+    assert restarts(cluster) == []
+    cluster.command("resume")
+    cluster.run(5)
+    assert len(restarts(cluster)) == (not is_false_alarm)
+
+
+@pytest.mark.parametrize("state", ["pending", "suspended"])
+@pytest.mark.parametrize("code", [1, -9])
+def test_the_exits_of_an_evicted_job_are_no_fault(state, code):
+    cluster = running()
+    stop_all_ranks(cluster, code)
+    job = ScheduledJob(state=state, attempt=1, is_evicted=True)
+    cluster.council.observe(SchedulerViews([SchedulerView(jobs={"j1": job})]), cluster.now)
+    cluster.run(90)
+    assert condition(cluster).state in ("queued", "suspended")
+    assert not (cluster.council.open or condition(cluster).needs_person)
+
+
+def test_a_job_that_its_scheduler_has_forgotten_is_shown_until_its_wait_is_over():
+    cluster = running(wait_seconds=60.0)
+    lose_gpu(cluster)
+    stop_all_ranks(cluster, 1)
+    cluster.result(restarts(cluster)[-1], "failed", reason_code="job_failed")
+    scheduler_says(cluster, "gone")
+    describe(cluster, "j2", slots=[["n1", 0]])
+    cluster.run(20)
+    assert condition(cluster).turn == "person"
+    cluster.run(60)
+    assert condition(cluster).state == "finished"
+
+
+def test_the_cold_retry_after_a_fast_start_is_not_counted():
+    cluster = running(job_restarts_max=1)
+    for _ in range(3):
+        cluster.kill(1)
+        cluster.run(2)
+        start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
+        describe(cluster, launcher=True, fast_start=True)
+    assert [action.attempt for action in restarts(cluster)] == [1, 2]

@@ -205,7 +205,7 @@ STATES = {
     "hung too long": (
         DOWN | stop("hang") | at(PHASE_END + TEARDOWN_SECONDS),
         "failed",
-        "not_ordered",
+        "policy",
         None,
     ),
     "cause unconfirmed": (
@@ -217,11 +217,11 @@ STATES = {
     "cause never confirmed": (
         {"is_down": True} | at(SINCE + CAUSE_SECONDS),
         "failed",
-        "not_ordered",
+        "policy",
         None,
     ),
     "nodes unknown": (DOWN | {"lacks_nodes_until": NOW + 1}, "recovering", "restarting", NOW + 1),
-    "nodes stay unknown": (DOWN | {"lacks_nodes_until": NOW}, "failed", "not_ordered", None),
+    "nodes stay unknown": (DOWN | {"lacks_nodes_until": NOW}, "failed", "policy", None),
     "stopped": (stop("stopped") | scheduler("running"), "finished", "stopped", None),
     "stopped with its launchers": (stop("stopped") | LAUNCHERS, "finished", "stopped", None),
     "stopped, launchers run": (

@@ -669,7 +669,7 @@ def test_a_lost_rack_pages_while_spares_are_missing_and_restarts_once_they_are_f
 )
 def test_missing_spares_change_no_response_but_the_restart_of_a_rack(fault, response, members):
     cause = incident(fault, members=members)
-    cause.response = response
+    cause.response = cause.asked = response
     Site(spares=()).act(cause)
     assert (cause.response, cause.details.short_of_spares) == (response, None)
 

@@ -216,8 +216,9 @@ def after_launchers_started_nothing():
 def test_the_scheduler_gets_the_plan_that_launchers_did_not_carry_out(scheduled, keeps_launchers):
     site = after_launchers_started_nothing()
     site.scheduler_reports(jobs={"j1": ScheduledJob(state=scheduled, attempt=2)})
+    site.council.jobs.publish(NOW)
     plan = site.plan(lost("n2"))
-    assert plan.gives_up_launchers and plan.replace == site.restart().moves
+    assert plan.replace == site.restart().moves
     assert (plan.placement.in_allocation, plan.placement.has_launchers) == (False, keeps_launchers)
 
 
@@ -231,10 +232,12 @@ def test_launchers_that_started_nothing_get_the_order_for_a_node_that_was_lost_m
     site = after_launchers_started_nothing()
     silent = site.council.store.open_suspected("node.lost", Subject(node="n3"), "restart", "", NOW)
     site.council.store.add_job(silent, "j1", 2)
+    site.council.jobs.publish(NOW)
     assert site.plan(lost("n2")).placement.in_allocation
     silent.state = State.CONFIRMED
-    assert not site.plan(lost("n2")).placement.in_allocation
     assert site.plan(lost("n2"), lost("n3")).placement.in_allocation
+    site.council.jobs.publish(NOW)
+    assert not site.plan(lost("n2")).placement.in_allocation
 
 
 @pytest.mark.parametrize(("attempt", "moves"), [(1, {"n2": None}), (2, {})])

@@ -11,7 +11,7 @@ import { clock, link, NodeLink, Prose, text, When } from "./ui.js";
 const FIRST_ITEMS = 3;
 const MORE_ITEMS = 50;
 /** Reasons for which an operator's restart brings a job back. */
-const RESTART_HELPS = ["limit", "brake", "crash_loop", "approval", "failed", "no_effect", "waiting", "not_ordered"];
+const RESTART_HELPS = ["limit", "brake", "crash_loop", "approval", "failed", "no_effect", "waiting", "policy"];
 
 const Button = (props) => (state.role === "operator" ? html`<${Decide} ...${props} />` : null);
 const Open = ({ page, name }) => html`<a class="button" href=${link(page, name)}>${t("Open")}</a>`;

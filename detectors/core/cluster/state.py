@@ -306,6 +306,8 @@ class JobState:
         self.batch_host = ""
         self.nodes_min = 0
         self.requests_nodes = False
+        #: The last attempt that has used standbys or received caches.
+        self.fast_attempt = -1
         #: The step of its newest snapshot; -1: none is known.
         self.committed_step = -1
         self.set_members(job)
@@ -766,6 +768,7 @@ class ClusterState:
             state.batch_host = payload.batch_host
             state.nodes_min = payload.nodes_min
             state.requests_nodes = payload.requests_nodes
+            state.fast_attempt = attempt if payload.fast_start else state.fast_attempt
         if payload.user is not None:
             state.user = payload.user
         state.owner = payload.owner or state.owner
@@ -840,6 +843,12 @@ class ClusterState:
             launcher=payload.launcher,
             spares=payload.spares,
         )
+
+    def is_crowded_out(self, state: JobState) -> bool:
+        """Return whether a later job has left too few GPUs for this one on one of its nodes."""
+        beside = {other.key: other for node in state.node_ranks for other in self.jobs_on(node)}
+        later = (other for other in beside.values() if other.began_t > state.began_t)
+        return any(self._has_gpus_of(other, state) for other in later)
 
     def _has_gpus_of(self, state: JobState, other: JobState) -> bool:
         """Return whether two jobs need more GPUs of a node than it has, so that one is over.

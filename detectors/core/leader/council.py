@@ -138,7 +138,7 @@ class Council:
 
     def advance(self, now: float) -> list[Decision]:
         """Do what is due at `now`, and run the controllers."""
-        decisions = self._arrivals.forget_unknown(now) + self._arrivals.give_up_displaced(now)
+        decisions = self._arrivals.forget_unknown(now)
         for ballot in self.lifecycle.due_ballots(now):
             decisions += self.lifecycle.count(ballot, now) + self._reconciler.settle(now)
         decisions += self.lifecycle.end_host_outages(now)

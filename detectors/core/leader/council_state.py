@@ -21,7 +21,7 @@ from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.signals import CheckOccasion
 
 #: `stored_state` reads the earlier versions.
-STATE_VERSION: Final = 6
+STATE_VERSION: Final = 7
 
 
 # --- orders ---
@@ -188,6 +188,8 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
     """The newest restart of a job that was ordered or refused.
 
     Attributes:
+        attempt: the one that it ends; `wanted`: it also ends all later ones below this number.
+        is_handed_over: the launchers have not used their turn for it, and the scheduler has it.
         decided_t, outcome_t: when it was decided, and when its `outcome` came.
         error: why it failed; `error_code`: the same as one word.
         causes: the incidents for which a restart of this attempt was ordered, now or before.
@@ -199,6 +201,8 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
     attempt: int
     incident: str
     decided_t: float
+    wanted: int = 0
+    is_handed_over: bool = False
     outcome_t: float = 0.0
     decision_id: str = ""
     refusal: ActionRefusal | None = None
@@ -224,6 +228,7 @@ class Outage(Struct, kw_only=True):
         uncovered_t: since when no confirmed incident carries it; None: one does.
         given_up: no one wants this attempt back; `quiet_until`: the same for a while.
         left_to_owner_t: since when the job is over through its own error.
+        wanted_by: the last incident that has asked for its restart. That outlasts the incident.
     """
 
     incarnation: str
@@ -235,6 +240,7 @@ class Outage(Struct, kw_only=True):
     given_up: bool = False
     quiet_until: float = 0.0
     left_to_owner_t: float | None = None
+    wanted_by: str = ""
 
 
 class JobRecord(Struct, kw_only=True, omit_defaults=True):
@@ -273,7 +279,9 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
 
     def restart_of(self, attempt: int) -> NewestRestart | None:
         """Return what was decided last on a restart of an attempt."""
-        return self.restart if self.restart and self.restart.attempt == attempt else None
+        restart = self.restart
+        ends_it = restart and restart.attempt <= attempt < max(restart.wanted, restart.attempt + 1)
+        return restart if ends_it else None
 
 
 class CouncilState(Struct, kw_only=True):

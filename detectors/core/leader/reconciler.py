@@ -89,6 +89,7 @@ class Reconciler:
         if incident.state not in CONFIRMED:
             return []
         follow_ups = self._jobs.note_incident(incident, now)
+        self._store.derive_response(incident)
         return [
             incident.change(now, "confirmed"),
             *self._reconcile(incident, now, is_announced=True),

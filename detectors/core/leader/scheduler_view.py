@@ -133,6 +133,12 @@ class SchedulerViews:
                 if is_found or key not in self._jobs:
                     self._jobs[key] = job
 
+    def is_awaited(self, state: JobState) -> bool:
+        """Return whether a scheduler has yet to say what has become of a job."""
+        job = self.job(state)
+        is_open = job is None or bool(job.problem) or job.state == "ending"
+        return self.has_scheduler and bool(state.launch) and is_open
+
     def job(self, state: JobState) -> ScheduledJob | None:
         """Return what its scheduler reports of a job's present attempt; None: nothing."""
         job = self._jobs.get(state.key)

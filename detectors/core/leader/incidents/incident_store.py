@@ -43,6 +43,8 @@ from outrider.signals import NO_SERIES, Subject
 PAST_MAX = 4_000
 #: A node may be released so long before its agent sends the first heartbeat.
 RELEASED_EARLY_SECONDS = 30.0
+#: Reason codes of the council's own findings and of commands, whose response no policy changes.
+_WITHOUT_VOTES = ("views", "command", "save")
 
 
 class IncidentStore:
@@ -214,7 +216,6 @@ class IncidentStore:
         incident.votes = tally.votes
         incident.explanation = vote.reason
         incident.reason_code = vote.reason_code
-        incident.response = vote.response
         incident.asked = vote.response
         incident.culprit = vote.culprit
         incident.repair = "replace_part" if incident.details.has_faulty_part else vote.repair
@@ -248,16 +249,27 @@ class IncidentStore:
             current = self.cluster.jobs[job].attempt
             incident.jobs.setdefault(job, current if attempt is None else attempt)
         incident.details.update(vote.details)
+        self.derive_response(incident)
+        if incident.id in self.open:
+            self._index.update(incident)
+
+    def derive_response(self, incident: Incident) -> None:
+        """Set the response from the votes, the site's policy and the incident's details."""
+        response = incident.asked
         rule = self.policy.faults.get(incident.fault)
         if (
             rule is not None
             and rule.response is not None
-            and RESPONSES.index(incident.response) > RESPONSES.index("watch")
-            and not (vote.reason_code == NO_SERIES and rule.response in ("drain", "restart"))
+            and incident.reason_code not in _WITHOUT_VOTES
+            and RESPONSES.index(response) > RESPONSES.index("watch")
+            and not (incident.reason_code == NO_SERIES and rule.response in ("drain", "restart"))
         ):
-            incident.response = rule.response
-        if incident.id in self.open:
-            self._index.update(incident)
+            response = rule.response
+        details = incident.details
+        lacks_spares = incident.fault == "domain.lost" and details.short_of_spares
+        if response == "restart" and (details.left_to_owner or lacks_spares):
+            response = "page"
+        incident.response = "restart" if details.leaves_suspect else response
 
     def _was_over_before(self, job: JobState, incident: Incident) -> bool:
         """Return whether a job had ended for good too long ago for a fault to be the reason."""

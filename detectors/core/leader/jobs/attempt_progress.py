@@ -58,10 +58,17 @@ class AttemptProgress:
         )
         return AttemptSteps(first.step, first.t, step, max(first.t, min(stopped, default=now)))
 
+    def gets_cold_retry(self, state: JobState) -> bool:
+        """Return whether a fast start has made no step, while the attempt before it has."""
+        first = self._known.job(state.key).failures.first_step
+        return first is not None and state.fast_attempt == state.attempt == first.attempt + 1
+
     def count_failure(self, state: JobState, now: float) -> None:
         """Count the failure of a job's present attempt, once however often it is reported."""
         unseen_seconds = 0.0 if state.reported else now - state.began_t
         count = self._known.job(state.key).failures
+        if self.gets_cold_retry(state):
+            count.attempt = state.attempt
         count.add_failure(
             state.attempt, self.steps(state, now), state.committed_step, unseen_seconds
         )

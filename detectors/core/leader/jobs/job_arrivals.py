@@ -10,8 +10,7 @@ from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.nodes.node_controller import NodeController
 from detectors.core.leader.scheduler_view import JobObject
 from outrider.incidents import Decision, State
-from outrider.job_keys import id_of, name_of
-from outrider.refusals import RefusalKind
+from outrider.job_keys import name_of
 from outrider.signals import JobPayload, PhasePayload, Signal, SnapshotPayload
 
 
@@ -25,8 +24,6 @@ class JobArrivals:
         self._jobs = jobs
         self._nodes = nodes
         self._forgotten: list[JobState] = []
-        #: Dead job -> the name of the one that has started on its GPUs since the last pass.
-        self._displaced: dict[str, str] = {}
         self._cluster.on_forget.append(self._forgotten.append)
         for state in self._cluster.jobs.values():
             record = self._known.job(state.key)
@@ -68,35 +65,7 @@ class JobArrivals:
                     f"; {state.name} has shrunk from {len(slots_before)} ranks to {state.size}"
                 )
         self._jobs.suspects.note_start(state, slots_before if before is state else (), now)
-        self._displaced |= dict.fromkeys(self._jobs.outages.displaced_by(state), state.name)
         return decisions + self._nodes.follow_start(state, now)
-
-    def give_up_displaced(self, now: float) -> list[Decision]:
-        """Give up the jobs that have lost their GPUs for good.
-
-        Not at once: a new leader reads the jobs before the schedulers' reports.
-        """
-        displaced, self._displaced = self._displaced, {}
-        return [
-            decision
-            for job, by in displaced.items()
-            if (state := self._cluster.jobs.get(job)) and self._jobs.outages.is_down(state)
-            if not self._may_be_requeued(state)
-            for decision in self._jobs.give_up(job, f"{by} has got its GPUs", now)
-        ]
-
-    def _may_be_requeued(self, state: JobState) -> bool:
-        """Return whether a job without nodes can still come back: its scheduler will tell."""
-        schedulers = self._nodes.table.schedulers
-        scheduled = schedulers.job(state)
-        restart = self._known.job(state.key).restart_of(state.attempt)
-        is_observed = restart and restart.refusal and restart.refusal.kind is RefusalKind.OBSERVE
-        is_known = (
-            scheduled is None
-            or bool(scheduled.problem)  # it has not answered yet
-            or scheduled.state not in ("gone", "unknown")
-        )
-        return schedulers.has_scheduler and bool(id_of(state.key)) and is_known and not is_observed
 
     def note_objects(self, objects: Mapping[str, JobObject]) -> None:
         """Keep where jobs are in their scheduler: only their pods show that, and those can end."""

@@ -20,7 +20,6 @@ from detectors.core.leader.incidents.causality import (
     is_program_error,
 )
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
-from detectors.core.leader.jobs.attempt_progress import AttemptProgress
 from detectors.core.leader.jobs.job_facts import FactFinder
 from detectors.core.leader.jobs.job_orders import JobOrders
 from detectors.core.leader.jobs.job_states import ControllerStep, JobFacts, derive, is_outage
@@ -50,7 +49,7 @@ from outrider.incidents import (
 from outrider.job_keys import name_of
 from outrider.node_conditions import Removal
 from outrider.order_failures import OrderFailure, fails_as
-from outrider.rank_environment import attempt_text
+from outrider.rank_environment import attempt_text, first_attempt_in, start_of_attempt
 from outrider.refusals import ActionRefusal, RefusalKind
 
 #: How long the alert of a failed program stays open, seconds. Alertmanager sends nothing of an
@@ -70,7 +69,7 @@ class JobController:
         self.outages = Outages(lifecycle, nodes)
         self.needs = RestartNeeds(lifecycle, gate, nodes, self.outages)
         self.successors = Successors(store, nodes, self.outages)
-        self.progress = AttemptProgress(store.known, lifecycle.quorum)
+        self.progress = self.needs.progress
         self.suspects = NodeSuspects(store, nodes, self.needs, self.progress)
         self._finder = FactFinder(store, gate, nodes, self.outages, self.needs, self.progress)
         self.orders = JobOrders(store, gate, nodes, self.needs, self._finder, self.progress)
@@ -88,6 +87,7 @@ class JobController:
         decisions: list[Decision] = []
         for state in self._in_trouble():
             self.progress.time_start(state, now)
+            decisions += self._follow_eviction(state, now)
             if state.key in self.outages.jobs or self.outages.agreed_stop(state, now):
                 decisions += self.outages.follow(
                     state, partial(is_outage, self._finder.facts(state, now)), now
@@ -102,7 +102,10 @@ class JobController:
             wanted = self.needs.wanted(incident, state, now)[0] if incident else None
             facts = self._finder.facts(state, now, incident, wanted)
             condition, step = derive(facts)
-            if self._has_told_owner(state, condition, facts):
+            self._end_launchers_turn(state)
+            if incident and (outage := self.outages.of(state)):
+                outage.wanted_by = incident.id
+            if self._has_told_owner(state, condition, facts) or self._is_over(state, facts):
                 decisions += self.give_up(state.key, f"{state.name} has ended", now)
             elif step is ControllerStep.GIVE_UP:
                 how = "has ended" if facts.has_ended_in_scheduler else "was cancelled"
@@ -110,6 +113,42 @@ class JobController:
             self._set_condition(state, condition, facts)
             decisions += self.outages.show(state, condition, now)
         return decisions
+
+    def _follow_eviction(self, state: JobState, now: float) -> list[Decision]:
+        """Close the exits of a job whose ranks its scheduler has ended on purpose."""
+        scheduled = self._nodes.schedulers.job(state)
+        if scheduled is None or not scheduled.is_evicted:
+            return []
+        exits = list(filter(is_exit, self.outages.causes_of_attempt(state)))
+        record = self._known.job(state.key)
+        if record.restart and {record.restart.incident, *record.restart.causes} <= {
+            found.id for found in exits
+        }:
+            record.restart = None
+        reason = "its scheduler has stopped the job"
+        return [
+            one for found in exits for one in self._store.close(found, State.RESOLVED, reason, now)
+        ]
+
+    def _end_launchers_turn(self, state: JobState) -> None:
+        """Give an unused turn to the scheduler. The order for a node's loss would be a new one."""
+        restart = self.needs.planner.newest_restart(state)
+        if restart is not None and restart.error_code == NO_START:
+            restart.is_handed_over = not any(
+                incident.state is State.SUSPECTED and FAULTS[incident.fault].loses_host
+                for incident in self._store.open_on_job(state.key)
+            )
+
+    def _is_over(self, state: JobState, facts: JobFacts) -> bool:
+        """Return whether a job without ranks cannot come back, and people have had their turn."""
+        if not facts.is_down or facts.stop is None or facts.stop.kind != "dead":
+            return False
+        if facts.scheduler_state:
+            return (
+                facts.scheduler_state == "gone" and facts.stop.seconds > self._policy.wait_seconds
+            )
+        is_unanswered = self._nodes.schedulers.is_awaited(state)
+        return not (facts.order or is_unanswered) and self._store.cluster.is_crowded_out(state)
 
     def _in_trouble(self) -> list[JobState]:
         """Return the jobs that do not simply train, but for those that were given up before."""
@@ -207,7 +246,6 @@ class JobController:
             state.is_inactive = self._known.job(state.key).is_inactive = False
         if is_program_error(incident) and not self._asks_for_restarts(state, incident):
             incident.details.left_to_owner = True
-            incident.response = "page" if incident.response == "restart" else incident.response
         else:
             decisions = self.suspects.note_failure(incident, state, now)
         if is_exit(incident):  # also if only the job's launchers restart it
@@ -255,16 +293,14 @@ class JobController:
         """
         if incident.fault != "domain.lost" or not incident.details.members:
             return
-        if incident.details.short_of_spares is not None:
-            incident.details.short_of_spares = None
-            incident.response = incident.asked
+        incident.details.short_of_spares = None
+        self._store.derive_response(incident)
         jobs = self.orders.affected_jobs(incident)
         if incident.response == "restart" and (
             missing := self.needs.missing_spares(incident, jobs, now)
         ):
             need, free = missing
             refusal = ActionRefusal(RefusalKind.LIMIT, f"{need} nodes to replace, {free} spares")
-            incident.response = "page"
             incident.details.short_of_spares = refusal.text
             incident.explanation += (
                 f"; {need} nodes would have to be replaced, and {free} spares are free"
@@ -378,8 +414,8 @@ class JobController:
             restart.error_code = code
             restart.outcome_t = now
             restart.lacks_nodes |= code in ("no_spare", "no_target")
-            if code == "pending":
-                self._follow_requeue(state, restart, incident, now)
+            if code == "pending" and state.job.launcher:  # nothing of this start is left
+                restart.wanted = first_attempt_in(start_of_attempt(restart.attempt) + 1)
             elif fails_as(code, OrderFailure.FREES_SPARES):
                 self._free_spares(state.key, restart.moves)
         if "job_over" in (result.detail.result, code):  # it was cancelled, or its time was over
@@ -400,21 +436,6 @@ class JobController:
             reason = "no node is free" if code == "no_spare" else "the order has failed"
             return store.close(incident, State.RESOLVED, reason, now)
         return []
-
-    def _follow_requeue(
-        self, state: JobState, restart: NewestRestart, incident: Incident, now: float
-    ) -> None:
-        """Assign a requeue to the attempt that the launchers started while it was under way.
-
-        The requeue has ended that attempt too. Otherwise this would look like a pre-emption.
-        """
-        stop = self.outages.agreed_stop(state, now)
-        if restart.attempt < state.attempt and stop is not None and stop.kind != "quiet":
-            restart.attempt = state.attempt
-            restart.moves = tuple(move for move in restart.moves if move.from_ in state.node_ranks)
-            if incident.state in OPEN:
-                self._store.add_job(incident, state.key, state.attempt)
-                incident.restarted[state.key] = state.attempt
 
 
 def _waits_for_request(state: JobState, restart: NewestRestart, incident: Incident) -> bool:

@@ -69,11 +69,8 @@ class JobOrders:
     def affected_jobs(self, incident: Incident) -> list[JobState]:
         """Return the jobs whose attempt an incident has hit, or that run on its faulty nodes."""
         cluster = self._store.cluster
-        keys = {
-            key
-            for key, attempt in incident.jobs.items()
-            if key in cluster.jobs and cluster.jobs[key].attempt <= attempt
-        }
+        listed = filter(None, map(cluster.jobs.get, incident.jobs))
+        keys = {state.key for state in listed if self._needs.has_hit(incident, state)}
         on_nodes = (state for node in still_faulty(incident) for state in cluster.jobs_on(node))
         keys.update(state.key for state in on_nodes if not self._needs.may_stay(incident, state))
         return [cluster.jobs[key] for key in sorted(keys)]
@@ -215,7 +212,7 @@ class JobOrders:
         restart = NewestRestart(attempt=state.attempt, incident=incident, decided_t=now)
         if (before := self._planner.newest_restart(state)) is not None:
             restart.causes = before.causes
-            restart.moves = before.moves
+            restart.moves = self._planner.ordered_moves(state)
             restart.lacks_nodes = before.lacks_nodes
         self._known.job(state.key).restart = restart
         return restart
@@ -228,7 +225,8 @@ class JobOrders:
             and is_repeat_due(self._finder.facts(state, action.t))
         )
         restart = self._next_decision(state, action.incident, action.t)
-        if not restart.causes:  # all orders for one attempt are one restart
+        # All orders for one attempt are one restart.
+        if not (restart.causes or self._progress.gets_cold_retry(state)):
             window_seconds = self._store.policy.job_window_seconds
             add_time(self._known.job(state.key).restart_times, action.t, window_seconds)
         restart.causes = tuple(dict.fromkeys((*restart.causes, action.incident)))

@@ -212,6 +212,8 @@ def is_outage(facts: JobFacts, stop: JobStop) -> bool:
             return False
         case "held" if facts.scheduled and facts.scheduled.is_by_scheduler:
             return True
+        case "pending" if facts.scheduled and facts.scheduled.is_evicted and facts.order is None:
+            return overdue
         case "suspended" | "held" if facts.order is None:
             return overdue
         case "ending" if facts.order is None and stop.kind in ("stopped", "quiet"):
@@ -611,10 +613,8 @@ def _is_down(facts: JobFacts) -> JobAssessment | None:
             until=facts.since + LAUNCHER_SECONDS,
             turn=Turn.LAUNCHERS,
         )
-    why = f"No restart is ordered for {facts.fault}" if facts.fault else ""
-    return JobAssessment(
-        Lifecycle.FAILED, "not_ordered", why or "No open incident asks for a restart", facts.advice
-    )
+    why = f"The policy has no restart for {facts.fault or 'a stop without an open cause'}"
+    return JobAssessment(Lifecycle.FAILED, RefusalKind.POLICY.value, why, facts.advice)
 
 
 def _was_stopped(facts: JobFacts) -> JobAssessment | None:

@@ -48,6 +48,8 @@ class NodeSuspects:
         window_seconds = self._store.policy.node_failure_seconds
         if node not in state.node_ranks or not window_seconds or not (is_slow or has_failed):
             return []
+        if self._progress.gets_cold_retry(state):
+            return []
         if len(state.node_ranks) == 1 and not state.job.spares:
             return []  # whatever the cause, its only node is the first to fail
         # An error that no restart cures may be one of a new node, such as a missing library.
@@ -84,7 +86,7 @@ class NodeSuspects:
                 " so the program is the likely cause"
             )
         elif is_incurable and is_alone and node in record.suspects(now):
-            incident.response = "restart"
+            incident.details.leaves_suspect = True
         elif is_slow and node in record.suspects(now):
             return self._leave_slow_node(state, incident.fault, now)
         return []

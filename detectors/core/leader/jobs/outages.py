@@ -20,7 +20,7 @@ from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, VIEW_LAG_SECONDS
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.action_limits import mode_of
-from outrider.catalogue.faults import with_symptom
+from outrider.catalogue.faults import FAULTS, with_symptom
 from outrider.incidents import (
     CONFIRMED,
     OUTAGE_FAULT,
@@ -128,25 +128,6 @@ class Outages:
         outage.quiet_until = now + DISMISSED_SECONDS
         return []
 
-    def displaced_by(self, state: JobState) -> list[str]:
-        """Return the dead jobs whose GPUs a job that starts has got: their allocation is over."""
-        dead = {
-            name
-            for name, outage in self.jobs.items()
-            if outage.kind == "dead" and not outage.given_up
-        } - {state.key}
-        if not dead:
-            return []
-        cluster = self._store.cluster
-        beside = {name for node in state.node_ranks for name in cluster.node_jobs.get(node, ())}
-        found = []
-        for other in (cluster.jobs[name] for name in sorted(dead & beside)):
-            restart = self._known.job(other.key).restart_of(other.attempt)
-            is_queued = restart is not None and restart.refusal is None
-            if not is_queued and not set(other.slots).isdisjoint(state.slots):
-                found.append(other.key)
-        return found
-
     # --- whether a job is down ---
 
     def follow(self, state: JobState, is_outage: StopTest, now: float) -> list[Decision]:
@@ -176,30 +157,18 @@ class Outages:
 
     def agreed_stop(self, state: JobState, now: float) -> JobStop | None:
         """Return why a job makes no progress, if most witnesses see a reason."""
-        return self._most_informative(self._stops(state, now)) or self._unseen_end(state, now)
+        return self._most_informative(self._stops(state, now))
 
     def _agreed_outage(
         self, state: JobState, is_outage: StopTest, now: float, since: float = float("-inf")
     ) -> JobStop | None:
         """Return how a job is down, if most witnesses agree in views that came after `since`."""
-        stops = self._stops(state, now, since)
-        stop = self._most_informative(list(filter(is_outage, stops)))
-        if not stops:
-            return self._unseen_end(state, now)
+        stop = self._most_informative(list(filter(is_outage, self._stops(state, now, since))))
         if stop is None or stop.kind != "quiet":
             return stop
         restart = self._known.job(state.key).restart_of(state.attempt)
         seconds = min(stop.seconds, now - restart.decided_t) if restart else stop.seconds
         return msgspec.structs.replace(stop, kind="hang", seconds=seconds)
-
-    def _unseen_end(self, state: JobState, now: float) -> JobStop | None:
-        """Return the stop of a job that has failed in its scheduler before any rank reported."""
-        job = self._nodes.schedulers.job(state)
-        if job is None or job.state != "failed" or state.reported or not state.job.launcher:
-            return None
-        return JobStop(
-            kind="dead", incarnation=state.incarnation, seconds=now - state.began_t, ranks_left=0
-        )
 
     def _most_informative(self, stops: list[JobStop]) -> JobStop | None:
         if len(stops) < self._quorum.needed:
@@ -207,8 +176,11 @@ class Outages:
         return max(stops, key=lambda stop: (stop.kind != "quiet", stop.seconds))
 
     def _stops(self, state: JobState, now: float, since: float = float("-inf")) -> list[JobStop]:
-        """Return what fresh views report of the job's present attempt, as of now."""
-        return [
+        """Return what fresh views report of the job's present attempt, as of now.
+
+        Where they have missed its ranks' exits, a failure in its scheduler counts for them.
+        """
+        stops = [
             msgspec.structs.replace(stop, seconds=stop.seconds + now - received.arrived)
             for witness, received in self._quorum.views.items()
             if (stop := received.view.stops.get(state.key)) is not None
@@ -217,6 +189,15 @@ class Outages:
             and self._quorum.is_up(witness, now)
             and (stop.kind != "failed" or self._needs_all_ranks(state))
         ]
+        job = self._nodes.schedulers.job(state)
+        is_silent = all(stop.kind == "quiet" for stop in stops) if stops else not state.reported
+        if job and job.state == "failed" and is_silent and self._known.job(state.key).is_attached:
+            seconds = min((stop.seconds for stop in stops), default=now - state.began_t)
+            dead = JobStop(
+                kind="dead", incarnation=state.incarnation, seconds=seconds, ranks_left=0
+            )
+            return [dead] * self._quorum.needed
+        return stops
 
     def _needs_all_ranks(self, state: JobState) -> bool:
         """Return whether one failed rank is an outage, although the others may be independent."""
@@ -271,8 +252,9 @@ class Outages:
             return []
         if own is None:
             reason = f"{state.name} is down: {_WORDS[stop.kind]}"
+            response = "restart" if self._keeps_restart(state, outage) else self._response()
             own = self._store.open_suspected(
-                OUTAGE_FAULT, Subject(job=state.key), "page", reason, now
+                OUTAGE_FAULT, Subject(job=state.key), response, reason, now
             )
             own.votes = {
                 witness: "faulty"
@@ -288,9 +270,18 @@ class Outages:
         if (cause := self._cause(state)) is not None:
             return decisions + self._hand_over(state.key, outage, cause, now)
         outage.uncovered_t = None
-        own.response = self._response()
         self._store.confirm(own, now)
         return decisions
+
+    def _keeps_restart(self, state: JobState, outage: Outage) -> bool:
+        """Return whether a job that has lost ranks still gets the restart of a closed incident."""
+        cause = self._store.incidents.get(outage.wanted_by)
+        if cause is None or outage.kind == "hang" or cause.details.false_alarm:
+            return False
+        modes = {mode_of(self._policy, fault, [state]) for fault in (cause.fault, OUTAGE_FAULT)}
+        is_declined = self._known.orders_of(cause.id).approval == "expired"
+        is_intact = FAULTS[cause.fault].training_state != "corrupted"
+        return modes in ({"act"}, {"advise"}) and is_intact and not is_declined
 
     def _hand_over(self, job: str, outage: Outage, cause: Incident, now: float) -> list[Decision]:
         """Let a confirmed incident carry an outage, in place of a suspected one."""

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from detectors.core.cluster.state import JobState
 from detectors.core.leader.incidents.causality import is_commanded, is_exit
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
+from detectors.core.leader.jobs.attempt_progress import AttemptProgress
 from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, WantedRestart
 from detectors.core.leader.jobs.outages import Outages
 from detectors.core.leader.jobs.restart_plans import RestartPlan, RestartPlanner
@@ -20,8 +21,7 @@ from outrider.refusals import ActionRefusal, RefusalKind, parse_refusal
 def calls_for_restart(incident: Incident) -> bool:
     """Return whether an incident's response is a restart. That of a rack needs a lost job."""
     has_effect = incident.fault != "domain.lost" or bool(nodes_to_remove(incident))
-    is_wanted = incident.response == "restart" and not incident.details.left_to_owner
-    return is_wanted and has_effect and incident.state in CONFIRMED
+    return incident.response == "restart" and has_effect and incident.state in CONFIRMED
 
 
 class RestartNeeds:
@@ -31,6 +31,7 @@ class RestartNeeds:
         self, lifecycle: IncidentLifecycle, gate: OrderGate, nodes: NodeTable, outages: Outages
     ) -> None:
         self.planner = RestartPlanner(lifecycle.store, nodes)
+        self.progress = AttemptProgress(lifecycle.store.known, lifecycle.quorum)
         self._store = lifecycle.store
         self._votes = lifecycle.vote_table
         self._policy = lifecycle.store.policy
@@ -51,13 +52,19 @@ class RestartNeeds:
             or self._may_have_left(state, incident, now)
         ):
             return False
-        if incident.jobs.get(state.key, -1) >= state.attempt:
+        if self.has_hit(incident, state):
             return True
         held = state.node_ranks.keys() & still_faulty(incident)
         if not held or state.job.attempt != state.attempt:  # or else its nodes are not known yet
             return False
         is_out = not self._quarantined.keys().isdisjoint(held)
         return is_out or self.refusal(self.request(incident, state), now) is None
+
+    def has_hit(self, incident: Incident, state: JobState) -> bool:
+        """Return whether an incident, or the restart for it, ends a job's present attempt."""
+        restart = self.planner.newest_restart(state)
+        attempt = restart.attempt if restart and incident.id in restart.causes else state.attempt
+        return incident.jobs.get(state.key, -1) >= attempt
 
     def may_stay(self, incident: Incident, state: JobState) -> bool:
         """Return whether a job runs on beside a broken GPU. A pause is no sign that it was hit."""
@@ -90,7 +97,7 @@ class RestartNeeds:
             nodes=[*incident.nodes, *sorted(spares)],
             takes_nodes=any(node not in self._quarantined for node in still_faulty(incident)),
             is_commanded=is_commanded(incident),
-            is_amended=restart is not None and bool(restart.causes),
+            is_amended=bool(restart and restart.causes) or self.progress.gets_cold_retry(state),
             objection=parse_refusal(short) if short else None,
         )
 
@@ -137,7 +144,7 @@ class RestartNeeds:
             refusal=self.refusal(request, now),
             is_new=self.is_new(incident, request, now),
             differs=set(plan.replace) != set(ordered)
-            or plan.gives_up_launchers
+            or bool(restart and restart.is_handed_over)
             or plan.shrinks != bool(restart and restart.shrinks),
             has_lost_spare=any(move.to in unfit for move in ordered),
             lacking=lacking,

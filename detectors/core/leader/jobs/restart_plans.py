@@ -13,7 +13,7 @@ from detectors.core.leader.incidents.causality import is_commanded, is_exit, is_
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.nodes.node_table import NodeTable
 from outrider.catalogue import FAULTS
-from outrider.incidents import NO_START, Incident, Replace, State, not_released, still_faulty
+from outrider.incidents import Incident, Replace, not_released, still_faulty
 from outrider.node_conditions import ServiceState
 from outrider.protocol.wire import Placement, RerunPlan
 from outrider.recovery.placement import place
@@ -29,7 +29,6 @@ class RestartPlan:
             again without a new one).
         rerun: the steps that it runs again, or skips.
         placement: None if the job has no launchers, and leaves only faulty nodes.
-        gives_up_launchers: they have not carried out the same plan, so the scheduler gets it.
         checked: its spares that the site tests while they wait, and so not at the restart.
     """
 
@@ -38,7 +37,6 @@ class RestartPlan:
     rerun: RerunPlan | None = None
     placement: Placement | None = None
     checked: tuple[str, ...] = ()
-    gives_up_launchers: bool = False
 
     @property
     def shrinks(self) -> bool:
@@ -62,7 +60,8 @@ class RestartPlanner:
 
     def ordered_moves(self, state: JobState) -> tuple[Replace, ...]:
         """Return the slots that the last order for a job's present attempt moves."""
-        return restart.moves if (restart := self.newest_restart(state)) else ()
+        moves = restart.moves if (restart := self.newest_restart(state)) else ()
+        return tuple(move for move in moves if move.from_ in state.node_ranks)
 
     def earlier_causes(self, state: JobState) -> list[Incident]:
         """Return the incidents for which a restart of a job's present attempt was ordered."""
@@ -172,12 +171,7 @@ class RestartPlanner:
             for node, spare in moves.items()
             for slot in state.node_ranks[node]
         )
-        has_asked_in_vain = restart is not None and restart.error_code == NO_START
-        gives_up = (
-            self._gives_up_launchers(state, replace)
-            if in_allocation
-            else has_asked_in_vain and not has_launchers
-        )
+        is_handed_over = restart is not None and restart.is_handed_over
         placement = None
         if state.job.launcher or suspects or not moves.keys() <= faulty | rerun_nodes:
             allocation = {*state.node_ranks, *state.job.spares}
@@ -193,9 +187,9 @@ class RestartPlanner:
                 avoided=tuple(sorted((unusable & allocation) - quarantined)),
                 suspects=tuple(sorted((suspects | unwanted) - quarantined)),
                 unwanted=tuple(sorted((unwanted | only_vacated) - quarantined)),
-                in_allocation=in_allocation and not gives_up,
+                in_allocation=in_allocation and not is_handed_over,
                 shrinks=shrinks,
-                has_launchers=has_launchers and (not gives_up or self._lacks_pods(state)),
+                has_launchers=has_launchers and (not is_handed_over or self._lacks_pods(state)),
                 can_stay=not in_allocation
                 and (may_shrink or (is_planned(incident) and can_go_on) or only_suspects),
                 failures=self.failure_count(state.key),
@@ -205,20 +199,7 @@ class RestartPlanner:
                 else 0,
             )
         checked = tuple(sorted(spare for spare in moves.values() if spare in self._nodes.checks))
-        return RestartPlan(replace, rule, rerun, placement, checked, gives_up)
-
-    def _gives_up_launchers(self, state: JobState, moves: tuple[Replace, ...]) -> bool:
-        """Return whether launchers have started nothing for these moves, and no fault explains it.
-
-        If a node has just fallen silent, the order for that may keep the allocation.
-        """
-        restart = self.newest_restart(state)
-        if restart is None or restart.error_code != NO_START or set(moves) != set(restart.moves):
-            return False
-        return not any(
-            incident.state is State.SUSPECTED and FAULTS[incident.fault].loses_host
-            for incident in self._store.open_on_job(state.key)
-        )
+        return RestartPlan(replace, rule, rerun, placement, checked)
 
     def _lacks_pods(self, state: JobState) -> bool:
         """Return whether its launchers cannot have started, because some do not run yet."""
@@ -250,8 +231,7 @@ class RestartPlanner:
         A node that waits in the job's own allocation comes first: its launchers restart the job
         there without the scheduler. With `own_only`, the site's spares are not used.
         """
-        moved = self.ordered_moves(state)
-        ordered = {move.from_: move.to for move in moved if move.from_ in state.node_ranks}
+        ordered = {move.from_: move.to for move in self.ordered_moves(state)}
         leaving = sorted((unusable | suspects) & state.node_ranks.keys())
         nodes = dict.fromkeys([*ordered, *leaving])
         own = self._nodes.best_first(name for name in state.job.spares if name not in unusable)

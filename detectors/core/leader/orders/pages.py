@@ -7,14 +7,15 @@ Of every other confirmed incident, operators get a notice
 from enum import Enum, auto
 from typing import Final
 
+from detectors.core.leader.incidents.causality import is_exit
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.orders.action_limits import ActionLimiter, mode_of
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
 from detectors.core.leader.scheduler_view import SchedulerViews
-from outrider.incidents import KILLED_CODES, OPEN, Incident, PageTarget, with_job_name
+from outrider.incidents import OPEN, Incident, PageTarget, with_job_name
 from outrider.refusals import OBSERVED
 
-#: How long operators are not notified of a SIGKILL while the job's scheduler is asked, seconds.
+#: How long operators are not notified of an exit while the job's scheduler is asked, seconds.
 ANSWER_SECONDS: Final = 15.0
 
 
@@ -29,23 +30,20 @@ class Mute(Enum):
     SILENCED = auto()
 
 
-def _may_be_cancellation(
+def _is_schedulers_turn(
     incident: Incident, store: IncidentStore, schedulers: SchedulerViews, now: float
 ) -> bool:
-    """Return whether a job's scheduler has yet to say if it has sent a rank's SIGKILL.
+    """Return whether an exit waits for the scheduler to say if it has ended the job itself.
 
-    It kills a job that has not ended in time after a cancellation or at its time limit. Only
-    launchers are sure to see the SIGTERM before that.
+    Launchers know that without asking.
     """
-    if incident.fault != "job.rank_exit" or incident.details.exit_code not in KILLED_CODES:
-        return False
-    state = store.cluster.jobs.get(incident.subject.job or "")
+    state = store.cluster.jobs.get(incident.subject.job or "") if is_exit(incident) else None
     if state is None or state.job.launcher or state.attempt != incident.jobs.get(state.key):
         return False
-    scheduled = schedulers.job(state)
-    is_open = scheduled is None or scheduled.state in ("ending", "cancelled")
-    is_asked = schedulers.has_scheduler and bool(state.launch)
-    return is_asked and is_open and now < incident.opened_t + ANSWER_SECONDS
+    job = schedulers.job(state)
+    has_ended_it = job is not None and (job.state == "cancelled" or job.is_evicted)
+    is_open = has_ended_it or schedulers.is_awaited(state)
+    return is_open and now < incident.opened_t + ANSWER_SECONDS
 
 
 def wanted_page(
@@ -55,7 +53,7 @@ def wanted_page(
     orders = store.known.recovery.requests.get(incident.id)
     if orders is None or not orders.is_page_due or incident.state not in OPEN:
         return []
-    if _may_be_cancellation(incident, store, schedulers, now):
+    if _is_schedulers_turn(incident, store, schedulers, now):
         return []
     target = PageTarget(fault=incident.fault, subject=with_job_name(incident.subject))
     return [WantedOrder(_request(incident, store), target, incident.explanation)]
@@ -77,7 +75,7 @@ def muted_by(
     if refusal is OBSERVED and not (is_page_due and limiter.guard.paused):
         return Mute.OBSERVED
     is_held = refusal is not None or is_page_due
-    return Mute.HELD if is_held or _may_be_cancellation(incident, store, schedulers, now) else None
+    return Mute.HELD if is_held or _is_schedulers_turn(incident, store, schedulers, now) else None
 
 
 def _request(incident: Incident, store: IncidentStore) -> OrderRequest:
