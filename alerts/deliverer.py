@@ -96,7 +96,7 @@ STANDBY_SECONDS: Final = 0.5
 REPLICA_LAG_SECONDS: Final = 1.0
 #: How long one reading of the leader's records serves, seconds. They are large after a mass fault.
 RECORDS_SECONDS: Final = 1.0
-#: An order for a scheduler is compared with those records if it is older than this, seconds.
+#: Those records may not show an order yet that is younger than this, seconds.
 LATE_SECONDS: Final = 10.0
 #: How long a pager counts as failing after its last attempt, seconds.
 PAGER_ERROR_SECONDS: Final = 3600.0
@@ -542,10 +542,10 @@ class Deliverer:
             return Attempt(outcome="retry", reason=reason, reason_code="internal")
 
     async def _drop_if_unwanted(self, route: Route, row: OutboxRow) -> Attempt | None:
-        """Return the outcome of an order that has waited, if the records no longer ask for it."""
+        """Return the outcome of an order that the records no longer ask for."""
         now = time.monotonic()
         is_late = now >= row.deadline - row.deadline_seconds + LATE_SECONDS
-        if not (is_late and isinstance(route.sender, SchedulerSender)):
+        if not ((is_late or row.type == RESTART) and isinstance(route.sender, SchedulerSender)):
             return None
         if now >= self._records[0] + RECORDS_SECONDS:
             self._records = (now, read_leader_state((await self.ledger.leader_state()).council))
@@ -554,7 +554,10 @@ class Deliverer:
         except UNREADABLE:
             return None  # the sender reports it
         about = job_key(order.job or "", order.launch) if row.type == RESTART else order.node or ""
-        if self._records[1].wants(row.action, about, order.attempt or 0, row.decision_id):
+        records = self._records[1]
+        if is_late and records.wants(row.action, about, order.attempt or 0, row.decision_id):
+            return None
+        if not (is_late or (order.attempt and records.runs_after(about, order.attempt))):
             return None
         code = "old_attempt" if row.type == RESTART else "old_fence"
         reason = f"not carried out: {about} no longer needs this order"

@@ -553,6 +553,11 @@ class CouncilView(msgspec.Struct):
         record = self.jobs.get(job)
         return (record and record.condition) or self.conditions.get(job)
 
+    def runs_after(self, job: str, attempt: int) -> bool:
+        """Return whether a later attempt of a job runs, and needs nothing."""
+        found = self.condition_of(job)
+        return found is not None and found.attempt > attempt and not found.reason_code
+
     def wants(self, action: str, about: str, attempt: int, decision_id: str) -> bool:
         """Return whether the record of a node or a job still asks for an order."""
         if not self.has_job_controller or action not in ("quarantine", "drain", "restart"):

@@ -44,7 +44,7 @@ class ChaosCluster:
         self.lasting: Counter[tuple[Kind, str]] = Counter()
         self.failures: Counter[tuple[FailureKind, str]] = Counter()
         self.agents = EmulatedAgents(site, story.nodes, tasks, self._reaches)
-        self.machines = {name: Machine(name, self.agents) for name in story.nodes}
+        self.machines = {name: Machine(name, self.agents, story.gpus) for name in story.nodes}
         self.storage = StorageModel()
         self.scheduler: SchedulerModel = (
             KubernetesModel(self.machines, self.note, story.cluster)

@@ -13,6 +13,7 @@ from typing import Final
 
 from alerts.webhook_schema import Message, read_message
 from detectors.ledger.protocol import OutboxRow
+from detectors.ledger.views import CouncilView
 from drills.chaos.cluster import ChaosCluster
 from drills.chaos.models.machines import Flaw
 from drills.chaos.models.on_call import REACTION_SECONDS, DownJob, down_jobs
@@ -20,12 +21,15 @@ from drills.chaos.models.receiver import RESTART
 from drills.chaos.models.training import HEALTHY_UNTOUCHED, RankModel, TrainingModel
 from drills.chaos.story import FAULTS, Kind, Violation
 from outrider.config.alerts import AlertsConfig
+from outrider.incidents import Turn
+from outrider.job_keys import job_key
 from outrider.launcher.coordinator import ORDER_OF_NODES_SECONDS
 from outrider.rank_environment import first_attempt_in
 
 TRAINS_AGAIN: Final = "trains again"
 NEEDS_NO_PERSON: Final = "needs no person"
 IS_PAGED: Final = "a job that is down is paged"
+HAS_TURN: Final = "a job that is down is somebody's turn"
 NO_BAD_NODE: Final = "no start on a bad node"
 NEVER_OFFERED: Final = "a broken node is never offered"
 PAGES_ARE_TRUE: Final = "every page is true"
@@ -36,6 +40,8 @@ BOUND_SECONDS: Final = 420.0
 ALONE_SECONDS: Final = 100.0
 #: A job that a fault has stopped must be back or paged for within this time, seconds.
 PAGE_SECONDS: Final = 300.0
+#: Its record must name whose turn it is within this time: a hang is found and a start fails.
+TURN_SECONDS: Final = 120.0
 #: A job is well when it has trained for this long: longer than a rank lives on a crashing node.
 STEADY_SECONDS: Final = 30.0
 #: A run that is not well this long after its last event has a repair that no page asks for.
@@ -60,7 +66,7 @@ class _JobClocks:
         excused_t: steady, hindered, or hit by an event.
         attended_t: not left to its launchers alone.
         silent_t: in no need of a page, or paged for.
-        wanted_t: not cancelled.
+        wanted_t: not cancelled; `owned_t`: in no need of a move, or its record says whose that is.
         is_hit: a fault has stopped it since it was last steady.
         nodes: of its ranks when it last made a step.
     """
@@ -69,6 +75,7 @@ class _JobClocks:
     attended_t: float
     silent_t: float
     wanted_t: float
+    owned_t: float
     is_hit: bool = False
     is_paged: bool = False
     nodes: set[str] = field(default_factory=set)
@@ -86,7 +93,7 @@ class Judge:
         self._cluster = cluster
         self._found: list[Violation] = []
         now = time.monotonic()
-        self._jobs = {job.label: _JobClocks(now, now, now, now) for job in cluster.story.jobs}
+        self._jobs = {job.label: _JobClocks(now, now, now, now, now) for job in cluster.story.jobs}
         self._event_t = now
         self._has_had_fault = False
         #: When Outrider last had a failure or got its reports late, and when it was last kept from
@@ -194,6 +201,17 @@ class Judge:
             clocks.silent_t = now
         elif now - clocks.silent_t > PAGE_SECONDS:
             self._add(IS_PAGED, f"{job} is down for {PAGE_SECONDS:g} s, and no page says so")
+
+    def check_turns(self, records: CouncilView, now: float) -> None:
+        """Check that the record of each job that a fault has stopped says whose turn it is."""
+        cluster = self._cluster
+        for label, clocks in self._jobs.items():
+            key = job_key(cluster.trainings[label].spec.name, cluster.scheduler.launch_of(label))
+            condition = records.condition_of(key)
+            if not clocks.is_hit or (condition and condition.turn is not Turn.NOBODY):
+                clocks.owned_t = now
+            elif now > max(clocks.owned_t, self._blind_t, self._unreachable_t) + TURN_SECONDS:
+                self._add(HAS_TURN, f"{label} is down, and its record is {condition}")
 
     def _observe_nodes(self, now: float) -> None:
         cluster = self._cluster

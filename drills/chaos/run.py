@@ -1,6 +1,7 @@
 """Play one story and check its invariants, in virtual time or on real processes."""
 
 import asyncio
+import contextlib
 import shutil
 import time
 from collections.abc import Coroutine
@@ -13,10 +14,11 @@ from unittest import mock
 from alerts.schedulers import spare_check
 from alerts.webhook_schema import Message
 from detectors.ledger.protocol import LedgerError
+from detectors.ledger.views import read_leader_state
 from drills.chaos.cluster import ChaosCluster
 from drills.chaos.events import Events
 from drills.chaos.invariants import RECOVERED, LedgerContents, unfinished, unsafe
-from drills.chaos.judge import TRAINS_AGAIN, Judge
+from drills.chaos.judge import LAG_SECONDS, TRAINS_AGAIN, Judge
 from drills.chaos.models.machines import Flaw
 from drills.chaos.models.on_call import OnCall
 from drills.chaos.models.receiver import PAGE, Receiver
@@ -150,6 +152,8 @@ class ChaosRun:
             self._tasks.create_task(events.people.watch_first_start(job.label))
             if story.mode == "observe":
                 self._tasks.create_task(events.people.watch_own_job(job.label))
+        if story.scheduler != "webhook":
+            self._tasks.create_task(self._check_turns())
         if any(failure.kind is FailureKind.LEDGER_RESTORED for failure in story.failures):
             await self._site.back_up_ledger()
         await asyncio.gather(*map(events.play, story.events), *map(events.fail, story.failures))
@@ -162,6 +166,14 @@ class ChaosRun:
             contents = await LedgerContents.read(ledger)
         self._judge.check_orders(contents.rows)
         self._found += unsafe((), contents, float("-inf"))
+
+    async def _check_turns(self) -> None:
+        while True:
+            await asyncio.sleep(LAG_SECONDS)
+            with contextlib.suppress(LedgerError):
+                async with self._site.reading() as ledger:
+                    records = read_leader_state((await ledger.leader_state()).council)
+                self._judge.check_turns(records, time.monotonic())
 
     async def _check_own_recovery(self) -> None:
         """Check that Outrider finishes all its work, and then handles more."""

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Protocol
 
 from detectors.ledger.protocol import Ledger
-from drills.chaos.story import PlannedFailure, Story
+from drills.chaos.story import PlannedFailure, Story, gpu_uuid
 from drills.harness.settings import make_secrets, node_settings, watch_settings, webhook_settings
 from outrider.config.witness import Member
 from outrider.protocol.wire import Order
@@ -76,10 +76,15 @@ def write_config(
     path.write_text(
         f'[site]\nformat = 2\nname = "chaos"\nmode = "{story.mode}"\n{story.settings}'
         f"[fleet]\nspares = {[*story.spares]}\n"
-        + "".join(node_settings(node, gpus=1) for node in story.nodes)
+        + "".join(_node_settings(node, story.gpus) for node in story.nodes)
         + watch.replace("[witness]\n", ticks)
         + "[alerts]\npoll_seconds = 1.0\n"
         + ('[alerts.spare_check]\ncommand = ["check", "{node}"]\n' if story.checks_spares else "")
         + (webhook_settings(folder, "scheduler", url) if url else "")
     )
     return path
+
+
+def _node_settings(node: str, gpus: int) -> str:
+    uuids = [gpu_uuid(node, gpu) for gpu in range(gpus)]
+    return node_settings(node, gpus=gpus) + (f"uuids = {uuids}\n" if gpus > 1 else "")

@@ -143,6 +143,7 @@ class JobSpec:
         has_launchers: it runs under `outrider run`.
         requests_nodes: it has `--request-spare`.
         has_bug: its program fails before its first step.
+        gpu: the one that it uses of each node. Only GPU 0 breaks, and others compete only for that.
     """
 
     label: str
@@ -153,6 +154,7 @@ class JobSpec:
     has_bug: bool = False
     nodes: int = JOB_NODES
     user: str = "default"
+    gpu: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -202,6 +204,11 @@ class Story:
     survivors_exit: bool = True
     repair_seconds: float = 60.0
 
+    @property
+    def gpus(self) -> int:
+        """How many GPUs a node has."""
+        return 1 + max((job.gpu for job in self.jobs), default=0)
+
 
 @dataclass(frozen=True, slots=True)
 class Violation:
@@ -209,6 +216,11 @@ class Violation:
 
     invariant: str
     text: str
+
+
+def gpu_uuid(node: str, gpu: int) -> str:
+    """Return the UUID of a GPU."""
+    return f"GPU-{node}-{gpu}"
 
 
 def shrink(story: Story, still_fails: Callable[[Story], bool]) -> Story:

@@ -23,13 +23,8 @@ _SHARED_CLUSTER_EVENTS: Final = (
 _WEIGHTS: Final = {Kind.RANK_KILLED: 3.0, Kind.GPU_LOST: 4.0, Kind.POWER_LOST: 2.0}
 _NOT_DRAWN: Final = (*_SHARED_CLUSTER_EVENTS, Kind.LATE_XID, Kind.JITTER)
 #: Without steps no hang is seen, and after a crash without a cause the job is left to its owner.
-_NEED_THE_SDK: Final = (
-    Kind.JOB_HANGS,
-    Kind.SAVE,
-    Kind.RANK_KILLED,
-    Kind.NODE_CRASHES_RANKS,
-    Kind.SPARE_BREAKS,
-)
+_NEED_THE_SDK: Final = (Kind.JOB_HANGS, Kind.SAVE, Kind.RANK_KILLED)
+_CRASH_ANY_RANK: Final = (Kind.NODE_CRASHES_RANKS, Kind.SPARE_BREAKS)
 #: The limit of a cluster this small, which a sweep's restarts would use up if they counted.
 _SMALL_LIMIT: Final = "[policy]\ncluster_actions_per_hour = 12\n"
 
@@ -40,11 +35,29 @@ def make_week(seed: int) -> Story:
 
 
 def make_plain_week(seed: int) -> Story:
-    """Draw a week on Slurm whose jobs have neither the SDK nor launchers."""
+    """Draw a week in which most jobs have neither the SDK nor launchers, and share their nodes."""
     story = make_week(seed)
-    jobs = (replace(job, has_sdk=False, has_launchers=False) for job in story.jobs)
-    events = (event for event in story.events if event.kind not in _NEED_THE_SDK)
-    return replace(story, scheduler="slurm", jobs=tuple(jobs), events=tuple(events))
+    chance = random.Random(f"plain {seed}")  # noqa: S311
+    # In Kubernetes, a plain pod that exits for its GPU fails its Job for good.
+    is_slurm = story.scheduler == "slurm"
+    plain = {job.label for job in story.jobs if is_slurm and chance.random() < 0.7}
+    jobs = [
+        replace(job, has_sdk=False, has_launchers=False) if job.label in plain else job
+        for job in story.jobs
+    ]
+    small = [
+        JobSpec(label=name, name=name, has_sdk=False, nodes=1, user="other", gpu=1)
+        for name in ("eval", "tune", "probe")
+    ]
+    events = [
+        replace(event, job=chance.choice(small).label)
+        if event.kind in (Kind.CANCEL, Kind.SUSPEND, Kind.PREEMPT) and chance.random() < 0.3
+        else event
+        for event in story.events
+        if event.kind not in _CRASH_ANY_RANK
+        if event.kind not in _NEED_THE_SDK or event.job not in plain
+    ]
+    return replace(story, jobs=(*jobs, *small), events=tuple(events))
 
 
 def make_own_week(seed: int) -> Story:

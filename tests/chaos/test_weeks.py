@@ -361,5 +361,7 @@ def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
     assert set(shrink(story, lambda shorter: needed <= set(shorter.events)).events) == needed
 
 
-def test_a_job_without_the_sdk_comes_back_after_a_fault_during_its_move(tmp_path):
-    assert play_virtual(make_plain_week(900017), tmp_path).violations == []
+@pytest.mark.slow(quick=["900019"])
+@pytest.mark.parametrize("seed", [900004, 900017, 900019, 900033])
+def test_jobs_without_the_sdk_come_back_and_their_neighbours_are_left_alone(tmp_path, seed):
+    assert play_virtual(make_plain_week(seed), tmp_path).violations == []

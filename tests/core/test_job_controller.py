@@ -1229,4 +1229,4 @@ def test_the_cold_retry_after_a_fast_start_is_not_counted():
         cluster.run(2)
         start_on(cluster, "n1", "n2", "n3", "n4", steps=False)
         describe(cluster, launcher=True, fast_start=True)
-    assert [action.attempt for action in restarts(cluster)] == [1, 2]
+    assert [action.target.attempt for action in restarts(cluster)] == [1, 2]

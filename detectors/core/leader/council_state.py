@@ -228,7 +228,6 @@ class Outage(Struct, kw_only=True):
         uncovered_t: since when no confirmed incident carries it; None: one does.
         given_up: no one wants this attempt back; `quiet_until`: the same for a while.
         left_to_owner_t: since when the job is over through its own error.
-        wanted_by: the last incident that has asked for its restart. That outlasts the incident.
     """
 
     incarnation: str
@@ -240,7 +239,6 @@ class Outage(Struct, kw_only=True):
     given_up: bool = False
     quiet_until: float = 0.0
     left_to_owner_t: float | None = None
-    wanted_by: str = ""
 
 
 class JobRecord(Struct, kw_only=True, omit_defaults=True):
@@ -251,6 +249,8 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
         described, epoch: the attempt of its last description, and its epoch; -1: unknown.
         attempt, began_t: its newest attempt, and when that was first heard of.
         is_starting, is_inactive: of that attempt, at the controller's last look.
+        stopped_by: the incident that has cost that attempt ranks, and has asked for its restart.
+            The restart stays wanted when the incident is closed.
         is_attached: it has used the SDK or `outrider run`.
         namespace, jobset: where it is in Kubernetes, as its ranks report it.
         object: the owner of its pods; None: no deliverer has found that yet.
@@ -266,6 +266,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
     began_t: float = 0.0
     is_starting: bool = False
     is_inactive: bool = False
+    stopped_by: str = ""
     is_attached: bool = False
     namespace: str = ""
     jobset: str = ""

@@ -188,6 +188,7 @@ class KubernetesModel:
         is_judged = not is_deleted or name in self._deleted_by_hand
         if process is not None and is_judged and pod["status"]["phase"] == "Running":
             code = 255 if process.code is None else process.code
+            code = 128 - code if code < 0 else code
             pod["status"]["phase"] = "Failed" if code else "Succeeded"
             job = _job_of(pod)
             self._backoff_t[job] = now + BACKOFF_SECONDS
@@ -201,7 +202,7 @@ class KubernetesModel:
         return node is None or self._machines[node].has_power
 
     def _schedule(self, pod: JsonObject, now: float) -> None:
-        if not (idle := self._idle()):
+        if not (idle := self._idle(self._gpu_of(_job_of(pod)))):
             reason = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
             pod["status"]["conditions"] = [reason]
             return
@@ -270,8 +271,12 @@ class KubernetesModel:
         running = (name for name, machine in self._machines.items() if machine.has_power)
         return list(filter(self.is_in_service, running))
 
-    def _idle(self) -> list[str]:
-        busy = self._occupied | {pod["spec"].get("nodeName") for pod in self._live_pods()}
+    def _gpu_of(self, job: str) -> int:
+        return self._submissions[job].spec.gpu
+
+    def _idle(self, gpu: int = 0) -> list[str]:
+        users = (pod for pod in self._live_pods() if self._gpu_of(_job_of(pod)) == gpu)
+        busy = {pod["spec"].get("nodeName") for pod in users}.union(() if gpu else self._occupied)
         return [name for name in self._in_service() if name not in busy]
 
     # --- people ---
@@ -343,7 +348,8 @@ class KubernetesModel:
 
     def nodes_for(self, job: str) -> list[str]:
         own = {pod["spec"].get("nodeName") for pod in self._live_pods(job)}
-        return [name for name in self._in_service() if name in own or name in self._idle()]
+        own.update(self._idle(self._gpu_of(job)))
+        return [name for name in self._in_service() if name in own]
 
 
 class _ModelApi(KubeApi):

@@ -93,7 +93,8 @@ class Machine:
         rank_failures: how many ranks have died on it without being asked to.
     """
 
-    def __init__(self, name: str, agents: EmulatedAgents) -> None:
+    def __init__(self, name: str, agents: EmulatedAgents, gpus: int = 1) -> None:
+        self.gpus = gpus
         self.name = name
         self.flaw: Flaw | None = None
         self.was_flawed = False

@@ -161,16 +161,21 @@ class SlurmModel:
                         job.submission.on_host_lost()
                     self._requeue(job)
 
-    def _idle(self) -> list[str]:
-        busy = {name for job in self._jobs.values() for name in job.tasks}
+    def _idle(self, gpu: int = 0) -> list[str]:
+        users = (job for job in self._jobs.values() if job.submission.spec.gpu == gpu)
+        busy = {name for job in users for name in job.tasks}
         return [
             name
             for name, node in self._nodes.items()
-            if not (node.is_drained or node.is_down or node.is_occupied or name in busy)
+            if not (
+                node.is_drained or node.is_down or (node.is_occupied and not gpu) or name in busy
+            )
             and self._machines[name].has_power
         ]
 
     def _idle_for(self, job: _Job) -> list[str]:
+        if gpu := job.submission.spec.gpu:
+            return self._idle(gpu)
         reservation = self._spec.reservation
         first = next(iter(self._jobs.values()))
         label = job.submission.spare_of or job.submission.spec.label
@@ -353,7 +358,8 @@ class SlurmModel:
     def _show_node(self, name: str) -> SlurmNode:
         node = self._nodes[name]
         is_busy = node.is_occupied or any(name in job.tasks for job in self._jobs.values())
-        states = {"DOWN" if node.is_down else "ALLOCATED" if is_busy else "IDLE"}
+        use = "IDLE" if not is_busy else "MIXED" if name in self._idle() else "ALLOCATED"
+        states = {"DOWN" if node.is_down else use}
         states |= {"DRAIN"} if node.is_drained else set()
         states |= set() if self._machines[name].has_power else {"NOT_RESPONDING"}
         states |= {"RESERVED"} if name in self._spec.reservation else set()

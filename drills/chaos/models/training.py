@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from drills.chaos.models.machines import Flaw, Machine, ProcessModel, TaskEnvironment
-from drills.chaos.story import USER_IDS, JobSpec, Violation
+from drills.chaos.story import USER_IDS, JobSpec, Violation, gpu_uuid
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
 
@@ -155,7 +155,9 @@ class TrainingModel:
         ranks = attempt.ranks.values()
         has_reason = attempt.may_be_ended or attempt.is_hung or len(ranks) < self.spec.nodes
         attempt.may_be_ended = True
-        if has_reason or any(rank.machine.was_flawed for rank in ranks):
+        if has_reason or any(
+            rank.is_lost if self.spec.gpu else rank.machine.was_flawed for rank in ranks
+        ):
             return
         if self.allowed_ends:
             self.allowed_ends -= 1
@@ -302,7 +304,7 @@ class RankModel(ProcessModel):
             self.report("snapshot", step, state="committed", cause="emergency", fence=fence)
         if self.code is not None:
             return
-        flaw = self.machine.flaw
+        flaw = None if self._training.spec.gpu else self.machine.flaw
         if self._exit_code is not None:  # it writes from a copy, without its GPU
             if self._write is None:
                 self.exit(self._exit_code)
@@ -360,6 +362,10 @@ class RankModel(ProcessModel):
         self.machine.report(
             Signal(t=0.0, kind="job", job=job, value=attempt, source=source, data=data)
         )
+        if self.machine.gpus > 1:
+            uuids = [[self.index, gpu_uuid(self.node, self._training.spec.gpu)]]
+            data = {"attempt": attempt, "launch": self.key.launch, "uuids": uuids}
+            self.machine.report(Signal(t=0.0, kind="rank_gpus", job=job, source=source, data=data))
 
     def hang(self) -> None:
         """Block its process group for good."""

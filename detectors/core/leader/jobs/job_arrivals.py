@@ -105,6 +105,7 @@ class JobArrivals:
             record.attempt = state.attempt
             record.began_t = state.began_t
             record.is_inactive = False
+            record.stopped_by = ""
         elif state.attempt == record.attempt:
             state.began_t = record.began_t
             state.is_inactive = record.is_inactive

@@ -103,8 +103,11 @@ class JobController:
             facts = self._finder.facts(state, now, incident, wanted)
             condition, step = derive(facts)
             self._end_launchers_turn(state)
-            if incident and (outage := self.outages.of(state)):
-                outage.wanted_by = incident.id
+            record = self._known.job(state.key)
+            if self.progress.is_moving(state):
+                record.stopped_by = ""
+            elif incident and facts.stop and not facts.is_stalled:
+                record.stopped_by = record.stopped_by or incident.id
             if self._has_told_owner(state, condition, facts) or self._is_over(state, facts):
                 decisions += self.give_up(state.key, f"{state.name} has ended", now)
             elif step is ControllerStep.GIVE_UP:
@@ -281,6 +284,7 @@ class JobController:
             policy.format < 2
             or not state.is_adopted
             or self._known.job(state.key).is_attached
+            or self.outages.keeps_restart(state)
             or state.name in policy.jobs
             or policy.selected_mode(state.name, state.user, state.owner) is not None
             or (rule is not None and rule.response == "restart")

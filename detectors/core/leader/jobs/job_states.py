@@ -185,6 +185,12 @@ class JobFacts:
         return self.was_hung if self.stop is None else self.stop.kind in ("hang", "quiet")
 
     @property
+    def may_be_down(self) -> bool:
+        """Whether nothing shows that it has survived a fault, nor that it has not."""
+        is_unseen = self.stop is None and not (self.has_steps or self.has_ended_in_scheduler)
+        return self.wanted is not None and is_unseen
+
+    @property
     def order(self) -> NewestRestart | None:
         """The last decision on its restart, unless that was a refusal."""
         return self.restart if self.restart is not None and self.restart.refusal is None else None
@@ -476,7 +482,9 @@ def is_repeat_due(facts: JobFacts) -> bool:
 
 def _restart_refused(facts: JobFacts) -> JobAssessment | None:
     restart = facts.restart
-    if restart is None or (refusal := restart.refusal) is None or not facts.is_down:
+    if restart is None or (refusal := restart.refusal) is None:
+        return None
+    if not (facts.is_down or facts.may_be_down):
         return None
     kind = refusal.kind
     if kind is RefusalKind.PAUSED and not (facts.holds or facts.wanted):
@@ -485,6 +493,9 @@ def _restart_refused(facts: JobFacts) -> JobAssessment | None:
     if facts.wanted and not facts.holds and kind in (RefusalKind.ADVISE, RefusalKind.MAINTENANCE):
         advice = restart_advice(facts.job, facts.node_approval or restart.incident, refusal)
     why = f"Its restart was refused ({refusal.text})"
+    if not facts.is_down:
+        why = f"A fault has hit it, and it reports no steps. {why}"
+        return JobAssessment(Lifecycle.RUNNING, kind.value, why, advice, turn=Turn.PERSON)
     if kind in _FINAL_REFUSALS:
         return JobAssessment(Lifecycle.FAILED, kind.value, why, advice)
     return JobAssessment(
@@ -534,9 +545,7 @@ def _no_node_is_free(facts: JobFacts) -> JobAssessment | None:
 
 def _order_has_failed(facts: JobFacts) -> JobAssessment | None:
     order = facts.order
-    # Without steps, nothing shows that it has survived its fault.
-    may_be_down = facts.wanted is not None and facts.stop is None and not facts.has_steps
-    if order is None or not (facts.is_down or may_be_down):
+    if order is None or not (facts.is_down or facts.may_be_down):
         return None
     advice = facts.advice
     if order.outcome in ("failed", "timed_out"):

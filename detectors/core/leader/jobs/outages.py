@@ -178,7 +178,7 @@ class Outages:
     def _stops(self, state: JobState, now: float, since: float = float("-inf")) -> list[JobStop]:
         """Return what fresh views report of the job's present attempt, as of now.
 
-        Where they have missed its ranks' exits, a failure in its scheduler counts for them.
+        Where they have missed its ranks' exits, its scheduler's word counts for them.
         """
         stops = [
             msgspec.structs.replace(stop, seconds=stop.seconds + now - received.arrived)
@@ -191,13 +191,17 @@ class Outages:
         ]
         job = self._nodes.schedulers.job(state)
         is_silent = all(stop.kind == "quiet" for stop in stops) if stops else not state.reported
-        if job and job.state == "failed" and is_silent and self._known.job(state.key).is_attached:
-            seconds = min((stop.seconds for stop in stops), default=now - state.began_t)
-            dead = JobStop(
-                kind="dead", incarnation=state.incarnation, seconds=seconds, ranks_left=0
-            )
-            return [dead] * self._quorum.needed
-        return stops
+        if job is None or not is_silent:
+            return stops
+        record = self._known.job(state.key)
+        restart = record.restart_of(state.attempt)
+        is_lost = restart is not None and job.state in ("pending", "held", "failed", "gone")
+        if not (is_lost or (job.state == "failed" and record.is_attached)):
+            return stops
+        known_seconds = now - (restart.decided_t if restart else state.began_t)
+        seconds = min((stop.seconds for stop in stops), default=known_seconds)
+        dead = JobStop(kind="dead", incarnation=state.incarnation, seconds=seconds, ranks_left=0)
+        return [dead] * self._quorum.needed
 
     def _needs_all_ranks(self, state: JobState) -> bool:
         """Return whether one failed rank is an outage, although the others may be independent."""
@@ -252,7 +256,7 @@ class Outages:
             return []
         if own is None:
             reason = f"{state.name} is down: {_WORDS[stop.kind]}"
-            response = "restart" if self._keeps_restart(state, outage) else self._response()
+            response = "restart" if self.keeps_restart(state) else self._response()
             own = self._store.open_suspected(
                 OUTAGE_FAULT, Subject(job=state.key), response, reason, now
             )
@@ -273,10 +277,10 @@ class Outages:
         self._store.confirm(own, now)
         return decisions
 
-    def _keeps_restart(self, state: JobState, outage: Outage) -> bool:
+    def keeps_restart(self, state: JobState) -> bool:
         """Return whether a job that has lost ranks still gets the restart of a closed incident."""
-        cause = self._store.incidents.get(outage.wanted_by)
-        if cause is None or outage.kind == "hang" or cause.details.false_alarm:
+        cause = self._store.incidents.get(self._known.job(state.key).stopped_by)
+        if cause is None or cause.details.false_alarm:
             return False
         modes = {mode_of(self._policy, fault, [state]) for fault in (cause.fault, OUTAGE_FAULT)}
         is_declined = self._known.orders_of(cause.id).approval == "expired"
