@@ -451,6 +451,7 @@ class _JobOutage(msgspec.Struct):
 class _JobRecord(msgspec.Struct):
     condition: JobCondition | None = None
     is_attached: bool = False
+    continues: str = ""
     namespace: str = ""
     jobset: str = ""
     object: JobObject | None = None
@@ -596,6 +597,15 @@ class CouncilView(msgspec.Struct):
                 outage if outage and outage.attempt == job.attempt else None,
             )
         return found
+
+    def predecessors(self) -> dict[str, str]:
+        """Return for each job the one that it continues, or "", as far as that is decided."""
+        return {
+            key: record.continues
+            for key, record in self.jobs.items()
+            if record.continues
+            or (record.condition and record.condition.state is Lifecycle.TRAINING)
+        }
 
     def finished_jobs(self) -> set[str]:
         """Return the jobs that have ended, or that no one wants back."""

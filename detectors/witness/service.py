@@ -522,11 +522,13 @@ class Witness:
     async def _read_controls(self) -> None:
         """Write which jobs are over; read jobs and maintenance windows from the ledger."""
         now = self.clock.monotonic()
-        if now >= self._down_jobs_due:
+        early_seconds = OUTAGE_REFRESH_SECONDS - 1.0 if self.history.undecided else 0.0
+        if now >= self._down_jobs_due - early_seconds:
             council = read_leader_state((await self.ledger.leader_state()).council)
             self._down_jobs = self.history.down_jobs = council.awaited(now)
             self.history.finished_jobs = council.finished_jobs()
             self.recent_state.pass_on_names(self.history.finished_jobs)
+            self.history.follow(council.predecessors())
             self._down_jobs_due = now + OUTAGE_REFRESH_SECONDS
             self.history.coverage.add(self.coverage.summary(council), self.clock.wall())
         for job in self.recent_state.pop_ended(self._down_jobs):

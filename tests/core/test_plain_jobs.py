@@ -169,15 +169,32 @@ def test_a_job_whose_other_ranks_wait_is_down_if_a_fault_has_killed_one(cluster,
     assert ("a@7" in cluster.council.state.outages) is has_fault
 
 
-def test_an_earlier_job_of_the_same_run_whose_exits_were_lost_is_no_neighbour(cluster):
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_an_earlier_job_of_a_run_is_a_neighbour_or_is_continued(cluster, has_ended):
     for launch in ("6", "7"):
         data = {"launch": launch, "attempt": 1}
         cluster.signal("job", job="a", value=1, data=data | {"slots": [["n1", 0]]})
         cluster.run(1)
         cluster.signal("step", job="a", rank=0, value=5, data=data)
-        cluster.run(1)
+        cluster.run(2)
+        if has_ended and launch == "6":
+            cluster.signal("process_exit", job="a", rank=0, value=-15, data=data)
+            cluster.run(3)
+    assert cluster.council.state.jobs["a@7"].continues == ("a@6" if has_ended else "")
     lose_gpu(cluster, 2)
-    assert "restart a@7" in orders(cluster)
+    assert [order for order in orders(cluster) if "restart" in order] == ["restart a@7"] * has_ended
+
+
+@pytest.mark.parametrize(("user", "continues"), [(1000, "a@6"), (1001, "")])
+def test_only_its_owners_next_job_continues_one_that_is_forgotten(cluster, user, continues):
+    slots = {"slots": [["n1", 0]]}
+    cluster.signal("job", job="a", value=1, data={"launch": "6", "user": 1000} | slots)
+    cluster.signal("step", job="a", rank=0, value=5, data={"launch": "6"})
+    cluster.run(2)
+    cluster.signal("job", job="a", value=1, data={"launch": "6", "over": True})
+    for launch in "78":
+        cluster.signal("job", job="a", value=1, data={"launch": launch, "user": user} | slots)
+    assert [job.continues for job in cluster.council.state.jobs.values()] == [continues, ""]
 
 
 def test_a_sibling_that_pauses_on_another_gpu_is_left_alone(cluster):

@@ -125,6 +125,7 @@ async def test_jobs_of_one_name_that_train_side_by_side_keep_their_accounts(site
         site.wait(10)
         for site.launch in "ab":
             site.tell("step", step, step_s=10.0)
+    site.history.follow({"j@a": "", "j@b": ""})
     assert site.goodputs() == {"a": 0.5, "b": 1.0}
     if event == "the witness restarts":
         await site.history.close()
@@ -146,7 +147,7 @@ async def test_jobs_of_one_name_that_train_side_by_side_keep_their_accounts(site
         ("bob", {"train": 140, "start": 20}, ["ann/j", "bob/j"]),
     ],
 )
-async def test_only_its_owners_next_job_continues_the_account_of_one_that_has_stopped(
+async def test_an_account_passes_on_as_the_records_say_also_after_the_first_steps(
     site, user, seconds, rows, is_end_missed
 ):
     site.train(0, 9)
@@ -160,6 +161,7 @@ async def test_only_its_owners_next_job_continues_the_account_of_one_that_has_st
     site.start(1, "b")
     site.wait(20)
     site.train(8, 11)
+    site.history.follow({"j@b": "j@a" if user == "ann" else ""})
     found = await site.seconds()
     assert {use: found[use] for use in found if use != "pause"} == seconds
     period = Period(site="s", nodes=2, since=0, until=site.clock.wall(), records=[])
@@ -232,6 +234,7 @@ async def test_a_new_run_under_an_old_name_repeats_nothing(site, code):
     assert site.goodput() == 1.0
     site.start(1, "b")
     site.train(0, 4)
+    site.history.follow({"j@b": "j@a"})
     assert (await site.seconds(), site.goodput()) == ({"train": 150}, 1.0)
 
 

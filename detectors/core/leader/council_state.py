@@ -251,6 +251,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
         is_starting, is_inactive: of that attempt, at the controller's last look.
         stopped_by: the incident that has cost that attempt ranks, and has asked for its restart.
             The restart stays wanted when the incident is closed.
+        continues: the job whose run, charts and account it has taken over; empty: none.
         is_attached: it has used the SDK or `outrider run`.
         namespace, jobset: where it is in Kubernetes, as its ranks report it.
         object: the owner of its pods; None: no deliverer has found that yet.
@@ -267,6 +268,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
     is_starting: bool = False
     is_inactive: bool = False
     stopped_by: str = ""
+    continues: str = ""
     is_attached: bool = False
     namespace: str = ""
     jobset: str = ""
@@ -298,6 +300,7 @@ class CouncilState(Struct, kw_only=True):
         nodes: the state of each node, unless it is simply in service.
         older_conditions: only in the stored form; see `stored_state`.
         start_seconds: run -> how long the slowest start of its jobs took.
+        stopped_runs: run -> its last job, which is over and which no other has continued yet.
         commands: kind, key and body of the operators' commands in force. The leader keeps them.
     """
 
@@ -318,6 +321,7 @@ class CouncilState(Struct, kw_only=True):
     older_conditions: dict[str, JobCondition] = field(name="conditions", default_factory=dict)
     outages: dict[str, Outage] = field(name="standstills", default_factory=dict)
     start_seconds: dict[str, float] = {}
+    stopped_runs: dict[str, str] = {}
     commands: list[tuple[str, str, Any]] = field(name="standing", default_factory=list)
 
     def job(self, key: str) -> JobRecord:

@@ -10,6 +10,9 @@ from detectors.core.cluster.state import ClusterState, JobState
 from outrider.incidents import Vote
 from outrider.signals import Subject
 
+#: A GPU's fault is reported within this time of the exits that it causes, seconds.
+ENDED_SECONDS = 60.0
+
 
 def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     """Return a vote that names the jobs which its fault must not end."""
@@ -18,7 +21,9 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     if vote.culprit != "gpu" or not is_named or gpu.node not in cluster.row:
         return vote
     listed = cluster.jobs_on(str(gpu.node))
-    jobs = [state for state in listed if not any(_follows(other, state) for other in listed)]
+    # One whose ranks have only just ended may be the one that was hit.
+    newest_t = max([vote.t - ENDED_SECONDS, *(state.began_t for state in listed)])
+    jobs = [state for state in listed if not (state.has_no_ranks and state.ended_t < newest_t)]
     uses = {state.key: _uses(state, gpu, cluster) for state in listed}
     unknown = [state for state in jobs if uses[state.key] is None and len(jobs) > 1]
     spared = unknown + [state for state in listed if uses[state.key] is False]
@@ -30,11 +35,6 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
         reason += f"; check whether {names} can still work: it is not known which GPUs they use"
     details = replace(vote.details, bystanders=sorted(state.key for state in spared))
     return replace(vote, reason=reason, details=details)
-
-
-def _follows(new: JobState, old: JobState) -> bool:
-    """Return whether a job has taken over the steps of its run. The old one's exits may be lost."""
-    return new.run == old.run and old.reported and old.progress_t < new.began_t <= new.progress_t
 
 
 def _uses(state: JobState, gpu: Subject, cluster: ClusterState) -> bool | None:

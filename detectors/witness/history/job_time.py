@@ -66,7 +66,7 @@ class JobNow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Account(msgspec.Struct, kw_only=True):
-    """The time of one run of a job. It passes to the owner's next job of that name.
+    """The time of one run of a job. It passes to the job that continues the run.
 
     Attributes:
         job: the name; `key`: of the job that has it now; `run`: the id of the first one.
@@ -199,28 +199,19 @@ class JobTime:
         if self.has_steps(job):
             return False
         name = name_of(job)
-        return any(other.job == name and other.step >= 0 for other in self.accounts.values())
+        return any(
+            other.job == name and other.step >= 0 and not other.is_finished
+            for other in self.accounts.values()
+        )
 
-    def pass_on(self, jobs: Mapping[str, JobNow]) -> None:
-        """Give the account of each run that has stopped to a job that has begun since."""
-        stopped = {
-            (account.job, account.owner): account
-            for key, account in self.accounts.items()
-            if account.step >= 0 and not account.is_finished
-            if key not in jobs or not (jobs[key].runs or jobs[key].finished)
-        }
-        for key, now in jobs.items():
-            if not now.runs or self.has_steps(key):
-                continue
-            own = self.accounts.get(key)
-            run = (name_of(key), now.owner if (name_of(key), now.owner) in stopped else "")
-            if run in stopped and (own is None or stopped[run].until <= own.began):
-                account = self.accounts[key] = self.accounts.pop(stopped.pop(run).key)
-                account.key = key
+    def hand_over(self, old: str, new: str) -> None:
+        """Give an open account to the job that continues its run, before that job's first step."""
+        if self.has_steps(old) and not (self.accounts[old].is_finished or self.has_steps(new)):
+            account = self.accounts[new] = self.accounts.pop(old)
+            account.key = new
 
     def advance(self, jobs: Mapping[str, JobNow], wall: float) -> None:
         """Note which jobs hold GPUs, and close the accounts of the others."""
-        self.pass_on(jobs)
         for job, now in jobs.items():
             if now.holds and (now.runs or job in self.accounts):
                 account = self._account(job, now, wall)

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -40,6 +40,7 @@ class HistoryRecorder:
     Attributes:
         down_jobs: the jobs that are down; their GPUs count as held.
         finished_jobs: those that are over, even if this witness has missed their end.
+        undecided: job -> its steps, until its record says whose account they belong to.
         error: why the last write failed; empty: it did not.
     """
 
@@ -50,6 +51,7 @@ class HistoryRecorder:
         self.coverage = CoverageLog()
         self.down_jobs: Container[str] = ()
         self.finished_jobs: Container[str] = ()
+        self.undecided: dict[str, list[tuple[JobNow, StepPoint]]] = {}
         self.error = ""
         self.files = HistoryFiles(folder) if folder else None
         self._log = NodeLog(frozenset(node.node for node in recent.fleet.nodes))
@@ -73,9 +75,21 @@ class HistoryRecorder:
         if signal.kind in node_log.KINDS:
             self._log.add(signal, self._clock.wall())
 
+    def follow(self, predecessors: Mapping[str, str]) -> None:
+        """Continue charts and accounts as the jobs' records say; see `CouncilView.predecessors`."""
+        for new, old in predecessors.items():
+            if old:
+                self.time.hand_over(old, new)
+                self._recent.continue_charts(old, new)
+        for job, steps in list(self.undecided.items()):
+            if job in predecessors or self._clock.wall() > steps[0][1].wall + CATCH_UP_SECONDS:
+                for now, point in self.undecided.pop(job):
+                    self.time.add_step(job, now, point.wall, point.step, point.step_s)
+
     def advance(self) -> None:
         """Bring the accounts up to now."""
         self._follow_clock()
+        self.follow({})
         self.time.advance(self._jobs_now(), self._clock.wall())
 
     def job_states(self) -> dict[str, JobStatus]:
@@ -167,10 +181,11 @@ class HistoryRecorder:
     def _on_step(self, history: JobHistory, point: StepPoint) -> None:
         if history.slots:
             self._follow_clock()
-            if self.time.may_continue_a_run(history.key):
-                self.time.pass_on(self._jobs_now())
             now = self._job_now(history)
-            self.time.add_step(history.key, now, point.wall, point.step, point.step_s)
+            if history.key in self.undecided or self.time.may_continue_a_run(history.key):
+                self.undecided.setdefault(history.key, []).append((now, point))
+            else:
+                self.time.add_step(history.key, now, point.wall, point.step, point.step_s)
 
     def _follow_clock(self) -> None:
         before, self._offset = self._offset, self._clock.wall() - self._clock.monotonic()

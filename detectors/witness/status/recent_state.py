@@ -119,6 +119,7 @@ class JobHistory:
         unheard_since: since when the ranks have been silent for too long; None: they are heard.
         forgotten: the witnesses no longer track it; it is only shown.
         reporter: the node that described it last, or else named it first.
+        continues: the job whose charts it has taken over; `began_wall`: when its own begin.
     """
 
     key: str
@@ -146,6 +147,8 @@ class JobHistory:
     unheard_since: float | None = None
     forgotten: bool = False
     reporter: str | None = None
+    continues: str = ""
+    began_wall: float = 0.0
 
     @property
     def ended(self) -> str | None:
@@ -221,8 +224,8 @@ class RecentState:
         #: Dropped for want of room: jobs for `pop_ended`, and when a running one was last.
         self._evicted: deque[str] = deque(maxlen=JOBS_MAX)
         self._running_evicted_t = -math.inf
-        #: The job that was dropped last, until its successor has taken over its charts.
-        self._dropped: JobHistory | None = None
+        #: The jobs that were dropped last: their successors take over their charts.
+        self._dropped: deque[JobHistory] = deque(maxlen=WATCHED_MAX)
         self._known = frozenset(node.node for node in fleet.nodes)
         #: Node -> its boot, and when it was first heard after another boot (monotonic seconds).
         self._boots: dict[str, tuple[Any, float]] = {}
@@ -359,7 +362,21 @@ class RecentState:
 
     def drop(self, key: str) -> None:
         """Stop showing a job that has made way for another."""
-        self._dropped = self.jobs.pop(key, None)
+        self._dropped.extend(filter(None, [self.jobs.pop(key, None)]))
+
+    def continue_charts(self, old: str, new: str) -> None:
+        """Put the steps and events of a job before those of the one that continues it, once."""
+        history = self.jobs.get(new)
+        if history is None or history.continues:
+            return
+        history.continues = old
+        dropped = (found for found in self._dropped if found.key == old)
+        if (before := self.jobs.get(old) or next(dropped, None)) is not None:
+            history.points[:0] = before.points
+            history.shed += before.shed + 1  # consoles then load all points again
+            start = self._add_job_event("attempt", None, "1")
+            start.wall = history.began_wall
+            history.events = deque([*before.events, start, *history.events], JOB_EVENTS_MAX)
 
     def job_states(self) -> dict[str, JobStatus]:
         """Return what the ranks of each listed job show, for `CouncilView.with_conditions`."""
@@ -490,7 +507,9 @@ class RecentState:
         if history is None:
             if len(self.jobs) >= max(JOBS_MAX, self._capacity):
                 self._evict()
-            history = self.jobs[key] = JobHistory(key, key, reporter=signal.node)
+            history = self.jobs[key] = JobHistory(
+                key, key, reporter=signal.node, began_wall=self._clock.wall()
+            )
         self.jobs.move_to_end(key)
         if not self._check_attempt(history, signal):
             return
@@ -503,7 +522,7 @@ class RecentState:
                 if owner := signal.data.get("owner"):
                     history.owner = read_view(JobOwner, owner)
                 if not history.slots:
-                    self._take_name(history)
+                    self._label(history)
                 self._set_slots(history, signal.data.get("slots"))
                 if signal.data.get("nodes_min"):
                     history.ranks_max = max(history.ranks_max, len(history.slots))
@@ -520,25 +539,19 @@ class RecentState:
             case _:
                 self._add_event(history, signal)
 
-    def _take_name(self, history: JobHistory) -> None:
-        """List a new job by its name if that is free, and continue the charts of its run."""
+    def _label(self, history: JobHistory) -> None:
+        """List a new job by its name, unless another job runs under that or another user has it."""
         name = name_of(history.key)
-        before, self._dropped = self._dropped, None
         holder = self.find(name)
         if holder is not None and holder.slots:
             has_stopped = bool(holder.exits) or holder.state != "running"
             if not (holder.forgotten or (has_stopped and holder.user == history.user)):
                 return
-            before = holder
             holder.job = holder.key
             if holder.forgotten:
-                del self.jobs[holder.key]
+                self.drop(holder.key)
         history.job = name
         self._named[name] = history
-        if before is not None and (name_of(before.key), before.user) == (name, history.user):
-            history.points[:0], history.shed = before.points, before.shed
-            history.events.extendleft(reversed(before.events))
-            history.events.append(self._add_job_event("attempt", None, str(history.attempt)))
 
     def _note_ranks(self, history: JobHistory, signal: Signal, ranks: Iterable[int]) -> None:
         """Note what a signal shows about whether its ranks run."""

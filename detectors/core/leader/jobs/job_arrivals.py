@@ -38,6 +38,7 @@ class JobArrivals:
         decisions: list[Decision] = []
         while self._forgotten:
             gone = self._forgotten.pop()
+            self._jobs.successors.note_end(gone)
             decisions += self._forget(
                 gone.key, now, state if state and state.name == gone.name else None
             )
@@ -45,7 +46,7 @@ class JobArrivals:
             return decisions
         record = self._known.job(state.key)
         if not record.described:
-            decisions += self._succeed(state, now)
+            decisions += self._jobs.succeed(state, now)
         elif state.epoch > record.epoch >= 0 or (state.epoch and state.attempt < record.described):
             decisions += self._forget(state.key, now, state)
             record = self._known.jobs[state.key] = JobRecord(restart_times=record.restart_times)
@@ -109,15 +110,6 @@ class JobArrivals:
         elif state.attempt == record.attempt:
             state.began_t = record.began_t
             state.is_inactive = record.is_inactive
-
-    def _succeed(self, state: JobState, now: float) -> list[Decision]:
-        """Give up the stopped jobs of a run that a new job continues."""
-        reason = f"{state.name} was submitted again"
-        return [
-            decision
-            for old in self._jobs.successors.replaced_by(state, now)
-            for decision in self._jobs.give_up(old.key, reason, now, state)
-        ]
 
     def _forget(self, job: str, now: float, successor: JobState | None = None) -> list[Decision]:
         how = (

@@ -86,6 +86,9 @@ class JobController:
         self.suspects.advance(now)
         decisions: list[Decision] = []
         for state in self._in_trouble():
+            record = self._known.job(state.key)
+            if record.is_starting and self.progress.has_steps(state) and not record.continues:
+                decisions += self.succeed(state, now)  # the other's end may have been heard late
             self.progress.time_start(state, now)
             decisions += self._follow_eviction(state, now)
             if state.key in self.outages.jobs or self.outages.agreed_stop(state, now):
@@ -222,6 +225,16 @@ class JobController:
         decisions = self.outages.give_up(job, reason, now)
         decisions += self._store.leave_job(job, reason, now, successor)
         self._free_spares(job, moves)
+        if state is not None:
+            self.successors.note_end(state)
+        return decisions
+
+    def succeed(self, state: JobState, now: float) -> list[Decision]:
+        """Give up the stopped jobs of a run that a new job continues."""
+        decisions: list[Decision] = []
+        for old in self.successors.replaced_by(state, now):
+            decisions += self.give_up(old.key, f"{state.name} was submitted again", now, state)
+        self.successors.link(state)
         return decisions
 
     def _free_spares(self, job: str, moves: tuple[Replace, ...]) -> None:

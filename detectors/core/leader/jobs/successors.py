@@ -4,6 +4,7 @@ from typing import Final
 
 from detectors.core.cluster.state import JobState
 from detectors.core.leader.incidents.incident_store import IncidentStore
+from detectors.core.leader.jobs.attempt_progress import RUNS_MAX
 from detectors.core.leader.jobs.outages import Outages
 from detectors.core.leader.nodes.node_table import NodeTable
 
@@ -11,7 +12,7 @@ _ENDS: Final = ("cancelled", "completed", "failed", "gone", "ending")
 
 
 class Successors:
-    """Answers from the present state; asking changes nothing."""
+    """Decides who continues whom. Charts and accounts read that from the records."""
 
     def __init__(self, store: IncidentStore, nodes: NodeTable, outages: Outages) -> None:
         self._store = store
@@ -19,8 +20,28 @@ class Successors:
         self._outages = outages
 
     def replaced_by(self, new: JobState, now: float) -> list[JobState]:
-        """Return the jobs that a job continues."""
-        return [old for old in self._of_same_run(new) if self._replaces(new, old, now)]
+        """Return the jobs that a job continues. They have stopped before it began."""
+        stops = ((old, self._outages.agreed_stop(old, now)) for old in self._of_same_run(new))
+        age = now - new.began_t
+        earlier = (old for old, stop in stops if age <= (stop.seconds if stop else 0.0))
+        return [old for old in earlier if self._replaces(new, old, now)]
+
+    def note_end(self, old: JobState) -> None:
+        """Let the next job of a run continue one that is over, also if that is forgotten."""
+        known = self._store.known
+        is_taken = any(known.job(new.key).continues == old.key for new in self._of_same_run(old))
+        if known.job(old.key).failures.first_step and not is_taken:
+            known.stopped_runs[old.run] = old.key
+            if len(known.stopped_runs) > RUNS_MAX:
+                del known.stopped_runs[next(iter(known.stopped_runs))]
+
+    def link(self, new: JobState) -> None:
+        """Record which job this one continues."""
+        known = self._store.known
+        key = known.stopped_runs.pop(new.run, "")
+        old = self._store.cluster.jobs.get(key)
+        if key != new.key and (old is None or self._outages.is_given_up(old)):
+            known.job(new.key).continues = key
 
     def is_replaced(self, old: JobState, since: float, now: float) -> bool:
         """Return whether a job that has begun after `since` continues this one."""
