@@ -169,11 +169,11 @@ class ChaosRun:
 
     async def _check_turns(self) -> None:
         while True:
-            await asyncio.sleep(LAG_SECONDS)
             with contextlib.suppress(LedgerError):
                 async with self._site.reading() as ledger:
                     records = read_leader_state((await ledger.leader_state()).council)
                 self._judge.check_turns(records, time.monotonic())
+            await asyncio.sleep(LAG_SECONDS)
 
     async def _check_own_recovery(self) -> None:
         """Check that Outrider finishes all its work, and then handles more."""

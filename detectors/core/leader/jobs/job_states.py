@@ -280,6 +280,7 @@ class JobAssessment:
 
 _USUAL_TURNS: Final = {
     Lifecycle.QUEUED: Turn.SCHEDULER,
+    Lifecycle.STARTING: Turn.SITE,
     Lifecycle.STALLED: Turn.SITE,
     Lifecycle.SAVING: Turn.SITE,
     Lifecycle.RECOVERING: Turn.SITE,
