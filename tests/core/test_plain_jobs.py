@@ -208,3 +208,13 @@ def test_a_sibling_that_pauses_on_another_gpu_is_left_alone(cluster):
         cluster.run(1)
     lose_gpu(cluster, 2)
     assert {order for order in orders(cluster) if "restart" in order} == {"restart a@7"}
+
+
+def test_a_job_that_starts_beside_a_broken_gpu_is_left_alone(cluster):
+    start(cluster, "a", 0)
+    cluster.command("pause")
+    lose_gpu(cluster, 0)
+    start(cluster, "b", 1)
+    cluster.command("resume")
+    cluster.run(3)
+    assert restarted(cluster) == ["a"]

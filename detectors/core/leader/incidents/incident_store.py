@@ -249,6 +249,7 @@ class IncidentStore:
             current = self.cluster.jobs[job].attempt
             incident.jobs.setdefault(job, current if attempt is None else attempt)
         incident.details.update(vote.details)
+        incident.details.bystanders = sorted(bystanders) or None
         self.derive_response(incident)
         if incident.id in self.open:
             self._index.update(incident)
@@ -401,6 +402,18 @@ class IncidentStore:
         return [Progress(t=now, incident=incident.id, state=state)]
 
     # --- jobs that come and go ---
+
+    def note_start(self, state: JobState) -> None:
+        """Take a job that starts beside a broken GPU for a bystander: it fails if it has that."""
+        for node in (
+            state.node_ranks.keys() & self.known.node_faults.keys() & self.cluster.row.keys()
+        ):
+            has_all = len(state.node_ranks[node]) >= self.cluster.node[node].gpus
+            is_spared = not has_all and node not in self._ordered.quarantined
+            for incident in self.open_on_node(node) if is_spared else ():
+                if incident.culprit == "gpu":
+                    known = filter(self.cluster.jobs.get, incident.details.bystanders or ())
+                    incident.details.bystanders = sorted({*known, state.key})
 
     def leave_job(
         self, job: str, reason: str, now: float, successor: JobState | None = None

@@ -66,6 +66,7 @@ class JobArrivals:
                     f"; {state.name} has shrunk from {len(slots_before)} ranks to {state.size}"
                 )
         self._jobs.suspects.note_start(state, slots_before if before is state else (), now)
+        self._store.note_start(state)
         return decisions + self._nodes.follow_start(state, now)
 
     def note_objects(self, objects: Mapping[str, JobObject]) -> None:
