@@ -124,6 +124,7 @@ bench_agent_link := --times 10
 bench_device_schedules := 200
 bench_grafana_queries := 1000
 bench_hang_culprits := --hangs 18 --pauses 6
+bench_healthy_pauses := --jobs 100
 bench_inspect_speed := 200
 bench_killed_ranks := --kinds fsdp2 --times 1
 bench_sharded_copies := 384 30

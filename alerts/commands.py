@@ -285,11 +285,25 @@ class HeldBackAction(msgspec.Struct, frozen=True, kw_only=True):
     would_send: msgspec.Raw = NULL
 
 
+class ContinuedJob(msgspec.Struct, frozen=True, kw_only=True):
+    """A job that was reported as hung, and that continued by itself after `paused_s`.
+
+    Attributes:
+        cost_s: what mode `act` would have cost it; 0: it gets no restart; None: unknown.
+    """
+
+    incident: str
+    job: str
+    paused_s: float
+    cost_s: float | None
+
+
 class HeldBackReport(msgspec.Struct, frozen=True, kw_only=True):
     """What `outrider would-have` shows."""
 
     counts: dict[str, int]
     would_have: list[HeldBackAction]
+    continued: list[ContinuedJob] = []
 
 
 class _History(msgspec.Struct, frozen=True, kw_only=True):
@@ -312,10 +326,11 @@ async def read_report(ledger: Ledger, limit: int) -> HeldBackReport:
     """Return every action that was held back, with how its incident ended.
 
     `right` counts incidents that resolved or were acknowledged, `false_alarms` those that an
-    operator dismissed; open incidents count for neither. The two numbers tell whether mode `act`
-    is justified.
+    operator dismissed or whose job continued by itself; open incidents count for neither. The two
+    numbers tell whether mode `act` is justified.
     """
     actions: list[HeldBackAction] = []
+    continued: list[ContinuedJob] = []
     counts: Counter[str] = Counter()
     for listed in await ledger.incidents(limit):
         incident = await ledger.incident(listed.incident) or listed
@@ -328,7 +343,16 @@ async def read_report(ledger: Ledger, limit: int) -> HeldBackReport:
         held_back = _held_back(incident, ending)
         counts.update(f"would {action.action}" for action in held_back)
         actions += held_back
-    return HeldBackReport(counts=dict(sorted(counts.items())), would_have=actions)
+        if (paused_s := view.details.paused_s) is not None:
+            is_restarted = any(action.action == "restart" for action in held_back)
+            cost_s = view.details.restart_cost_s if is_restarted else 0.0
+            job = view.subject.job or ""
+            continued.append(
+                ContinuedJob(incident=incident.incident, job=job, paused_s=paused_s, cost_s=cost_s)
+            )
+    return HeldBackReport(
+        counts=dict(sorted(counts.items())), would_have=actions, continued=continued
+    )
 
 
 def _held_back(incident: StoredIncident, ending: str) -> list[HeldBackAction]:
@@ -360,7 +384,7 @@ def _ending(incident: IncidentView) -> str:
         or incident.details.false_alarm
         or any(line.event == "false_alarm" for line in incident.history)
     )
-    if dismissed:
+    if dismissed or incident.details.paused_s is not None:
         return "false_alarms"
     return "right" if incident.state == "resolved" or incident.acknowledged else "open"
 
@@ -380,6 +404,13 @@ def print_report(report: HeldBackReport) -> None:
         cells = (when, line.fault, target_name, line.action, line.held_back_by, outcome)
         table.add_row(*(Text(plain(cell)) for cell in cells))
     console.print(table if report.would_have else "No action was held back.")
+    for found in report.continued:
+        cost = "all steps since its checkpoint" if found.cost_s is None else f"{found.cost_s:.0f} s"
+        acting = (
+            "not have restarted it" if found.cost_s == 0 else f"have restarted it, and cost {cost}"
+        )
+        paused = f"{plain(found.job)} continued by itself after {found.paused_s:.0f} s"
+        console.print(Text(f"False alarm: {paused}. Mode act would {acting}."))
     counts = report.counts
     right = counts.get("right", 0)
     false_alarms = counts.get("false_alarms", 0)

@@ -96,7 +96,7 @@ STANDBY_SECONDS: Final = 0.5
 REPLICA_LAG_SECONDS: Final = 1.0
 #: How long one reading of the leader's records serves, seconds. They are large after a mass fault.
 RECORDS_SECONDS: Final = 1.0
-#: Those records may not show an order yet that is younger than this, seconds.
+#: A job's state may not show an order yet that is younger than this, seconds.
 LATE_SECONDS: Final = 10.0
 #: How long a pager counts as failing after its last attempt, seconds.
 PAGER_ERROR_SECONDS: Final = 3600.0
@@ -302,6 +302,7 @@ class Deliverer:
         self.disabled_targets = DisabledTargets(self.ledger, breakers)
         self.pause = ActionPause(self.ledger)
         self.launchers = LauncherRestarts(self.ledger, check=self.settings.spare_check)
+        #: The leader's records and when they were read.
         self._records = (-inf, CouncilView())
         self._in_flight: set[str] = set()
         #: Row whose attempt just ended -> (its attempts before, until when to remember it).
@@ -547,17 +548,20 @@ class Deliverer:
         is_late = now >= row.deadline - row.deadline_seconds + LATE_SECONDS
         if not ((is_late or row.type == RESTART) and isinstance(route.sender, SchedulerSender)):
             return None
-        if now >= self._records[0] + RECORDS_SECONDS:
-            self._records = (now, read_leader_state((await self.ledger.leader_state()).council))
         try:
             order = read_message(row.body).data
         except UNREADABLE:
             return None  # the sender reports it
+        read_t, records = self._records
+        if now >= read_t + RECORDS_SECONDS or records.recovery.fence < order.fence:
+            records = read_leader_state((await self.ledger.leader_state()).council)
+            self._records = (now, records)
+        if records.recovery.fence < order.fence and not is_late:
+            return None  # the order is newer than they are
         about = job_key(order.job or "", order.launch) if row.type == RESTART else order.node or ""
-        records = self._records[1]
-        if is_late and records.wants(row.action, about, order.attempt or 0, row.decision_id):
-            return None
-        if not (is_late or (order.attempt and records.runs_after(about, order.attempt))):
+        attempt = order.attempt or 0
+        is_wanted = not is_late or records.wants(row.action, about, attempt, row.decision_id)
+        if is_wanted and not (row.type == RESTART and records.has_moved_on(about, attempt)):
             return None
         code = "old_attempt" if row.type == RESTART else "old_fence"
         reason = f"not carried out: {about} no longer needs this order"

@@ -143,6 +143,8 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
         sticky: the fault does not pass by itself.
         replay: the steps that the job's restart runs again, or skips.
         verdict: of the rerun that found the fault.
+        paused_s: how long a job that seemed to hang took to continue by itself.
+        restart_cost_s: the time of the steps that its restart would have lost, and of its start.
     """
 
     attempt: int | None = None
@@ -164,6 +166,8 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
     sticky: bool | None = None
     replay: RerunPlan | None = None
     verdict: RerunVerdict | None = None
+    paused_s: float | None = None
+    restart_cost_s: float | None = None
 
     @property
     def awaits_verdict(self) -> bool:
@@ -324,6 +328,7 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
         is_unseen: all of its agents are silent, so it may be making steps.
         has_seen_progress: if not, `quiet` counts from when the witness first heard of the attempt.
         launchers_left: the launchers of all ranks have left on a signal.
+        limit_seconds, limit_reason: of a stall, by what its ranks do; 0: that of its phase.
     """
 
     kind: StopKind
@@ -334,6 +339,8 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
     is_unseen: bool = False
     has_seen_progress: bool = True
     launchers_left: bool = False
+    limit_seconds: float = 0.0
+    limit_reason: str = ""
 
 
 class Lifecycle(StrEnum):

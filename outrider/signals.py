@@ -777,11 +777,23 @@ class DevicesAt(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     has_more: bool
 
 
+#: What a rank's processes do. `blocked`: one waits in the kernel, or its counters are unreadable.
+ProcessUse = Literal["idle", "cpu", "io", "blocked", "stopped", "traced"]
+
+
 class StacksPayload(Payload):
-    """The stacks of one node's ranks, and the positions of their devices."""
+    """The stacks of one node's ranks, and the positions of their devices.
+
+    Attributes:
+        uses: a `ProcessUse` -> the ranks that have shown it in the `uses_s` before the stacks.
+        risk_steps: finished steps that the end of these ranks would cost; None: unknown.
+    """
 
     places: tuple[StackLocation, ...] = ()
     devices: tuple[DevicesAt, ...] = ()
+    uses: dict[str, tuple[int, ...]] = {}
+    uses_s: Number = 0.0
+    risk_steps: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] | None = None
 
 
 class RankGpusPayload(Payload):

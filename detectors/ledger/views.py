@@ -118,6 +118,8 @@ class DetailsView(msgspec.Struct, frozen=True, kw_only=True):
     verdict: RerunVerdict | None = None
     job_keys: tuple[str, ...] | None = None
     left_to_owner: bool | None = None
+    paused_s: float | None = None
+    restart_cost_s: float | None = None
 
 
 class IncidentView(msgspec.Struct, frozen=True, kw_only=True, rename={"details": "extra"}):
@@ -432,6 +434,7 @@ class _OldRestart(NewestRestart, kw_only=True):
 
 
 class _Recovery(msgspec.Struct):
+    fence: int = 0
     quarantined: dict[str, str] = {}
     drained: dict[str, str] = {}
     confirmed_t: dict[str, float] = {}
@@ -554,10 +557,12 @@ class CouncilView(msgspec.Struct):
         record = self.jobs.get(job)
         return (record and record.condition) or self.conditions.get(job)
 
-    def runs_after(self, job: str, attempt: int) -> bool:
-        """Return whether a later attempt of a job runs, and needs nothing."""
-        found = self.condition_of(job)
-        return found is not None and found.attempt > attempt and not found.reason_code
+    def has_moved_on(self, job: str, attempt: int) -> bool:
+        """Return whether a job's record has lost its restart, or a later attempt needs nothing."""
+        record = self.jobs.get(job)
+        if record is None or (found := record.condition) is None:
+            return False
+        return record.restart is None or (0 < attempt < found.attempt and not found.reason_code)
 
     def wants(self, action: str, about: str, attempt: int, decision_id: str) -> bool:
         """Return whether the record of a node or a job still asks for an order."""

@@ -53,6 +53,7 @@ from drills.harness.training.records import RunRecords, newest_step, read_run
 from drills.harness.training.scheduler import SchedulerEvent
 from drills.harness.training.site import JOB, NODES, WORLD, Site
 from drills.job.options import DEVICES, READS, JobOptions
+from outrider.config.site_format import FORMAT
 from outrider.errors import InputError, OutriderError
 
 NAMES = tuple(SHORT_NAMES)
@@ -544,7 +545,14 @@ async def run_fault(
 
 def _site(settings: DrillSettings, name: str) -> Site:
     nodes = NODES[: settings.world + 1]
-    site = Site(settings.folder / name, settings.network, HUNG_AFTER_SECONDS, nodes, settings.world)
+    site = Site(
+        settings.folder / name,
+        settings.network,
+        HUNG_AFTER_SECONDS,
+        nodes,
+        settings.world,
+        format=FORMAT,
+    )
     site.prepare()
     return site
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from drills.faults import KINDS, SHORT_NAMES
 from drills.faults.heartbeats import lose_heartbeats
-from drills.faults.job import rank_killed
+from drills.faults.job import rank_killed, rank_stopped
 from drills.faults.nodes import freeze_node, power_lost
 from drills.faults.services import agent_killed
 from drills.harness.processes import DrillError, send_signal, until
@@ -87,6 +87,7 @@ EXPECTATIONS: Final[dict[str, Expectation]] = {
     expected.fault: expected
     for expected in (
         _select("kill", rank_killed, confirm_s=(0.0, 1.0)),
+        _select("hang", rank_stopped, confirm_s=(25.0, 35.0)),
         _select("node", power_lost, confirm_s=(0.0, 6.0), replaced=True),
         _select(
             "freeze",

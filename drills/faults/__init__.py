@@ -28,9 +28,10 @@ KINDS: Final[dict[str, FaultKind]] = {
     for kind in DECLARED
     if kind.inject.__module__ == module.__name__
 }
-#: The drill's five: the name that release 0.1.0 gave each -> its kind.
+#: The drill's faults: the short name of each -> its kind.
 SHORT_NAMES: Final = {
     "kill": "rank-killed",
+    "hang": "rank-stopped",
     "node": "power-lost",
     "freeze": "node-frozen",
     "agent": "agent-killed",

@@ -31,7 +31,7 @@ async def rank_killed(c: DrillCluster, chance: random.Random) -> float:
     restarts=(1, 1),
     limit_seconds=12.0,
 )
-async def rank_stopped(c: CampaignCluster, chance: random.Random) -> float:
+async def rank_stopped(c: DrillCluster, chance: random.Random) -> float:
     pid = c.rank_pid(any_rank(c, chance))
     await mid_step(c, chance)
     return kill(pid, signal.SIGSTOP)

@@ -129,7 +129,8 @@ class DetectionSection(ReadingLimits, frozen=True, kw_only=True, forbid_unknown_
     #: the first five steps of each attempt, and to the start of a job that reports no phases. In
     #: format 1, it replaces only a default limit.
     compile_seconds: float = 3600.0
-    #: The same for the phase `train`.
+    #: The same for the phase `train`. From format 3, the default is shortened or extended by what
+    #: the ranks do. Any other value holds as it is.
     train_seconds: float = 600.0
     #: The same for the phase `data`.
     data_seconds: float = 600.0

@@ -52,7 +52,7 @@ class ScopeRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     #: notified earlier, after `hang_steps` usual steps. A node that sends no heartbeats is also
     #: replaced after this time, if the time is shorter than `hard_limit_seconds` and every job on
     #: the node has reached its own `hang_seconds`. Rate limits and circuit breakers can still block
-    #: the restart. In format 2, the first five steps of an attempt have at least
+    #: the restart. From format 2, the first five steps of an attempt have at least
     #: `compile_seconds`. More than 0.
     hang_seconds: float | None = None
     #: Jobs only: `hung_after_seconds` of this job.
@@ -321,6 +321,15 @@ class Format1Policy(PolicySection, frozen=True, kw_only=True):
     def format(self) -> int:
         """Always 1."""
         return 1
+
+
+class Format2Policy(PolicySection, frozen=True, kw_only=True):
+    """The policy of a site file of format 2."""
+
+    @property
+    def format(self) -> int:
+        """Always 2."""
+        return 2
 
 
 #: The name that the detector's core uses.

@@ -12,7 +12,7 @@ from outrider.config.agent import AgentSection
 from outrider.config.detection import DetectionSection
 from outrider.config.loader import load_sections
 from outrider.config.paths import resolve_paths
-from outrider.config.policy import Format1Policy, Policy, PolicySection
+from outrider.config.policy import Format1Policy, Format2Policy, Policy, PolicySection
 from outrider.config.site_format import FORMAT, with_implied_format
 from outrider.formats import refusal
 from outrider.signals import JobOwner
@@ -65,8 +65,10 @@ def site_policy(config: Config) -> Policy:
     """
     site = config.get(SiteSection)
     policy = config.get(PolicySection).combined(site.mode, config.get(DetectionSection))
-    if site.format < 2:
-        policy = Format1Policy(**msgspec.structs.asdict(policy))
+    if site.format < FORMAT:
+        policy = (Format1Policy if site.format < 2 else Format2Policy)(
+            **msgspec.structs.asdict(policy)
+        )
     return (
         msgspec.structs.replace(policy, notify=True)
         if site.notify and policy.notify is None

@@ -20,6 +20,12 @@ CHANGES: Final = {
         "where a shorter limit is set",
         "a resume whose first loss is within 20 % of the recorded one is shown, and has no alert",
     ),
+    3: (
+        "a hung job is restarted before a default limit if its ranks do no work and that costs "
+        "little, and after it if they work",
+        "a pause that shows work, or that is like an earlier one, is not reported",
+        "a job without steps gets a warning if its GPUs show that it hangs",
+    ),
 }
 FORMAT: Final = max(CHANGES)
 #: Release 0.4.0 had the behaviour of format 2, but not its number. No earlier one read these keys.

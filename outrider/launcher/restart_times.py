@@ -32,7 +32,7 @@ class DowntimeClock:
         self._writing = (first if now - last < _WRITING_GAP_SECONDS else now, now)
 
     def on_stop(self, fault_t: float | None, now: float) -> None:
-        """Note that the ranks are told to end. Without `fault_t`, their last step counts."""
+        """Note that the ranks are told to end. `fault_t` counts if their last step is unknown."""
         if self._stop_t is None:
             self._fault_t = fault_t
             self._stop_t = now
@@ -49,8 +49,10 @@ class DowntimeClock:
         """Return the times of a restart that begins now; None: no stop of an attempt was seen."""
         if self._stop_t is None or self._stopped_t is None:
             return None
-        fault_t = self._last_step_t if self._fault_t is None else self._fault_t
-        fault_t = min(fault_t, self._stop_t) if math.isfinite(fault_t) else self._stop_t
+        known = (
+            t for t in (self._last_step_t, self._fault_t) if t is not None and math.isfinite(t)
+        )
+        fault_t = min([self._stop_t, *known])
         first, last = self._writing
         saving_t = min(max(first, fault_t), self._stop_t) if last >= fault_t else self._stop_t
         return Downtime(saving_t - fault_t, self._stopped_t - saving_t, now - self._stopped_t)

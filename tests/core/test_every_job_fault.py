@@ -128,9 +128,18 @@ def standing(cluster: Cluster) -> None:
     cluster.run(15)
 
 
+def gpus_idle(cluster: Cluster) -> None:
+    cluster.stepping = False
+    cluster.submit("17")
+    for number in range(1, 9):
+        cluster.signal("gpu_state", node=f"n{number}", gpu=0, data={"util": 100 * (number != 2)})
+    cluster.run(205)
+
+
 SEQUENCES: dict[str, Callable[[Cluster], None]] = {
     "job.rank_exit": rank_exit,
     "job.hang": hang,
+    "job.gpus_idle": gpus_idle,
     "job.standing": standing,
     "job.desync": desync,
     "job.straggler": straggler,

@@ -476,6 +476,7 @@ export const zhFaults = {
   "job.rank_exit": "作业的一个 rank 意外退出。",
   "job.resume_mismatch": "作业恢复的内容与保存的不同。",
   "job.snapshot_failed": "快照无法写入或校验。",
+  "job.gpus_idle": "未上报训练步的作业可能已挂起：其 GPU 处于空闲状态。",
   "job.steps_lost": "作业恢复到的步数早于它已完成的步数。",
   "job.copies_missing": "作业的状态没有在每步之后复制。",
   "job.standing": "作业已停滞，且没有任何操作使其恢复。",

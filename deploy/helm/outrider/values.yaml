@@ -7,7 +7,7 @@ site:
   mode: observe
   # Whether alerts are sent in mode observe too.
   notify: false
-  # `[site] format`. Set 2 for a new site. 0 names none, so that an upgrade changes no behaviour.
+  # `[site] format`. Set 3 for a new site. 0 names none, so that an upgrade changes no behaviour.
   format: 0
 
 images:

@@ -1,7 +1,7 @@
 """The part of an engine's state that must survive a restart of its witness.
 
 A node that died or a job that stopped around the restart sends no more signals, so without this
-state it would go unnoticed. No signal repeats a job's earlier loss level or step time either.
+state it would go unnoticed. No signal repeats a job's earlier loss level, step time or pauses.
 Nothing else is kept, because evidence is reported again.
 """
 
@@ -69,6 +69,34 @@ class KnownStepTime(msgspec.Struct, frozen=True, kw_only=True):
     levels: tuple[float, ...]
 
 
+class KnownPause(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """One kind of pause that has ended by itself.
+
+    Attributes:
+        sites: frames of its stacks.
+        seconds: of the longest one; `step`: after which the last one came.
+        period: steps between two; `is_regular`: a third has kept to that.
+    """
+
+    step: int
+    sites: list[str] = []
+    seconds: float = 0.0
+    period: int = 0
+    is_regular: bool = False
+
+    def is_due(self, step: int) -> bool:
+        """Return whether one is expected after this step."""
+        return self.is_regular and (step - self.step) % self.period == 0
+
+
+class KnownPauses(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The pauses of one run. `restarted`: sites and steps of stalls that were restarted early."""
+
+    has_paused: bool = False
+    kinds: list[KnownPause] = []
+    restarted: list[str] = []
+
+
 class EngineMemory(msgspec.Struct, frozen=True, kw_only=True):
     """All that an engine keeps over a restart."""
 
@@ -76,3 +104,4 @@ class EngineMemory(msgspec.Struct, frozen=True, kw_only=True):
     jobs: dict[str, KnownJob] = {}
     losses: dict[str, KnownLoss] = {}
     paces: dict[str, KnownStepTime] = {}
+    pauses: dict[str, KnownPauses] = {}

@@ -81,6 +81,10 @@ GPUS_MAX: Final = 128
 JOIN_SECONDS: Final = 35.0
 
 
+def _limit_key(phase: str) -> str:
+    return f"{phase}_seconds" if hasattr(_DEFAULT_POLICY, f"{phase}_seconds") else "init_seconds"
+
+
 def observed_t(signal: Signal, payload: Payload, now: float) -> float:
     """Return when the fact of a signal was observed; it may have been delivered much later."""
     return min(signal.t, now, now if payload.observed_s is None else payload.observed_s)
@@ -470,7 +474,7 @@ class JobState:
 
         So it is with the next step of an allocation, and with a scheduler that counts no attempts.
         """
-        if report.source not in RANK_SOURCES or t <= self.began_t or self.job.launcher:
+        if report.source not in RANK_SOURCES or self.job.launcher:
             return False
         # With `base`, another node of the same torchrun is about to report the next number.
         if self.has_no_ranks and self.outcome == "dead" and "base" not in report.data:
@@ -479,8 +483,8 @@ class JobState:
         if not (nodes and self.size) or report.value != self.attempt:
             return False
         # Nodes report one by one. Only the first change finds steps or exits.
-        has_run = self.stepping or bool(self.exits) or nodes.isdisjoint(self.node_ranks)
-        return has_run and nodes != self.node_ranks.keys()
+        has_run = (self.stepping or bool(self.exits)) and t > self.began_t
+        return nodes.isdisjoint(self.node_ranks) or (has_run and nodes != self.node_ranks.keys())
 
     def recall(self, known: KnownJob, now: float) -> None:
         """Continue with the progress that the engine before this one had recorded."""
@@ -517,16 +521,21 @@ class JobState:
         # Only the SDK writes snapshots, and it reports a phase before the first step.
         is_unannounced = self.phase is None and self.committed_step < 0
         may_compile = in_first_steps and (phase == "train" or is_unannounced) and not self.exits
-        key = f"{phase}_seconds" if hasattr(policy, f"{phase}_seconds") else "init_seconds"
-        limit = self.limit(phase, getattr(policy, key))
-        is_default = limit == getattr(_DEFAULT_POLICY, key)
+        limit = self.limit(phase, getattr(policy, _limit_key(phase)))
         own = policy.jobs.get(self.name)
         if own is not None and own.hang_seconds is not None and phase in ("train", "data"):
             limit = own.hang_seconds
-            is_default = False
-        if may_compile and (is_default or policy.format >= 2):
+        if may_compile and (policy.format >= 2 or not self.has_own_limit(phase, policy)):
             return max(limit, self.phase_limit("compile", policy))
         return limit
+
+    def has_own_limit(self, phase: str, policy: Policy) -> bool:
+        """Return whether the site or the job has chosen the limit of a phase."""
+        own = policy.jobs.get(self.name)
+        if own is not None and own.hang_seconds is not None and phase in ("train", "data"):
+            return True
+        key = _limit_key(phase)
+        return self.limit(phase, getattr(policy, key)) != float(getattr(_DEFAULT_POLICY, key))
 
     def life_of(self, node: str) -> float:
         """Return the latest time at which the job's ranks on `node` were certainly alive, or NEVER.

@@ -24,6 +24,7 @@ from detectors.core.rules.hosts.storage import StorageRule
 from detectors.core.rules.hosts.unstable_nodes import UnstableNodeRule
 from detectors.core.rules.jobs.exits import ExitRule
 from detectors.core.rules.jobs.hang import HangRule
+from detectors.core.rules.jobs.idle_gpus import IdleGpuRule
 from detectors.core.rules.jobs.job_progress import JobProgressRule
 from detectors.core.rules.jobs.reruns import RerunRule
 from detectors.core.rules.jobs.steps import StepRules
@@ -90,6 +91,7 @@ def add_rules(
             MetricsStoreRule(context),
             exits,
             hangs,
+            IdleGpuRule(context, health.loads),
             StepRules(context),
             RerunRule(context),
             heartbeats,

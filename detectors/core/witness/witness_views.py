@@ -69,6 +69,9 @@ class WitnessViews(Rule):
         stop = job_stop(state, hangs=hangs, policy=self.policy, now=now)
         if stop is not None and stop.kind == "quiet" and self._silence.is_unseen(state, now):
             return replace(stop, is_unseen=True)
+        limit = self._hangs.stall_limits.get(state.key)
+        if stop is not None and stop.kind in ("quiet", "hang") and limit and limit.reason:
+            return replace(stop, limit_seconds=round(limit.seconds), limit_reason=limit.reason)
         return stop
 
     def _has_new_stop(self, decisions: list[Decision], now: float) -> bool:

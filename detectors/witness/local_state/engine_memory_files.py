@@ -20,7 +20,7 @@ log = structlog.get_logger()
 
 #: How often changes are written, seconds.
 SAVE_SECONDS = 5.0
-#: After a longer pause, seconds, the site may have changed: the witness starts without a memory.
+#: After a longer pause, seconds, the site may have changed: the witness keeps only the pauses.
 KEPT_SECONDS = 3600.0
 
 
@@ -50,7 +50,7 @@ class EngineMemoryFiles:
         found = {}
         for name, path in self._paths.items():
             try:
-                if time.time() - path.stat().st_mtime <= KEPT_SECONDS:
+                if name == "pauses" or time.time() - path.stat().st_mtime <= KEPT_SECONDS:
                     found[name] = msgspec.msgpack.decode(path.read_bytes())
             except FileNotFoundError:
                 continue

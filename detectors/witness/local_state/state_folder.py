@@ -6,9 +6,9 @@ from typing import Final
 
 from outrider.formats import check_format
 
-#: Format 3 lists jobs by key. Format 2 has their names, and format 1 also a line for each rank's
-#: exit; both are read.
-FORMAT: Final = 3
+#: Format 3 lacks the pauses of jobs. Format 2 lists jobs by name, and format 1 also has a line for
+#: each rank's exit. All are read.
+FORMAT: Final = 4
 
 
 def mark_format(folder: Path) -> None:

@@ -140,6 +140,8 @@ class FactFinder:
         """Return how long a job may go without progress now. Its end may take as long as a save."""
         if stop is not None and stop.kind == "finished":
             return state.limit("checkpoint", self._policy.checkpoint_seconds)
+        if stop is not None and stop.limit_seconds:
+            return stop.limit_seconds
         phase = state.phase or "init"
         if phase in ("init", "compile") and not is_starting:
             phase = "train"  # the council gets phases, but not the steps that end them

@@ -241,7 +241,7 @@ def is_outage(facts: JobFacts, stop: JobStop) -> bool:
 
 def _is_slower_than_its_starts(facts: JobFacts, stop: JobStop) -> bool:
     """Return whether a job has made no progress for several times as long as it takes to start."""
-    if facts.start_seconds is None or stop.is_unseen:
+    if facts.start_seconds is None or stop.is_unseen or stop.limit_seconds:
         return False
     usual_seconds = max(facts.start_seconds, stop.step_seconds)
     return stop.seconds > max(SLOW_START_SECONDS, pause_seconds(facts.policy, usual_seconds))
@@ -599,7 +599,11 @@ def _is_down(facts: JobFacts) -> JobAssessment | None:
         limit_t = facts.since + facts.phase_seconds
         if facts.now < limit_t + TEARDOWN_SECONDS:
             why = "Outrider waits for the limit of its phase before a restart: it may only be slow"
-            if facts.stop is not None and facts.stop.kind == "quiet":
+            if facts.stop is not None and facts.stop.limit_reason:
+                why = (
+                    f"It is restarted after {facts.phase_seconds:.0f} s: {facts.stop.limit_reason}"
+                )
+            elif facts.stop is not None and facts.stop.kind == "quiet":
                 why = f"It takes much longer than its earlier starts. {why}"
             return JobAssessment(Lifecycle.STALLED, "waiting", why, facts.advice, limit_t)
     elif not facts.fault and facts.now < facts.since + CAUSE_SECONDS:

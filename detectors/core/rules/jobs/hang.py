@@ -2,8 +2,8 @@
 
 Any counter that advances is progress. During training the step time is known, so a stall is noticed
 after a few steps. That alone only pages an operator and triggers a copy of the state, because
-healthy steps reach 3.4 times the median. A restart requires the phase's timeout or a second layer
-of evidence: collectives that time out, or two flight records that show a GPU has stopped. A host
+healthy steps reach 3.4 times the median. A restart requires its limit (`hang_limits`) or a second
+layer: collectives that time out, or two flight records that show a GPU has stopped. A host
 that the others wait for is named but is not a second layer, because it may be writing a checkpoint.
 Observations from before the job's last progress are ignored: the ranks have advanced since.
 """
@@ -24,7 +24,15 @@ from detectors.core.rules.jobs.hang_culprits import (
     IdleGpuFinder,
     is_loading,
 )
-from outrider.incidents import CopyRequest, Evidence, VoteDetails, confirmation, short_hash
+from detectors.core.rules.jobs.hang_limits import CONFIRM_SECONDS, HangLimit, HangLimits
+from outrider.incidents import (
+    CopyRequest,
+    Evidence,
+    VoteDetails,
+    confirmation,
+    short_hash,
+    vote_key,
+)
 from outrider.signals import (
     CollectiveErrorPayload,
     CollectiveTimeoutPayload,
@@ -48,6 +56,8 @@ TIMEOUTS_MAX = 8
 ASK_AHEAD_SECONDS = 12.0
 #: Times between further requests; the last one is repeated.
 ASK_AGAIN_SECONDS = (5.0, 25.0, 60.0, 120.0, 300.0)
+#: The same where the answers decide the limit.
+ASK_FOR_WORK_SECONDS = (5.0, 15.0, 25.0, 60.0)
 #: A job counts as suspended for this long after its scheduler has reported it; then it is asked
 #: again.
 SUSPENSION_SECONDS = 30.0
@@ -70,6 +80,7 @@ class _Requests:
     moved_t: float
     in_step: int = 0
     in_stall: int = 0
+    last_t: float = -inf
     next_t: float = 0.0
 
 
@@ -113,6 +124,10 @@ class HangRule(Rule):
         #: Jobs that hang: name -> in words; and the fault they are suspected of.
         self.suspected: dict[str, str] = {}
         self._faults: dict[str, str] = {}
+        self._limits = HangLimits(self.policy)
+        #: Stalled job -> its limit; `_unreported`: those without an alert or work -> in words.
+        self.stall_limits: dict[str, HangLimit] = {}
+        self._unreported: dict[str, str] = {}
         #: The odd GPU of a hung job: until the job moves, older readings hold.
         self._outlier_gpus: dict[str, tuple[Subject, str]] = {}
         self._positions: dict[str, RankPositions] = {}
@@ -142,6 +157,7 @@ class HangRule(Rule):
     def job_advanced(self, state: JobState, now: float) -> None:
         """Handle a new step; the first ones give the job its step time."""
         self._progressed(state, now, "it moves again")
+        self._limits.note_step(state)
         if state.steps_seen <= STEP_TIME_WINDOW + 1:
             self._wake(state)
 
@@ -154,7 +170,11 @@ class HangRule(Rule):
     def job_described(self, state: JobState, now: float) -> None:
         self._wake(state)
 
+    def remember(self, memory: EngineMemory) -> None:
+        memory.pauses.update(self._limits.pauses.runs)
+
     def recall(self, memory: EngineMemory, now: float) -> None:
+        self._limits.pauses.runs.update(memory.pauses)
         self._judge_t.clear()
         self.wake_at(0.0)
 
@@ -175,13 +195,19 @@ class HangRule(Rule):
 
     def stall_cause_reported(self, now: float) -> None:
         """Report the jobs that hang again: the signal may name their cause."""
-        if self.suspected:
-            self._report_stalls(sorted(self.suspected.items()), now)
+        if self.suspected or self._unreported:
+            self._report_stalls(sorted((self._unreported | self.suspected).items()), now)
 
     def _progressed(self, state: JobState, now: float, how: str) -> None:
         """Retract the suspicion of a job that makes progress again, and drop older evidence."""
         name = state.key
+        if self.stall_limits.pop(name, None):
+            self._unreported.pop(name, None)
         if name in self.suspected:
+            key = vote_key(self._faults[name], Subject(job=name), state.incarnation)
+            if (hang := self.suspicions.by_key.get(key)) and name in self._requests:
+                hang.details.paused_s = round(now - self._requests[name].moved_t)
+                hang.details.restart_cost_s = self._limits.cost_seconds(state)
             is_ending = state.phase == "end" or "end" in state.rank_phase.values()
             what = "it is ending" if is_ending else how
             self._release(state, now, f"{what} (step {state.step})")
@@ -225,7 +251,10 @@ class HangRule(Rule):
 
     def new_attempt(self, state: JobState, now: float) -> None:
         """Forget what the ranks of the attempt before reported."""
+        self._limits.end_attempt(state, now)
         for table in (
+            self.stall_limits,
+            self._unreported,
             self.suspected,
             self._faults,
             self._outlier_gpus,
@@ -318,7 +347,8 @@ class HangRule(Rule):
         positions = self._positions_of(state)
         positions.add_stacks(payload.places, ranks, observed)
         positions.devices.add(payload.devices, ranks, observed)
-        if state.key in self.suspected:
+        self._limits.note_stacks(state, signal.node or "", payload, observed)
+        if state.key in self.stall_limits:
             self._judge_soon(state, now)
 
     def _flight_record(self, signal: Signal, payload: FlightRecordPayload, now: float) -> None:
@@ -467,9 +497,24 @@ class HangRule(Rule):
             text += f" (its usual step takes {state.steps.value:.2f} s)"
         if phase == "train" or (phase == "end" and state.unfinished):
             text += early_ends(state)
-        is_new = state.key not in self.suspected
-        self._suspect(state, phase, text, now >= hard_t, now)
-        self._judge_at(state, now + AGAIN_SECONDS)
+        is_new = state.key not in self.suspected and state.key not in self._unreported
+        limit = HangLimit(hard)
+        if soft is not None and self.thresholds.is_ongoing:
+            limit = self._limits.limit(state, self._positions_of(state), soft, hard, now)
+        self.stall_limits[state.key] = limit
+        limit_t = state.moved_t + limit.seconds
+        if not limit.is_confirmed and (asked := self._requests.get(state.key)):
+            if asked.last_t < limit_t - 2 * CONFIRM_SECONDS + 1:
+                asked.next_t = min(asked.next_t, limit_t - CONFIRM_SECONDS)
+            self._ask_ranks(state, now, now)
+        is_over = now >= (limit_t if limit.is_confirmed else hard_t)
+        self._suspect(state, phase, text, is_over, now)
+        self._judge_at(state, min(now + AGAIN_SECONDS, limit_t if limit_t > now else inf))
+        self._unreported.pop(state.key, None)
+        if state.key not in self.suspected:
+            if limit.is_working:
+                return None
+            self._unreported[state.key] = text  # it still confirms a faulty part
         return text if is_new else None
 
     def _ask_ranks(self, state: JobState, first_t: float, now: float) -> None:
@@ -487,7 +532,9 @@ class HangRule(Rule):
             name = short_hash("stalled", state.key, state.incarnation, state.step, asked.in_step)
             reason = f"no progress for {now - state.moved_t:.0f} s"
             self._request(CopyRequest(decision_id=name, job=state.key, reason=reason, stalled=True))
-            asked.next_t = now + ASK_AGAIN_SECONDS[min(asked.in_stall, len(ASK_AGAIN_SECONDS) - 1)]
+            pauses = ASK_AGAIN_SECONDS if self.policy.format < 3 else ASK_FOR_WORK_SECONDS
+            asked.last_t = now
+            asked.next_t = now + pauses[min(asked.in_stall, len(pauses) - 1)]
             asked.in_step += 1
             asked.in_stall += 1
         self._judge_at(state, asked.next_t)
@@ -517,7 +564,8 @@ class HangRule(Rule):
         ) or self._outlier_gpus.get(state.key)
         if outlier is not None and outlier[0].job == state.key:
             self._outlier_gpus[state.key] = outlier
-        stuck = self._stuck.get(state.key, {})
+        stuck = dict.fromkeys(self._limits.stopped_ranks(state), "process_stopped")
+        stuck |= self._stuck.get(state.key, {})
         culprits = Culprits(
             self.cluster, state, positions, stuck, self._outlier_gpus.get(state.key), now
         )
@@ -525,8 +573,10 @@ class HangRule(Rule):
         timeouts = [piece for _, piece in self._timeouts.get(state.key, ())]
         since = f"no progress since step {state.step}"
         pieces = (confirmation(now, "step", Subject(job=state.key), since), *timeouts)
-        if not past_limit and self.thresholds.is_ongoing:
-            charge.text += f"; the limit for a restart is {self.limits(state)[1]:.0f} s"
+        limit = self.stall_limits[state.key]
+        if limit.reason or (not past_limit and self.thresholds.is_ongoing):
+            because = f", because {limit.reason}" if limit.reason else ""
+            charge.text += f"; the limit for a restart is {limit.seconds:.0f} s{because}"
         # A rank that waits for data has its phase's own limit.
         second_layer = (
             charge.fault != "job.dataloader_stall"
@@ -534,6 +584,8 @@ class HangRule(Rule):
             and now >= settled_t
         )
         before = self._faults.get(state.key)
+        if before is None and limit.is_expected and not (past_limit or second_layer):
+            return
         if before is not None and before != charge.fault:
             self.suspicions.retract_subject(
                 before, Subject(job=state.key), now, f"it is {charge.fault}", state.incarnation

@@ -1,0 +1,84 @@
+"""Measure whether stalled ranks and their child processes still do anything.
+
+A read of /proc can wait for a process whose file system hangs, so this runs in a thread.
+"""
+
+import os
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from collectors.runtime.files import list_folder, read_text
+from outrider.signals import ProcessUse
+
+#: Less is what loggers and monitors cause in the background: bytes a second, and a core's share.
+BYTES_A_SECOND_MIN: Final = 256 << 10
+CPU_SHARE_MIN: Final = 0.1
+#: A shorter interval shows nothing, seconds.
+INTERVAL_SECONDS_MIN: Final = 1.5
+_TICKS: Final = os.sysconf("SC_CLK_TCK")
+
+
+@dataclass(slots=True)
+class TreeCounters:
+    """The totals of a rank's processes at `t`.
+
+    Attributes:
+        state: of the rank, as in /proc/PID/stat; `t` also if it runs under a tracer.
+        io_bytes: by process; `is_complete`: those of each could be read.
+        is_blocked: one of the processes waits in the kernel.
+    """
+
+    t: float
+    state: str
+    cpu_seconds: float = 0.0
+    io_bytes: dict[int, int] = field(default_factory=dict)
+    is_complete: bool = True
+    is_blocked: bool = False
+
+
+def read_trees(pids: Collection[int], now: float, proc: str = "/proc") -> dict[int, TreeCounters]:
+    """Return the counters of these processes, each with its descendants."""
+    stats: dict[int, list[str]] = {}
+    children: dict[int, list[int]] = defaultdict(list)
+    for pid in map(int, filter(str.isdecimal, list_folder(proc))):
+        fields = (read_text(f"{proc}/{pid}/stat") or "").rpartition(")")[2].split()
+        if len(fields) > 14:
+            stats[pid] = fields
+            children[int(fields[1])].append(pid)
+    trees = {}
+    for root in stats.keys() & pids:
+        is_traced = _numbers(f"{proc}/{root}/status").get("TracerPid")
+        tree = trees[root] = TreeCounters(now, "t" if is_traced else stats[root][0])
+        members = [root]
+        for pid in members:
+            members += children.pop(pid, ())
+            io = _numbers(f"{proc}/{pid}/io")
+            tree.cpu_seconds += sum(map(int, stats[pid][11:15])) / _TICKS  # with ended children
+            tree.io_bytes[pid] = sum(io.get(name, 0) for name in ("rchar", "wchar", "read_bytes"))
+            tree.is_complete &= bool(io) or stats[pid][0] == "Z"
+            tree.is_blocked |= stats[pid][0] == "D"
+    return trees
+
+
+def use_between(before: TreeCounters | None, after: TreeCounters) -> ProcessUse | None:
+    """Return what a rank has done between two readings (pure); None: they do not show that."""
+    if before is None or (seconds := after.t - before.t) < INTERVAL_SECONDS_MIN:
+        return None
+    if "t" in (before.state, after.state):
+        return "traced"
+    if before.state == after.state == "T":
+        return "stopped"
+    moved = sum(count - before.io_bytes.get(pid, 0) for pid, count in after.io_bytes.items())
+    if moved >= BYTES_A_SECOND_MIN * seconds:
+        return "io"
+    if before.is_blocked or after.is_blocked or not after.is_complete:
+        return "blocked"
+    is_busy = abs(after.cpu_seconds - before.cpu_seconds) >= CPU_SHARE_MIN * seconds
+    return "cpu" if is_busy or before.state == after.state == "R" else "idle"
+
+
+def _numbers(path: str) -> Mapping[str, int]:
+    lines = (line.partition(":") for line in (read_text(path) or "").splitlines())
+    return {name: int(value) for name, _, value in lines if value.strip().isdecimal()}

@@ -1,0 +1,180 @@
+"""A job with the SDK that pauses or hangs, before one witness in virtual time.
+
+Its stacks pass through the agent's parser. What its processes use is modelled.
+"""
+
+import random
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from detectors.core.witness.engine import Engine
+from drills.harness.core_cluster import small_fleet
+from outrider.config.policy import Policy
+from outrider.incidents import CopyRequest, Decision, Verdict, Vote
+from outrider.parsers.dumps.stack_locations import stacks_data
+from outrider.signals import Signal
+
+RANKS: Final = 4
+ANSWER_SECONDS: Final = 2.0
+_TORCH: Final = "/env/site-packages/torch"
+#: What a rank uses, and its frames as `file:line:function`, the innermost first.
+Sample = tuple[str, ...]
+WAITING: Final = ("cpu", f"{_TORCH}/distributed/distributed_c10d.py:9:barrier", "train.py:70:main")
+_LOADER: Final = (f"{_TORCH}/utils/data/dataloader.py:9:_next_data", "train.py:40:main")
+_SAVE: Final = (f"{_TORCH}/serialization.py:9:_save", "io_.py:5:keep", "train.py:60:main")
+_TEST: Final = ("train.py:21:test", "train.py:65:main")
+_COMPILE: Final = (f"{_TORCH}/_inductor/compile_fx.py:9:compile_fx", "train.py:45:main")
+
+
+@dataclass(frozen=True, slots=True)
+class PauseKind:
+    """`samples`: what a look at a busy rank may find; `seconds`: published lengths."""
+
+    samples: tuple[Sample, ...]
+    seconds: tuple[float, ...] = ()
+    is_in_step: bool = False
+
+
+PAUSES: Final = {
+    # BigScience's BLOOM and 13B runs; epfLLM/Megatron-LLM issue 69; torchtitan issue 1301.
+    "save": PauseKind(
+        (*[("io", *_SAVE)] * 4, ("cpu", *_SAVE), ("blocked", *_SAVE)), (40, 58, 300, 360, 600, 900)
+    ),
+    # `eval_runtime` in logs of Hugging Face's Trainer in public repositories.
+    "evaluation": PauseKind(
+        (
+            ("cpu", "model.py:8:forward", "model.py:30:forward", "model.py:50:forward"),
+            ("cpu", "model.py:50:forward", *_TEST),
+            ("cpu", "train.py:22:item", *_TEST),
+            ("io", _LOADER[0], *_TEST),
+            ("cpu", "train.py:9:score", *_TEST),
+        ),
+        (1.9, 2.9, 3.9, 14, 66, 80, 83),
+    ),
+    # LaCT issue 21; torchtune pull request 761; owl-wms issue 32.
+    "recompilation": PauseKind((("cpu", *_COMPILE), ("io", *_COMPILE)), (30, 51, 300, 900), True),
+    # DALI issue 2608; Samudra issue 634; pips issue 17.
+    "storage": PauseKind(
+        (("io", *_LOADER), ("blocked", *_LOADER), ("cpu", *_LOADER)), (8.6, 20, 22, 40, 47, 210)
+    ),
+    # The slowest step in the logs of MLPerf Training 5.0 is late by 30 s.
+    "jitter": PauseKind((WAITING,), (1, 2, 8, 30), True),
+}
+HANGS: Final = {
+    "stopped": PauseKind((("stopped",),)),
+    "deadlock": PauseKind((("idle", "train.py:44:acquire", "train.py:44:main"),), is_in_step=True),
+    "loader": PauseKind((("idle", *_LOADER),)),
+    "loop": PauseKind((("cpu", "train.py:3:search", "train.py:47:main"),), is_in_step=True),
+    "sleep": PauseKind((("idle", "train.py:61:sleep", "train.py:61:main"),)),
+    "debugger": PauseKind((("traced",),)),
+}
+
+
+class PausingJob:
+    """Runs steps and pauses, and keeps the witness's votes against the job.
+
+    Attributes:
+        risk_steps: what its agents report that a restart would lose.
+    """
+
+    def __init__(
+        self, policy: Policy | None = None, step_seconds: float = 1.0, seed: int = 0
+    ) -> None:
+        self.now = 0.0
+        self.step = 0
+        self.attempt = 1
+        self.risk_steps: int | None = 0
+        self.votes: list[Vote] = []
+        self._policy = policy or Policy(mode="act")
+        self._step_seconds = step_seconds
+        self._chance = random.Random(seed)  # noqa: S311
+        self._engine = Engine(small_fleet(), self._policy, "w1", ("w1",))
+        self._asked_t: float | None = None
+        self._answered_t = 0.0
+
+    def restart_witness(self) -> None:
+        """Replace the engine by one that has its memory."""
+        memory = self._engine.memory()
+        self._engine = Engine(small_fleet(), self._policy, "w1", ("w1",))
+        self.send("job", self.attempt)
+        self._engine.recall(memory, self.now)
+
+    def train(self, steps: int) -> None:
+        """Finish some steps."""
+        for _ in range(steps):
+            self.now += self._step_seconds
+            self.step += 1
+            self.send("step", self.step, step_s=self._step_seconds)
+            self._note(self._engine.advance(self.now))
+
+    def pause(self, kind: PauseKind, seconds: float, busy: Sequence[int] = (1,)) -> float | None:
+        """Make no step, while all but the `busy` ranks wait. Return when it was restarted."""
+        began = self.now
+        self.votes.clear()
+        self._asked_t = None
+        for rank in range(RANKS):
+            step = self.step + 1 if kind.is_in_step else None
+            self.send("phase", "train", rank, situation="stalled", open_step=step)
+        while self.now < began + seconds:
+            self.now += 1.0
+            if self._asked_t is not None and self.now >= self._asked_t + ANSWER_SECONDS:
+                self._answer(kind, busy, self._asked_t)
+            self._note(self._engine.advance(self.now))
+            if self.votes and self.votes[-1].response == "restart":
+                self.attempt += 1
+                self.send("job", self.attempt)
+                return self.now - began
+        return None
+
+    def send(self, kind: str, value: Any, rank: int | None = None, **data: Any) -> None:
+        """Send a signal of the job, or of one rank."""
+        node = None if rank is None else f"n{rank + 1}"
+        data["attempt"] = self.attempt
+        signal = Signal(
+            t=self.now, kind=kind, job="j1", node=node, rank=rank, value=value, data=data
+        )
+        self._note(self._engine.observe(signal, self.now))
+
+    def _answer(self, kind: PauseKind, busy: Sequence[int], asked_t: float) -> None:
+        self._asked_t = None
+        for rank in range(RANKS):
+            use, *frames = self._chance.choice(kind.samples) if rank in busy else WAITING
+            lines = ['  File "{}", line {} in {}'.format(*frame.split(":")) for frame in frames]
+            data = stacks_data({rank: lines}) | {
+                "uses": {use: [rank]},
+                "risk_steps": self.risk_steps,
+            }
+            self.send(
+                "stacks", None, rank, observed_s=asked_t, uses_s=asked_t - self._answered_t, **data
+            )
+        self._answered_t = self.now
+
+    def _note(self, decisions: list[Decision]) -> None:
+        for decision in decisions:
+            if isinstance(decision, CopyRequest) and decision.stalled and self._asked_t is None:
+                self._asked_t = self.now
+            elif isinstance(decision, Vote) and decision.verdict is Verdict.FAULTY:
+                self.votes.append(decision)
+
+
+def play_healthy_job(seed: int) -> Counter[tuple[str, str]]:
+    """Return how many pauses, alerts and restarts a generated job has had of each kind.
+
+    Saves and evaluations come at regular steps, and the others by chance. Each length is a
+    published one, times a factor between 0.5 and 1.5.
+    """
+    chance = random.Random(f"pauses {seed}")  # noqa: S311
+    job = PausingJob(step_seconds=chance.choice((0.3, 1.0, 3.0, 12.0)), seed=seed)
+    busy = {name: chance.choice(((0,), (2,), range(RANKS))) for name in PAUSES}
+    counts: Counter[tuple[str, str]] = Counter()
+    for turn in range(12):
+        job.train(10)
+        irregular = chance.choice(("recompilation", "storage", "storage", "jitter"))
+        name = ("save", "evaluation", irregular)[(seed + turn) % 3]
+        seconds = chance.choice(PAUSES[name].seconds) * chance.uniform(0.5, 1.5)
+        counts[name, "restarts"] += job.pause(PAUSES[name], seconds, busy[name]) is not None
+        counts[name, "alerts"] += bool(job.votes)
+        counts[name, "pauses"] += 1
+    return counts
