@@ -281,6 +281,8 @@ class KubernetesScheduler(KubeNodes):
             yield _ended(owner, *ended)
         if read_number(owner.annotations, REPLACED_FENCE, -1) > order.fence:
             yield Done(status="old_fence", note="a later order has replaced pods")
+        if _has_moved_by_itself(order, owner, pods):
+            yield Done(status="old_attempt", note=f"all pods of {job} run on other nodes by now")
         if _keeps_other_pods(order, chain, pods):
             steps = self._replace_pods(order, owner, pods)
         else:
@@ -585,6 +587,17 @@ class KubernetesScheduler(KubeNodes):
             await self._api.create(path, command)
         except Conflict:
             return
+
+
+def _has_moved_by_itself(order: Data, owner: Owner, pods: list[JsonObject]) -> bool:
+    """Return whether a job's controller has replaced all pods of the order's attempt (pure)."""
+    placed = set(nodes_before(order))
+    is_begun = (
+        owner.annotations.get(STAGE) == "ending" or str(order.fence) in owner.annotations.values()
+    )
+    return bool(placed and pods and order.replace and not is_begun) and all(
+        pod_phase(pod) == "Running" and pod["spec"].get("nodeName") not in placed for pod in pods
+    )
 
 
 def _keeps_other_pods(order: Data, chain: list[Owner], pods: list[JsonObject]) -> bool:

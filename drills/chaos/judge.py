@@ -203,12 +203,19 @@ class Judge:
             self._add(IS_PAGED, f"{job} is down for {PAGE_SECONDS:g} s, and no page says so")
 
     def check_turns(self, records: CouncilView, now: float) -> None:
-        """Check that the record of each job that a fault has stopped says whose turn it is."""
+        """Check that the record of each job that a fault has stopped says whose turn it is.
+
+        Without steps, new ranks that wait for storage cannot be told from ones that work.
+        """
         cluster = self._cluster
         for label, clocks in self._jobs.items():
             key = job_key(cluster.trainings[label].spec.name, cluster.scheduler.launch_of(label))
             condition = records.condition_of(key)
-            if not clocks.is_hit or (condition and condition.turn is not Turn.NOBODY):
+            if (
+                not clocks.is_hit
+                or cluster.storage.hangs
+                or (condition and condition.turn is not Turn.NOBODY)
+            ):
                 clocks.owned_t = now
             elif now > max(clocks.owned_t, self._blind_t, self._unreachable_t) + TURN_SECONDS:
                 self._add(HAS_TURN, f"{label} is down, and its record is {condition}")

@@ -30,6 +30,7 @@ from outrider.incidents import (
     Verdict,
     Vote,
     confirmation,
+    is_bystander,
     nodes_to_remove,
     not_released,
     open_incident,
@@ -321,6 +322,8 @@ class IncidentStore:
         earlier, later = (cause, effect) if cause.opened_t < effect.opened_t else (effect, cause)
         if self.is_after_repair(earlier, later, later.opened_t):
             return None
+        if FAULTS[effect.fault].loses_host and any(is_bystander(cause, job) for job in effect.jobs):
+            return None  # it stops jobs that the first fault has spared
         return (explains_in_record if self.thresholds.counts_parts else explains)(cause, effect)
 
     def consequences_of(self, incident: Incident, vote: Vote | None) -> list[Incident]:

@@ -25,7 +25,7 @@ from detectors.core.leader.jobs.job_orders import JobOrders
 from detectors.core.leader.jobs.job_states import ControllerStep, JobFacts, derive, is_outage
 from detectors.core.leader.jobs.node_suspects import NodeSuspects
 from detectors.core.leader.jobs.outages import STOP_FAULTS, Outages
-from detectors.core.leader.jobs.restart_needs import RestartNeeds
+from detectors.core.leader.jobs.restart_needs import RestartNeeds, calls_for_restart
 from detectors.core.leader.jobs.successors import Successors
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.action_limits import mode_of
@@ -44,6 +44,7 @@ from outrider.incidents import (
     Replace,
     State,
     WitnessView,
+    is_bystander,
     still_faulty,
 )
 from outrider.job_keys import name_of
@@ -260,6 +261,10 @@ class JobController:
         if is_commanded(incident):
             self.outages.request_restart(state)
             state.is_inactive = self._known.job(state.key).is_inactive = False
+        for fault in self._store.open_on_node(incident.subject.node or ""):
+            if is_exit(incident) and is_bystander(fault, state.key) and calls_for_restart(fault):
+                self._store.add_job(fault, state.key, state.attempt)  # it may have had that GPU
+                self._known.job(state.key).stopped_by = fault.id
         if is_program_error(incident) and not self._asks_for_restarts(state, incident):
             incident.details.left_to_owner = True
         else:

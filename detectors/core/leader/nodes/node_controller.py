@@ -113,7 +113,9 @@ class NodeController:
         ):
             return None
         is_new = incident.id not in (ordered.quarantined.get(node), ordered.drained.get(node))
-        still_works = not is_unusable and any(job.key not in self._known.outages for job in jobs)
+        still_works = incident.response != "restart" and any(
+            job.key not in self._known.outages for job in jobs
+        )
         needs_spare = action == "drain" and still_works and is_new
         request = OrderRequest(
             action=action,

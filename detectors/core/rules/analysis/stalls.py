@@ -101,6 +101,7 @@ class Stall:
     result_t: float = -inf
     risk_steps: dict[str, int | None] = field(default_factory=dict)
     early_t: float = inf
+    _active: set[int] = field(default_factory=set)
     _ranks: dict[int, _Rank] = field(default_factory=dict)
 
     def add(
@@ -110,10 +111,12 @@ class Stall:
         began_t = t - sample.uses_s
         uses = {rank: use for use, ranks in sample.uses.items() for rank in ranks}
         for place in sample.places:
+            if not all(rank in of for rank in place.ranks):
+                continue
             is_busy = any(uses.get(rank, "idle") != "idle" for rank in place.ranks)
             self._add_sites(place, is_busy=is_busy and began_t >= self.progress_t)
             for rank in place.ranks if began_t >= self.progress_t else ():
-                if rank not in of or (use := uses.get(rank)) is None:
+                if (use := uses.get(rank)) is None:
                     continue
                 conduct = conduct_of(place.activity, use)
                 work = work_of(place.activity, use, is_in_step=rank in in_step)
@@ -132,7 +135,9 @@ class Stall:
     def _add_sites(self, place: StackLocation, *, is_busy: bool) -> None:
         """Note a whole stack. A busy rank moves, so each of its callers counts by itself too."""
         sites = self.sites
-        if place.activity in WAITING:
+        if place.activity not in WAITING:
+            self._active.update(place.ranks)
+        elif place.activity != "gpu" or self._active.isdisjoint(place.ranks):
             sites = self.gpu_sites if place.activity == "gpu" else self.waiting_sites
         callers = place.frames[1:]
         if len(callers) > 1 and callers[-1].startswith("<module>"):

@@ -67,8 +67,7 @@ class HangLimits:
             delay = seconds - usual * (state.step - attempt.step)
             is_pause = max(PAUSE_SECONDS_MIN, (self._policy.hang_steps - 1) * usual) < delay < inf
             if is_pause and not state.first_steps_left:
-                stall = attempt.stall
-                sites = {*stall.places, *(stall.gpu_sites if stall.work else ())} if stall else ()
+                sites = attempt.stall.places if attempt.stall else ()
                 self.pauses.note_end(state.run, sites, attempt.step, seconds)
             attempt.stall = None
         attempt.step = state.step
