@@ -54,7 +54,9 @@ class DowntimeClock:
         )
         fault_t = min([self._stop_t, *known])
         first, last = self._writing
-        saving_t = min(max(first, fault_t), self._stop_t) if last >= fault_t else self._stop_t
+        # A hung job is saved at its alert, and then waits for its limit. That wait is detection.
+        is_awaited = last >= max(fault_t, self._stop_t - _WRITING_GAP_SECONDS)
+        saving_t = min(max(first, fault_t), self._stop_t) if is_awaited else self._stop_t
         return Downtime(saving_t - fault_t, self._stopped_t - saving_t, now - self._stopped_t)
 
 

@@ -44,8 +44,11 @@ def test_saving_begins_when_the_survivors_write() -> None:
     assert (downtime.detection_seconds, downtime.saving_seconds) == pytest.approx((2, 3))
 
 
-def test_detection_of_a_hang_counts_from_the_last_step() -> None:
+@pytest.mark.parametrize("is_saved_early", [False, True])
+def test_detection_of_a_hang_counts_from_the_last_step(is_saved_early) -> None:
     job = SimulatedJob(nodes=1)
+    job.send("n0", Ping(writing=is_saved_early))
+    job.wait(20)
     job.launchers["n0"].stuck = True
     job.send("n0", RestartOrder(attempt=1, fence=9))
     job.wait(1)
