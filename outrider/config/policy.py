@@ -255,6 +255,8 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
                 close = ", ".join(difflib.get_close_matches(fault, FAULTS, 3))
                 near = f" (nearest: {close})" if close else ""
                 raise ValueError(f'faults."{fault}": unknown fault class {fault!r}{near}')
+        if self.faults.get("job.gpus_idle", FaultRule()).response in ("drain", "restart"):
+            raise ValueError('faults."job.gpus_idle".response: this is a guess, and only notifies')
         for name, rule in self.jobs.items():
             if rule.nodes:
                 raise ValueError(f'jobs."{name}".nodes: only groups have nodes')

@@ -4,7 +4,7 @@ import pytest
 
 from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import Cluster, small_fleet
-from outrider.config.policy import Format2Policy, Policy, ScopeRule
+from outrider.config.policy import FaultRule, Format2Policy, Policy, ScopeRule
 from outrider.signals import Signal
 from testbed.hangs.pausing_job import HANGS, PAUSES, PauseKind, PausingJob, play_healthy_job
 
@@ -143,3 +143,9 @@ def test_a_job_without_steps_is_judged_by_its_gpus(busy_seconds, idle, has_fault
         found += engine.advance(t)
     responses = {vote.response for vote in found if getattr(vote, "fault", "") == "job.gpus_idle"}
     assert responses == ({"page"} if is_reported else set())
+
+
+@pytest.mark.parametrize("response", ["drain", "restart"])
+def test_no_policy_acts_on_idle_gpus(response):
+    with pytest.raises(ValueError, match="only notifies"):
+        Policy(faults={"job.gpus_idle": FaultRule(response=response)})
