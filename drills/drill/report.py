@@ -391,6 +391,10 @@ def _check(
         result.detect_s is None or result.detect_s > expected.detect_s * leniency
     ):
         fail(f"suspected after {result.detect_s} s, expected {expected.detect_s:g} s")
+    if expected.first_step_s is not None and (
+        result.first_step_s is None or result.first_step_s > expected.first_step_s * leniency
+    ):
+        fail(f"trained again after {result.first_step_s} s, expected {expected.first_step_s:g} s")
     _check_recovery(result, expected, run, observed, fail)
     if not expected.restarts:
         ratio = run.median_step_s() / baseline.median_step_s()

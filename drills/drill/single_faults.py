@@ -36,6 +36,7 @@ class Expectation:
         incident: fault class that must be confirmed; None: nothing above `watch` may be.
         confirm_s: earliest and latest time of its confirmation.
         detect_s: latest time of the first suspicion.
+        first_step_s: latest time of the job's next step.
         restarts: how often the job is restarted.
         replaced: the spare takes the victim's slot.
         wakes: the fault freezes processes, which are resumed after the restart.
@@ -49,6 +50,7 @@ class Expectation:
     incident: str | None
     confirm_s: tuple[float, float] | None = None
     detect_s: float | None = None
+    first_step_s: float | None = None
     restarts: int = 0
     replaced: bool = False
     wakes: bool = False
@@ -87,7 +89,7 @@ EXPECTATIONS: Final[dict[str, Expectation]] = {
     expected.fault: expected
     for expected in (
         _select("kill", rank_killed, confirm_s=(0.0, 1.0)),
-        _select("hang", rank_stopped, confirm_s=(25.0, 35.0)),
+        _select("hang", rank_stopped, confirm_s=(25.0, 35.0), first_step_s=120.0),
         _select("node", power_lost, confirm_s=(0.0, 6.0), replaced=True),
         _select(
             "freeze",

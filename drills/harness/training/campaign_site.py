@@ -97,7 +97,7 @@ class CampaignSite(Site):
 
     def _settings(self, relay_ports: dict[str, int], collectors: str) -> str:
         nodes = "".join(
-            node_settings(node, rack=f"r{index}", address=self.address(node))
+            node_settings(node, rack=f"r{index}", gpus=1, address=self.address(node))
             for index, node in enumerate(self.nodes)
         )
         spares = ", ".join(f'"{node}"' for node in self.nodes)
