@@ -128,7 +128,7 @@ BEAT = '{{"t": {}, "kind": "heartbeat", "node": "n1"}}\n'
         ("config check --config", "a = " + "[" * 2000 + "]" * 2000, 2, "too deeply nested"),
         (
             "config check --config",
-            "[site]\nformat = 2\n"
+            "[site]\nformat = 3\n"
             + NODE.format("n1")
             + '[policy.groups.lab]\nnodes = ["N*"]\nmode = "observe"\n',
             0,

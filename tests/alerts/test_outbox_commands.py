@@ -322,6 +322,24 @@ async def test_report_lists_refused_actions_and_outcomes(leader: Leader) -> None
     )
 
 
+@pytest.mark.parametrize(
+    ("action", "cost", "words"),
+    [
+        ("snapshot", 90.0, "not have restarted it"),
+        ("restart", 90.0, "cost 90 s"),
+        ("restart", None, "cost all steps"),
+    ],
+)
+async def test_a_job_that_has_continued_is_a_false_alarm(leader, capsys, action, cost, words):
+    extra = {"paused_s": 80.0, "restart_cost_s": cost}
+    incident = picture("i1", "job.hang", "resolved", times={"confirmed": 1.0}, extra=extra)
+    await write(leader, incident, line=REFUSED | {"action": action})
+    report = await read_report(leader.ledger, 100)
+    assert report.counts["false_alarms"] == 1 and "right" not in report.counts
+    print_report(report)
+    assert words in " ".join(capsys.readouterr().out.split())
+
+
 async def test_report_counts_repeated_refusal_once(
     leader: Leader,
 ) -> None:

@@ -56,3 +56,19 @@ def test_a_job_without_steps_is_back_only_in_a_later_attempt(attempt, is_dropped
 @pytest.mark.parametrize("order", [RESTART, DRAIN])
 def test_nothing_is_dropped_under_a_leader_of_an_earlier_release(order):
     assert council(version=3).wants(*order)
+
+
+@pytest.mark.parametrize(
+    ("condition", "has_restart", "expected"),
+    [
+        ({"state": "training", "attempt": 1}, True, False),
+        ({"state": "training", "attempt": 2}, True, True),
+        ({"state": "starting", "attempt": 2, "reason_code": "starting"}, True, False),
+        ({"state": "queued", "attempt": 1, "reason_code": "queued"}, False, True),
+        (None, False, False),
+    ],
+)
+def test_a_fresh_order_ends_only_if_the_record_shows_why(condition, has_restart, expected):
+    restart = {"attempt": 1, "incident": "i1", "decided_t": 0.0} if has_restart else None
+    state = council(jobs={"llm": {"condition": condition, "restart": restart}})
+    assert state.has_moved_on("llm", 1) is expected
