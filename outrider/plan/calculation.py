@@ -146,7 +146,9 @@ def estimates(plan: FleetPlan) -> FleetEstimates:
         spares=spares,
         standby_p99=standbys,
         checkpoint_bytes=size,
-        checkpoint_bytes_per_node=size / plan.nodes if size is not None and plan.nodes else None,
+        checkpoint_bytes_per_node=size / max(1, plan.nodes)
+        if size is not None and plan.nodes
+        else None,
         bandwidth_bytes_per_s=size / save if size is not None and save else None,
         rate_source=plan.rate_source,
         warnings=warnings(plan),

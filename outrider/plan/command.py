@@ -292,18 +292,18 @@ def _copy_rows(result: FleetEstimates) -> list[tuple[str, str]]:
         ("Sharded state: copied in memory every", steps(copies.copied_every)),
         ("Overhead of these copies, at assumed speeds", percent(copies.overhead)),
         ("Host memory of each node", size_text(copies.host_bytes_per_node)),
+        ("Host memory in a restart, to be reserved", size_text(copies.restart_host_bytes_per_node)),
         ("A killed rank costs up to", steps(copies.killed_rank_steps)),
         ("Restart in place, without the script's setup", f"{copies.restart_in_place_s:,.0f} s"),
     ]
     if copies.sent_every is None or copies.lost_node_steps is None:
         return [*rows, ("A lost node costs", "all since the last periodic snapshot")]
-    saving = " and one save" if copies.sent_every > copies.copied_every else ""
     return [
         *rows,
         ("Sent to a partner node every", steps(copies.sent_every)),
         ("Traffic from each node", f"{size_text(copies.network_bytes_per_s_per_node)}/s"),
         ("A lost node costs up to", steps(copies.lost_node_steps)),
-        ("Restart on a spare", f"{copies.restart_on_spare_s:,.0f} s{saving}"),
+        ("Restart on a spare", f"{copies.restart_on_spare_s:,.0f} s"),
     ]
 
 

@@ -38,6 +38,7 @@ class CopyCosts:
     sent_every: int | None
     overhead: float
     host_bytes_per_node: float
+    restart_host_bytes_per_node: float
     network_bytes_per_s_per_node: float
     killed_rank_steps: int
     lost_node_steps: int | None
@@ -74,6 +75,7 @@ def copy_costs(section: PlanSection) -> CopyCosts | None:
         sent_every=sent_every if has_partner else None,
         overhead=SIDE_THREAD_SHARE + cost_seconds / (copied_every * step_seconds),
         host_bytes_per_node=copies_kept * node_bytes,
+        restart_host_bytes_per_node=(copies_kept + 2) * node_bytes,
         network_bytes_per_s_per_node=has_partner * node_bytes / (sent_every * step_seconds),
         killed_rank_steps=steps_lost(copied_every, copy_seconds),
         lost_node_steps=steps_lost(sent_every, arrival_seconds) if has_partner else None,

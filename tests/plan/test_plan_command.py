@@ -163,11 +163,16 @@ def test_prints_a_table_with_warnings_and_writes_a_picture(tmp_path: Path) -> No
     assert "<svg" in picture.read_text()
 
 
+def test_a_job_on_a_part_of_a_node_has_its_state_there_once() -> None:
+    assert run("--gpus 4 --parameters 8e9")["checkpoint_bytes_per_node"] == 96e9
+
+
 def test_a_slow_network_sets_the_steps_that_a_lost_node_costs() -> None:
     copies = run("--gpus 64 --parameters 70.6e9 --step-seconds 8.7")["copies"]
     node_bytes = 70.6e9 * 12 / 8  # 71 s at 1.5 GB/s, or a little over 8 steps
     assert (copies["sent_every"], copies["lost_node_steps"]) == (16, 24)
     assert copies["host_bytes_per_node"] == pytest.approx(6 * node_bytes)
+    assert copies["restart_host_bytes_per_node"] == pytest.approx(8 * node_bytes)
     assert copies["network_bytes_per_s_per_node"] == pytest.approx(node_bytes / (16 * 8.7))
 
 
