@@ -13,7 +13,7 @@ from typing import cast
 from outrider.protocol.area import CopyArea, SharedFile
 from outrider.protocol.copy_wire import ANSWER_SECONDS, TIMEOUT_SECONDS, NoAnswerError, fetch_copy
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.restore.collectives import all_reduce_max, all_reduce_min_max, has_process_group
+from outrider.sdk.restore.collectives import all_reduce_max, has_process_group
 from outrider.sdk.restore.from_replicas import share_newest, state_classes
 from outrider.sdk.restore.late_copies import LateCopies, OwnNode, Silence, SilentHolder
 from outrider.sdk.restore.saved_state import SavedState, agree_on_step
@@ -75,6 +75,9 @@ class MemoryFinder:
             self._last = read_holders(self._folder, LAST_HOLDERS, slot=identity.slot)
             self._read_own_node()
             self._holders = _holders_of(identity.slot, self._last, has_moved=not self.at_hand)
+        copied = self._last.copied
+        self._copies_for_replicas = identity.slot in copied and len(copied) < identity.world
+        self._any_copies_for_replicas = False
 
     def find(self, after: int, limit: int) -> SavedState | None:
         """Return this rank's state of the newest step in memory that is later than `after`.
@@ -87,7 +90,7 @@ class MemoryFinder:
             found = agree_on_step(
                 lambda last: self._newest(range(steps.start, last + 1)),
                 limit,
-                lambda step: all_reduce_min_max(step, self._identity.world),
+                self._of_all_ranks,
             )
             found = found or self._from_replicas(steps)
             if not self._late.wait(self, found.step if found else after, limit):
@@ -136,6 +139,13 @@ class MemoryFinder:
             del self._silent[address]
             next(self._fetch(address, steps), None)
         return len(self.silent()) < before
+
+    def _of_all_ranks(self, step: int) -> tuple[int, int]:
+        """Return the lowest and highest step; note if any slot copies for replicas. Collective."""
+        own = [-step, step, self._copies_for_replicas]
+        negated, highest, any_copies = all_reduce_max(own, self._identity.world)
+        self._any_copies_for_replicas = bool(any_copies)
+        return -negated, highest
 
     def _read_own_node(self) -> None:
         agent = self._node.agent()
@@ -219,7 +229,7 @@ class MemoryFinder:
     def _fetch_common_step(self, steps: range) -> None:
         """Let the slots that copy their steps for their replicas get the same step. Collective."""
         world = self._identity.world
-        takes_part = self._identity.slot in self._last.copied and len(self._last.copied) < world
+        takes_part = self._copies_for_replicas
 
         def of_copying_slots(step: int) -> tuple[int, int]:
             negated, highest = all_reduce_max([-step if takes_part else -sys.maxsize, step], world)
@@ -236,7 +246,8 @@ class MemoryFinder:
         identity = self._identity
         if not has_process_group(identity.world):
             return None
-        self._fetch_common_step(steps)
+        if self._any_copies_for_replicas:
+            self._fetch_common_step(steps)
         is_saved = self._fits is not None
         usable = [
             copy
