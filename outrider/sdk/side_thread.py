@@ -505,20 +505,21 @@ class SideThread(threading.Thread):
             # It has trained on and then put our handler back, as Lightning does.
             self._last_snapshot = LastSnapshot(self._context, self._snapshotter)
         self._script_handled = not ends_process
-        is_over = self._last_snapshot.advance(now)
+        has_time = now < sigterm_t + self._limits.grace_seconds
+        self._writer.is_needless = not has_time and self._snapshotter.can_leave_unwritten()
+        is_over = self._last_snapshot.advance(now) or self._writer.is_needless
         if not ends_process:
             if is_over and progress.failure is not None:
                 progress.released.set()
             elif is_over and progress.last_progress_ns / 1e9 > sigterm_t + _SIGTERM_IGNORED_SECONDS:
                 self._sigterm_t = None
+                self._writer.is_needless = False
                 self._last_snapshot = LastSnapshot(self._context, self._snapshotter)
                 self._situation = "running"
             return
         saved_step = max(self._snapshotter.written, progress.restored_on_disk)
-        has_time = now < sigterm_t + self._limits.grace_seconds
         if has_time and self._is_uploading():
             return
-        is_over = is_over or (not has_time and self._snapshotter.can_leave_unwritten())
         may_be_ordered = has_time and self._awaits_command()
         if saved_step >= self._copier.last_step or (is_over and not may_be_ordered):
             self._exit(EXIT_SIGTERM, "sigterm", "SIGTERM")

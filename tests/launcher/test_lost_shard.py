@@ -33,6 +33,14 @@ SCRIPT = """
     if survivors == "write":  # to a storage that never finishes
         limits = Limits(stall_seconds=3600.0, grace_seconds=0.0)
         outrider.sdk.save.writer.write_shard = lambda *_, **__: time.sleep(3600)
+    if survivors == "handle":  # SIGTERM, while the storage makes progress for ever
+        limits = Limits(stall_seconds=3600.0, grace_seconds=0.0)
+        def write_slowly(spec, entry, data, advanced, node):
+            while True:
+                advanced()
+                time.sleep(0.01)
+        outrider.sdk.save.writer.write_shard = write_slowly
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     plan = RunOptions(always_copy=True, limits=limits)
     run = outrider.attach(model=model, optimizer=optimizer, plan=plan, seed=1)
     if run.restore() is not None:
@@ -58,6 +66,8 @@ SCRIPT = """
             pass
     if rank == 1:
         os.kill(os.getpid(), signal.SIGKILL)
+    if survivors == "handle" and rank == 0:  # between steps, so its end begins a last snapshot
+        time.sleep(3600)
     with run.step():
         if survivors == "raise":
             dist.recv(torch.zeros(1), 1)
@@ -68,9 +78,9 @@ OPTIONS = ("--nproc-per-node=3", "--preload=torch")
 
 @pytest.mark.slow(quick=["hang"])
 @pytest.mark.real
-@pytest.mark.parametrize("survivors", ["raise", "hang", "write"])
+@pytest.mark.parametrize("survivors", ["raise", "hang", "write", "handle"])
 def test_a_job_restarts_from_memory(start: Start, tmp_path: Path, survivors: str) -> None:
-    states = "000" if survivors == "write" else "012"
+    states = "000" if survivors in ("write", "handle") else "012"
     given = {"arguments": (states, survivors), "agent": None, "snapshots": tmp_path / "snapshots"}
     status, output, errors = end(start(SCRIPT, *OPTIONS, "--max-restarts=1", **given))
     assert status == 0, errors

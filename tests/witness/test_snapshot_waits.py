@@ -125,6 +125,8 @@ async def test_one_rank_without_a_copy_in_memory_is_waited_for(site: Office) -> 
         pytest.param({"n1": "n5"}, {}, 25, id="a spare of the site"),
         pytest.param({"n1": None}, {}, 25, id="the scheduler chooses"),
         pytest.param({"n1": "n8", "n3": "n9"}, {}, 25, id="two nodes"),
+        pytest.param({"n1": "n8", "n3": "n9"}, {"states": [0], "state_count": 1}, 6, id="replicas"),
+        pytest.param({"n1": "n8"}, {"states": "0"}, 25, id="an invalid report"),
         pytest.param({"n1": "n8"}, {"on_other_node": None}, 25, id="no replica and no partner"),
         pytest.param({"n1": "n8"}, {"node": "n1"}, 25, id="only the replaced node has a copy"),
     ],

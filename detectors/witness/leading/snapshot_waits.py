@@ -6,12 +6,13 @@ ends the wait when the signs stop. So a snapshot costs the ledger two writes how
 and a restart stays held back while no witness leads. Every witness notes the signs, because it may
 be the next leader.
 
-A restart needs no disk if all ranks report that their copies in memory suffice, and it replaces no
-node, or one node by a spare of the job's allocation that can get the state from another node.
+A restart needs no disk if all ranks report that their copies in memory suffice, and spares of the
+job's allocation can get the state of each replaced node from a node that stays.
 """
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterable
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -24,6 +25,8 @@ from outrider.signals import NUMBER, Signal, needs_disk
 
 #: Snapshots whose last sign of progress is remembered.
 SNAPSHOTS_MAX: Final = 10_000
+#: Nodes that are remembered for all of them together. One that still writes is noted again.
+HOLDERS_MAX: Final = 20_000
 
 
 class WaitChanges(msgspec.Struct, frozen=True):
@@ -36,6 +39,19 @@ class WaitChanges(msgspec.Struct, frozen=True):
         return bool(self.extended or self.ended)
 
 
+class _Holder(msgspec.Struct, frozen=True):
+    """What the ranks of a node report about the places of their state. Older SDKs report none.
+
+    Attributes:
+        partner: the node that keeps its copies.
+        states: in a job of replicas, which of the `state_count` different states it has.
+    """
+
+    partner: Annotated[str, msgspec.Meta(max_length=255)] | None = None
+    states: Annotated[tuple[int, ...], msgspec.Meta(max_length=256)] = ()
+    state_count: int | None = None
+
+
 class _Writing(NamedTuple):
     """The signs of one snapshot.
 
@@ -44,15 +60,15 @@ class _Writing(NamedTuple):
         in_memory_t: when the first arrived that its job can restart from memory; None: none has.
         needs_disk: a rank has not reported that it needs no disk.
         needs_own_node: a rank has not reported that another node has its state too.
-        holders: up to two nodes whose ranks have a whole copy.
+        holders: the nodes whose ranks have a whole copy.
     """
 
     t: float
     node: str | None
+    holders: dict[str | None, _Holder]
     in_memory_t: float | None = None
     needs_disk: bool = False
     needs_own_node: bool = False
-    holders: frozenset[str | None] = frozenset()
 
 
 class SnapshotWaits:
@@ -70,6 +86,7 @@ class SnapshotWaits:
         self.started_t = float("-inf")
         #: By the job's name and the fence, which no two orders share.
         self._writing: dict[tuple[str | None, int], _Writing] = {}
+        self._added: deque[tuple[dict[str | None, _Holder], str | None]] = deque()
 
     def add(self, signal: Signal) -> None:
         """Note a `writing` signal. One that was delayed counts for the time when it was made."""
@@ -78,19 +95,20 @@ class SnapshotWaits:
             return
         observed = signal.data.get("observed_s")
         t = min(signal.t, observed) if isinstance(observed, NUMBER) else signal.t
-        known = self._writing.pop((signal.job, fence), _Writing(t, None))
+        known = self._writing.pop((signal.job, fence), _Writing(t, None, {}))
         in_memory_t = known.in_memory_t
         if in_memory_t is None and signal.data.get("in_memory") is True:
             in_memory_t = signal.t
         is_rank = signal.source != "agent"
-        is_holder = is_rank and len(known.holders) < 2
+        if is_rank and signal.node not in known.holders:
+            self._add_holder(known, signal)
         self._writing[signal.job, fence] = _Writing(
             max(t, known.t),
             signal.node,
+            known.holders,
             in_memory_t,
             known.needs_disk or needs_disk(signal),
             known.needs_own_node or (is_rank and signal.data.get("on_other_node") is not True),
-            known.holders | {signal.node} if is_holder else known.holders,
         )
         if len(self._writing) > SNAPSHOTS_MAX:
             evictable = eviction_candidates(
@@ -98,6 +116,16 @@ class SnapshotWaits:
             )
             for old in evictable[: 1 + SNAPSHOTS_MAX // 100]:  # several, because the search is slow
                 del self._writing[old]
+
+    def _add_holder(self, known: _Writing, signal: Signal) -> None:
+        try:
+            known.holders[signal.node] = msgspec.convert(signal.data, _Holder)
+        except msgspec.ValidationError:
+            return
+        self._added.append((known.holders, signal.node))
+        if len(self._added) > HOLDERS_MAX:
+            holders, node = self._added.popleft()
+            del holders[node]
 
     def needless(
         self, rows: Collection[OutboxRow], spares_of: Callable[[str], Collection[str]], now: float
@@ -177,9 +205,15 @@ def _needs_no_disk(moves: dict[str, str | None], known: _Writing, spares: Collec
     """
     if not moves:
         return True
-    if len(moves) > 1 or known.needs_own_node:
+    staying = [holder for node, holder in known.holders.items() if node not in moves]
+    if known.needs_own_node or not staying or not set(moves.values()) <= set(spares):
         return False
-    return set(moves.values()) <= set(spares) and bool(known.holders - moves.keys())
+    # Each node keeps the copies of exactly one other. If those that leave keep copies of nodes
+    # that stay, then none of them keeps the copies of another that leaves.
+    if len(moves) == 1 or moves.keys() <= {holder.partner for holder in staying}:
+        return True
+    states = {state for holder in staying for state in holder.states}
+    return all(holder.state_count == len(states) for holder in staying)
 
 
 class _Data(msgspec.Struct):

@@ -221,6 +221,7 @@ class Snapshotter:
                     fence=request.spec.fence,
                     in_memory=in_memory or None,
                     on_other_node=(in_memory and self._is_on_other_node()) or None,
+                    **(self._placement() if in_memory else {}),
                 )
 
     def can_leave_unwritten(self) -> bool:
@@ -229,9 +230,22 @@ class Snapshotter:
         moves = launcher_notes.restart_moves()
         if moves is None or not self._restarts_from_memory() or isinstance(copier.area, AreaOnDisk):
             return False
-        if self._context.holders.found.copied:
-            return not moves and copier.newest() is not None
-        return moves <= 1 and copier.newest(copier.last_step) is not None
+        holders = self._context.holders
+        if holders.found.copied:
+            has_partner = bool(self._identity.agent and holders.found.partners)
+            survives = not moves or (moves == 1 and has_partner and self._is_on_other_node())
+            return survives and copier.newest() is not None
+        survives = moves <= 1 or moves < holders.fewest_nodes(self._identity.node_ranks)
+        return survives and copier.newest(copier.last_step) is not None
+
+    def _placement(self) -> dict[str, Any]:
+        """Return the facts about this node from which the site tells if several may be replaced."""
+        holders = self._context.holders
+        found = holders.found
+        if found.copied or not found.first:
+            return {"partner": found.partners.get(found.nodes.get(self._identity.slot, ""))}
+        states = {found.first[slot] for slot in self._identity.node_slots}
+        return {"states": sorted(states), "state_count": len(holders.writers())}
 
     def _restarts_from_memory(self) -> bool:
         """Return whether a restart on the same nodes finds all that a snapshot would have.

@@ -89,10 +89,12 @@ class WriteProgress:
     Attributes:
         until: monotonic seconds at which the write counts as stuck, unless it advances before.
         advanced_at: when this rank's own shard made progress last.
+        is_needless: returns whether a restart from memory waits for the write to end.
     """
 
-    def __init__(self, request: WriteRequest) -> None:
+    def __init__(self, request: WriteRequest, is_needless: Callable[[], bool] = bool) -> None:
         self.request = request
+        self.is_needless = is_needless
         self.advanced_at = time.monotonic()
         self.until = self.advanced_at + request.stuck_seconds
         self._others: Collection[tuple[str, int]] = ()
@@ -168,7 +170,7 @@ def write(
                 return state.manifest
             if state.error is not None and not _may_be_transient(state, progress, now - written_at):
                 raise state.error
-            shards.check_none_lost()
+            shards.check_useful()
             if request.cause == "emergency" and progress.others_write(now, state.unfinished):
                 deadline = max(deadline, now + 2 * GROWTH_SECONDS)
             if now >= deadline:
@@ -237,15 +239,17 @@ class _Shards:
         for poller in self._pollers.values():
             poller.close()
 
-    def check_none_lost(self) -> None:
-        """Raise SnapshotError if the snapshot needs a shard that will never be written.
+    def check_useful(self) -> None:
+        """Raise SnapshotError if the snapshot is needless, or one of its shards is lost.
 
         A restart from memory waits for this rank, so it must neither write nor wait in vain.
         """
-        if self._lost_slot is None or (slot := self._lost_slot()) is None:
-            return
         request = self._request
         step = request.label.step
+        if self._progress.is_needless():
+            raise LeftOutError(f"step {step}: {LEFT_OUT}the job restarts from memory")
+        if self._lost_slot is None or (slot := self._lost_slot()) is None:
+            return
         if has_written(request.spec, slot, step):
             self._lost_slot = None
             return
@@ -256,7 +260,7 @@ class _Shards:
 
     def write(self, label: Label) -> None:
         """Write a copy, or its entry alone."""
-        self.check_none_lost()
+        self.check_useful()
         request = self._request
         spec = request.spec
         self._steps.add(label.step)
@@ -358,7 +362,7 @@ class _Shards:
             nonlocal note_at
             self._progress.advanced()
             if time.monotonic() >= note_at:
-                self.check_none_lost()
+                self.check_useful()
                 for lease in held:
                     lease.advance()
                 note_at = time.monotonic() + _NOTE_SECONDS

@@ -52,7 +52,7 @@ class WriteResult:
         reason: `fenced` (a newer attempt has replaced this one), `different_state` (the ranks do
             not hold the same state, so none can replace another), `unknown_replica` (it is not
             known whether they do), `not_finite` (a loss or a parameter is NaN or infinite),
-            `left_out` (the step is unverified, or saved already), or empty: storage or time.
+            `left_out` (the step is unverified, or safe already), or empty: storage or time.
         is_storage_error: this rank could not write, as opposed to having waited for others.
     """
 
@@ -71,6 +71,7 @@ class SnapshotWriter:
 
     Attributes:
         last_seconds: how long the last periodic snapshot took until it was committed; 0: none was.
+        is_needless: writes give up, because a restart from memory waits for this rank.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class SnapshotWriter:
         self._note_at = 0.0
         self._committed = ""
         self.last_seconds = 0.0
+        self.is_needless = False
 
     def busy(self) -> bool:
         """Return whether a copy is being written now."""
@@ -180,7 +182,8 @@ class SnapshotWriter:
         is_storage_error = False
         pinned = True
         half = request.label.half
-        progress = self._progress[threading.current_thread()] = WriteProgress(request)
+        progress = WriteProgress(request, lambda: self.is_needless)
+        self._progress[threading.current_thread()] = progress
         try:
             if request.cause == "emergency":
                 self._before_emergency(request.label.step)
