@@ -47,7 +47,6 @@ NAME_SECONDS: Final = 300.0
 #: Options of torchrun for its own parts, with the values that ask for what the launcher does.
 BUILT_IN: Final = {
     "--rdzv-backend": ("static", "c10d"),
-    "--start-method": ("spawn",),
     "--event-log-handler": ("null",),
     "--logs-specs": ("default",),
 }
@@ -223,6 +222,7 @@ class Arguments(TypedDict):
     module: bool
     no_python: bool
     run_path: bool
+    start_method: str
     role: str
     numa_binding: str | None
     rdzv_conf: str
@@ -336,6 +336,7 @@ class Arguments(TypedDict):
 @_option("--module", "-m", is_flag=True, help="SCRIPT is a module, as with `python -m`.")
 @_option("--no-python", is_flag=True, help="SCRIPT is any program.")
 @_option("--run-path", is_flag=True, hidden=True)
+@_option("--start-method", default="spawn", hidden=True)
 @_option("--role", default="default", hidden=True)
 @_option(
     "--numa-binding",
@@ -412,6 +413,8 @@ def make_options(given: Arguments, environment: dict[str, str]) -> "LaunchOption
         kind = "command"
     if given["run_path"]:
         kind = "script"
+        if given["start_method"] != "spawn":  # torchrun uses it only with this option
+            _decline(f"--start-method {given['start_method']} is not supported")
     script = Path(given["script"])
     if kind == "script" and not script.is_file():
         raise InputError("no such script", file=str(script))
@@ -505,8 +508,10 @@ def _rendezvous_times(text: str) -> dict[str, Any]:
         key, _, seconds = item.partition("=")
         if key in RENDEZVOUS and seconds.isdecimal():
             times[RENDEZVOUS[key]] = float(seconds)
+        elif key in RENDEZVOUS:
+            _decline(f"--rdzv-conf {item} is not a whole number of seconds")
         else:
-            _decline(f"--rdzv-conf {key} is not one of {', '.join(RENDEZVOUS)}, in seconds")
+            _decline(f"--rdzv-conf {key} is not one of {', '.join(RENDEZVOUS)}")
     return times
 
 

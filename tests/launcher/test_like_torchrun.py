@@ -121,3 +121,9 @@ def test_time_outs_and_signals_are_followed_or_declined(capsys: pytest.CaptureFi
         "SIGKILL",
     ]
     assert all(word in spare_script(options, "1", []) for word in words)
+
+
+@pytest.mark.parametrize("options", [[], ["--run-path"]])
+def test_start_method_matters_only_with_run_path(options: list[str], capsys) -> None:
+    make_options(run.make_context("run", ["--start-method=fork", *options, __file__]).params, {})
+    assert ("--start-method fork" in capsys.readouterr().err) == bool(options)
