@@ -6,6 +6,7 @@ Standard library only, because the script inherits all that is loaded here.
 import builtins
 import contextlib
 import faulthandler
+import gc
 import importlib
 import os
 import runpy
@@ -15,7 +16,7 @@ import sys
 import threading
 import time
 import types
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final, NoReturn
 
 from outrider.launcher.checkpoint_use import CheckpointUse
@@ -52,6 +53,15 @@ def become_script(preparation: Preparation) -> None:
     sys.path.insert(0, preparation.folder)
 
 
+@contextlib.contextmanager
+def collector_paused() -> Iterator[None]:
+    """Collect no garbage in imports: their objects stay, and each collection would visit them."""
+    gc.disable()
+    yield
+    gc.freeze()
+    gc.enable()
+
+
 class RankProcess:
     """Runs the script as `python SCRIPT ARGUMENTS` would.
 
@@ -83,9 +93,8 @@ class RankProcess:
         if start.watch_steps:
             _report_stacks_from_the_start()
         for name in self._preparation.modules:
-            # Whatever a module raises, the script that imports it shows to the user.
-            with contextlib.suppress(Exception, SystemExit):
-                importlib.import_module(name)
+            with collector_paused():
+                self._import_named(name)
         if "torch" in sys.modules and not any("torch" in step.modules for step in self._preloaded):
             self._watch_torch()
         if self._checkpoints is not None:
@@ -100,6 +109,13 @@ class RankProcess:
             sys.excepthook(type(error), error.with_traceback(trace), trace)
             sys.exit(130 if isinstance(error, KeyboardInterrupt) else 1)
         sys.exit(0)
+
+    def _import_named(self, name: str) -> None:
+        try:
+            importlib.import_module(name)
+        except (Exception, SystemExit) as error:  # the script may not need it
+            if self._start.environment["RANK"] == "0":
+                print(f"outrider: warning: --preload {name} raises {error!r}", file=sys.stderr)
 
     def _follow_imports(self) -> None:
         """Time the imports until the first step; record them, or check the preloaded ones."""

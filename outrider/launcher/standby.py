@@ -7,7 +7,6 @@ Standard library only, because the script inherits all that is loaded here.
 
 import atexit
 import contextlib
-import gc
 import json
 import os
 import select
@@ -22,7 +21,7 @@ from outrider.launcher.imports.file_reads import Versions, first_changed
 from outrider.launcher.imports.preloaded import LoadedStep
 from outrider.launcher.imports.record import ImportRecord, digest_of
 from outrider.launcher.imports.replay import Replay
-from outrider.launcher.rank_process import RankProcess, become_script
+from outrider.launcher.rank_process import RankProcess, become_script, collector_paused
 from outrider.launcher.rank_start import Preparation, RankStart, exec_standby
 from outrider.system.linux import memory_file
 
@@ -87,14 +86,9 @@ class Standby:
     def _load(self) -> None:
         replay = Replay(self._preparation.unknown, self._give_up)
         steps = (step for step in self._record.steps if not self._is_called())
-        gc.disable()  # imports make objects that stay, and each collection would visit them again
-        if self._preparation.modules:
-            for step in steps:
-                replay.steps.append(replay.load(step))
-        else:
-            replay.load_recorded(steps)
-        gc.freeze()
-        gc.enable()
+        load = replay.load_named if self._preparation.modules else replay.load_recorded
+        with collector_paused():
+            load(steps)
         self._steps = replay.steps
         self._files = replay.files
 

@@ -237,8 +237,9 @@ def test_named_modules_are_imported_by_each_rank_before_its_script(start: Start,
         import os, sys
         print(sys.modules["plain"].PID == os.getpid(), sys.modules["eager"].RANK)
     """
-    _, output, errors = end(start(script, "--preload=plain,eager", "--nproc-per-node=2"))
+    _, output, errors = end(start(script, "--preload=plain,eager,typo", "--nproc-per-node=2"))
     assert sorted(output.splitlines()) == ["[rank0] True 0", "[rank1] True 1"], errors
+    assert errors.count("--preload typo raises ModuleNotFoundError") == 1
 
 
 @pytest.mark.slow

@@ -323,6 +323,9 @@ def test_warning_filters_have_the_same_order_as_under_python(start, tmp_path, be
         inner=ignore("inner"),
         outer=ignore("before") + "import lib_inner\n" + ignore("after") + "os.getenv('RANK')",
         resets="import warnings\nwarnings.resetwarnings()\n" + ignore("only"),
+        removed=ignore("removed"),
+        removes="import warnings\ndel warnings.filters[0]",
+        empties="import warnings\nwarnings.resetwarnings()",
     )
     script = f"""
         import warnings
@@ -330,12 +333,17 @@ def test_warning_filters_have_the_same_order_as_under_python(start, tmp_path, be
         import lib_a
         warnings.filterwarnings("error", "between")
         import lib_again
+        import lib_removed
+        import lib_removes
         with warnings.catch_warnings():
             import lib_caught
         if not os.path.exists("flag"):
             import lib_skipped
         import lib_outer
         result = list(map(str, warnings.filters))
+        import lib_empties
+        result += map(str, warnings.filters)
+        warnings.simplefilter("once")
         import lib_resets
         result += map(str, warnings.filters)
     """
@@ -343,7 +351,23 @@ def test_warning_filters_have_the_same_order_as_under_python(start, tmp_path, be
     (tmp_path / "flag").touch()
     second, warm = job.restart()[1]
     assert second == under_python(tmp_path)
-    assert len(warm) == 6 and "lib_resets removes filters" in job.log
+    assert len(warm) == 10, job.log
+
+
+@pytest.mark.real
+def test_named_module_overwrites_its_file_only_when_its_rank_starts(start, tmp_path):
+    (tmp_path / "lib_a.py").write_text(
+        "import gc\nPAUSED = not gc.isenabled()\nLOG = open('log', 'w')\n"
+        "print('imported', file=LOG, flush=True)"
+    )
+    script = """
+        import gc, lib_a
+        result = [open("log").read(), lib_a.PAUSED, gc.isenabled()]
+        print("trained", file=lib_a.LOG, flush=True)
+    """
+    job = Job(start, script, "--preload=lib_a", awaited="lib_a overwrites")
+    assert (tmp_path / "log").read_text() == "imported\ntrained\n"
+    assert job.restart() == [[["imported\n", True, True], ["lib_a"]]] * 2
 
 
 LOGGING_LIBRARY = """

@@ -28,6 +28,7 @@ class LoadedStep:
         changes: the variables that it has set; `state_changes`: the parts of `shared_state`.
         patches: what it has replaced in other packages.
         filters: those of `warnings` after it, with None for earlier ones.
+        removed_filters: earlier ones that it has removed.
         files: those that it has read or looked for.
         loggers: those that it has created.
         origins: top-level module -> where `sys.path` led for it.
@@ -44,6 +45,7 @@ class LoadedStep:
     changes: dict[str, str | None]
     patches: list[Replacement]
     filters: list[object]
+    removed_filters: list[object]
     files: Versions
     loggers: list[logging.Logger]
     origins: dict[str, str | None]
@@ -54,6 +56,11 @@ class LoadedStep:
         """Whether a statement names it. Others, such as a lazy package's parts, give no sign."""
         names = self.recorded.statement
         return bool(names) and self.recorded.modules[0] in (*with_packages(names[0]), *names)
+
+    @property
+    def changes_filters(self) -> bool:
+        """Whether it has added or removed filters of `warnings`."""
+        return any(self.filters) or bool(self.removed_filters)
 
     def depends_on(self, variable: str) -> bool:
         """Return whether its Python code has looked for a variable."""
@@ -94,7 +101,8 @@ class PreloadedImports(ImportObserver):
         """Whether a module that this rank has not imported yet would change something."""
         steps = (self._steps[index] for index in self._pending.copy())
         return any(
-            step.changes or step.patches or step.new_folders or any(step.filters) for step in steps
+            step.changes or step.patches or step.new_folders or step.changes_filters
+            for step in steps
         )
 
     def on_request(self, names: Sequence[str], caller: FrameType) -> None:
@@ -161,8 +169,8 @@ class PreloadedImports(ImportObserver):
                     )
             for position, folder in step.new_folders:
                 sys.path.insert(position, folder)
-            if any(step.filters):
-                process_state.set_filters(step.filters)
+            if step.changes_filters:
+                process_state.set_filters(step.filters, step.removed_filters)
             for log in step.loggers:  # `logging.config` disables those that exist
                 log.disabled = False
 

@@ -177,9 +177,10 @@ def set_variables(changes: Mapping[str, str | None]) -> None:
             os.environ[name] = value
 
 
-def set_filters(filters: Iterable[object]) -> None:
-    """Replace the filters of `warnings`. None stands for the present ones."""
-    listed = (each for item in filters for each in ([item] if item else warnings.filters))
+def set_filters(filters: Iterable[object], removed: Collection[object] = ()) -> None:
+    """Replace the filters of `warnings`. None stands for the present ones, less the `removed`."""
+    present = [item for item in warnings.filters if item not in removed]
+    listed = (each for item in filters for each in ([item] if item else present))
     warnings.filters[:] = dict.fromkeys(listed)  # type: ignore[index]
     warnings._filters_mutated()  # type: ignore[attr-defined]
 

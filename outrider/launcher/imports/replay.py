@@ -21,6 +21,10 @@ from outrider.launcher.imports.variable_reads import is_scanned_for, variable_re
 _FILE_EVENTS: Final = frozenset({"open", "os.stat", "os.listdir", "os.scandir", "os.mkdir"})
 
 
+class _NeverIssuedWarning(Warning):
+    """Its filter stands for those of the script, so that a reset shows even if there are none."""
+
+
 class Replay:
     """Loads steps one after the other.
 
@@ -48,6 +52,12 @@ class Replay:
         self._loading_pid = 0
         sys.addaudithook(self._audit)
 
+    def load_named(self, steps: Iterable[ImportStep]) -> None:
+        """Import the modules of `--preload`, whose effects precede the script."""
+        for step in steps:
+            self.steps.append(self.load(step))
+        del self._namespaces
+
     def load_recorded(self, steps: Iterable[ImportStep]) -> None:
         """Repeat imports, and take back the effects that `PreloadedImports` puts in their place."""
         variables = process_state.variables()
@@ -55,12 +65,10 @@ class Replay:
         filters = list(warnings.filters)
         for step in steps:
             self._set_conditions(step)
-            before = set(warnings.filters)
+            warnings.simplefilter("ignore", _NeverIssuedWarning, append=True)
             loaded = self.load(step)
             if other := set(loaded.state_changes).difference(step.changes):
                 self._object(f"changes {min(other)} only if it precedes the script")
-            if before.difference(warnings.filters):
-                self._object("removes filters of `warnings`")
             self.steps.append(loaded)
         self.files |= {f"{at}/": version(f"{at}/") for at in sys.path if at.endswith("-packages")}
         process_state.set_filters(filters)
@@ -111,6 +119,7 @@ class Replay:
             patches=self._patches(added),
             files=files,
             filters=[None if id(item) in filters else item for item in warnings.filters],
+            removed_filters=[item for item in filters.values() if item not in warnings.filters],
             loggers=[log for log in set(process_state.loggers()) - loggers if not log.disabled],
             origins={name: origin_of(name, path) for name in added if "." not in name},
             new_folders=[(at, folder) for at, folder in enumerate(sys.path) if folder not in path],
