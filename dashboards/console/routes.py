@@ -304,7 +304,7 @@ def _add_jobs_and_nodes(routes: HttpRoutes) -> None:
     async def job(request: web.Request) -> web.StreamResponse:
         history = asked_job(request)
         after = int(number(request, "after", 0, 0, 2**53))
-        status = (await job_states()).get(history.job, JobStatus(state=history.state))
+        status = (await job_states()).get(history.job, JobStatus())
         points = history.points[max(0, after - history.shed) :]
         details = JobDetails(
             **msgspec.structs.asdict(_job_line(history, status)),

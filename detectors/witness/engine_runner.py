@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterator
+from enum import Enum, auto
 from typing import Protocol
 
 import msgspec
@@ -58,6 +59,14 @@ STORED_SECONDS = 2.0
 VOTES_AT_ONCE = 500
 #: Wait before the ledger is tried again, seconds.
 RETRY_SECONDS = 0.2
+
+
+class Announce(Enum):
+    """What other witnesses are told of a job that is over. One that hears it refutes a silence."""
+
+    NOTHING = auto()
+    SILENCE = auto()
+    END = auto()
 
 
 class EngineLike(Protocol):
@@ -473,19 +482,22 @@ class EngineRunner:
         spares = description.data.get("spares") if description is not None else None
         return tuple(spares) if isinstance(spares, list | tuple) else ()
 
-    def read_entry(self, control: Control, is_running: Callable[[str], bool]) -> None:
-        """Follow a job's entry in the ledger. A job that still runs here is not over."""
+    def read_entry(self, control: Control, is_running: Callable[[str], bool]) -> str | None:
+        """Follow a job's entry in the ledger. Return its key if it is over."""
         if (signal := self.read_job(control)) is None:
-            return
+            return None
         key = reported_key(self._with_id(signal))
         is_over = signal.data.get("over")
+        is_later = _start_of(signal) < self._known_start(key)
+        is_refuted = is_over and (is_later if "epoch" in signal.data else is_running(key))
         if not is_over:
             self.restore_job(signal)
-        elif is_running(key):
+        elif is_refuted:
             self._rewrite_job(key)
         displaced = self._entries.note(control.key, None if is_over else key)
         if displaced is not None and displaced != key:
             self._rewrite_job(displaced)
+        return key if is_over and key in self.jobs and not is_refuted else None
 
     def restore_job(self, job: Signal) -> None:
         """Take over a job from the ledger, unless this attempt or a later one is known."""
@@ -498,8 +510,8 @@ class EngineRunner:
             if key in self.jobs:
                 self._new_jobs.pop(key, None)
 
-    def forget_job(self, job: str) -> None:
-        """Forget a job that has ended or has long been silent, and tell the other witnesses."""
+    def forget_job(self, job: str, announce: Announce = Announce.SILENCE) -> None:
+        """Forget a job that is over."""
         now = self._clock.monotonic()
         known = self.jobs.pop(job, None)
         over = Signal(
@@ -510,12 +522,15 @@ class EngineRunner:
             source="witness",
             data={"over": True, "launch": id_of(job)} if id_of(job) else {"over": True},
         )
+        if announce is Announce.END:
+            over.data["epoch"] = self._epochs.get(job, 0)
         if known is not None:
             self._new_jobs.pop(job, None)
         if known is not None and reported_key(self._with_id(over)) == job:  # not its successor
             self._observe(over, now)
-            self._new_jobs[job] = over
-            self._ready.set()
+            if announce is not Announce.NOTHING:
+                self._new_jobs[job] = over
+                self._ready.set()
         self._job_signals.pop(job, None)
         self._epochs.pop(job, None)
         self._describers.pop(job, None)

@@ -56,7 +56,7 @@ from detectors.witness.api import (
 )
 from detectors.witness.api.agent_protocol import AgentConnections
 from detectors.witness.api.server import Access, HttpRoutes, Role, answer, serve
-from detectors.witness.engine_runner import EngineRunner
+from detectors.witness.engine_runner import Announce, EngineRunner
 from detectors.witness.fleet_follower import FleetFollower
 from detectors.witness.history.leader_history import HEALTH_PATH
 from detectors.witness.history.recorder import HistoryRecorder
@@ -141,7 +141,7 @@ RESTART_SECONDS = 15.0
 #: How long a heartbeat with a wrong signature causes a warning, seconds. A node sends one each
 #: second, so the warning of a stray datagram soon disappears.
 FORGED_SECONDS = 60.0
-#: How often the jobs that are down are read, seconds; jobs are forgotten after an hour.
+#: How often the jobs that are down are read for their accounts, seconds.
 OUTAGE_REFRESH_SECONDS = 20.0
 #: Sections that a witness does not read, or follows while it runs.
 _NEED_NO_RESTART = ("fleet", "collectors", "snapshots")
@@ -224,7 +224,8 @@ class Witness:
             agent.heartbeat_seconds,
             policy,
         )
-        self.recent_state = RecentState(fleet, self.clock, engine.key_of)
+        self.recent_state = RecentState(fleet, self.clock, engine.cluster)
+        self._cluster = engine.cluster
         self._scheduler_stops = SchedulerStops()
         self.engine.on_dropped = self._drop_job
         self.history = HistoryRecorder(
@@ -294,7 +295,6 @@ class Witness:
         )
         self._maintenance: dict[str, Control] = {}
         self._jobs_read = 0
-        self._down_jobs: set[str] = set()
         self._down_jobs_due = float("-inf")
         #: Number of the newest entry about a released node that was read.
         self._has_read_controls = False
@@ -525,16 +525,13 @@ class Witness:
         early_seconds = OUTAGE_REFRESH_SECONDS - 1.0 if self.history.undecided else 0.0
         if now >= self._down_jobs_due - early_seconds:
             council = read_leader_state((await self.ledger.leader_state()).council)
-            self._down_jobs = self.history.down_jobs = council.awaited(now)
+            self.history.down_jobs = council.awaited(now)
             self.history.finished_jobs = council.finished_jobs()
             self.recent_state.pass_on_names(self.history.finished_jobs)
             self.history.follow(council.predecessors())
             self._down_jobs_due = now + OUTAGE_REFRESH_SECONDS
             self.history.coverage.add(self.coverage.summary(council), self.clock.wall())
-        for job in self.recent_state.pop_ended(self._down_jobs):
-            self.engine.forget_job(job)
-            self.leader.forget_job(job)
-            self.rights.forget_job(job)
+        self._end_expired_jobs()
         maintenance = {}
         revoked = {}
         assigned: dict[str, set[str]] = {}
@@ -553,7 +550,8 @@ class Witness:
                 revoked[control.key] = _generation(control)
             elif control.kind == "job":
                 self._jobs_read = max(self._jobs_read, control.number)
-                self.engine.read_entry(control, self.recent_state.is_running)
+                if over := self.engine.read_entry(control, self.recent_state.is_running):
+                    self._forget_job(over, Announce.NOTHING)
             elif control.kind == RELEASED and control.number > self._released_read:
                 self._released_read = control.number
                 # A witness that has just started reads it late, and must keep what came since.
@@ -591,6 +589,20 @@ class Witness:
                 node=None if is_job else control.key,
             )
         )
+
+    def _end_expired_jobs(self) -> None:
+        recent = self.recent_state
+        for job in self.leader.expired_jobs(recent.has_vanished):
+            seen = self._cluster.jobs.get(job.key)
+            if seen and (seen.incarnation == job.incarnation or not recent.is_running(job.key)):
+                is_certain = seen.has_no_ranks or job.is_inactive
+                self._forget_job(job.key, Announce.END if is_certain else Announce.SILENCE)
+
+    def _forget_job(self, job: str, announce: Announce) -> None:
+        self.engine.forget_job(job, announce)
+        self.recent_state.note_over(job)
+        self.leader.forget_job(job)
+        self.rights.forget_job(job)
 
     def _drop_job(self, job: str) -> None:
         self.recent_state.drop(job)

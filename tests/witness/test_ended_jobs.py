@@ -1,6 +1,7 @@
 """Jobs that ended: how long they are listed, and new jobs with their names."""
 
 import asyncio
+import itertools
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
@@ -8,29 +9,32 @@ from typing import Any
 
 import msgspec
 import pytest
-from witness_doubles import FLEET, FakeEngine
+from witness_doubles import FLEET, FakeEngine, RecentWithEngine
 
 from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.leader.council import Council
+from detectors.core.leader.jobs.job_controller import KEPT_SECONDS
 from detectors.core.witness.engine import Engine
+from detectors.ledger.protocol import Control, encode_body
 from detectors.ledger.sqlite import SqliteLedger
-from detectors.ledger.views import StatusView, read_view
+from detectors.ledger.views import StatusView, read_leader_state, read_view
 from detectors.operators.terminal_output import print_status
-from detectors.witness.engine_runner import EngineRunner
+from detectors.witness.engine_runner import Announce, EngineRunner
 from detectors.witness.local_state.journal import Journal
 from detectors.witness.service import Witness
 from detectors.witness.status.recent_state import (
-    KEPT_SECONDS,
     QUIET_SECONDS,
+    SHOWN_SECONDS,
     UNHEARD_SECONDS,
     RecentState,
 )
-from drills.harness.settings import free_members, make_secrets, watch_settings
+from drills.harness.settings import free_members, make_secrets, node_settings, watch_settings
 from outrider.config.policy import Policy
 from outrider.config.site import read_config
 from outrider.fleet import Fleet, Job
 from outrider.signals import JobPayload, Signal, validate
 from outrider.system.clock import ManualClock
+from testbed.stepped_witness import SteppedClock, SteppedWitness
 
 
 def job(attempt: int = 1, source: str = "agent") -> Signal:
@@ -54,22 +58,70 @@ def shown(state: RecentState) -> list[tuple[str, int, str | None]]:
     return [(history.job, history.attempt, history.ended) for history in state.listed()]
 
 
-@pytest.mark.parametrize(("code", "word"), [(0, "ended"), (-9, "failed")])
-def test_lists_an_ended_job_for_a_while(clock: ManualClock, code: int, word: str) -> None:
-    state = RecentState(Fleet(), clock)
-    for signal in (job(), ended(0)):
-        state.on_signal(signal)
-    assert shown(state) == [("j", 1, None)] and state.pop_ended() == []
-    state.on_signal(ended(1, code))
-    assert shown(state) == [("j", 1, word)]
-    forgotten = state.pop_ended()
-    assert forgotten == (["j"] if code == 0 else []) and shown(state) == [("j", 1, word)]
-    clock.advance(KEPT_SECONDS[word])
-    assert state.pop_ended() == ([] if code == 0 else ["j"]) and shown(state) == []
+@pytest.fixture
+async def witness(tmp_path):
+    fleet = "".join(node_settings(node) for node in ("n1", "n2"))
+    made = SteppedWitness(tmp_path, f"[site]\nformat = 3\n{fleet}", SteppedClock(), 1000)
+    async with made.leading():
+        yield made
+
+
+async def after(witness, seconds, *signals):
+    """Return the jobs that have a record, after some signals and a time."""
+    for signal in signals:
+        witness.clock.now += 0.1
+        witness.hear(msgspec.structs.replace(signal, t=witness.clock.now))
+    for pause in [1.0] * 6 + [seconds] + [1.0] * 6:
+        witness.clock.now += pause
+        for node in ("n1", "n2"):
+            witness.recent_state.on_heartbeat(node)
+        await witness.turn()
+    return list(read_leader_state((await witness.ledger.leader_state()).council).jobs)
+
+
+async def test_a_job_that_has_ended_well_loses_its_record_and_is_listed_for_a_while(witness):
+    assert await after(witness, 0, job(), ended(0)) == ["j"]
+    assert await after(witness, 0, ended(1)) == [] and not witness.engine.jobs
+    assert shown(witness.recent_state) == [("j", 1, "ended")]
+    await after(witness, SHOWN_SECONDS)
+    assert shown(witness.recent_state) == []
+
+
+@pytest.mark.parametrize(
+    ("codes", "is_kept"),
+    [((-15, -15), False), ((), False), ((-9, -9), True)],
+    ids=["stopped", "vanished", "down"],
+)
+async def test_any_other_record_goes_after_an_hour_unless_the_job_is_down(witness, codes, is_kept):
+    assert await after(witness, KEPT_SECONDS - 60, job(), *map(ended, (0, 1), codes)) == ["j"]
+    assert await after(witness, 60) == ["j"] * is_kept
+    assert len(shown(witness.recent_state)) == len(witness.engine.jobs) == is_kept
+
+
+@pytest.mark.parametrize("sources", list(itertools.product(["launcher", "agent"], repeat=2)))
+@pytest.mark.parametrize("is_at_once", [False, True])
+async def test_an_ended_job_may_count_its_attempts_from_the_beginning(witness, sources, is_at_once):
+    await after(witness, 0, job(7, sources[0]))
+    exits = [ended(0, attempt=7), ended(1, attempt=7)]
+    if not is_at_once:
+        await after(witness, 0, exits.pop(), exits.pop())
+    assert await after(witness, SHOWN_SECONDS, *exits, job(1, sources[1])) == ["j"]
+    assert witness.engine.jobs["j"].attempt == 1
+    assert shown(witness.recent_state) == [("j", 1, None)]
+
+
+@pytest.mark.parametrize(("epoch", "is_over"), [(0, True), (1, False)])
+async def test_the_leaders_word_ends_a_job_whose_exits_are_late_but_not_its_next_start(
+    witness, epoch, is_over
+):
+    await after(witness, 0, msgspec.structs.replace(job(), data=job().data | {"epoch": epoch}))
+    over = msgspec.structs.replace(job(), data={"over": True, "epoch": 0})
+    await witness.ledger.put_control(Control(kind="job", key="j", body=encode_body(over)))
+    assert await after(witness, 0) == list(witness.engine.jobs) == ([] if is_over else ["j"])
 
 
 def test_a_job_with_a_new_attempt_has_not_ended(clock: ManualClock) -> None:
-    state = RecentState(Fleet(), clock)
+    state = RecentWithEngine(Fleet(), clock)
     for signal in (job(), ended(0, -9), ended(1, -9), job(2)):
         state.on_signal(signal)
     assert shown(state) == [("j", 2, None)]
@@ -86,17 +138,15 @@ def send_heartbeats(state: RecentState, *nodes: str, boot: str = "b1") -> None:
 def pass_time(
     state: RecentState, clock: ManualClock, seconds: float, *nodes: str, boot: str = "b1"
 ) -> list[str]:
-    """Pass time while `nodes` send heartbeats. Return what may be forgotten."""
-    left = []
+    """Pass time while `nodes` send heartbeats. Return the jobs that have vanished."""
     for _ in range(int(seconds // 30)):
         clock.advance(30.0)
         send_heartbeats(state, *nodes, boot=boot)
-        left += state.pop_ended()
-    return left
+    return [key for key in state.jobs if state.has_vanished(key, KEPT_SECONDS)]
 
 
 def states(state: RecentState) -> dict[str, str]:
-    return {history.job: history.state for history in state.listed()}
+    return {name: status.state for name, status in state.job_states().items()}
 
 
 @pytest.mark.parametrize("exits", [(), (0,)], ids=["no-rank-ended", "other-rank-ended"])
@@ -104,7 +154,7 @@ def test_a_job_on_dead_nodes_becomes_unknown_and_is_dropped(
     clock: ManualClock, exits: tuple[int, ...]
 ) -> None:
     """The ends of its ranks were never reported, so it is neither running nor ended."""
-    state = RecentState(FLEET, clock)
+    state = RecentWithEngine(FLEET, clock)
     send_heartbeats(state, "n1", "n2", "n3")
     for signal in (job(), *(ended(rank, 1) for rank in exits)):
         state.on_signal(signal)
@@ -114,13 +164,11 @@ def test_a_job_on_dead_nodes_becomes_unknown_and_is_dropped(
         pass_time(state, clock, QUIET_SECONDS + 30, *others) == []
         and states(state)["j"] == "unknown"
     )
-    assert pass_time(state, clock, KEPT_SECONDS["unknown"], *others) == ["j"] and "j" not in states(
-        state
-    )
+    assert pass_time(state, clock, KEPT_SECONDS, *others) == ["j"]
 
 
 def test_a_rebooted_node_does_not_keep_a_job(clock: ManualClock) -> None:
-    state = RecentState(FLEET, clock)
+    state = RecentWithEngine(FLEET, clock)
     for signal in (job(), ended(0, 1)):
         state.on_signal(signal)
     assert (
@@ -131,12 +179,12 @@ def test_a_rebooted_node_does_not_keep_a_job(clock: ManualClock) -> None:
         pass_time(state, clock, 60, "n1", "n2", "n3", "n4") == []
         and states(state)["j"] == "unknown"
     )
-    assert pass_time(state, clock, KEPT_SECONDS["unknown"], "n1", "n2", "n3", "n4") == ["j"]
+    assert pass_time(state, clock, KEPT_SECONDS, "n1", "n2", "n3", "n4") == ["j"]
 
 
 def test_a_job_is_running_once_its_ranks_are_heard_again(clock: ManualClock) -> None:
     """Agents report ranks every five minutes, also if the job is not published again."""
-    state = RecentState(FLEET, clock)
+    state = RecentWithEngine(FLEET, clock)
     state.on_signal(job())
     for _ in range(20):
         assert (
@@ -161,13 +209,10 @@ def test_a_job_is_running_once_its_ranks_are_heard_again(clock: ManualClock) -> 
 
 def test_a_witness_without_heartbeats_forgets_no_job(clock: ManualClock) -> None:
     """If it hears nothing at all, its own network is the likely cause."""
-    state = RecentState(FLEET, clock)
+    state = RecentWithEngine(FLEET, clock)
     send_heartbeats(state, "n1", "n2", "n3")
     state.on_signal(job())
-    assert (
-        pass_time(state, clock, 10 * KEPT_SECONDS["unknown"]) == []
-        and states(state)["j"] == "unknown"
-    )
+    assert pass_time(state, clock, 10 * KEPT_SECONDS) == [] and states(state)["j"] == "unknown"
 
 
 @pytest.mark.parametrize(
@@ -177,19 +222,21 @@ def test_a_job_known_from_its_launcher_is_kept_as_long_as_its_nodes_run(
     clock: ManualClock, boot: str, left: list[str]
 ) -> None:
     """A launcher reports once, so its silence proves nothing; but no rank outlives its node."""
-    state = RecentState(FLEET, clock)
+    state = RecentWithEngine(FLEET, clock)
     send_heartbeats(state, "n1", "n2", "n3")
     state.on_signal(job(1, "launcher"))
-    hours = UNHEARD_SECONDS + KEPT_SECONDS["unknown"] + 60
+    hours = UNHEARD_SECONDS + KEPT_SECONDS + 60
     assert pass_time(state, clock, hours, "n1", "n2", "n3", "n4", boot=boot) == left
 
 
 def test_a_configured_job_is_unknown_until_a_rank_is_heard(clock: ManualClock) -> None:
-    state = RecentState(Fleet(nodes=FLEET.nodes, jobs=(Job(job="j", slots=(("n1", 0),)),)), clock)
+    state = RecentWithEngine(
+        Fleet(nodes=FLEET.nodes, jobs=(Job(job="j", slots=(("n1", 0),)),)), clock
+    )
     assert states(state) == {"j": "unknown"}
-    assert pass_time(
-        state, clock, 2 * KEPT_SECONDS["unknown"], "n1", "n2", "n3", "n4"
-    ) == [] and states(state) == {"j": "unknown"}
+    assert pass_time(state, clock, 2 * KEPT_SECONDS, "n1", "n2", "n3", "n4") == [] and states(
+        state
+    ) == {"j": "unknown"}
     state.on_signal(Signal(t=1.0, kind="step", node="n1", job="j", rank=0, value=1))
     assert states(state) == {"j": "running"}
 
@@ -222,7 +269,7 @@ async def test_a_witness_that_hears_a_job_corrects_one_that_forgot_it(
         hearing._on_signal(job(3))
         writing = stack.enter_context(running(hearing.engine))
         await written_whole(hearing.ledger)
-        deaf.recent_state.jobs["j"].exits, deaf.recent_state.jobs["j"].ended_t = {0: 0, 1: 0}, 1.0
+        deaf._forget_job("j", Announce.SILENCE)
         await deaf._read_controls()
         with running(deaf.engine):
             async with asyncio.timeout(60):
@@ -314,24 +361,9 @@ def test_status_shows_the_state_of_a_job(
 
 
 def test_does_not_list_a_job_without_known_ranks(clock: ManualClock) -> None:
-    state = RecentState(Fleet(), clock)
+    state = RecentWithEngine(Fleet(), clock)
     state.on_signal(ended(0))
     assert shown(state) == []
-
-
-def test_an_ended_job_may_count_its_attempts_from_the_beginning(
-    ledger: SqliteLedger, journal: Journal, clock: ManualClock
-) -> None:
-    runner = EngineRunner(FakeEngine(), FLEET, ledger, journal, clock, (9471, 9479))
-    state = RecentState(FLEET, clock)
-    runner.listeners.append(state.on_signal)
-    for signal in (job(7, "launcher"), ended(0, attempt=7), ended(1, attempt=7)):
-        runner.observe(signal)
-    assert runner.jobs["j"].attempt == 7
-    for name in state.pop_ended():
-        runner.forget_job(name)
-    runner.observe(job(1))
-    assert runner.jobs["j"].attempt == 1 and ("j", 1, None) in shown(state)
 
 
 @pytest.mark.parametrize("attempt", [1, 6, 7, 8])
@@ -361,15 +393,6 @@ def test_prefers_the_launcher_to_reports_of_nodes(
     runner.observe(job(3))
     assert (runner._job_signals["j"].source, runner.jobs["j"].attempt) == ("agent", 3)
     assert "synchronous" not in runner._job_signals["j"].data
-
-
-def test_a_job_that_stands_is_not_forgotten(clock: ManualClock) -> None:
-    state = RecentState(Fleet(), clock)
-    for signal in (job(), ended(0, -9), ended(1, -9)):
-        state.on_signal(signal)
-    clock.advance(10 * KEPT_SECONDS["failed"])
-    assert state.pop_ended({"j"}) == [] and shown(state) == [("j", 1, "failed")]
-    assert state.pop_ended() == ["j"]
 
 
 @pytest.mark.parametrize(

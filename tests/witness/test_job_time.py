@@ -4,12 +4,11 @@ import json
 from collections import Counter
 
 import pytest
-from witness_doubles import FLEET
+from witness_doubles import FLEET, RecentWithEngine
 
 from detectors.witness.history import node_log
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.history.report import Period, site_report
-from detectors.witness.status.recent_state import RecentState
 from outrider.fleet import Fleet
 from outrider.formats import LaterFormatError
 from outrider.signals import Signal
@@ -26,7 +25,7 @@ class Site:
         self.start_witness()
 
     def start_witness(self, *launches):
-        self.recent = RecentState(Fleet(nodes=FLEET.nodes), self.clock)
+        self.recent = RecentWithEngine(Fleet(nodes=FLEET.nodes), self.clock)
         self.history = HistoryRecorder(self.recent, self.clock, self.folder, days=3)
         self.history.recall()
         self.history.advance()  # before it has heard of the job

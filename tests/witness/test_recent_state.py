@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from witness_doubles import FLEET
+from witness_doubles import FLEET, RecentWithEngine
 
 from detectors.witness.status import recent_state as module
 from detectors.witness.status.recent_state import RecentState
@@ -140,7 +140,7 @@ def test_tolerates_malformed_signals(state: RecentState, signal: Signal) -> None
 @pytest.fixture
 def all_spares(clock: ManualClock) -> RecentState:
     """Return a site whose nodes are all spares, as on Kubernetes, with a job on n1 and n3."""
-    state = RecentState(Fleet(nodes=FLEET.nodes, spares=("n1", "n2", "n3")), clock)
+    state = RecentWithEngine(Fleet(nodes=FLEET.nodes, spares=("n1", "n2", "n3")), clock)
     data = {"attempt": 1, "slots": [["n1", 0], ["n3", 0]]}
     state.on_signal(Signal(t=1.0, kind="job", job="j", value=1, data=data))
     return state

@@ -162,7 +162,7 @@ def known_of(witness: Witness) -> object:
     state = vars(witness.engine._engine.cluster.jobs["j@a"]) | {"steps": None}
     history = witness.recent_state.jobs["j@a"]
     marks = [(event.kind, event.text, event.count) for event in history.events]
-    shown = (history.exits, history.state, history.phase, marks)
+    shown = (set(history.exits), history.ended, history.phase, marks)
     return state, shown, witness.engine._votes, witness.store.kept_signals(), witness.engine.signals
 
 

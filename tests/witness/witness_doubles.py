@@ -6,6 +6,7 @@ import msgspec
 from support.votes import make_vote
 
 from detectors.core.leader.council_state import CouncilState
+from detectors.core.witness.engine import Engine
 from detectors.ledger.etcd import EtcdLedger
 from detectors.ledger.incident_record import IncidentRecord
 from detectors.ledger.protocol import LeaderState
@@ -14,6 +15,8 @@ from detectors.witness.engine_runner import EngineRunner
 from detectors.witness.leading.leader import Leader
 from detectors.witness.leading.ledger_writes import LedgerWrites
 from detectors.witness.local_state.journal import Journal
+from detectors.witness.status.recent_state import RecentState
+from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
 from outrider.incidents import (
     TARGETS,
@@ -237,3 +240,15 @@ class CaughtUp:
             return await call(*arguments, **named)
 
         return later
+
+
+class RecentWithEngine(RecentState):
+    """Gives each signal to an engine first, as a witness does."""
+
+    def __init__(self, fleet, clock):
+        self.engine = Engine(fleet, Policy(), "w1", ("w1",))
+        super().__init__(fleet, clock, self.engine.cluster)
+
+    def on_signal(self, signal):
+        self.engine.observe(signal, self.now())
+        super().on_signal(signal)

@@ -444,6 +444,11 @@ class JobState:
         return 0 < self.size == len(self.exits)
 
     @property
+    def has_ended_well(self) -> bool:
+        """Whether every rank of this attempt has ended with status 0."""
+        return self.has_no_ranks and not any(code for code, _ in self.exits.values())
+
+    @property
     def launchers_left(self) -> bool:
         """Whether the launchers of all ranks have left on a signal."""
         return 0 < self.size == len(self.without_launcher)
@@ -474,6 +479,8 @@ class JobState:
 
         So it is with the next step of an allocation, and with a scheduler that counts no attempts.
         """
+        if self.has_ended_well:
+            return t > self.ended_t and not 0 < payload.fence == self.described.fence
         if report.source not in RANK_SOURCES or self.job.launcher:
             return False
         # With `base`, another node of the same torchrun is about to report the next number.

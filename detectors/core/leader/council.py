@@ -4,12 +4,13 @@ Votes, views, results, commands and the schedulers' reports only change facts. T
 asks the controllers what nodes and jobs need. All that must outlast a leader is in `state`.
 """
 
+from collections.abc import Callable
 from math import inf
 from typing import Final, get_args, get_type_hints
 
 import msgspec
 
-from detectors.core.cluster.state import ClusterState
+from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.cluster.stored_votes import with_keys
 from detectors.core.cluster.thresholds import HINDSIGHT, LIVE
 from detectors.core.leader.council_state import CouncilState
@@ -164,6 +165,11 @@ class Council:
     def note_outlived(self, now: float) -> None:
         """Put the suspicions that outlive their incidents into the state, before that is stored."""
         self.state.outlived = self.vote_table.outlived(self.store.is_handled, now)
+
+    def expired_jobs(self, is_gone: Callable[[str, float], bool], now: float) -> list[JobState]:
+        """Return the jobs that all witnesses are to forget; see `JobController.has_expired`."""
+        jobs = self.cluster.jobs.values()
+        return [state for state in jobs if self.jobs.has_expired(state, is_gone, now)]
 
     def muted_by(self, incident: str, now: float) -> Mute | None:
         """Return what keeps an incident from operators now; None: nothing does."""

@@ -196,14 +196,14 @@ class HistoryRecorder:
         return {history.key: self._job_now(history) for history in self._recent.listed()}
 
     def _job_now(self, history: JobHistory) -> JobNow:
-        state, is_over = history.state, history.key in self.finished_jobs
-        is_down = state != "ended" and history.key in self.down_jobs
+        is_heard, is_over = self._recent.is_running(history.key), history.key in self.finished_jobs
+        is_down = history.ended != "ended" and history.key in self.down_jobs
         return JobNow(
             attempt=history.attempt,
             gpus=len(history.slots),
             owner=history.owner.namespace or history.owner.user or str(history.user or ""),
-            runs=state == "running" and not history.exits and not is_over,
-            holds=(state == "running" or is_down) and not is_over,
-            finished=state == "ended",
+            runs=is_heard and not history.exits and not is_over,
+            holds=(is_heard or is_down) and not is_over,
+            finished=history.ended == "ended",
             has_failed=is_down and is_over,
         )

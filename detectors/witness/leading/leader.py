@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 import msgspec
 import structlog
 
+from detectors.core.cluster.state import JobState
 from detectors.core.cluster.table_quotas import eviction_candidates
 from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.orders.gate import FENCE_LEAD_MAX
@@ -123,6 +124,8 @@ class CouncilLike(Protocol):
     def note_outlived(self, now: float) -> None: ...
 
     def muted_by(self, incident: str, now: float) -> Mute | None: ...
+
+    def expired_jobs(self, is_gone: Callable[[str, float], bool], now: float) -> list[JobState]: ...
 
 
 class EventFilter:
@@ -342,6 +345,12 @@ class Leader:
     def known(self) -> tuple[CouncilView, Mapping[str, IncidentRecord]] | None:
         """Return the committed state and the incidents; None if this witness does not lead."""
         return (read_leader_state(self._stored), self._records) if self.leading else None
+
+    def expired_jobs(self, is_gone: Callable[[str, float], bool]) -> list[JobState]:
+        """Return the jobs whose records can go; none unless this witness leads."""
+        if self._council is None or self._advanced_t is None:
+            return []
+        return self._council.expired_jobs(is_gone, self._clock.monotonic())
 
     def forget_job(self, job: str) -> None:
         """Keep no signals of a job that is over."""

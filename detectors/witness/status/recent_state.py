@@ -1,7 +1,7 @@
 """What one witness saw recently, for display: job histories, events of nodes, newest heartbeats.
 
-No judgement depends on it, only what nodes may report (`node_rights`). It is kept in memory only,
-and every part is bounded.
+A job's state and its end are in the leader's record. It is only noted here when ranks were heard.
+All of it is kept in memory only, and every part is bounded.
 """
 
 import math
@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from detectors.core.cluster.state import RANK_SOURCES
+from detectors.core.cluster.state import RANK_SOURCES, ClusterState, JobState
 from detectors.core.cluster.table_quotas import eviction_candidates, job_capacity
 from detectors.ledger.views import JobStatus, read_view
 from detectors.witness.intake.job_descriptions import Slots
@@ -50,9 +50,8 @@ CHARTED_NODES_MAX = 256
 CHARTED_GPUS_MAX = 16
 #: Starts, snapshots and exits kept of one job.
 JOB_EVENTS_MAX = 200
-#: How long a job that is not running is shown, by state, seconds: a failed one may be started
-#: again, and the nodes of one that is not heard may come back.
-KEPT_SECONDS = {"ended": 600.0, "failed": 3600.0, "unknown": 3600.0}
+#: A job whose record is gone is listed until so long after its end, seconds.
+SHOWN_SECONDS = 600.0
 #: Silence of all ranks after which a job's state is unknown, seconds: three reports of the agents,
 #: which come every five minutes.
 UNHEARD_SECONDS = 900.0
@@ -104,7 +103,7 @@ class JobEvent(msgspec.Struct, kw_only=True):
 
 @dataclass(slots=True, weakref_slot=True)
 class JobHistory:
-    """Steps, starts and state of one job. Times are the witness's clock, seconds.
+    """The charts of one job. Times are the witness's clock, seconds.
 
     Attributes:
         job: how lists and metrics name it: its key if another job had its name when it began.
@@ -113,11 +112,8 @@ class JobHistory:
         ranks_max: the most ranks that it has had since it began to count, if it is elastic.
         timeouts: node -> time-outs of collectives that its ranks reported.
         shed: number of points that were thinned out.
-        exits: rank -> exit code in this attempt.
-        ended_t: when the last rank ended; None: some are running.
+        seen: what the engine knows of its ranks; None: it was not described yet.
         heard_t: when a running rank was heard last.
-        unheard_since: since when the ranks have been silent for too long; None: they are heard.
-        forgotten: the witnesses no longer track it; it is only shown.
         reporter: the node that described it last, or else named it first.
         continues: the job whose charts it has taken over; `began_wall`: when its own begin.
     """
@@ -140,27 +136,24 @@ class JobHistory:
     costs: HighestCosts = field(default_factory=HighestCosts)
     protection: str = ""
     events: deque[JobEvent] = field(default_factory=lambda: deque(maxlen=JOB_EVENTS_MAX))
-    exits: dict[int, Any] = field(default_factory=dict)
+    seen: JobState | None = None
     timeouts: Counter[str] = field(default_factory=Counter)
-    ended_t: float | None = None
     heard_t: float = -math.inf
-    unheard_since: float | None = None
-    forgotten: bool = False
     reporter: str | None = None
     continues: str = ""
     began_wall: float = 0.0
 
     @property
-    def ended(self) -> str | None:
-        """`ended` (all exit codes are 0) or `failed`; None: it runs, or that is unknown."""
-        if self.ended_t is None:
-            return None
-        return "ended" if all(code == 0 for code in self.exits.values()) else "failed"
+    def exits(self) -> Collection[int]:
+        """The ranks of this attempt that have ended."""
+        return self.seen.exits if self.seen else ()
 
     @property
-    def state(self) -> str:
-        """`running`, `ended`, `failed` or `unknown`: silent without having ended."""
-        return self.ended or ("running" if self.unheard_since is None else "unknown")
+    def ended(self) -> str | None:
+        """`JobStatus.ended`."""
+        if self.seen is None or not self.seen.has_no_ranks:
+            return None
+        return "ended" if self.seen.has_ended_well else "failed"
 
     def has_point(self, steps: NodeSteps) -> bool:
         """Return whether steps add only the work of their ranks to the newest point."""
@@ -177,25 +170,9 @@ class JobHistory:
         """Return the nodes of ranks that did not end."""
         return {node for rank, (node, _) in enumerate(self.slots) if rank not in self.exits}
 
-    def is_unheard(self, now: float, heard: Mapping[str, float], known: Container[str]) -> bool:
-        """Return whether the job's ranks have been silent for too long.
-
-        Args:
-            now: monotonic seconds.
-            heard: node -> its newest heartbeat.
-            known: nodes whose heartbeats are kept.
-        """
-        silence = now - self.heard_t
-        if self.ended_t is not None or silence < QUIET_SECONDS:
-            return False
-        return silence >= UNHEARD_SECONDS or all(
-            node in known and now - heard.get(node, -math.inf) >= QUIET_SECONDS
-            for node in self.running_nodes()
-        )
-
 
 class RecentState:
-    """Recent state of jobs and nodes.
+    """Recent state of jobs and nodes. `cluster` is the engine's, which gets each signal first.
 
     Attributes:
         heard: node -> time of its newest heartbeat, on the clock of `now`.
@@ -205,10 +182,9 @@ class RecentState:
         on_step: called once for each finished step of a job.
     """
 
-    def __init__(
-        self, fleet: Fleet, clock: Clock, key_of: Callable[[Signal], str] = reported_key
-    ) -> None:
-        self._key_of = key_of
+    def __init__(self, fleet: Fleet, clock: Clock, cluster: ClusterState | None = None) -> None:
+        self._key_of = cluster.key_of if cluster else reported_key
+        self._seen: Mapping[str, JobState] = cluster.jobs if cluster else {}
         self.fleet = fleet
         self._capacity = job_capacity(fleet)
         self.started_t = clock.monotonic()
@@ -221,8 +197,9 @@ class RecentState:
         self._named = WeakValueDictionary({job.job: job for job in self.jobs.values()})
         self.on_step: Callable[[JobHistory, StepPoint], None] = lambda history, point: None
         self._clock = clock
-        #: Dropped for want of room: jobs for `pop_ended`, and when a running one was last.
-        self._evicted: deque[str] = deque(maxlen=JOBS_MAX)
+        #: Job whose record is gone -> until when it is listed.
+        self._shown_until: dict[str, float] = {}
+        #: When a running job was last dropped for want of room.
         self._running_evicted_t = -math.inf
         #: The jobs that were dropped last: their successors take over their charts.
         self._dropped: deque[JobHistory] = deque(maxlen=WATCHED_MAX)
@@ -316,8 +293,6 @@ class RecentState:
             history = self.jobs.get(self._key_of(steps.first))
             if history is None or not self._check_attempt(history, steps.first):
                 return
-            for rank in steps.ranks:
-                history.exits.pop(rank, None)
         history.work.add_others(steps)
         history.costs.add_others(steps)
 
@@ -327,7 +302,6 @@ class RecentState:
         history = self.jobs.get(self._key_of(first))
         if history is None or not self._check_attempt(history, first):
             return
-        self._note_ranks(history, first, others)
         if first.kind != "phase":
             self._add_event(history, first, len(others))
 
@@ -339,7 +313,10 @@ class RecentState:
 
     def listed(self) -> list[JobHistory]:
         """Return the jobs with known ranks, the most recently updated first."""
-        self._update_silent_nodes()
+        for key, until in list(self._shown_until.items()):
+            if self.now() >= until:
+                del self._shown_until[key]
+                self.jobs.pop(key, None)
         return [history for history in reversed(self.jobs.values()) if history.slots]
 
     def find(self, job: str) -> JobHistory | None:
@@ -363,6 +340,12 @@ class RecentState:
     def drop(self, key: str) -> None:
         """Stop showing a job that has made way for another."""
         self._dropped.extend(filter(None, [self.jobs.pop(key, None)]))
+
+    def note_over(self, key: str) -> None:
+        """Note that a job's record is gone."""
+        if history := self.jobs.get(key):
+            ended_t = history.seen.ended_t if history.seen and history.ended else -math.inf
+            self._shown_until[key] = ended_t + SHOWN_SECONDS
 
     def continue_charts(self, old: str, new: str) -> None:
         """Put the steps and events of a job before those of the one that continues it, once."""
@@ -388,7 +371,7 @@ class RecentState:
                 shrunk_from=history.ranks_max if history.ranks_max > len(history.slots) else None,
                 ended=history.ended,
                 spares=history.spares,
-                state=history.state,
+                state=history.ended or ("running" if self.is_running(history.key) else "unknown"),
                 lifecycle=Lifecycle.TRAINING if history.step >= 0 else Lifecycle.RUNNING,
                 name=name_of(history.key),
                 id=id_of(history.key),
@@ -413,14 +396,23 @@ class RecentState:
             or job.reason_code in ("failed", "no_effect")  # only its restart has failed
         }
         jobs = self.jobs.items() if spares else ()
-        running = (job for key, job in jobs if job.state == "running" or key in waiting)
+        running = (job for key, job in jobs if self.is_running(key) or key in waiting)
         held = ({*job.spares, *(node for node, _ in job.slots)} for job in running)
         return {node for nodes in held for node in nodes & spares}
 
     def is_running(self, job: str) -> bool:
         """Return whether running ranks of a job send signals to this witness."""
-        self._update_silent_nodes()
-        return job in self.jobs and self.jobs[job].state == "running"
+        history = self.jobs.get(job)
+        if history is None or history.ended:
+            return False
+        now = self.now()
+        nodes = (
+            node not in self._known or now - self.heard.get(node, -math.inf) < QUIET_SECONDS
+            for rank, (node, _) in enumerate(history.slots)
+            if rank not in history.exits
+        )
+        silence = now - history.heard_t
+        return silence < QUIET_SECONDS or (silence < UNHEARD_SECONDS and any(nodes))
 
     def is_silent(self, node: str) -> bool:
         """Return whether a node sends no heartbeats; one not heard yet may, right after a start."""
@@ -432,7 +424,7 @@ class RecentState:
         history = self.jobs.get(job)
         if history is None:
             return self._clock.monotonic() - self._running_evicted_t >= UNREPORTED_SECONDS
-        if history.ended_t is not None:
+        if history.ended:
             return True
         if self._clock.monotonic() - max(history.heard_t, self.started_t) >= UNREPORTED_SECONDS:
             return True
@@ -444,37 +436,14 @@ class RecentState:
     def _has_booted_since(self, node: str, t: float) -> bool:
         return node in self._boots and self._boots[node][1] > t
 
-    def pop_ended(self, standing: Container[str] = ()) -> list[str]:
-        """Return the jobs that the witnesses may forget, each once.
-
-        A job that ended well is returned at once, one that may still be recovered later. They are
-        listed for a while longer. The jobs in `standing` are kept: their incidents must stay open.
-        """
-        self._update_silent_nodes()
-        now = self._clock.monotonic()
-        names = [name for name in self._evicted if name not in self.jobs]
-        self._evicted.clear()
-        for name, history in list(self.jobs.items()):
-            since = history.unheard_since if history.ended_t is None else history.ended_t
-            if since is None or (name in standing and history.state != "ended"):
-                continue
-            late = now - since >= KEPT_SECONDS[history.state]
-            if late and history.state == "unknown" and self._may_be_running(history, now):
-                continue
-            if not history.forgotten and (late or history.state == "ended"):
-                history.forgotten = True
-                names.append(name)
-            if late:
-                del self.jobs[name]
-        return names
-
-    def _update_silent_nodes(self) -> None:
-        now = self._clock.monotonic()
-        for history in self.jobs.values():
-            if not history.is_unheard(now, self.heard, self._known):
-                history.unheard_since = None
-            elif history.unheard_since is None:
-                history.unheard_since = now
+    def has_vanished(self, job: str, seconds: float) -> bool:
+        """Return whether no rank of a job was heard for so long, although it would have been."""
+        now = self.now()
+        if (history := self.jobs.get(job)) is None:
+            return now - max(self._running_evicted_t, self.started_t) >= seconds
+        if now - max(history.heard_t, self.started_t) < seconds:
+            return False
+        return bool(history.ended) or not self._may_be_running(history, now)
 
     def _may_be_running(self, history: JobHistory, now: float) -> bool:
         """Return whether a silent job may run: its silence may have another reason."""
@@ -492,14 +461,10 @@ class RecentState:
         """Drop one history, if possible not that of a running job."""
         names = eviction_candidates({name: job.reporter for name, job in self.jobs.items()})
         histories = (self.jobs[name] for name in names)
-        idle = (
-            history.key for history in histories if not history.slots or history.ended_t is not None
-        )
+        idle = (history.key for history in histories if not history.slots or history.ended)
         history = self.jobs.pop(next(idle, names[0]))
-        if history.ended_t is None:
+        if not history.ended:
             self._running_evicted_t = self._clock.monotonic()
-        elif not history.forgotten:
-            self._evicted.append(history.key)
 
     def _add_to_history(self, signal: Signal) -> None:
         key = self._key_of(signal)
@@ -513,7 +478,12 @@ class RecentState:
         self.jobs.move_to_end(key)
         if not self._check_attempt(history, signal):
             return
-        self._note_ranks(history, signal, () if signal.rank is None else (signal.rank,))
+        if (seen := self._seen.get(key)) is not None:
+            history.seen = seen
+            self._shown_until.pop(key, None)
+        # Agents save dead ranks too.
+        if signal.value != "end" and signal.kind not in ("snapshot", "process_exit"):
+            history.heard_t = self._clock.monotonic()
         match signal.kind:
             case "job":
                 history.reporter = signal.node
@@ -544,29 +514,15 @@ class RecentState:
         name = name_of(history.key)
         holder = self.find(name)
         if holder is not None and holder.slots:
-            has_stopped = bool(holder.exits) or holder.state != "running"
-            if not (holder.forgotten or (has_stopped and holder.user == history.user)):
+            has_stopped = bool(holder.exits) or not self.is_running(holder.key)
+            is_over = holder.ended == "ended"
+            if not (is_over or (has_stopped and holder.user == history.user)):
                 return
             holder.job = holder.key
-            if holder.forgotten:
+            if holder.key in self._shown_until:
                 self.drop(holder.key)
         history.job = name
         self._named[name] = history
-
-    def _note_ranks(self, history: JobHistory, signal: Signal, ranks: Iterable[int]) -> None:
-        """Note what a signal shows about whether its ranks run."""
-        if signal.kind == "process_exit":
-            for rank in ranks:
-                if 0 <= rank < len(history.slots):
-                    history.exits[rank] = signal.value
-                    if len(history.exits) == len(history.slots) and history.ended_t is None:
-                        history.ended_t = self._clock.monotonic()
-        elif signal.value != "end" and signal.kind != "snapshot":  # agents save dead ranks too
-            history.heard_t = self._clock.monotonic()
-            if signal.kind in ("step", "phase"):
-                history.ended_t = None
-                for rank in ranks:
-                    history.exits.pop(rank, None)
 
     def _check_attempt(self, history: JobHistory, signal: Signal) -> bool:
         """Begin a new attempt if the signal belongs to one. Return False if it is of an old one."""
@@ -575,9 +531,9 @@ class RecentState:
             return True
         # A job that ended and is started again may count its attempts from the beginning.
         epoch = int(signal.data.get("epoch") or 0) if signal.kind == "job" else 0
-        has_ended = history.ended_t is not None and signal.kind == "job"
+        has_ended = history.key in self._shown_until and signal.kind == "job"
         started_again = has_ended or epoch > history.epoch
-        history.epoch = max(history.epoch, epoch)
+        history.epoch = epoch if has_ended else max(history.epoch, epoch)
         if attempt < history.attempt and not started_again:
             return False
         if attempt > history.attempt or started_again:
@@ -586,11 +542,8 @@ class RecentState:
             history.attempt = attempt
             history.step = -1
             history.phase = None
-            history.exits = {}
             history.costs = HighestCosts()
             history.protection = ""
-            history.ended_t = None
-            history.forgotten = False
             history.events.append(self._add_job_event("attempt", None, str(attempt)))
         return True
 

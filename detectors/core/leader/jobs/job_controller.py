@@ -7,6 +7,7 @@ the final state. The cost of a pass grows with the number of jobs, not with thei
 """
 
 import shlex
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -60,6 +61,8 @@ NOTICE_SECONDS: Final = 40.0
 WARNING_SECONDS: Final = 1800.0
 #: A job that reports no steps is back when its new ranks have run for this long, seconds.
 RUNNING_SECONDS: Final = 60.0
+#: How long the record of a job is kept that a person may still start again, seconds.
+KEPT_SECONDS: Final = 3600.0
 
 
 class JobController:
@@ -120,6 +123,22 @@ class JobController:
             self._set_condition(state, condition, facts)
             decisions += self.outages.show(state, condition, now)
         return decisions
+
+    def has_expired(
+        self, state: JobState, is_gone: Callable[[str, float], bool], now: float
+    ) -> bool:
+        """Return whether a job's record can go. `is_gone`: no rank was heard for so long."""
+        found = self._known.trouble_of(state.key)
+        if found is None or found.attempt != state.attempt:
+            return is_gone(state.key, KEPT_SECONDS)
+        outage = self.outages.of(state)
+        is_queued = found.state in (Lifecycle.QUEUED, Lifecycle.SUSPENDED)
+        if is_queued or (outage and outage.shown and now >= outage.quiet_until):
+            return False
+        stop = self.outages.agreed_stop(state, now)
+        has_ended_well = stop is not None and stop.kind == "finished" and stop.ranks_left == 0
+        is_old = found.state is Lifecycle.FINISHED and now >= found.since + KEPT_SECONDS
+        return has_ended_well or is_old or is_gone(state.key, KEPT_SECONDS)
 
     def _follow_eviction(self, state: JobState, now: float) -> list[Decision]:
         """Close the exits of a job whose ranks its scheduler has ended on purpose."""

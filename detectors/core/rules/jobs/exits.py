@@ -179,12 +179,7 @@ class ExitRule(Rule):
                 state.planned_t = observed_t(signal, payload, now)
             self._planned(state, reason or "end", now)
             return
-        if (
-            code == 0
-            and len(state.exits) == state.size
-            and all(exit_code == 0 for exit_code, _ in state.exits.values())
-        ):
-            # All ranks ended with code 0: the job has finished and cannot hang.
+        if code == 0 and state.has_ended_well:
             state.ended = True
         if state.planned or code == 0 or rank is None:
             return
