@@ -65,6 +65,7 @@ _VARIABLES = frozenset(
         "OUTRIDER_LAUNCH",
         "OUTRIDER_LAUNCHER",
         "OUTRIDER_AGENT",
+        "OUTRIDER_SNAPSHOTS",
         "OUTRIDER_ATTEMPT",
         "OUTRIDER_SLOT",
         "RANK",
@@ -625,6 +626,8 @@ class Processes(Collector):
                 data["base"] = ranks[0].base
             if ranks[0].launch:
                 data["launch"] = ranks[0].launch
+            if environment.get("OUTRIDER_SNAPSHOTS") and not environment.get("OUTRIDER_AGENT"):
+                data["lacks_agent"] = True
             if owner := owner_of(environment):
                 data["owner"] = owner
             placements = _rank_placement(self.context.node, environment, sorted(current.items()))

@@ -843,6 +843,7 @@ class JobPayload(Payload):
         nodes_min: with how few nodes its launchers can continue; 0: it needs all.
         requests_nodes: its launchers ask the scheduler for a node in place of one that they lose.
         fast_start: the attempt uses standbys or received caches on the reporting node.
+        lacks_agent: its ranks' variables name a folder for the SDK, but no agent.
     """
 
     slots: tuple[tuple[str, int], ...] | None = None
@@ -860,6 +861,7 @@ class JobPayload(Payload):
     nodes_min: int = 0
     requests_nodes: bool = False
     fast_start: bool = False
+    lacks_agent: bool = False
 
 
 class RankErrorPayload(Payload):

@@ -358,3 +358,12 @@ def test_tracks_slots_and_restarts_of_a_real_torchrun_job(
     assert any(signal.rank == victim.rank and "attempt" not in signal.data for signal in exits)
     for collector in collectors:
         collector.close()
+
+
+@pytest.mark.parametrize("snapshots", ["", "/data"])
+def test_reports_a_folder_for_the_sdk_without_an_agent(tmp_path, monkeypatch, snapshots):
+    proc = FakeProc(tmp_path)
+    proc.add(10, **ELASTIC, OUTRIDER_SNAPSHOTS=snapshots)
+    proc.add(11, **ELASTIC | {"RANK": "3", "LOCAL_RANK": "1"}, OUTRIDER_SNAPSHOTS=snapshots)
+    _, (job,) = read_jobs(tmp_path, monkeypatch)
+    assert job.data.get("lacks_agent", False) is bool(snapshots)

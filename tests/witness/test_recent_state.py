@@ -177,3 +177,10 @@ def test_spares_stay_busy_while_a_job_without_ranks_waits_on_them(
         )
     condition = JobCondition(state=lifecycle, reason_code=reason_code, since=0)
     assert all_spares.busy_spares({"j": condition}) == ({"n1", "n3"} if keeps_nodes else set())
+
+
+def test_an_sdk_without_an_agent_is_shown_until_it_has_one(state):
+    for lacks_agent in (True, False):
+        data = {"slots": [["n1", 0]], "lacks_agent": lacks_agent}
+        state.on_signal(Signal(t=1.0, kind="job", job="j", value=1, data=data))
+        assert ("set OUTRIDER_AGENT" in (state.job_states()["j"].protection or "")) is lacks_agent

@@ -71,6 +71,7 @@ READINGS: Final = frozenset(
 HISTORY: Final = frozenset({"step", "phase", "job", "snapshot", "process_exit"})
 #: Characters that are kept of a job's statement on how it is saved.
 PROTECTION_LENGTH_MAX: Final = 500
+_NO_AGENT: Final = "its SDK has no agent, so Outrider cannot order a snapshot: set OUTRIDER_AGENT"
 
 
 @dataclass(slots=True)
@@ -491,6 +492,8 @@ class RecentState:
                 history.user = signal.data.get("user", history.user)
                 if owner := signal.data.get("owner"):
                     history.owner = read_view(JobOwner, owner)
+                if history.protection in ("", _NO_AGENT):
+                    history.protection = _NO_AGENT if signal.data.get("lacks_agent") else ""
                 if not history.slots:
                     self._label(history)
                 self._set_slots(history, signal.data.get("slots"))
