@@ -233,7 +233,7 @@ class EngineRunner:
             other = in_ledger.get(key) or in_ledger.get(str(job.job))
             if other is not None and other.data.get("over"):
                 self.store.forget_job(key)
-            elif other is None or _start_of(job) > _start_of(other):
+            elif other is None or start_of(job) > start_of(other):
                 self.observe(msgspec.structs.replace(job, t=self._clock.monotonic()))
 
     # --- input ---
@@ -447,7 +447,7 @@ class EngineRunner:
     def _remember_job(self, key: str, signal: Signal) -> None:
         """Remember where a job's ranks are, and write it to the ledger for the other witnesses."""
         slots = signal.data.get("slots")
-        if not isinstance(slots, list | tuple) or _start_of(signal) < self._known_start(key):
+        if not isinstance(slots, list | tuple) or start_of(signal) < self._known_start(key):
             return
         before = self._job_signals.get(key)
         if before is None or _description(before) != _description(signal):
@@ -461,13 +461,13 @@ class EngineRunner:
         self.jobs[key] = Job(
             job=name_of(key),
             slots=slots if isinstance(slots, Slots) else tuple((node, gpu) for node, gpu in slots),
-            attempt=_start_of(signal)[1],
+            attempt=start_of(signal)[1],
             launch=id_of(key),
         )
 
     def _known_start(self, key: str) -> tuple[int, int]:
         if key in self._job_signals:
-            return _start_of(self._job_signals[key])
+            return start_of(self._job_signals[key])
         return 0, self.jobs[key].attempt if key in self.jobs else -1
 
     def user_of(self, job: str) -> int | None:
@@ -488,7 +488,7 @@ class EngineRunner:
             return None
         key = reported_key(self._with_id(signal))
         is_over = signal.data.get("over")
-        is_later = _start_of(signal) < self._known_start(key)
+        is_later = start_of(signal) < self._known_start(key)
         is_refuted = is_over and (is_later if "epoch" in signal.data else is_running(key))
         if not is_over:
             self.restore_job(signal)
@@ -505,7 +505,7 @@ class EngineRunner:
         unwritten = self._new_jobs.get(key)
         if unwritten is not None and unwritten.data.get("over") and unwritten.value == job.value:
             return
-        if _start_of(job) > self._known_start(key):
+        if start_of(job) > self._known_start(key):
             self.observe(msgspec.structs.replace(job, t=self._clock.monotonic()))
             if key in self.jobs:
                 self._new_jobs.pop(key, None)
@@ -653,6 +653,6 @@ def _description(job: Signal) -> tuple[object, ...]:
     return job.value, job.source, {**job.data, "observed_s": None}
 
 
-def _start_of(job: Signal) -> tuple[int, int]:
+def start_of(job: Signal) -> tuple[int, int]:
     """Return the epoch and attempt that a `job` signal describes."""
     return int(job.data.get("epoch") or 0), job.value if isinstance(job.value, int) else 1

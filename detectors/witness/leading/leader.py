@@ -34,7 +34,7 @@ from detectors.ledger.protocol import (
     OutboxRow,
 )
 from detectors.ledger.views import CouncilView, read_leader_state, read_view
-from detectors.witness.engine_runner import EngineRunner, urgency
+from detectors.witness.engine_runner import EngineRunner, start_of, urgency
 from detectors.witness.leading.ledger_writes import LedgerWrites
 from detectors.witness.leading.restart_reports import RestartReports
 from detectors.witness.leading.snapshot_waits import (
@@ -598,6 +598,13 @@ class Leader:
         self._jobs_read = max((control.number for control in jobs), default=self._jobs_read)
         stored = map(self._engine.read_job, jobs)
         signals = [msgspec.structs.replace(job, t=now) for job in stored if job is not None]
+        # A job that has moved to another entry leaves an earlier attempt in the first one.
+        newest = {reported_key(job): start_of(job) for job in signals}
+        signals = [
+            job
+            for job in signals
+            if job.data.get("over") or start_of(job) >= newest[reported_key(job)]
+        ]
         for signal in signals:
             if signal.data.get("over"):
                 self._recent.forget(reported_key(signal))

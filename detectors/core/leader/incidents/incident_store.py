@@ -415,7 +415,7 @@ class IncidentStore:
             is_spared = not has_all and node not in self._ordered.quarantined
             for incident in self.open_on_node(node) if is_spared else ():
                 if incident.culprit == "gpu":
-                    known = filter(self.cluster.jobs.get, incident.details.bystanders or ())
+                    known = self.known.jobs.keys() & (incident.details.bystanders or ())
                     incident.details.bystanders = sorted({*known, state.key})
 
     def leave_job(
