@@ -305,7 +305,11 @@ def _add_jobs_and_nodes(routes: HttpRoutes) -> None:
         history = asked_job(request)
         after = int(number(request, "after", 0, 0, 2**53))
         status = (await job_states()).get(history.job, JobStatus())
+        stored = [] if after else await routes.history.stored_points(history.key)
         points = history.points[max(0, after - history.shed) :]
+        if stored:
+            by_time = {point.wall: point for point in (*stored, *points)}
+            points = [by_time[wall] for wall in sorted(by_time)]
         details = JobDetails(
             **msgspec.structs.asdict(_job_line(history, status)),
             slots=history.slots[:SLOTS_MAX],

@@ -304,6 +304,7 @@ def test_audit_rows_name_their_job_or_node(operator, stage):
 @pytest.mark.slow
 def test_a_job_that_steps_with_a_fault_is_not_green(operator, stage):
     operator.find(".t-good .s-training")
+    operator.find("#nodes-broken.warn")
     stage.health = SiteHealth("degraded")
     stage.put(make_incident(8, fault="job.loss_nan", response="page", subject={"job": "llama"}))
     operator.sees("jobs with a fault\n1")
@@ -335,6 +336,9 @@ def test_a_click_on_an_outage_shows_its_cause_and_its_cost(chromium, stage):
     stage.put(make_incident(1, state="resolved", opened=opened, wall=opened, restarts={"llama": 1}))
     person = User(chromium, stage.urls[0]).log_in(VIEWER, at="#/job/llama")
     person.find(".lane a[href='#/node/n00001']")
+    row = person.find(".lanes tbody tr:last-child").text
+    assert "A GPU no longer answers" in row and "n00001" in row and "20 s" in row
+    assert person.find("#range").get_attribute("value") == "86400"
     person.find("button.outage").click()
     person.sees("steps repeated\n20 s")
     assert "A GPU no longer answers" in person.find(".chosen").text
@@ -349,6 +353,7 @@ def test_a_click_on_an_outage_shows_its_cause_and_its_cost(chromium, stage):
     person.find(".chosen .facts > div:nth-child(3):last-child")
     assert "interrupted step" not in person.find(".chosen").text
     assert violations(chromium) == [] and person.console_errors() == []
+    assert "n00001" in person.go("#/").find("#last-day + .lines").text
 
 
 @pytest.mark.slow

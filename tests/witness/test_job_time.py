@@ -180,7 +180,7 @@ async def test_a_history_of_format_1_is_continued(site):
     site.start(2)
     site.train(8, 10)
     await site.history.write()
-    assert (site.folder / "FORMAT").read_text() == "2\n"
+    assert (site.folder / "FORMAT").read_text() == "3\n"
     assert await site.seconds() == {"train": 110, "redo": 20}
     assert await site.history.intervals(0, "j@a") == await site.history.intervals(0)
 
@@ -299,7 +299,7 @@ async def test_rows_wait_for_a_disk_that_fails(site):
 
 def test_files_of_a_later_release_are_refused(site):
     site.folder.mkdir()
-    (site.folder / "FORMAT").write_text("3\n")
+    (site.folder / "FORMAT").write_text("4\n")
     with pytest.raises(LaterFormatError):
         site.start_witness()
 
@@ -323,3 +323,15 @@ async def test_a_nodes_log_has_changes_only_and_is_bounded(site):
     }
     assert entries[2].values == {"scope": "aggregate", "corrected": 2, "uncorrected": 1}
     assert await site.history.entries("n2") == []
+
+
+async def test_a_step_of_each_minute_outlasts_the_witness_for_a_day(site):
+    site.train(1, 60)
+    await site.history.write()
+    site.start_witness()
+    steps = [point.step for point in await site.history.stored_points("j@a")]
+    assert steps[0] == 1 and steps[1:] == list(range(steps[1], 61, 6))
+    assert await site.history.stored_points("j@other") == []
+    site.clock.advance(2 * 86_400)
+    await site.history.write()
+    assert not list((site.folder / "steps").iterdir())

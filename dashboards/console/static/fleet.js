@@ -6,11 +6,12 @@ import { Coverage, isComplete } from "./coverage.js";
 import { FleetMap, JOB_COLOURS } from "./map.js";
 import { Line, sorted } from "./incidents.js";
 import { NeedsYou } from "./needs.js";
-import { Training } from "./jobs.js";
-import { Chip, Empty, LETTERS, link, NodeLink, Table, text, Tile, useAnswer, Wait } from "./ui.js";
+import { brokenNodes, Training } from "./jobs.js";
+import { Chip, DAY_SECONDS, Empty, LETTERS, link, NodeLink, since, Table, text, Tile, useAnswer, Wait } from "./ui.js";
 
 const UNHEALTHY = Object.keys(LETTERS).filter((letter) => !"aph".includes(letter)).join("");
 const ROWS_MAX = 100;
+const ENDED_MAX = 8;
 /** Up to so many nodes each has a tile with its name; a search shows at most so many. */
 const TILED_MAX = 32;
 const FOUND_MAX = 256;
@@ -30,7 +31,7 @@ export function FleetPage() {
     ${state.letters.includes("a") ? html`<p class="soft">${t("Agentless nodes are watched through Prometheus. Their exporters show no fault, but cannot show lost nodes or jobs.")}</p>` : null}
     ${fleet.nodes.length <= TILED_MAX ? html`<${Racks} nodes=${[...fleet.nodes.keys()]} held=${held} />` : html`<${LargeFleet} fleet=${fleet} held=${held} />`}
     <section aria-labelledby="open-now"><h2 id="open-now">${t("Open incidents")}</h2><${OpenNow} /><${CoverageNow} /></section>
-    <${Unhealthy} />`;
+    <${LastDay} /><${Unhealthy} />`;
 }
 
 /** The largest jobs, which have a colour each, and node -> the largest job on it. */
@@ -106,9 +107,18 @@ function CoverageNow() {
 function OpenNow() {
   useTopics("status");
   const open = sorted([...state.incidents.values()].filter(isOpen));
-  if (!open.length) return html`<p class=${isComplete(state.status.coverage) ? "good" : "soft"}>${t("no open incidents")}</p>`;
+  if (!open.length) return html`<p class=${isComplete(state.status.coverage) && !brokenNodes() ? "good" : "soft"}>${t("no open incidents")}</p>`;
   return html`<ul class="lines">${open.slice(0, 12).map((incident) => html`<${Line} key=${incident.incident} incident=${incident} />`)}</ul>
     ${open.length > 12 ? html`<p><a href="#/incidents">${t("all {n} open incidents", { n: open.length })}</a></p>` : null}`;
+}
+
+/** The incidents that have led to an alert or an action, and have ended since yesterday. */
+function LastDay() {
+  const ended = [...state.incidents.values()].filter((incident) => incident.state === "resolved" && incident.response !== "watch" && Date.parse(incident.wall) / 1000 > since(DAY_SECONDS));
+  if (!ended.length) return null;
+  return html`<section aria-labelledby="last-day"><h2 id="last-day">${t("Resolved in the last 24 hours")}</h2>
+    <ul class="lines">${sorted(ended).slice(0, ENDED_MAX).map((incident) => html`<${Line} key=${incident.incident} incident=${incident} />`)}</ul>
+    ${ended.length > ENDED_MAX ? html`<p><a href="#/incidents">${t("{n} more not shown", { n: ended.length - ENDED_MAX })}</a></p>` : null}</section>`;
 }
 
 function Unhealthy() {

@@ -3,15 +3,13 @@ import { html, useRef, useState } from "./vendor/preact-htm.js";
 import { faultText, t } from "./i18n.js";
 import { ask, isOpen, state, useTopics } from "./store.js";
 import { Decide, Line, sorted } from "./incidents.js";
-import { ago, Chip, Empty, figure, link, percent, Prose, Range, since, span, Table, text, Tile, useAnswer, Wait, When } from "./ui.js";
+import { ago, Chip, DAY_SECONDS, Empty, figure, LETTERS, link, percent, Prose, Range, since, span, Table, text, Tile, useAnswer, Wait, When } from "./ui.js";
 import { incidentMarks, MarkLegend, Plot, WorkMap } from "./charts.js";
 import { JobTimeline } from "./jobtimeline.js";
 
 const EVERY_MS = 2000;
 /** The time line comes from files, and is read less often. */
 const INTERVALS_MS = 5000;
-/** Unless a range is chosen, a job's page begins shortly before its first known step, at most a day ago. */
-const DAY_SECONDS = 86400;
 /** As in `outrider.rank_environment`: the second start of a job begins with attempt 1001. */
 const ATTEMPTS_IN_START = 1000;
 
@@ -19,7 +17,6 @@ function attemptText(attempt) {
   const start = Math.ceil(attempt / ATTEMPTS_IN_START);
   return start > 1 ? `${attempt - (start - 1) * ATTEMPTS_IN_START} (${t("start {n}", { n: start })})` : text(attempt);
 }
-const LEAD_SECONDS = 10;
 const NODES_MAX = 200;
 /** Jobs on the first page. */
 const FIRST_JOBS = 6;
@@ -59,15 +56,18 @@ function JobTable({ jobs, limit = Infinity, isExplained = () => true }) {
     ${jobs.length > limit ? html`<p><a href="#/jobs">${t("{n} more not shown", { n: jobs.length - limit })}</a></p>` : null}`;
 }
 
+export const brokenNodes = () => state.letters.filter((letter) => ["lost", "quarantined"].includes(LETTERS[letter])).length;
+
 /** The first question: is training running, and how many GPUs are idle? */
 export function Training() {
-  useTopics("status", "incidents");
+  useTopics("status", "incidents", "states");
   const [jobs] = useAnswer(() => ask("/console/api/jobs"), "jobs", EVERY_MS);
   const now = state.status.training;
   if (!now) return null;
   const health = state.status.health?.state;
   const stalled = (jobs || []).filter((job) => job.state === "running" && job.lifecycle === "stalled").length;
   const faulty = (jobs || []).filter(isFaulty).length;
+  const broken = brokenNodes();
   const mood = MOODS[health] || "soft";
   const alarm = health === "failing" ? "bad" : "warn";
   const verdict = { healthy: t("healthy"), degraded: t("degraded"), failing: t("failing") }[health];
@@ -77,6 +77,7 @@ export function Training() {
     ["health", t("site"), verdict || t("unknown"), mood], ["gpus-running", t("GPUs that train"), now.gpus_running], ["gpus-idle", t("idle GPUs of jobs"), now.gpus_idle, alarm],
     ["jobs-running", t("running jobs"), now.jobs_running], ["jobs-down", t("jobs that are down"), now.jobs_idle, alarm], ["jobs-stalled", t("jobs without steps"), stalled, "warn"],
     ["jobs-faulty", t("jobs with a fault"), faulty, "warn"], ["jobs-unheard", t("jobs not heard"), now.jobs_unknown, "warn"],
+    ["nodes-broken", t("nodes out of service"), broken, "warn"],
   ].filter(([, , count], at) => at < 4 || count);
   return html`<section class=${`training t-${mood}`} aria-label=${t("Training")}><dl class="numbers">${tiles.map(([id, title, count, colour]) =>
     html`<div key=${id}><dt>${title}</dt><dd id=${id} class=${(count && colour) || ""}>${count.toLocaleString("en")}</dd>${
@@ -96,7 +97,7 @@ function follower(name) {
       Object.assign(held, { points: whole.points, next: whole.next, shed: whole.shed });
       return { ...whole, points: held.points };
     }
-    held.points = [...held.points, ...update.points];
+    held.points = held.next ? [...held.points, ...update.points] : update.points;
     Object.assign(held, { next: update.next, shed: update.shed, base: state.base });
     return { ...update, points: held.points };
   };
@@ -107,9 +108,8 @@ export function JobPage({ name }) {
   const get = useRef(null);
   if (!get.current || get.current.name !== name) get.current = { name, ask: follower(name) };
   const [job, error] = useAnswer(() => get.current.ask(), name, EVERY_MS);
-  const [length, setLength] = useState(-1);
-  const earliest = length < 0 ? Math.max(since(DAY_SECONDS), Math.floor(job?.points[0]?.[0] ?? 0) - LEAD_SECONDS) : since(length);
-  const [intervals] = useAnswer(() => ask(`/console/api/intervals?name=${encodeURIComponent(name)}&since=${since(length < 0 ? DAY_SECONDS : length)}`), `${name} ${length}`, INTERVALS_MS);
+  const [length, setLength] = useState(DAY_SECONDS);
+  const [intervals] = useAnswer(() => ask(`/console/api/intervals?name=${encodeURIComponent(name)}&since=${since(length)}`), `${name} ${length}`, INTERVALS_MS);
   if (!job) return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${name}</p><h1>${name}</h1><${Wait} error=${error} />`;
   const facts = [
     [t("phase"), t(text(job.phase) || "unknown")], [t("step"), job.step === null ? t("unknown") : job.step], [t("loss"), figure(job.loss)],
@@ -119,7 +119,7 @@ export function JobPage({ name }) {
       [t("steps lost with a rank"), job.saving.rank_risk_steps ?? t("unknown")], [t("steps lost with a node"), job.saving.node_risk_steps ?? t("unknown")]] : []),
   ];
   const about = sorted([...state.incidents.values()].filter((incident) => concerns(incident, job)));
-  const range = rangeOf(job, intervals || [], earliest);
+  const range = rangeOf(job, intervals || [], since(length));
   return html`<p class="crumb"><a href="#/jobs">${t("Jobs")}</a> › ${text(job.job)}</p><h1><${Chip} state=${job.lifecycle} /> ${t("Job")} ${text(job.job)}</h1>
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <${Standing} job=${job} />
@@ -127,7 +127,7 @@ export function JobPage({ name }) {
     ${state.role === "operator" ? html`<div class="buttons"><${Decide} id="maintenance" title=${t("Maintenance")} path="/v1/maintenance" hours=${true} body=${{ job: text(job.job), on: true }} what=${t("Suspends all actions on {name} for the given time.", { name: text(job.job) })} />
       <${Decide} id="restart" title=${t("Restart")} path="/v1/restart" body=${{ job: text(job.key || job.job) }}
         what=${t("Ends all {n} ranks of {name} and starts them again. Ranks with the SDK save their last step first; others lose the work since their last checkpoint.", { n: job.ranks, name: text(job.job) })} /></div>` : null}
-    <div class="tools"><${Range} value=${length} set=${setLength} usual=${t("as far as the charts go")} /></div>
+    <div class="tools"><${Range} value=${length} set=${setLength} /></div>
     ${intervals?.length ? html`<${JobTimeline} job=${job} intervals=${intervals} incidents=${about} range=${range} />` : null}
     <${Curves} job=${job} incidents=${about.filter((incident) => incident.response === "restart")} range=${range} />
     <section aria-labelledby="work"><h2 id="work">${t("Who works, who waits")}</h2>${job.work.length
@@ -147,7 +147,7 @@ function rangeOf(job, intervals, earliest) {
 }
 
 function Curves({ job, incidents, range }) {
-  if (!job.points.length) return html`<${Empty} why=${t("No step was reported since this witness started. Jobs report steps with the SDK, or when started by:")} command="outrider run" />`;
+  if (!job.points.length) return html`<${Empty} why=${t("No step was reported. Jobs report steps with the SDK, or when started by:")} command="outrider run" />`;
   const kindOf = (mark) => (mark.kind === "attempt" ? "start" : mark.text === "committed" && mark.cause !== "periodic" && "snapshot");
   const marks = [...job.marks.filter(kindOf).map((mark) => ({ wall: mark.wall, kind: kindOf(mark) })), ...incidentMarks(incidents)];
   const times = job.points.map(([wall]) => wall);

@@ -3,7 +3,7 @@ import { html, useEffect, useState } from "./vendor/preact-htm.js";
 import { faultText, t } from "./i18n.js";
 import { ask, isOpen, state } from "./store.js";
 import { Durations } from "./timeline.js";
-import { clock, figure, link, NodeLink, span, stopsWork, text, timeOfDay, useAnswer } from "./ui.js";
+import { clock, figure, link, NodeLink, span, stopsWork, Table, text, timeOfDay, useAnswer } from "./ui.js";
 import { ticksOf } from "./charts.js";
 
 const ROWS_MAX = 12;
@@ -98,14 +98,25 @@ export function JobTimeline({ job, intervals, incidents, range: [from, to] }) {
     <ul class="legend soft">${Object.entries(titles()).filter(([name]) => name !== "unknown").map(([name, title]) => html`<li key=${name}><span class=${`dot p-${name}`}></span>${title}</li>`)}</ul>
     ${shown ? html`<${Outage} outage=${shown} />` : html`<p class="soft">${outages.length
       ? t("Outages: {n}, {time} in all. Click one for its cause.", { n: outages.length, time: span(outages.reduce((sum, { begin, end }) => sum + end - begin, 0)) })
-      : t("No outage in this time.")}</p>`}</section>`;
+      : t("No outage in this time.")}</p>`}
+    ${outages.length ? html`<${Table} caption=${t("Outages")} heads=${[t("when"), t("cause"), t("node"), t("without steps"), t("steps repeated"), t("GPU-hours lost")]}
+      isCompact rows=${outages.toReversed().map(rowOf)} />` : null}</section>`;
 }
 
-function Outage({ outage: { begin, end, gpus, interrupted, repeated, causes } }) {
+const gpuHours = ({ begin, end, gpus, interrupted, repeated }) => figure((gpus * (end - begin + interrupted + repeated)) / 3600, 3);
+
+function rowOf(outage) {
+  const [cause] = outage.causes;
+  return [clock(outage.begin), cause ? html`<a href=${link("incident", cause.incident)}>${faultText(cause.fault, state.faults)}</a>` : t("unknown"),
+    cause?.subject?.node ? html`<${NodeLink} name=${cause.subject.node} />` : "", span(outage.end - outage.begin), outage.repeated ? span(outage.repeated) : t("none"), gpuHours(outage)];
+}
+
+function Outage({ outage }) {
+  const { begin, end, interrupted, repeated, causes } = outage;
   const name = causes[0]?.incident;
   const [incident] = useAnswer(() => (name ? ask(`/v1/incidents/${encodeURIComponent(name)}`) : Promise.resolve(null)), `${name} ${causes[0]?.wall}`);
   const facts = [[t("without steps"), span(end - begin)], ...(interrupted ? [[t("interrupted step"), span(interrupted)]] : []),
-    [t("steps repeated"), repeated ? span(repeated) : t("none")], [t("GPU-hours lost"), figure((gpus * (end - begin + interrupted + repeated)) / 3600, 3)]];
+    [t("steps repeated"), repeated ? span(repeated) : t("none")], [t("GPU-hours lost"), gpuHours(outage)]];
   return html`<div class="chosen" role="status"><h3>${clock(begin)} – ${timeOfDay(end)}</h3>
     ${name ? html`<p><a href=${link("incident", name)}>${faultText(causes[0].fault, state.faults)}</a> ${text(causes[0].explanation)}</p>`
       : html`<p>${t("No incident explains this. It may be an evaluation, a checkpoint or a restart by the scheduler.")}</p>`}

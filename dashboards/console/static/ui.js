@@ -76,14 +76,14 @@ export function IncidentChip({ incident }) {
 
 export const percent = (share) => (typeof share === "number" ? `${(100 * share).toFixed(1)} %` : t("unknown"));
 
-const RANGES = [3600, 6 * 3600, 86400, 7 * 86400, 30 * 86400];
+export const DAY_SECONDS = 86400;
+const RANGES = [3600, 6 * 3600, DAY_SECONDS, 7 * 86400, 30 * 86400];
 
 /** The beginning of a range of so many seconds, in seconds since 1970; 0 stands for all time. */
 export const since = (range) => (range ? Math.floor(Date.now() / 1000 - range) : 0);
 
-/** `usual`: the title of a first choice, whose value is -1. */
-export const Range = ({ value, set, usual }) => html`<label>${t("Time range")} <select id="range" value=${value} onChange=${(event) => set(Number(event.target.value))}>
-  ${usual ? html`<option value="-1">${usual}</option>` : null}${RANGES.map((range) => html`<option key=${range} value=${range}>${t("last {time}", { time: span(range) })}</option>`)}<option value="0">${t("all")}</option></select></label>`;
+export const Range = ({ value, set }) => html`<label>${t("Time range")} <select id="range" value=${value} onChange=${(event) => set(Number(event.target.value))}>
+  ${RANGES.map((range) => html`<option key=${range} value=${range}>${t("last {time}", { time: span(range) })}</option>`)}<option value="0">${t("all")}</option></select></label>`;
 
 export const NodeLink = ({ name }) => html`<a class="name" href=${link("node", name)}>${text(name)}</a>`;
 

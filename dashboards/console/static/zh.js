@@ -1,6 +1,8 @@
 // Chinese translations. Keys are the English texts, or the names of fault classes; a test checks that none is missing.
 export const zh = {
-  "as far as the charts go": "图表覆盖的时间",
+  "Outages": "中断",
+  "Resolved in the last 24 hours": "过去 24 小时内已解决",
+  "nodes out of service": "停用的节点",
   "Time line": "时间线",
   "restoring": "恢复中",
   "actions": "操作",
@@ -174,7 +176,7 @@ export const zh = {
   "No readings yet. To see what the node's collectors can read, run there:": "尚无读数。要查看采集器能读到什么，请在节点上运行：",
   "no report": "未上报",
   "No reports in [console] reports_dir. A drill breaks a real training job and writes one:": "[console] reports_dir 中没有报告。演练会向真实训练作业注入故障并生成报告：",
-  "No step was reported since this witness started. Jobs report steps with the SDK, or when started by:": "此见证者启动以来没有收到训练步。作业需使用 SDK，或用以下命令启动：",
+  "No step was reported. Jobs report steps with the SDK, or when started by:": "没有收到训练步。作业需使用 SDK，或用以下命令启动：",
   "no": "否",
   "No action: this site is in mode observe. It would have done: {actions}.": "不执行：本站只观察。本来会做：{actions}。",
   "No actions on jobs or nodes until an operator resumes them. Detection continues.": "恢复之前不对作业或节点执行动作；检测照常进行。",

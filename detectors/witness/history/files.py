@@ -3,7 +3,7 @@
 `jobs-DAY.jsonl` has the job time intervals that ended on a day (UTC), `nodes-DAY.jsonl` the entries
 of nodes, `coverage-DAY.jsonl` the spans of coverage, and `accounts.json` the time that is not
 divided yet. `FORMAT` has the number of this format. In format 1, intervals and accounts have only
-the name of their job.
+the name of their job. Format 3 adds the folder of `curves`.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ from outrider.formats import check_format
 from outrider.protocol.wire import UNREADABLE
 from outrider.system.atomic_files import replace_file
 
-FORMAT: Final = 2
+FORMAT: Final = 3
 Row = TypeVar("Row", UsageInterval, NodeLogEntry, CoverageSpan)
 
 
@@ -56,11 +56,13 @@ class HistoryFiles:
             self._has_format = True
         rows: dict[str, list[bytes]] = {}
         for interval in intervals:
-            rows.setdefault(f"jobs-{_day(interval.end)}", []).append(msgspec.json.encode(interval))
+            rows.setdefault(f"jobs-{day_of(interval.end)}", []).append(
+                msgspec.json.encode(interval)
+            )
         for entry in entries:
-            rows.setdefault(f"nodes-{_day(entry.wall)}", []).append(msgspec.json.encode(entry))
+            rows.setdefault(f"nodes-{day_of(entry.wall)}", []).append(msgspec.json.encode(entry))
         for span in spans:
-            rows.setdefault(f"coverage-{_day(span.end)}", []).append(msgspec.json.encode(span))
+            rows.setdefault(f"coverage-{day_of(span.end)}", []).append(msgspec.json.encode(span))
         for name, lines in rows.items():
             with (self.folder / f"{name}.jsonl").open("ab") as file:
                 file.write(b"\n" + b"\n".join(lines))  # a partial line corrupts no other
@@ -69,7 +71,7 @@ class HistoryFiles:
     def delete_before(self, wall: float) -> None:
         """Delete the files of the days before that of a time."""
         for path in self.folder.glob("*-*.jsonl"):
-            if path.stem.partition("-")[2] < _day(wall):
+            if path.stem.partition("-")[2] < day_of(wall):
                 path.unlink(missing_ok=True)
 
     def intervals(self, since: float, job: str = "") -> Iterator[UsageInterval]:
@@ -88,7 +90,7 @@ class HistoryFiles:
     def _rows(self, name: str, since: float, kind: type[Row], wanted: bytes) -> Iterator[Row]:
         decoder = msgspec.json.Decoder(kind)
         for path in sorted(self.folder.glob(f"{name}-*.jsonl")):
-            if path.stem.partition("-")[2] < _day(since):
+            if path.stem.partition("-")[2] < day_of(since):
                 continue
             with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
                 for line in file:
@@ -97,5 +99,6 @@ class HistoryFiles:
                             yield decoder.decode(line)
 
 
-def _day(wall: float) -> str:
+def day_of(wall: float) -> str:
+    """Return the date of a time in UTC."""
     return datetime.fromtimestamp(max(0.0, wall), UTC).date().isoformat()

@@ -12,6 +12,7 @@ import msgspec
 from detectors.ledger.views import JobStatus
 from detectors.witness.history import node_log
 from detectors.witness.history.coverage_log import CoverageLog, PeriodCoverage, period_coverage
+from detectors.witness.history.curves import SAMPLE_SECONDS, CurveFiles
 from detectors.witness.history.files import HistoryFiles
 from detectors.witness.history.job_time import JobNow, JobTime, UsageInterval
 from detectors.witness.history.node_log import NodeLog, NodeLogEntry
@@ -54,6 +55,8 @@ class HistoryRecorder:
         self.undecided: dict[str, list[tuple[JobNow, StepPoint]]] = {}
         self.error = ""
         self.files = HistoryFiles(folder) if folder else None
+        self._curves = CurveFiles(folder) if folder else None
+        self._samples: list[tuple[str, StepPoint]] = []
         self._log = NodeLog(frozenset(node.node for node in recent.fleet.nodes))
         self._recent = recent
         self._clock = clock
@@ -129,6 +132,15 @@ class HistoryRecorder:
 
         return await asyncio.to_thread(merge)
 
+    async def stored_points(self, job: str) -> list[StepPoint]:
+        """Return the sampled steps of a job's run, which outlast this process."""
+        if self._curves is None or job not in self.time.accounts:
+            return []
+        return await asyncio.to_thread(self._curves.read, self._run_of(job), self._clock.wall())
+
+    def _run_of(self, job: str) -> str:
+        return f"{name_of(job)}/{self.time.accounts[job].run}"
+
     async def period_coverage(self, since: float, until: float) -> PeriodCoverage:
         """Return what this witness has watched between two times."""
         written = self.files.coverage_spans(since) if self.files else ()
@@ -160,8 +172,9 @@ class HistoryRecorder:
 
     async def write(self) -> None:
         """Write the new rows and the accounts; rows stay in memory until they are written."""
-        if self.files is None:
+        if self.files is None or self._curves is None:
             return
+        samples, self._samples = self._samples, []
         del self.time.closed[:-WAITING_MAX], self._log.new[:-WAITING_MAX]
         del self.coverage.closed[:-WAITING_MAX]
         intervals, entries = list(self.time.closed), list(self._log.new)
@@ -173,6 +186,7 @@ class HistoryRecorder:
             del self.coverage.closed[: len(spans)]
             del self.time.closed[: len(intervals)], self._log.new[: len(entries)]
             await asyncio.to_thread(self.files.delete_before, oldest)
+            await asyncio.to_thread(self._curves.write, samples, self._clock.wall())
         except OSError as error:
             self.error = f"{self.files.folder}: {error.strerror}"
         else:
@@ -186,6 +200,10 @@ class HistoryRecorder:
                 self.undecided.setdefault(history.key, []).append((now, point))
             else:
                 self.time.add_step(history.key, now, point.wall, point.step, point.step_s)
+                before = history.points[-2].wall if len(history.points) > 1 else 0.0
+                is_due = point.wall // SAMPLE_SECONDS != before // SAMPLE_SECONDS
+                if is_due and self._curves and len(self._samples) < WAITING_MAX:
+                    self._samples.append((self._run_of(history.key), point))
 
     def _follow_clock(self) -> None:
         before, self._offset = self._offset, self._clock.wall() - self._clock.monotonic()
