@@ -83,7 +83,7 @@ class StepRates:
 def top(config: Path | None, interval: float, once: bool, as_json: bool) -> int:
     """Show witnesses, jobs with their step times, and open incidents, live. Press q to quit.
 
-    Exits 1 if an incident with response `page` or above is open, or a node has a blind spot.
+    Exits 1 if an incident with response `notify` or above is open, or a node has a blind spot.
     """
     from detectors.witness.api.client import Client
 

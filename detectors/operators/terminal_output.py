@@ -20,6 +20,7 @@ from detectors.ledger.views import (
     StatusView,
     TrainingTotals,
 )
+from outrider.catalogue.faults import response_name
 from outrider.cli.plurals import counted
 from outrider.cli.terminal import Terminal
 from outrider.coverage import Coverage
@@ -265,7 +266,9 @@ def incident_text(incident: IncidentView) -> Text:
     name = incident.incident[:8]
     text = Text(f"{plain(name)}  {plain(_short_time(incident.opened))} UTC  ")
     text.append(f"{plain(incident.state):10}", style=STATE_STYLES.get(incident.state, ""))
-    text.append(f"  {plain(incident.fault)} -> {plain(incident.response)}", style="bold")
+    text.append(
+        f"  {plain(incident.fault)} -> {response_name(plain(incident.response))}", style="bold"
+    )
     subject = "  ".join(f"{key} {value}" for key, value in incident.subject.names().items())
     for line in (subject, incident.explanation):
         if line:

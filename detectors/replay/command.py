@@ -21,6 +21,7 @@ from msgspec import UNSET, UnsetType
 from detectors.replay.runner import Lines, Replay, TraceEvidence, TraceLine
 from detectors.replay.trace import TraceSignal, read_header, read_signals
 from outrider.catalogue.codes import CodeBook
+from outrider.catalogue.faults import response_name
 from outrider.cli.options import config_option
 from outrider.cli.warnings import warn
 from outrider.config.policy import Policy, PolicySection
@@ -306,7 +307,7 @@ def replay(file: Path, as_json: bool, config: Path | None, quiet: bool) -> int:
 
     Sections [detection], [policy] and [catalogue] of the configuration apply. A replay has no side
     effects, so without a configuration it shows what mode `act` would do. The exit status is 1 if
-    an incident with response `page` or above was confirmed.
+    an incident with response `notify` or above was confirmed.
     """
     policy, codes = load_site(config)
     found = False
@@ -454,7 +455,7 @@ def _print_line(line: TraceLine) -> None:
         text = f"{line.action} {describe_target(line.target)}{refused}"
     else:
         subject = _subject_text(line.subject)
-        text = f"{line.fault} {subject} [{line.response}] {line.explanation}"
+        text = f"{line.fault} {subject} [{response_name(line.response)}] {line.explanation}"
     click.echo(f"{head} {on_one_line(text)}")
 
 
@@ -468,7 +469,8 @@ def _print_summary(run: Replay) -> None:
 
 def _print_history(shown: IncidentExplanation) -> None:
     click.secho(on_one_line(f"{shown.fault} {_subject_text(shown.subject)}"), bold=True)
-    _echo(f"  incident {shown.incident}, culprit {shown.culprit}, response {shown.response}")
+    response = response_name(shown.response)
+    _echo(f"  incident {shown.incident}, culprit {shown.culprit}, response {response}")
     _echo(f"  {shown.explanation}")
     votes = ", ".join(f"{witness} {verdict}" for witness, verdict in shown.votes.items())
     _echo(f"  votes: {votes or 'none'}")

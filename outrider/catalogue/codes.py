@@ -18,7 +18,14 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from outrider.catalogue.faults import FAULTS, RESPONSES, Repair, Response
+from outrider.catalogue.faults import (
+    FAULTS,
+    RESPONSES,
+    Repair,
+    Response,
+    ResponseName,
+    named_response,
+)
 from outrider.catalogue.message_book import MESSAGES, MessageBook, MessageEntry
 from outrider.errors import InputError
 from outrider.signals import RecoveryAction, Signal, XidPayload, validate
@@ -67,7 +74,7 @@ class CodeOverride(
     #: Fault class of the code, such as `gpu.nvlink`.
     fault: str | None = None
     #: What Outrider does.
-    response: Response | None = None
+    response: ResponseName | None = None
     #: What operators do.
     repair: Repair | None = None
     #: Whether the code alone confirms the fault, without evidence from another layer.
@@ -196,6 +203,7 @@ def _overridden(
             raise InputError(f"unknown {table} number {text!r}", key=key)
         fields = msgspec.structs.asdict(override)
         why = fields.pop("why")
+        fields["response"] = override.response and named_response(override.response)
         given = {name: value for name, value in fields.items() if value is not None}
         if given.get("fault", "gpu.other") not in FAULTS:
             raise InputError(f"unknown fault class {given['fault']!r}", key=f"{key}.fault")

@@ -13,6 +13,8 @@ from outrider.errors import InputError
 from outrider.protocol.wire import JsonObject
 
 Response = Literal["ignore", "watch", "page", "drain", "restart"]
+#: `notify` is the name for people. JSON, metrics and stored state keep `page`, which programs read.
+ResponseName = Literal["ignore", "watch", "notify", "page", "drain", "restart"]
 Culprit = Literal[
     "app", "gpu", "node", "nic", "link", "switch", "storage", "data", "monitor", "none"
 ]
@@ -142,3 +144,13 @@ def fault(key: str) -> FaultClass:
         return FAULTS[key]
     except KeyError:
         raise InputError(f"unknown fault class {key!r}") from None
+
+
+def response_name(response: str) -> str:
+    """Return what people call a response."""
+    return "notify" if response == "page" else response
+
+
+def named_response(name: ResponseName) -> Response:
+    """Return the response that a site file means."""
+    return "page" if name == "notify" else name

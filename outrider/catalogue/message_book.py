@@ -15,7 +15,14 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from outrider.catalogue.faults import FAULTS, Culprit, Repair, Response
+from outrider.catalogue.faults import (
+    FAULTS,
+    Culprit,
+    Repair,
+    Response,
+    ResponseName,
+    named_response,
+)
 from outrider.catalogue.message_files import read_tables
 from outrider.errors import InputError
 from outrider.shell_commands import argument
@@ -73,11 +80,11 @@ class MessageEntry(
     #: What is to blame; the default is that of the fault class.
     culprit: Culprit | None = None
     #: What the fault needs; the default is that of the fault class.
-    response: Response | None = None
+    response: ResponseName | None = None
     #: What operators do; the default is that of the fault class.
     repair: Repair | None = None
     #: Whether a job is restarted after a rank has ended with this message. If not, the response
-    #: is `page` in place of `restart`.
+    #: is `notify` in place of `restart`.
     restart_helps: bool | None = None
     #: What the message means. The first sentence is the headline of a finding.
     meaning: str | None = None
@@ -343,6 +350,8 @@ def _site_message(name: str, entry: MessageEntry) -> KnownMessage:
     changes = {
         key: value for key, value in msgspec.structs.asdict(entry).items() if value is not None
     }
+    if entry.response is not None:
+        changes["response"] = named_response(entry.response)
     message = msgspec.structs.replace(
         known or KnownMessage(name=name, source="the site"), **changes
     )
@@ -350,16 +359,16 @@ def _site_message(name: str, entry: MessageEntry) -> KnownMessage:
         raise InputError(f"catalogue.message.{name}: the log of a known entry is {known.log}")
     if known is None and message.log == "outcome":
         raise InputError(f"catalogue.message.{name}: no rule has an outcome of this name")
-    if (problem := _problem(message) or _failed_example(message, entry)) is not None:
+    if (problem := _problem(message, entry) or _failed_example(message, entry)) is not None:
         raise InputError(f"catalogue.message.{name}: {problem}")
     return message
 
 
-def _problem(message: KnownMessage) -> str | None:
+def _problem(message: KnownMessage, entry: MessageEntry) -> str | None:
     """Return what makes an entry unusable, or None."""
     if not message.literals and not message.forms and message.log != "outcome":
         return "is not in the catalogue, so it needs `literals`"
-    for text in message.literals:
+    for text in entry.literals or ():
         if len(text.translate(_NO_HEXADECIMAL)) < _LITERAL_CHARS_MIN or "\n" in text:
             return f"the literal {text!r} needs one line with three characters besides 0-9 and a-f"
     if message.fault and message.fault not in FAULTS:

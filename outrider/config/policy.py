@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from outrider.catalogue.faults import FAULTS
+from outrider.catalogue.faults import FAULTS, ResponseName
 from outrider.config.detection import DetectionSection, ReadingLimits, check_positive
 from outrider.config.site_format import FORMAT
 from outrider.errors import InputError
@@ -23,7 +23,8 @@ class FaultRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Overrides for one fault class, such as `[policy.faults."gpu.ecc_contained"]`."""
 
     #: Response in place of the catalogue's. `outrider explain FAULT` shows the catalogue's.
-    response: Literal["ignore", "watch", "page", "drain", "restart"] | None = None
+    #: `page` is an older name of `notify`.
+    response: ResponseName | None = None
     #: Mode for this fault class in place of `[policy] mode`.
     mode: Mode | None = None
 

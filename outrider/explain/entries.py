@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NotRequired, TypedDict, cast
 
 from outrider.catalogue.codes import Code, CodeBook
-from outrider.catalogue.faults import FAULTS, FaultClass, Repair, Response, fault
+from outrider.catalogue.faults import FAULTS, FaultClass, Repair, Response, fault, response_name
 from outrider.catalogue.message_book import KnownMessage
 from outrider.catalogue.nccl import LibraryError
 from outrider.incidents import MACHINE_CULPRITS
@@ -225,7 +225,9 @@ def entry_text(typed_dict: Explanation) -> list[str]:
         else "needs a second, independent signal"
     )
     lines.append(f"  {'evidence':10} {proof}")
-    lines.append(f"  {'Outrider':10} {typed_dict['response']}: {_response_text(typed_dict)}")
+    lines.append(
+        f"  {'Outrider':10} {response_name(typed_dict['response'])}: {_response_text(typed_dict)}"
+    )
     if typed_dict.get("other_responses"):
         lines.append(f"  {'':10} {typed_dict['other_responses']}")
     lines.append(f"  {'repair':10} {typed_dict['repair']}: {REPAIRS[typed_dict['repair']]}")
@@ -285,7 +287,7 @@ def runbook(entry: FaultClass, codes: CodeBook) -> str:
 The log lines and counters of an incident: `outrider incidents INCIDENT`.
 
 ## What Outrider does
-Response `{entry.response}`: {effect}{unless}.{others}
+Response `{response_name(entry.response)}`: {effect}{unless}.{others}
 In mode `observe` it takes no action; in mode `advise` all actions but a page need approval.
 {exits}
 Repair: `{entry.repair}` ({REPAIRS[entry.repair]}).

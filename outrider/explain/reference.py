@@ -22,6 +22,8 @@ import msgspec
 
 from outrider import __version__
 from outrider.catalogue import FAULTS
+from outrider.catalogue.codes import CodeBook
+from outrider.catalogue.faults import response_name
 from outrider.cli.shell import GENERATORS, outrider
 from outrider.config.paths import path_kind
 from outrider.config.site import section_types
@@ -275,14 +277,24 @@ def reference_documents() -> dict[str, str]:
 
 def _faults_document() -> str:
     rows = (
-        f"| [`{key}`](../runbooks/{key}.md) | {fault.summary} | {fault.response} |\n"
+        f"| [`{key}`](../runbooks/{key}.md) | {fault.summary} | {response_name(fault.response)} |\n"
         for key, fault in sorted(FAULTS.items())
+    )
+    codes = CodeBook().xids()
+    xids = (
+        f"| {name} | {', '.join(str(code.code) for code in codes if code.response == name)} |\n"
+        for name in ("drain", "restart")
     )
     return (
         "# Fault classes\n\n"
         "Each class links to its runbook, which `outrider explain CLASS` prints too. A site can "
         "change\nthe response with `[policy.faults.NAME]`.\n\n"
-        "| class | what has happened | usual response |\n| --- | --- | --- |\n" + "".join(rows)
+        "| class | what has happened | usual response |\n| --- | --- | --- |\n"
+        + "".join(rows)
+        + "\n## Xids that take a node out of service\n\n"
+        "The line's severity or registers, and repetitions, can change the response.\n"
+        "`outrider explain xid NUMBER` has the rules of each.\n\n"
+        "| response | Xids |\n| --- | --- |\n" + "".join(xids)
     )
 
 

@@ -2,7 +2,7 @@
 
     0        header: magic, version, transfer time (below), capacity of one copy in bytes
     64, 320  one label for each half (below), 256 bytes, with its own CRC
-    1024     terms of sending, a format of their own: magic, interval, time of a round, sent step
+    1024     copies to the partner (own format): magic, interval, time of a round, last sent step
     1280     a format of its own too: magic, and the name of a partner that refuses the copies
     2048     the rank's cells of its progress page when it ended, for an agent that starts later
     4096     first copy, padded to whole pages; then the second

@@ -32,7 +32,7 @@ def share_for_copies(required_share: float) -> float:
 def copy_interval(
     cost_seconds: float, stay_seconds: float, step_seconds: float, required_share: float = 0.0
 ) -> int:
-    """Return the interval at which copies keep the budget, and stay until the agent has them."""
+    """Return the steps between copies: enough for the overhead budget, and to send each one."""
     earning_seconds = cost_seconds / share_for_copies(required_share)
     return interval_for(max(earning_seconds, stay_seconds), step_seconds)
 

@@ -208,6 +208,7 @@ export const zh = {
   "Outrider": "Outrider",
   "Outrider is blind: too many nodes are suspected at once. No actions are taken.": "Outrider 失去视野：同时可疑的节点过多。不执行任何动作。",
   "page": "呼叫",
+  "notify": "通知",
   "Pages": "页面",
   "passed": "通过",
   "Pause all actions": "暂停全部动作",

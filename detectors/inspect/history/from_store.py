@@ -171,8 +171,7 @@ class StoreHistory:
         found = NodeHistory(node, self._context, self._codes)
         conflict: tuple[float, str] | None = None
         for hours in _rows(screened.hours):
-            # Gauges are most of the work, and show no more here than in the hours that are not
-            # read.
+            # Gauges are costly to read, so only hours in which they were unusual get them.
             has_gauges = not screened.gauge_hours.isdisjoint(hours)
             metrics = self._survey.metrics if has_gauges else without_gauges(self._survey.metrics)
             ask = partial(self._ask_minutes, node, metrics, screened)

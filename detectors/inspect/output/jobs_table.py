@@ -6,6 +6,7 @@ from typing import Final
 
 from detectors.inspect.answer import JobOutcome, RunOutcome, is_unhealthy
 from detectors.inspect.findings import strongest_first
+from outrider.catalogue.faults import response_name
 from outrider.host_names import HostNames
 
 _NODES_SHOWN: Final = 10
@@ -50,7 +51,7 @@ def outcome_of(job: JobOutcome) -> str:
         return "unknown: it was not analyzed"
     findings = strongest_first(found for found in job.verdict.findings if not found.data.earlier)
     if problem := next(filter(is_unhealthy, findings), None):
-        return f"{problem.title} ({problem.fault}, {problem.response})"
+        return f"{problem.title} ({problem.fault}, {response_name(problem.response)})"
     if job.verdict.abstention is not None:
         return f"unknown: {job.verdict.abstention}"
     if job.outcome is RunOutcome.ENDED_WELL:

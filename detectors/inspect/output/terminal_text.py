@@ -10,6 +10,7 @@ from detectors.inspect.findings import Finding
 from detectors.inspect.kernel.program_xids import is_open_gpu_error
 from detectors.inspect.output.jobs_table import jobs_table, outcome_of
 from outrider.catalogue import FAULTS
+from outrider.catalogue.faults import response_name
 from outrider.cli.plurals import counted
 from outrider.node_conditions import REPAIRS
 from outrider.shell_commands import fill_in, outrider_command
@@ -102,7 +103,7 @@ def _print_findings(findings: list[Finding]) -> None:
             _print_unread(found)
     for found in earlier:
         location = f"; {found.evidence[0].location}" if found.evidence else ""
-        facts = f"({found.fault}, {found.response}{location})"
+        facts = f"({found.fault}, {response_name(found.response)}{location})"
         click.echo(on_one_line(f"{_heading(found)} {facts}".translate(_CONTROL)))
     if earlier:
         click.echo()
@@ -168,7 +169,7 @@ def _print_finding(found: Finding) -> None:
         _print_field("to be sure", more)
     _print_next_steps(found, done=action)
     of_class = f"{found.fault}, " if found.data.message else ""
-    facts = f"{of_class}response {found.response}, culprit {found.culprit}"
+    facts = f"{of_class}response {response_name(found.response)}, culprit {found.culprit}"
     _print_field(
         "more", f"{outrider_command('explain', found.data.message or found.fault)}   ({facts})"
     )

@@ -137,7 +137,7 @@ class PeriodicSnapshots:
         return SnapshotSchedule(finished + max(notice, left), every)
 
     def may_be_due(self, step: int) -> bool:
-        """Return whether `is_common` and `save` have to be called at the end of this step."""
+        """Return whether a periodic snapshot may be due at the end of this step."""
         if step >= self._due_step or not self._seconds or self._context.identity.root is None:
             return step >= self._due_step
         if self._context.identity.world > 1:

@@ -104,7 +104,7 @@ def test_message_that_no_restart_helps_pages(tmp_path: Path) -> None:
         'restart_helps = false\nmeaning = "The lease has run out."\nadvice = ["Renew it."]\n'
     )
     said = answer("[rank1]: lease expired\n", "--config", str(site))
-    assert "response page" in said and "again" not in said
+    assert "response notify" in said and "again" not in said
     explained = CliRunner().invoke(explain, ["--config", str(site), "lease"]).stdout
     assert f"page: {DOES['page']}\n" in explained and "no restart is ordered" in explained
 

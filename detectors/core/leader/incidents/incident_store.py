@@ -19,6 +19,7 @@ from detectors.core.leader.incidents.causality import (
 from detectors.core.leader.incidents.open_index import OpenIndex
 from detectors.core.leader.incidents.quorum import Tally
 from outrider.catalogue import FAULTS, RESPONSES
+from outrider.catalogue.faults import named_response
 from outrider.config.policy import Policy
 from outrider.incidents import (
     OPEN,
@@ -266,7 +267,7 @@ class IncidentStore:
             and RESPONSES.index(response) > RESPONSES.index("watch")
             and not (incident.reason_code == NO_SERIES and rule.response in ("drain", "restart"))
         ):
-            response = rule.response
+            response = named_response(rule.response)
         details = incident.details
         lacks_spares = incident.fault == "domain.lost" and details.short_of_spares
         if response == "restart" and (details.left_to_owner or lacks_spares):

@@ -70,7 +70,7 @@ class CollectiveWait:
 
     `waiting`: ranks that have joined it; `absent`: ranks that have not; `unknown`: members that
     reported nothing; `stuck`: the absent ones' devices do not come to it, because of what they have
-    queued before; `unfinished`: that is a collective which others have completed;
+    queued before; `unfinished`: they are stuck in an earlier collective that others completed;
     `running`: those of the waiting whose devices are in it; `mismatch`: how the calls differ, and
     `outliers` the ranks that differ from the others.
     """
