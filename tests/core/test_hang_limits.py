@@ -6,7 +6,13 @@ from detectors.core.witness.engine import Engine
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import FaultRule, Format2Policy, Policy, ScopeRule
 from outrider.signals import Signal
-from testbed.hangs.pausing_job import HANGS, PAUSES, PauseKind, PausingJob, play_healthy_job
+from testbed.hangs.pausing_job import (
+    HANGS,
+    PAUSES,
+    PauseKind,
+    PausingJob,
+    play_healthy_job,
+)
 
 
 def training(policy=None):
@@ -149,3 +155,28 @@ def test_a_job_without_steps_is_judged_by_its_gpus(busy_seconds, idle, has_fault
 def test_no_policy_acts_on_idle_gpus(response):
     with pytest.raises(ValueError, match="only notifies"):
         Policy(faults={"job.gpus_idle": FaultRule(response=response)})
+
+
+class InOrder(tuple):
+    """Samples that are found one after the other; the last one lasts."""
+
+    looks = 0
+
+    def __getitem__(self, _index):
+        self.looks += 1
+        return super().__getitem__(min(self.looks, len(self)) - 1)
+
+
+def test_a_long_save_may_wait_for_its_storage_when_the_limit_is_reached():
+    writes, *_, waits = PAUSES["save"].samples
+    assert training().pause(PauseKind(InOrder([writes] * 8 + [waits])), 800) is None
+
+
+def test_a_pause_is_known_by_where_its_rank_has_waited_for_its_gpu_before_it_worked():
+    computes, _, waits, *_ = PAUSES["evaluation"].samples
+    job = training()
+    job.pause(PauseKind(InOrder([waits, waits, computes])), 80)
+    assert job.votes
+    job.train(7)
+    job.pause(PauseKind((waits,)), 40)
+    assert not job.votes

@@ -102,6 +102,7 @@ class Stall:
     risk_steps: dict[str, int | None] = field(default_factory=dict)
     early_t: float = inf
     _active: set[int] = field(default_factory=set)
+    _at_gpu: dict[int, StackLocation] = field(default_factory=dict)
     _ranks: dict[int, _Rank] = field(default_factory=dict)
 
     def add(
@@ -137,8 +138,13 @@ class Stall:
         sites = self.sites
         if place.activity not in WAITING:
             self._active.update(place.ranks)
+            for earlier in {self._at_gpu.pop(rank, None) for rank in place.ranks}:
+                if earlier is not None:  # that wait was for its own work, and not for a peer
+                    self._add_sites(earlier, is_busy=True)
         elif place.activity != "gpu" or self._active.isdisjoint(place.ranks):
             sites = self.gpu_sites if place.activity == "gpu" else self.waiting_sites
+            if sites is self.gpu_sites:
+                self._at_gpu |= dict.fromkeys(place.ranks, place)
         callers = place.frames[1:]
         if len(callers) > 1 and callers[-1].startswith("<module>"):
             callers = callers[:-1]  # the call of `main`, which all stacks have

@@ -121,7 +121,7 @@ class HangLimits:
             conduct = Conduct.WORKS
             stall.work = "eval"
             stall.work_t = stall.result_t = now
-        # Work that lasts until the limit counts as progress, up to the limit of its own phase.
+        # Work counts as progress, up to the limit of its own phase.
         worked_seconds = stall.result_t - state.moved_t
         work_ceiling = min(worked_seconds + hard, state.phase_limit(stall.work or "train", policy))
         sites = stall.places
@@ -133,7 +133,7 @@ class HangLimits:
             conduct=conduct,
             changed_seconds=since_t - state.moved_t,
             work=stall.work,
-            work_ceiling=work_ceiling if worked_seconds + WORK_SECONDS >= hard else hard,
+            work_ceiling=work_ceiling,
             is_work_recent=now < stall.work_t + WORK_SECONDS,
             cost_seconds=self.cost_seconds(state),
             longest_seconds=like.seconds if like else 0.0,
