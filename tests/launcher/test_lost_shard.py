@@ -15,7 +15,7 @@ from tests.launcher.test_rank_memory import FIRST
 
 #: Every limit is an hour, so a job that waits for one does not end within the test's time.
 SCRIPT = """
-    import glob, os, signal, sys, time
+    import contextlib, glob, os, signal, sys, time
     import torch
     import torch.distributed as dist
     import outrider
@@ -67,7 +67,10 @@ SCRIPT = """
     if rank == 1:
         os.kill(os.getpid(), signal.SIGKILL)
     if survivors == "handle" and rank == 0:  # between steps, so its end begins a last snapshot
-        time.sleep(3600)
+        with contextlib.suppress(SystemExit):
+            time.sleep(3600)
+        run.close()
+        sys.exit(0)
     with run.step():
         if survivors == "raise":
             dist.recv(torch.zeros(1), 1)
