@@ -106,7 +106,7 @@ def test_message_that_no_restart_helps_pages(tmp_path: Path) -> None:
     said = answer("[rank1]: lease expired\n", "--config", str(site))
     assert "response notify" in said and "again" not in said
     explained = CliRunner().invoke(explain, ["--config", str(site), "lease"]).stdout
-    assert f"page: {DOES['page']}\n" in explained and "no restart is ordered" in explained
+    assert f"notify: {DOES['page']}\n" in explained and "no restart is ordered" in explained
 
 
 def test_no_message_of_a_job_is_said_to_take_a_node_out() -> None:
