@@ -93,7 +93,8 @@ class AgentSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     #: Seconds to wait for the answer when this agent probes another node. Range: 0.05 to 10.
     probe_seconds: float = 0.4
     #: Names or numeric IDs of users whose processes may connect to the agent's socket, besides root
-    #: and the agent's own user.
+    #: and the agent's own user. `"@GROUP"` allows the processes with a group, by its name or ID (of
+    #: more than 256 groups, only the primary one counts), and `"*"` all users (`security.md`).
     users: tuple[str | int, ...] = ()
     #: Collectors to switch on or off by name. `collect` applies to those that are not listed.
     collectors: dict[str, bool] = {}

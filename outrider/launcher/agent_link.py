@@ -6,6 +6,7 @@ orders. A launcher works without it, and continues when the agent is restarted.
 
 import asyncio
 import contextlib
+import errno
 import functools
 import os
 import socket
@@ -29,6 +30,7 @@ from outrider.protocol.local_socket.launcher import (
     RestartReport,
     encode,
 )
+from outrider.protocol.local_socket.rank import Rejection
 from outrider.protocol.wire import UNREADABLE
 from outrider.rank_environment import MEMORY_DIR, RUN_DIR
 from outrider.restart_phases import RestartPhases
@@ -85,6 +87,8 @@ class AgentLink:
         self.is_broken = False
         self._batch_host = batch_host
         self.on_broken: Callable[[], None] = lambda: None
+        self.on_refused: Callable[[str], None] = lambda reason: None
+        self._was_refused = False
         self.site_acts = False
         self.is_fast_start = False
         self.is_out_of_service = False
@@ -158,10 +162,19 @@ class AgentLink:
 
     async def _run(self) -> None:
         while True:
-            with contextlib.suppress(OSError, ValueError, *UNREADABLE):
+            try:
                 await self._follow()
+            except (OSError, ValueError, *UNREADABLE) as error:
+                if isinstance(error, OSError) and error.errno == errno.EACCES:
+                    self._note_refusal(Rejection.of_user(os.getuid()).error)
             self._writer = None
             await asyncio.sleep(RETRY_SECONDS)
+
+    def _note_refusal(self, reason: str) -> None:
+        if not self._was_refused:
+            self.on_refused(reason)
+        self._was_refused = True
+        self._answered.set()
 
     async def _follow(self) -> None:
         reader, writer = await asyncio.open_unix_connection(self._path)
@@ -170,7 +183,11 @@ class AgentLink:
             owner = JobOwner(**own_owner())
             hello = LauncherHello(pid=os.getpid(), job=self._job, launch=self._launch, owner=owner)
             writer.write(encode(hello))
-            self._on_answer(msgspec.json.decode(await reader.readline(), type=LauncherAnswer))
+            answer = msgspec.json.decode(await reader.readline(), type=LauncherAnswer)
+            if answer.error:
+                self._note_refusal(answer.error)
+                return
+            self._on_answer(answer)
             # An agent that was restarted has no record of the running attempt.
             for line in [self._description(), *self._pending]:
                 writer.write(line)

@@ -159,6 +159,7 @@ class Launcher:
         )
         if self._agent is not None:
             self._agent.on_broken = lambda: self._link.send(self._make_ping())
+            self._agent.on_refused = lambda why: self._log(f"no site watches this job; {why}")
         if not options.agent and not options.node_rank and "SLURM_JOB_ID" in os.environ:
             self._log(
                 "no agent's socket is in sight, so no site watches this job; a container needs "

@@ -1,5 +1,6 @@
 """What users on one node can do to the jobs of others: nothing."""
 
+import asyncio
 import contextlib
 import os
 import subprocess
@@ -21,6 +22,7 @@ from collectors.agent.jobs.lost_ranks import LostRankWriter
 from collectors.agent.jobs.ranks import RankManager
 from collectors.processes import ProcessInfo, RankProcess, of_first_user, select_ranks
 from outrider.config import agent as agent_config
+from outrider.launcher.agent_link import AgentLink
 from outrider.protocol.wire import Order
 from outrider.signals import Signal
 from outrider.system.clock import ManualClock
@@ -90,6 +92,37 @@ def test_the_lines_of_one_user_do_not_delay_heartbeats(tmp_path: Path) -> None:
         loop.run()
     assert handler.on_rank_hello.call_count == len(clients)
     assert set(beats) >= set(range(1, len(clients)))
+
+
+@as_root
+@pytest.mark.parametrize(
+    ("users", "is_allowed"),
+    [((), False), ((1,), False), (("@78",), False), (("@77",), True), (("*",), True)],
+)
+async def test_a_launcher_is_allowed_by_its_group_or_learns_why_not(users, is_allowed) -> None:
+    loop = EventLoop(print)
+    groups = os.getgroups()
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        os.chmod(folder, 0o711)
+        server = LocalSocketServer(loop, Path(folder, "s"), "n1", users, Mock())
+        link = AgentLink(f"{folder}/s", Mock(), Mock())
+        link.on_refused = Mock()
+        try:
+            os.setgroups([77])
+            os.seteuid(OTHER)
+            connecting = asyncio.create_task(link.connect(""))
+            while not connecting.done():
+                loop.post(loop.stop)
+                loop.run()
+                await asyncio.sleep(0)
+        finally:
+            os.seteuid(0)
+            os.setgroups(groups)
+            await link.close()
+            server.close()
+            loop.close()
+    assert (connecting.result() == "n1") == (OTHER in server.users) == is_allowed
+    assert ("[agent] users" in str(link.on_refused.call_args)) != is_allowed
 
 
 def test_a_user_who_holds_the_output_of_his_writer_does_not_block_the_agent(

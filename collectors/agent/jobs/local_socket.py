@@ -8,7 +8,6 @@ signals are limited.
 import contextlib
 import json
 import os
-import pwd
 import re
 import socket
 import struct
@@ -20,6 +19,7 @@ import msgspec
 
 from collectors.agent.base.loop import EventLoop
 from collectors.agent.base.slots import ConnectedRank
+from collectors.agent.jobs.allowed_users import AllowedUsers
 from collectors.runtime.pidfd import process_start_ticks
 from outrider.errors import InputError
 from outrider.job_keys import job_key, may_be_same
@@ -52,6 +52,8 @@ from outrider.token_bucket import TokenBucket
 #: A flight record of thousands of groups fits.
 LINE_BYTES_MAX = 1 << 20
 CONNECTIONS_MAX = 512
+#: Refused connections that stay open, so that their clients can send a hello and read the reason.
+REFUSALS_MAX = 32
 #: Events of one connection: a burst, and the mean rate above which they are dropped and counted.
 EVENTS_BURST = 500.0
 EVENTS_PER_SECOND = 50.0
@@ -209,7 +211,7 @@ class Connection:
         self.stack_lines: list[str] = []
         self._buffer = bytearray()
         self._rate = _event_bucket()
-        self._limits = server.users[self.uid]
+        self._limits = server.limits_of(self.uid)
         # Now, and not at the `hello`: a client could wait until another process has its pid.
         self._shared_folders = shared_folders(self.pid)
 
@@ -407,7 +409,7 @@ class LocalSocketServer:
         acts: whether the site restarts jobs by itself (mode `act`).
         timeouts: returns the site's time-outs for a job of a user, and whether it acts for that.
         secrets: returns the launchers' secrets for a user and job; None: not known yet.
-        users: names or numbers of users that may connect, besides root and the agent's own.
+        users: who may connect, as `AllowedUsers` takes them.
         handler: receives the messages.
 
     Raises:
@@ -438,7 +440,9 @@ class LocalSocketServer:
         self.bad_lines = 0
         self.events_dropped = 0
         self.refused = 0
-        self.users = {uid: UserLimits() for uid in (0, os.getuid(), *map(_user_number, users))}
+        self.users = AllowedUsers(users)
+        self._limits: dict[int, UserLimits] = {}
+        self._refusals: list[socket.socket] = []
         self._connections: set[Connection] = set()
         path.unlink(missing_ok=True)
         flags = socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
@@ -452,6 +456,12 @@ class LocalSocketServer:
             reason = error.strerror or error
             raise InputError(f"cannot listen: {reason}", file=str(path)) from None
         loop.watch(self._socket, self._accept)
+
+    def limits_of(self, uid: int) -> UserLimits:
+        """Return a user's limits. Of too many, those of users without a connection are dropped."""
+        if len(self._limits) > 2 * CONNECTIONS_MAX:
+            self._limits = {client.uid: self._limits[client.uid] for client in self._connections}
+        return self._limits.setdefault(uid, UserLimits())
 
     def connected(self, role: str) -> int:
         """Return how many clients with that role are connected."""
@@ -518,7 +528,8 @@ class LocalSocketServer:
     def close(self) -> None:
         """Stop listening and close all connections."""
         self.loop.unwatch(self._socket)
-        self._socket.close()
+        for channel in (self._socket, *self._refusals):
+            channel.close()
         for connection in list(self._connections):
             connection.close()
 
@@ -530,13 +541,25 @@ class LocalSocketServer:
         channel.setblocking(False)
         credentials = channel.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
         peer = _PEER.unpack(credentials)
-        if peer[1] not in self.users or self._at_limit(peer[1]):
+        if not self.users.admits(channel, *peer[1:]):
+            self._refuse(channel, peer[1])
+            return
+        if self._at_limit(peer[1]):
             self.refused += 1
             channel.close()
             return
         connection = Connection(self, channel, peer)
         self._connections.add(connection)
         self.loop.watch(connection, connection.read)
+
+    def _refuse(self, channel: socket.socket, uid: int) -> None:
+        self.refused += 1
+        with contextlib.suppress(OSError):
+            channel.send(rank_messages.encode(Rejection.of_user(uid)))
+            channel.shutdown(socket.SHUT_WR)
+        self._refusals.append(channel)
+        if len(self._refusals) > REFUSALS_MAX:
+            self._refusals.pop(0).close()
 
     def _at_limit(self, uid: int) -> bool:
         """Return whether a user has as many connections as are free for all others."""
@@ -549,12 +572,3 @@ def _decode(line: bytes, kind: type[_Message]) -> _Message:
     if b"NaN" in line or b"Infinity" in line:
         return msgspec.convert(json.loads(line), kind)
     return msgspec.json.decode(line, type=kind)
-
-
-def _user_number(user: str | int) -> int:
-    if isinstance(user, int):
-        return user
-    try:
-        return pwd.getpwnam(user).pw_uid
-    except KeyError:
-        raise InputError(f"no user {user!r} on this machine", key="agent.users") from None

@@ -43,6 +43,7 @@ class LauncherAnswer(msgspec.Struct, kw_only=True, omit_defaults=True):
         former_rank: the first one that the job had here, if the agent still keeps its copies.
         secrets: those that the hello asked for.
         pending: no witness has given the agent the keys of the secrets yet.
+        error: why the agent refuses this launcher.
     """
 
     ok: bool = False
@@ -56,6 +57,7 @@ class LauncherAnswer(msgspec.Struct, kw_only=True, omit_defaults=True):
     former_rank: int | None = None
     secrets: tuple[bytes, ...] = ()
     pending: bool = False
+    error: str = ""
 
 
 class ExitReport(msgspec.Struct, kw_only=True):

@@ -117,6 +117,11 @@ class Rejection:
     ok: Annotated[bool, _ALWAYS_SENT] = False
     error: str = "the agent refused"
 
+    @classmethod
+    def of_user(cls, uid: int) -> "Rejection":
+        """Return the reply to a user who may not connect."""
+        return cls(error=f"user {uid} is not in [agent] users: ask the cluster's administrator")
+
 
 @dataclass(frozen=True, kw_only=True)
 class RankAnswer:
