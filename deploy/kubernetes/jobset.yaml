@@ -92,8 +92,9 @@ spec:
                   emptyDir:
                     medium: Memory
                 - name: agent
-                  hostPath:
-                    path: /run/outrider
+                  persistentVolumeClaim:
+                    claimName: outrider-agent # from the chart; or else hostPath: {path: /run/outrider}
+                    readOnly: true
                 - name: snapshots
                   persistentVolumeClaim:
                     claimName: snapshots # shared by all nodes, with atomic rename and link

@@ -78,7 +78,7 @@ spec:
                         - { name: shm, mountPath: /dev/shm }
                   volumes:
                     - name: agent
-                      hostPath: { path: /run/outrider }
+                      persistentVolumeClaim: { claimName: outrider-agent, readOnly: true }
                     - name: snapshots
                       persistentVolumeClaim: { claimName: snapshots }
                     - name: shm

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 import pytest
+import yaml
 from support.idle_program import machines, sleeping_job
 
 from alerts.registry import make_senders
@@ -155,7 +156,7 @@ def upgraded(cluster: ApiServer) -> ApiServer:
     secret = "kubectl -n outrider get secret outrider -o jsonpath={.data}"
     before = cluster.shell(secret)
     values = "jobs.namespaces={default},repairs.enabled=true,monitoring.dashboards=true"
-    cluster.shell(f"{documented('helm upgrade outrider')} --set '{values}'")
+    cluster.shell(f"{documented('helm upgrade outrider')} --set 'site.mode=act,{values}'")
     assert cluster.shell(secret) == before
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     versions = [{"name": "v1alpha1", "served": True, "storage": True, "schema": schema}]
@@ -168,6 +169,18 @@ def upgraded(cluster: ApiServer) -> ApiServer:
             spec={"group": GROUP, "scope": "Cluster", "names": names, "versions": versions},
         )
     return cluster
+
+
+def test_the_example_pod_is_admitted_at_the_baseline_level(upgraded: ApiServer) -> None:
+    labels = {"pod-security.kubernetes.io/enforce": "baseline"}
+    upgraded.create("Namespace", "", metadata={"name": "tenant", "labels": labels})
+    jobset = yaml.safe_load((ROOT / "deploy/kubernetes/jobset.yaml").read_text())
+    spec = jobset["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "spec": spec}
+    upgraded.shell("kubectl -n tenant create --dry-run=server -f -", pod)
+    claim = upgraded.shell("kubectl get pvc -o jsonpath={.items[0].metadata.name}")
+    volume = {"name": "agent", "persistentVolumeClaim": {"claimName": claim, "readOnly": True}}
+    assert volume in spec["volumes"]
 
 
 @pytest.mark.parametrize(

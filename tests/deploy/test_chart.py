@@ -18,6 +18,7 @@ from outrider.config.alerts import AlertsConfig
 from outrider.config.fleet import FleetSection
 from outrider.config.security import SecuritySection
 from outrider.config.site import read_config
+from outrider.config.targets import KubernetesTarget
 from outrider.config.witness import WitnessSection
 from outrider.topology.in_cluster import write_configuration
 
@@ -27,9 +28,11 @@ CHART = ROOT / "deploy/helm/outrider"
 #: The kinds that Kubernetes itself defines; others belong to the Prometheus operator.
 OPERATOR_KINDS = {"ServiceMonitor", "PrometheusRule"}
 ALL = {
+    "site": {"format": 3, "mode": "act"},
+    "scheduler": {"no_execute": True, "attempts_max": 3, "failure_conditions": ["A*"]},
     "ledger": {"backend": "etcd", "etcd": {"endpoints": ["http://etcd:2379"]}},
     "jobs": {"namespaces": ["training", "research"]},
-    "agent": {"mounts": ["/mnt/ckpt"], "users": [1000], "runtimeClassName": "nvidia"},
+    "agent": {"mounts": ["/mnt/ckpt"], "users": [1000, "@7", "*"], "runtimeClassName": "nvidia"},
     "monitoring": {"serviceMonitor": True, "prometheusRule": True, "dashboards": True},
     "config": "[policy]\njob_restarts_max = 7\n",
     "images": {"pullSecrets": [{"name": "registry"}]},
@@ -189,6 +192,29 @@ def test_chart_grants_the_rights_of_the_plain_manifests() -> None:
     assert least == rules(plain) | {json.dumps(read_nodes, sort_keys=True)}
     more = map(json.loads, rules(render(ALL)) - least)
     assert {verb for rule in more for verb in rule["verbs"]} == {"get", "list", "watch"}
+
+
+@pytest.mark.parametrize(
+    ("site", "more", "writes"),
+    [
+        ({"format": 3}, {"config": '# mode = "act"'}, False),
+        ({"format": 3}, {"config": '[[policy.selected_jobs]]\nmode = "act"'}, True),
+        ({"format": 3, "mode": "advise"}, {"jobs": {}}, True),
+        ({}, {}, True),
+    ],
+)
+def test_a_site_that_only_observes_can_only_read(site, more, writes) -> None:
+    jobs = {"namespaces": ["training"], "otherKinds": [{"group": "a", "resource": "b"}]}
+    objects = render({"site": site, "jobs": jobs, "repairs": {"enabled": True}} | more)
+    verbs = {verb for role in objects for rule in role.get("rules", ()) for verb in rule["verbs"]}
+    assert bool(verbs - {"get", "list", "watch"}) == writes == ("types =" not in settings(objects))
+
+
+def test_every_setting_of_the_scheduler_is_a_value() -> None:
+    values = json.loads((CHART / "values.schema.json").read_text())["properties"]["scheduler"]
+    (table,) = tomllib.loads(settings(render(ALL)))["alerts"]["kubernetes"]
+    assert table.items() >= ALL["scheduler"].items()
+    assert {*values["properties"], *table} == set(KubernetesTarget.__struct_fields__)
 
 
 def test_chart_grants_rights_for_other_kinds_of_jobs() -> None:

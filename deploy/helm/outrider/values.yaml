@@ -58,19 +58,23 @@ agent:
   nodeSelector: {}
   tolerations:
     - operator: Exists
-  # Users whose jobs may use the agent, by number. Root always may. The jobs of other users are
-  # neither watched nor recovered.
+  # Users whose jobs may use the agent, by number; "@NUMBER" is a group, and "*" is everyone. Root always
+  # may. The jobs of other users are neither watched nor recovered.
   users: []
   # Folders on every node that are probed for hanging storage, such as /mnt/checkpoints.
   mounts: []
 
 # Namespaces with training jobs that Outrider may restart. Empty: it restarts none.
+# With format 3, each gets the claim `outrider-agent`, by which its pods reach their node's agent.
 jobs:
   namespaces: []
   # Read the pods and jobs of all namespaces, for their names, owners and ends.
   readAllNamespaces: true
   # More owners of pods that Outrider may read and patch, as {group: kubeflow.org, resource: mpijobs}.
   otherKinds: []
+
+# Keys of [[alerts.kubernetes]], such as {no_execute: true, kueue: pods}.
+scheduler: {}
 
 # The rights that [alerts.repair] needs: to see the pods of a node, and to ask NVSentinel.
 repairs:

@@ -15,6 +15,15 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- if contains "outrider" .Release.Name }}{{ .Release.Name }}{{ else }}{{ .Release.Name }}-outrider{{ end }}
 {{- end -}}
 
+{{/* Not empty if Outrider may change nodes and jobs. `config` can give single jobs or faults a mode. */}}
+{{- define "outrider.writes" -}}
+{{- if lt (int .Values.site.format) 3 -}}
+{{- if .Values.jobs.namespaces }}true{{ end -}}
+{{- else if or (ne .Values.site.mode "observe") (regexMatch `(?m)^[^#\n]*\bmode["']?\s*=\s*["'](advise|act)` .Values.config) -}}
+true
+{{- end -}}
+{{- end -}}
+
 {{- define "outrider.secretVolume" -}}
 - name: secrets
   secret:

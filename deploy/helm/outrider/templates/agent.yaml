@@ -9,6 +9,8 @@ spec:
   selector:
     matchLabels: {{- include "outrider.selector" . | nindent 6 }}
       app.kubernetes.io/component: agent
+  # Time for the witnesses to hear an agent, before the next one is stopped.
+  minReadySeconds: 10
   updateStrategy:
     rollingUpdate: {maxUnavailable: "10%"}
   template:
@@ -65,6 +67,12 @@ spec:
           ports:
             - {name: metrics, containerPort: 9470}
             - {name: probes, containerPort: 9471, protocol: UDP}
+          {{- if not (regexMatch `(?m)^\s*run_dir\s*=` .Values.config) }}
+          # The agent listens once it has its configuration, its credential and its ports.
+          readinessProbe:
+            exec: {command: [sh, -c, 'test -S "/run/outrider/$NODE_NAME/agent.sock"']}
+            timeoutSeconds: 5
+          {{- end }}
           securityContext:
             privileged: {{ .Values.agent.privileged }}
           {{- $resources := deepCopy (.Values.agent.resources | default dict) }}

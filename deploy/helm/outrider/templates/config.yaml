@@ -86,13 +86,17 @@ data:
 
     [[alerts.kubernetes]]
     name = "kubernetes"
-    ca_file = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt"
     namespaces = {{ toJson .Values.jobs.namespaces }}
     {{- if .Values.jobs.readAllNamespaces }}
     read_all_namespaces = true
     {{- end }}
-    {{- if not .Values.jobs.namespaces }}
-    types = ["test"]  # it only reads what other tools report of the nodes
+    {{- $scheduler := dict "ca_file" "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt" }}
+    {{- if not (include "outrider.writes" .) }}
+    {{- $_ := set $scheduler "types" (list "test") }}
+    {{- end }}
+    {{- range $key, $value := .Values.scheduler }}{{ $_ := set $scheduler $key $value }}{{ end }}
+    {{- range $key, $value := $scheduler }}
+    {{ $key }} = {{ toJson $value }}
     {{- end }}
     {{- $config := include "outrider.otherTables" .Values.config | trim }}
     {{- if .Values.monitoring.serviceMonitor }}

@@ -1,4 +1,5 @@
 {{- $name := include "outrider.name" . -}}
+{{- $writes := include "outrider.writes" . -}}
 {{- range $account := list $name (printf "%s-agent" $name) }}
 apiVersion: v1
 kind: ServiceAccount
@@ -7,7 +8,7 @@ metadata:
   labels: {{- include "outrider.labels" $ | nindent 4 }}
 ---
 {{- end }}
-# Every part reads the nodes; only the deliverer changes them, and only if it restarts jobs.
+# Every part reads the nodes; only the deliverer changes them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -58,7 +59,7 @@ roleRef:
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }}}
 {{- end }}
-{{- if .Values.jobs.namespaces }}
+{{- if $writes }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -102,6 +103,11 @@ metadata:
   namespace: {{ . }}
   labels: {{- include "outrider.labels" $ | nindent 4 }}
 rules:
+  {{- if not $writes }}
+  - apiGroups: ["", "batch", "batch.volcano.sh", "jobset.x-k8s.io", "kubeflow.org", "trainer.kubeflow.org", "kueue.x-k8s.io"]
+    resources: ["pods", "events", "jobs", "jobsets", "pytorchjobs", "trainjobs", "workloads"]
+    verbs: ["get", "list", "watch"]
+  {{- else }}
   - apiGroups: [""]
     resources: ["pods"]
     verbs: ["list", "watch", "delete"]
@@ -140,10 +146,11 @@ rules:
   - apiGroups: [""]
     resources: ["configmaps"]
     verbs: ["create", "patch"]
+  {{- end }}
   {{- range $.Values.jobs.otherKinds | default list }}
   - apiGroups: [{{ .group | quote }}]
     resources: [{{ .resource | quote }}]
-    verbs: ["get", "patch"]
+    verbs: ["get"{{ if $writes }}, "patch"{{ end }}]
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -1,4 +1,4 @@
-{{- if .Values.jobs.namespaces }}
+{{- if include "outrider.writes" . }}
 {{- $name := include "outrider.name" . -}}
 # `kubectl uncordon` does not remove a taint, so none is left behind. The nodes stay cordoned.
 apiVersion: batch/v1
