@@ -58,6 +58,8 @@ KINDS: Final[dict[str, Layer]] = {
     # A scheduler's word on a job without progress: `suspended`, or `resumed` at `observed_s`.
     "suspension": "operator",
     "maintenance": "operator",
+    # All nodes that are empty, and that others have drained in their scheduler.
+    "drained_nodes": "operator",
     "witness": "operator",
     # Whether a witness can read the store that stands in for agents: `ok` or `failed`.
     "metrics_store": "operator",
@@ -610,6 +612,12 @@ class KernelPayload(GpuPayload):
     where: str | int | None = None
 
 
+class DrainedNodesPayload(Payload):
+    """The whole list, which replaces the one before."""
+
+    nodes: tuple[str, ...] = ()
+
+
 class StoragePayload(Payload):
     """Outcome of one `operation` on a file system or disk.
 
@@ -974,6 +982,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "rank_error": RankErrorPayload,
     "process_exit": ProcessExitPayload,
     "snapshot": SnapshotPayload,
+    "drained_nodes": DrainedNodesPayload,
     "suspension": SuspensionPayload,
     "maintenance": Payload,
     "witness": WitnessPayload,

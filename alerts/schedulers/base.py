@@ -232,6 +232,15 @@ class UnstartedWork(Protocol):
         ...
 
 
+@runtime_checkable
+class SharedNodes(Protocol):
+    """A scheduler whose nodes others drain too. This is optional."""
+
+    async def empty(self, nodes: Collection[NodeState]) -> set[str]:
+        """Return those of the nodes, just read, on which no workload is seen."""
+        ...
+
+
 class SchedulerSender:
     """One scheduler behind the deliverer. Checks spares before a restart uses them."""
 

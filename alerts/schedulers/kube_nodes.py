@@ -49,7 +49,7 @@ class KubeNodes:
         state = _node_state(node)
         # Those who cordoned it first (an operator, NVSentinel) may be repairing it themselves.
         ours = state.ours and CORDONED not in node["metadata"]["annotations"]
-        return replace(state, ours=ours, busy=any(map(_is_workload, pods)))
+        return replace(state, ours=ours, busy=any(map(is_workload, pods)))
 
     async def quarantine(self, order: Data) -> Done:
         effect = "NoExecute" if self._no_execute else "NoSchedule"
@@ -216,7 +216,7 @@ def _node_state(node: JsonObject) -> NodeState:
     )
 
 
-def _is_workload(pod: JsonObject) -> bool:
+def is_workload(pod: JsonObject) -> bool:
     """Return whether `kubectl drain` would wait for a pod: it does not belong to its node."""
     owners = pod["metadata"].get("ownerReferences") or ()
     return not any(owner["kind"] in ("DaemonSet", "Node") for owner in owners)

@@ -9,6 +9,7 @@ from typing import Final
 
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import Expired, KubeApi
+from alerts.schedulers.kube_nodes import is_workload
 from alerts.schedulers.kube_states import pod_phase
 from detectors.witness.api.pod_jobs import job_of
 from outrider.protocol.wire import JsonObject
@@ -26,9 +27,9 @@ _NOT_ENDED: Final = "status.phase!=Succeeded,status.phase!=Failed"
 
 @dataclass(slots=True)
 class _Collection:
-    """`pods`: uid of a pod -> that of its workload, and whether the pod runs."""
+    """`pods`: uid of a pod -> that of its workload, whether it runs, and the node that it uses."""
 
-    pods: dict[str, tuple[str, bool]] = field(default_factory=dict)
+    pods: dict[str, tuple[str, bool, str]] = field(default_factory=dict)
     version: str = ""
     listed_t: float = -math.inf
 
@@ -55,9 +56,13 @@ class Workloads:
         """Return whether a workload was seen with pods, and has none left."""
         return uid in self._seen and uid not in self._runs
 
-    async def refresh(self) -> None:
+    def busy_nodes(self) -> set[str]:
+        """Return the nodes with a pod that a drain waits for."""
+        return {node for known in self._collections.values() for *_, node in known.pods.values()}
+
+    async def refresh(self, *, at_once: bool = False) -> None:
         """Catch up with the API server. A namespace that may not be read stays as it was."""
-        if time.monotonic() < self._read_t + FRESH_SECONDS:
+        if time.monotonic() < self._read_t + FRESH_SECONDS and not at_once:
             return
         reads = (self._catch_up(path, known) for path, known in self._collections.items())
         for error in await asyncio.gather(*reads, return_exceptions=True):
@@ -66,7 +71,7 @@ class Workloads:
         self._read_t = time.monotonic()
         self._runs = {}
         for known in self._collections.values():
-            for uid, is_running in known.pods.values():
+            for uid, is_running, _ in known.pods.values():
                 self._runs[uid] = is_running or self.runs(uid)
         self._runs.pop("", None)  # pods without an owner
         gone = [uid for uid in self._seen if uid not in self._runs]
@@ -95,6 +100,7 @@ class Workloads:
         self._collections[path] = listed
 
 
-def _summary(pod: JsonObject) -> tuple[str, bool]:
+def _summary(pod: JsonObject) -> tuple[str, bool, str]:
     is_deleted = pod["metadata"].get("deletionTimestamp")
-    return job_of(pod["metadata"], "").launch, pod_phase(pod) == "Running" and not is_deleted
+    node = pod.get("spec", {}).get("nodeName", "") if is_workload(pod) else ""
+    return job_of(pod["metadata"], "").launch, pod_phase(pod) == "Running" and not is_deleted, node

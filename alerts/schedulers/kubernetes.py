@@ -24,6 +24,7 @@ from typing import Final, TypeVar
 
 from alerts.schedulers.base import (
     Done,
+    NodeState,
     RestartSteps,
     SchedulerError,
     order_job,
@@ -139,6 +140,10 @@ class KubernetesScheduler(KubeNodes):
     async def running(self, jobs: Collection[str]) -> set[str]:
         await self._workloads.refresh()
         return {key for key in jobs if self._workloads.runs(id_of(key))}
+
+    async def empty(self, nodes: Collection[NodeState]) -> set[str]:
+        await self._workloads.refresh(at_once=True)
+        return {node.node for node in nodes} - self._workloads.busy_nodes()
 
     def _may_read(self, namespace: str) -> bool:
         is_name = LABEL_VALUE.fullmatch(namespace) is not None  # a job reports it itself

@@ -184,6 +184,9 @@ class SlurmScheduler:
         numbers = await self._polls.running()
         return {key for key in jobs if self._number(name_of(key), id_of(key)) in numbers}
 
+    async def empty(self, nodes: Collection[NodeState]) -> set[str]:
+        return {node.node for node in nodes if not node.busy}
+
     async def unpin(self, name: str, launch: str) -> bool:
         if (number := self._number(name, launch)) is None:
             return False

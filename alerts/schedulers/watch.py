@@ -18,6 +18,7 @@ from alerts.schedulers.base import (
     NodeState,
     Scheduler,
     SchedulerError,
+    SharedNodes,
     UnstartedWork,
 )
 from detectors.core.leader.scheduler_view import JobObject, ScheduledJob, SchedulerView
@@ -33,6 +34,8 @@ POLL_SECONDS: Final = 5.0
 LIST_SECONDS: Final = 30.0
 #: Interval of the readings of all nodes while a job waits for one, seconds.
 WAITING_SECONDS: Final = 15.0
+#: The same while nodes fall silent: witnesses wait until their hard limit for a maintenance.
+SILENT_SECONDS: Final = 10.0
 #: How long an answer counts if no deliverer renews it, seconds.
 KEPT_SECONDS: Final = 300.0
 #: Jobs that are read by themselves in one turn.
@@ -60,6 +63,9 @@ class SchedulerWatch:
         self._nodes_seconds = nodes_seconds
         self._nodes: dict[str, NodeState] = {}
         self._nodes_t = float("-inf")
+        self._maintained: tuple[str, ...] | None = None
+        #: The suspected silences at the last reading of the nodes.
+        self._silences: set[str] = set()
         #: Drained node -> when it was asked for its jobs, and the answer.
         self._bound: dict[str, tuple[float, dict[str, bool]]] = {}
         #: The jobs for which the last question had an answer.
@@ -92,14 +98,17 @@ class SchedulerWatch:
         now = self._read_t = self._ledger.clock.monotonic()
         is_waiting = any(job.reason_code == "no_node" for job in council.conditions.values())
         intervals = filter(None, (self._nodes_seconds, WAITING_SECONDS if is_waiting else 0.0))
-        if any(now - self._nodes_t >= seconds for seconds in intervals):
-            await self._read_nodes(now)
+        silences = council.suspected_silences() if self._maintained is not None else set()
+        is_asked = silences - self._silences and now - self._nodes_t >= SILENT_SECONDS
+        if is_asked or any(now - self._nodes_t >= seconds for seconds in intervals):
+            await self._read_nodes(now, silences)
         nodes = self._nodes
         objects = await self._locate_jobs(council)
         view = SchedulerView(
             drained={
                 name: node.reason for name, node in nodes.items() if node.drained and not node.ours
             },
+            maintained=self._maintained,
             returned={
                 name: self._nodes_t
                 for name, confirmed_t in council.recovery.confirmed_t.items()
@@ -123,11 +132,16 @@ class SchedulerWatch:
             self._written = (view, now)
         return council
 
-    async def _read_nodes(self, now: float) -> None:
+    async def _read_nodes(self, now: float, silences: set[str]) -> None:
         """Read all nodes; if the scheduler does not answer, its last report still holds."""
         try:
             self._nodes = await self._scheduler.nodes()
             self._nodes_t = now
+            if self._nodes_seconds and isinstance(self._scheduler, SharedNodes):
+                drained = [node for node in self._nodes.values() if node.drained and not node.ours]
+                empty = await self._scheduler.empty(drained) if drained else set()
+                self._maintained = tuple(sorted(empty))
+            self._silences = silences
         except (SchedulerError, InputError) as error:
             log.warning("scheduler_unreadable", target=self._scheduler.name, error=str(error))
 

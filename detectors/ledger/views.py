@@ -451,6 +451,11 @@ class _JobOutage(msgspec.Struct):
     incarnation: str = ""
 
 
+class _Incident(msgspec.Struct):
+    fault: str = ""
+    state: str = ""
+
+
 class _JobRecord(msgspec.Struct):
     condition: JobCondition | None = None
     is_attached: bool = False
@@ -505,6 +510,7 @@ class CouncilView(msgspec.Struct):
     """The fields of the leader's state that status and console show."""
 
     recovery: _Recovery = msgspec.field(default_factory=_Recovery)
+    incidents: dict[str, _Incident] = {}
     node_faults: dict[str, list[str]] = {}
     standstills: dict[str, _JobOutage] = {}
     conditions: dict[str, JobCondition] = {}
@@ -532,6 +538,14 @@ class CouncilView(msgspec.Struct):
     def has_job_keys(self) -> bool:
         """Whether the leader takes the key of a job in a command; one up to 0.3 takes its name."""
         return self.version >= 5
+
+    def suspected_silences(self) -> set[str]:
+        """Return the incidents of silent nodes that are not decided yet."""
+        return {
+            name
+            for name, incident in self.incidents.items()
+            if incident.state == "suspected" and incident.fault in ("node.lost", "agent.lost")
+        }
 
     def ordered_restart(self, job: str) -> NewestRestart | None:
         """Return the newest restart of a job, unless it was refused."""

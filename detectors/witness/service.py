@@ -559,6 +559,7 @@ class Witness:
                 self._observe_maintenance(control, "off", age_seconds if is_first else 0.0)
         for signal in self._scheduler_stops.signals(controls, now, self.clock.wall()):
             self._on_signal(signal)
+        self.coverage.maintained = self._scheduler_stops.maintained
         # A leader up to 0.3 names the job without its id.
         self.rights.assigned = {
             key: assigned.get(key, assigned[job.job])

@@ -16,6 +16,7 @@ from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW
 from detectors.ledger.views import CouncilView
+from detectors.witness.intake.scheduler_stops import SchedulerStops
 from drills.chaos.models.slurm_model import SlurmModel
 from outrider.incidents import JobCondition, Lifecycle
 
@@ -42,6 +43,23 @@ async def test_nodes_are_told_apart_by_who_has_drained_them(leader, council, tmp
     council.recovery.confirmed_t.update(n2=0.0, n3=0.0)
     view = await view_after_a_turn(leader, slurm)
     assert (view.drained, list(view.returned)) == ({"n1": "maintenance"}, ["n3"])
+
+
+async def test_a_silence_has_the_nodes_read_for_a_maintenance(
+    leader, council, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(watch, "SILENT_SECONDS", 0.0)
+    slurm = SlurmModel(machines("n1", "n2"), tmp_path, print)
+    reader, stops = watch.SchedulerWatch(leader.ledger, slurm.adapter(), 1e6), SchedulerStops()
+    await reader.once()
+    states = {"n1": ["IDLE", "DRAIN"], "n2": ["MIXED", "DRAIN"]}
+    nodes = [parse_node({"name": name, "state": state}) for name, state in states.items()]
+    slurm.nodes = AsyncMock(return_value=nodes)
+    council.incidents["a"] = SimpleNamespace(fault="node.lost", state="suspected")
+    for _ in range(2):
+        await reader.once()
+    (signal,) = stops.signals(await leader.ledger.controls(), 0.0, 0.0)
+    assert (signal.data, slurm.nodes.call_count) == ({"nodes": ["n1"]}, 1)
 
 
 async def test_a_node_that_answers_and_stays_down_counts_as_drained(leader, council, tmp_path):

@@ -568,6 +568,10 @@ class ClusterState:
         self._index_nodes(fleet)
         #: Node outside the fleet -> its last heartbeat. Other witnesses may have it already.
         self.outsiders: dict[str, float] = {}
+        #: Empty nodes that others have drained in their scheduler; None: no scheduler reports that.
+        self.drained: frozenset[str] | None = None
+        #: Nodes that fell silent in such a maintenance, and have not been heard since.
+        self.shut_down: set[str] = set()
         #: By key; see `outrider.job_keys`.
         self.jobs: dict[str, JobState] = {}
         #: Node, or name -> the keys of its jobs, the one that started last at the end.
@@ -676,6 +680,14 @@ class ClusterState:
         """Return the jobs with a slot on `node`, except ended ones."""
         states = map(self.jobs.__getitem__, self.node_jobs.get(node, ()))
         return [state for state in states if not (state.ended or state.is_inactive)]
+
+    def has_ranks_on(self, node: str) -> bool:
+        """Return whether a node has a rank that is not known to have ended."""
+        return any(set(job.node_ranks[node]).difference(job.exits) for job in self.jobs_on(node))
+
+    def is_maintained(self, node: str) -> bool:
+        """Return whether others have drained a node, and no rank shows that this is outdated."""
+        return node in (self.drained or ()) and not self.has_ranks_on(node)
 
     def allocated_spares(self) -> set[str]:
         """Return the nodes that wait as spares in the allocations of jobs."""

@@ -93,6 +93,7 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         drained: node that someone other than Outrider has drained -> the reason.
+        maintained: those of them on which nothing runs; None: the scheduler does not show that.
         returned: node that Outrider has drained, and that is in service -> when that was read,
             seconds on the ledger's clock.
         down: broken nodes that get no job there, for whatever reason.
@@ -102,6 +103,7 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     drained: dict[str, str] = {}
+    maintained: tuple[str, ...] | None = None
     returned: dict[str, float] = {}
     down: tuple[str, ...] = ()
     bound: dict[str, dict[str, bool]] = {}

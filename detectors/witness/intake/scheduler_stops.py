@@ -1,4 +1,4 @@
-"""Tell a witness's rules for how long a scheduler has let a stalled job run."""
+"""Tell a witness's rules which jobs and nodes a scheduler has stopped."""
 
 from collections.abc import Iterable, Iterator
 
@@ -14,13 +14,24 @@ class SchedulerStops:
 
     def __init__(self) -> None:
         self._read = 0
+        self._maintained: dict[str, tuple[str, ...]] = {}
+
+    @property
+    def maintained(self) -> set[str]:
+        """The empty nodes that others have drained, by each scheduler's last report."""
+        return {node for nodes in self._maintained.values() for node in nodes}
 
     def signals(self, controls: Iterable[Control], now: float, wall: float) -> Iterator[Signal]:
-        """Yield the new answers to the witnesses' questions."""
+        """Yield the new answers to the witnesses' questions, and the nodes in maintenance."""
         new = [one for one in controls if one.kind == SCHEDULER_VIEW and one.number > self._read]
         for control in new:
             self._read = max(self._read, control.number)
-            for form, job in read_view(SchedulerView, control.body).jobs.items():
+            view = read_view(SchedulerView, control.body)
+            if view.maintained is not None and view.maintained != self._maintained.get(control.key):
+                self._maintained[control.key] = view.maintained
+                data = {"nodes": sorted(self.maintained)}
+                yield Signal(t=now, kind="drained_nodes", source="scheduler", data=data)
+            for form, job in view.jobs.items():
                 name = name_of(from_short_form(form, job.launch))
                 if job.question and (signal := suspension_signal(name, job, now, wall)):
                     yield signal

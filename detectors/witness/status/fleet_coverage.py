@@ -46,6 +46,7 @@ class FleetCoverage:
     def __init__(self, recent: RecentState, clock: Clock) -> None:
         self.store_gaps: Callable[[str], tuple[Gap, ...]] | None = None
         self.sensor_gaps: Callable[[str], tuple[Gap, ...]] = lambda _node: ()
+        self.maintained: set[str] = set()
         self._recent = recent
         self._clock = clock
         self._reported: dict[str, tuple[Gap, ...]] = {}
@@ -77,6 +78,7 @@ class FleetCoverage:
         recovery = council.recovery
         excused = {
             *recovery.quarantined,
+            *self.maintained,
             *(x for x, on in recovery.guard.maintenance.items() if on),
         }
         now = self._clock.monotonic()

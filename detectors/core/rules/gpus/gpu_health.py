@@ -467,6 +467,8 @@ class GpuHealthRule(Rule):
                 "gpu.missing", Subject(node=node), now, "all GPUs are there"
             )
             return
+        if not signal.value and self.cluster.is_maintained(str(node)):
+            return  # its driver is being replaced, or is not loaded yet
         self._missing[str(node)] = seen = self._missing.get(str(node), 0) + 1
         count = f"{signal.value:.0f} of {expected:.0f} GPUs"
         gpu = self.gpus.find(signal, payload)

@@ -561,6 +561,8 @@ class HostRule(Rule):
         if not again:
             return
         jobs = [state for state in self.cluster.jobs_on(node) if not _had_exited(state, node)]
+        if node in self.cluster.shut_down:
+            jobs = []  # one that was evicted has its slots here until it starts again
         orderly = node in self._shut_down and not self.thresholds.sees_nodes
         self._shut_down.discard(node)
         self._without_nvswitch.discard(node)

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from math import inf
 
+from detectors.core.cluster.engine_memory import EngineMemory
 from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.cluster.window import NEVER, Arrivals
 from detectors.core.rules.analysis.common_cause import most_reported
@@ -33,6 +34,7 @@ from outrider.signals import (
     BY_WITNESS,
     KINDS,
     CollectiveErrorPayload,
+    DrainedNodesPayload,
     Payload,
     PowerPayload,
     ProbePayload,
@@ -86,11 +88,15 @@ class SilenceCase:
     is_restarting: bool = False
     #: Whether it had a peer to probe it in the last round.
     has_probers: bool = True
+    #: Whether ranks ran on it when it fell silent.
+    had_ranks: bool = False
+    #: Whether it has no job, and its scheduler still has time to report a maintenance.
+    may_be_maintained: bool = False
 
     @property
     def lacks_agent_only(self) -> bool:
-        """Whether its agent was stopped, and no probe suggests that the host went down after it."""
-        return self.is_stopped and not self.unanswered
+        """Whether its agent was stopped, and nothing suggests that the host has failed since."""
+        return self.is_stopped and (self.may_be_maintained or not self.unanswered)
 
     @property
     def is_presumed_up(self) -> bool:
@@ -453,6 +459,9 @@ class SilenceRule(Rule):
         self.hardware: dict[str, tuple[float, str]] = {}
         #: node -> when its agent announced its stop.
         self._stopped_t: dict[str, float] = {}
+        #: Silent nodes that are not judged until their maintenance ends.
+        self._excused: dict[str, SilenceCase] = {}
+        self._recalled_t = NEVER
         #: Returns why a verdict on a single node must wait, for example for the rest of its rack.
         self.holds: Callable[[SilenceCase, float], str | None] = lambda case, now: None
         #: (time of the next check, node); outdated entries are skipped.
@@ -466,6 +475,7 @@ class SilenceRule(Rule):
             "power": self._power,
             "collective_error": self._peer_error,
             "maintenance": self._maintenance,
+            "drained_nodes": self._drained_nodes,
         }
 
     def nodes_late(self, nodes: Sequence[LateNode], now: float) -> None:
@@ -479,6 +489,10 @@ class SilenceRule(Rule):
             node, since, now, incarnation, seq, next_probe=now, base=since
         )
         case.is_stopped = self._stopped_t.pop(node, NEVER) >= since
+        case.had_ranks = self.cluster.has_ranks_on(node)
+        if self.cluster.is_maintained(node):
+            self._excuse(case)
+            return
         for state in self.cluster.jobs_on(node):
             self._request(
                 CopyRequest(
@@ -493,6 +507,8 @@ class SilenceRule(Rule):
 
     def node_returned(self, node: str, now: float) -> None:
         """Handle a heartbeat: retract what the node was suspected of."""
+        self._excused.pop(node, None)
+        self.cluster.shut_down.discard(node)
         case = self.cases.pop(node, None)
         if case is not None:
             evidence = case_evidence(
@@ -504,6 +520,28 @@ class SilenceRule(Rule):
         """Close the case of a node whose maintenance begins."""
         if signal.value == "on" and signal.node is not None:
             self.node_returned(signal.node, now)
+
+    def _drained_nodes(self, signal: Signal, payload: DrainedNodesPayload, now: float) -> None:
+        """Follow the maintenance of others. A drain does not excuse a node that had failed."""
+        drained = self.cluster.drained = frozenset(payload.nodes)
+        for case in [self.cases[node] for node in sorted(drained & self.cases.keys())]:
+            if not case.had_ranks and now < case.since + self.policy.hard_limit_seconds:
+                self._retract(case, now, f"{case.node} is drained in its scheduler, and empty", ())
+                self._excuse(case)
+        for node in sorted(self._excused.keys() - drained):
+            old = self._excused.pop(node)
+            if node in self.cluster.row:  # its agent may still be starting
+                self.cases[node] = SilenceCase(
+                    node, now, now, old.incarnation, old.seq, base=now, is_stopped=True
+                )
+                self.judge(self.cases[node], now)
+
+    def _excuse(self, case: SilenceCase) -> None:
+        self._excused[case.node] = self.cases.pop(case.node)
+        self.cluster.shut_down.add(case.node)
+
+    def recall(self, memory: EngineMemory, now: float) -> None:
+        self._recalled_t = now
 
     def _probe(self, signal: Signal, payload: ProbePayload, now: float) -> None:
         """Handle the answer to a probe."""
@@ -707,7 +745,9 @@ class SilenceRule(Rule):
 
     def _hold(self, case: SilenceCase, found: SilenceVerdict, now: float) -> str | None:
         if case.is_restarting and found.fault == "agent.lost":
-            return "it was stopped, and may be starting again"
+            return "it may be starting again"
+        if case.may_be_maintained and (case.is_stopped or found.fault == "agent.lost"):
+            return "its scheduler may still report a maintenance"
         return self.holds(case, now)
 
     def _dead_ranks(self, case: SilenceCase) -> dict[str, list[int]]:
@@ -722,9 +762,12 @@ class SilenceRule(Rule):
         answers = self.probing.answers(case, now)
         case.answered = any(answer not in UNANSWERED for answer in answers.values())
         case.unanswered = "none" in answers.values() and not case.answered
-        case.is_restarting = (
-            case.lacks_agent_only and now < case.since + self.policy.hard_limit_seconds
+        is_young = now < case.since + self.policy.hard_limit_seconds
+        case.may_be_maintained = (
+            is_young and self.cluster.drained is not None and not self.cluster.jobs_on(case.node)
         )
+        # A witness that restarts together with an agent has missed the announcement of its stop.
+        case.is_restarting = is_young and (case.lacks_agent_only or case.since <= self._recalled_t)
         # After a sign of life the silence counts from there, not from the last heartbeat.
         hard = now >= (case.since if case.is_alive else case.base) + self.policy.hard_limit_seconds
         return SilenceFacts(

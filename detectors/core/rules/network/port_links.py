@@ -326,6 +326,9 @@ class PortLinkRule(Rule):
             return
         self._ports_due = float("inf")
         down_ports = [port for port in self.table.ports.values() if port.down_since is not None]
+        if waiting := {port for port in down_ports if self._is_maintained(port, now)}:
+            down_ports = [port for port in down_ports if port not in waiting]
+            self._check_at(now + DOWN_SECONDS)
         if not down_ports:
             return
         self.shared.check(down_ports, self.table.ports.values(), now)
@@ -350,6 +353,12 @@ class PortLinkRule(Rule):
         """Return when `advance` has something to do."""
         ports, counted = self._ports_due, self.counters.due
         return ports if ports < counted else counted  # `min` costs three times as much
+
+    def _is_maintained(self, port: Port, now: float) -> bool:
+        """Whether a port may be down only because its node is rebooted in a maintenance."""
+        is_young = now < (port.down_since or now) + BOOT_SECONDS
+        is_off = port.node in self.cluster.shut_down
+        return (is_young or is_off) and not port.suspected and self.cluster.is_maintained(port.node)
 
     def _is_one_event(self, ports: list[Port]) -> bool:
         """Whether ports of one node went down together; a long record may hold several events."""
