@@ -145,6 +145,7 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
         verdict: of the rerun that found the fault.
         paused_s: how long a job that seemed to hang took to continue by itself.
         restart_cost_s: the time of the steps that its restart would have lost, and of its start.
+        may_stop_jobs: its evidence is enough for a drain, and a second layer would restart jobs.
     """
 
     attempt: int | None = None
@@ -168,6 +169,7 @@ class FaultDetails(msgspec.Struct, kw_only=True, omit_defaults=True):
     verdict: RerunVerdict | None = None
     paused_s: float | None = None
     restart_cost_s: float | None = None
+    may_stop_jobs: bool | None = None
 
     @property
     def awaits_verdict(self) -> bool:

@@ -626,6 +626,8 @@ def _send(
     """Send a command and print `text`; `{target}` in it is the whole name of the target."""
     body = {**body, "who": user_name(), "reason": reason}
     answer = _client(config).post(f"/v1/{kind}", body)
+    if answer.get("nothing_waits"):
+        text = "approved: incident {target}; no action waits for that, so nothing is done now"
     click.echo(text.replace("{target}", str(answer.get("target", ""))))
     if answer.get("paused"):
         click.echo("all actions are paused: nothing is done before `outrider resume`")

@@ -25,6 +25,7 @@ CHANGES: Final = {
         "little, and after it if they work",
         "a pause that shows work, or that is like an earlier one, is not reported",
         "a job without steps gets a warning if its GPUs show that it hangs",
+        "evidence that drains an idle node also drains a busy one, whose jobs run on",
     ),
 }
 FORMAT: Final = max(CHANGES)

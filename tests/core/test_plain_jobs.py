@@ -218,3 +218,19 @@ def test_a_job_that_starts_beside_a_broken_gpu_is_left_alone(cluster):
     cluster.command("resume")
     cluster.run(3)
     assert restarted(cluster) == ["a"]
+
+
+@pytest.mark.parametrize("signal", [("xid", 119), ("driver_call", 40)])
+@pytest.mark.parametrize("modes", [("act", "act"), ("advise", "advise"), ("advise", "act")])
+def test_a_gpu_that_hangs_is_drained_and_only_a_person_ends_its_job(cluster, signal, modes):
+    cluster.policy = Policy(mode=modes[0])
+    cluster.change_leader()
+    start(cluster, "a", 0)
+    cluster.signal(signal[0], node="n1", gpu=0, value=signal[1])
+    cluster.run(25)
+    cluster.policy = Policy(mode=modes[1])
+    cluster.change_leader()
+    cluster.run(3)
+    assert orders(cluster) - {"snapshot a@7"} == ({"drain n1"} if "act" in modes else set())
+    cluster.command("approve", *cluster.council.open)
+    assert restarted(cluster) == ([] if "act" in modes else ["a"])

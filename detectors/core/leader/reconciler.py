@@ -101,6 +101,8 @@ class Reconciler:
         self, incident: Incident, now: float, *, is_announced: bool = False
     ) -> list[Decision]:
         if incident.state in CONFIRMED and incident.merged_into is None:
+            if incident.details.may_stop_jobs:  # its response depends on the present mode
+                self._store.derive_response(incident)
             self._nodes.states.note_incident(incident, now)
         decisions = self._refresh_nodes(incident, now)
         wanted = self._nodes.wanted_orders(incident, now) + self._jobs.orders.wanted(incident, now)

@@ -232,10 +232,12 @@ def _add_once(
         await put_command(ledger, kind, target, origin)
         if kind == "false_alarm" and scope.is_site:
             await forget_xids(ledger, found.view(), origin)
-        is_held = kind == "approve" and pause_of(await ledger.controls()) is not None
-        return answer(
-            {"ok": True, "order": kind, "target": target} | ({"paused": True} if is_held else {})
-        )
+        result = {"ok": True, "order": kind, "target": target}
+        if kind == "approve" and pause_of(await ledger.controls()) is not None:
+            result["paused"] = True
+        elif kind == "approve" and _waits_decoder.decode(found.json).waits is None:
+            result["nothing_waits"] = True
+        return answer(result)
 
     routes.add("POST", f"/v1/{kind}", post, Role.OPERATOR, teams=key in ("incident", "job"))
 

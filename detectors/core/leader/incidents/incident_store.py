@@ -18,6 +18,7 @@ from detectors.core.leader.incidents.causality import (
 )
 from detectors.core.leader.incidents.open_index import OpenIndex
 from detectors.core.leader.incidents.quorum import Tally
+from detectors.core.leader.orders.action_limits import mode_of
 from outrider.catalogue import FAULTS, RESPONSES
 from outrider.catalogue.faults import named_response
 from outrider.config.policy import Policy
@@ -268,11 +269,22 @@ class IncidentStore:
             and not (incident.reason_code == NO_SERIES and rule.response in ("drain", "restart"))
         ):
             response = named_response(rule.response)
+        elif response == "drain" and self._offers_restart(incident):
+            response = "restart"
         details = incident.details
         lacks_spares = incident.fault == "domain.lost" and details.short_of_spares
         if response == "restart" and (details.left_to_owner or lacks_spares):
             response = "page"
         incident.response = "restart" if details.leaves_suspect else response
+
+    def _offers_restart(self, incident: Incident) -> bool:
+        """Return whether a person's approval stands in for the stall that its jobs cannot show."""
+        if not incident.details.may_stop_jobs or self.policy.approval_default == "act":
+            return False
+        jobs = list(filter(None, map(self.cluster.jobs.get, incident.jobs)))
+        modes = {mode_of(self.policy, incident.fault, [job], incident.nodes) for job in jobs}
+        is_offered = modes == {"advise"} and not any(job.is_watched for job in jobs)
+        return is_offered or self.restart_ordered(incident)
 
     def _was_over_before(self, job: JobState, incident: Incident) -> bool:
         """Return whether a job had ended for good too long ago for a fault to be the reason."""

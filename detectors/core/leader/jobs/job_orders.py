@@ -251,7 +251,8 @@ def _calls_for_snapshot(incident: Incident) -> bool:
     training_state = FAULTS[incident.fault].training_state
     if calls_for_restart(incident):
         return training_state != "corrupted" and incident.details.replay is None
-    is_at_risk = training_state == "at_risk" and incident.response in ("page", "restart")
+    may_stop = incident.response in ("page", "restart") or bool(incident.details.may_stop_jobs)
+    is_at_risk = training_state == "at_risk" and may_stop
     return is_at_risk or incident.reason_code == "save"
 
 

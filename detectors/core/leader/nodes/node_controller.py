@@ -113,7 +113,8 @@ class NodeController:
         ):
             return None
         is_new = incident.id not in (ordered.quarantined.get(node), ordered.drained.get(node))
-        still_works = incident.response != "restart" and any(
+        may_have_stopped = incident.response == "restart" or incident.details.may_stop_jobs
+        still_works = not may_have_stopped and any(
             job.key not in self._known.outages for job in jobs
         )
         needs_spare = action == "drain" and still_works and is_new

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 
 from detectors.core.cluster.state import Gpu, GpuIndex, JobState
 from detectors.core.rules.base import ExitCause, Handler, Rule, RuleContext
-from outrider.incidents import Evidence, confirmation
+from outrider.incidents import Evidence, VoteDetails, confirmation
 from outrider.signals import DriverCallPayload, Signal, Subject
 
 #: A driver call that takes longer is stuck; the slowest healthy ones (a first NVML init with 8
@@ -151,7 +151,7 @@ class GpuDriverRule(Rule):
             pieces.append(confirmation(when, "kernel", Subject(node=gpu.node), words))
         if outlier := self._find_outlier(gpu, now):
             pieces.append(confirmation(now, "gpu_state", subject, outlier))
-        busy = bool(self.cluster.jobs_on(gpu.node))
+        drains = self.drains_on_one_layer(gpu.node, "gpu.driver_hang")
         known = self.suspicions.find("gpu.driver_hang", gpu.key())
         second = bool(more) or (known is not None and len(known.layers()) > 1)
         response = (
@@ -159,10 +159,11 @@ class GpuDriverRule(Rule):
             if second
             else "watch"
             if now - since < CALL_SURE_SECONDS
-            else "page"
-            if busy
             else "drain"
+            if drains
+            else "page"
         )
+        may_stop_jobs = response == "drain" and bool(self.cluster.jobs_on(gpu.node))
         self.suspicions.suspect(
             "gpu.driver_hang",
             self.cluster.gpu_subject(gpu),
@@ -173,6 +174,7 @@ class GpuDriverRule(Rule):
             reason_code="stuck",
             response=response,
             sure=True,
-            decisive=not busy or second,
+            decisive=drains or second,
+            details=VoteDetails(may_stop_jobs=may_stop_jobs or None),
             lasts=LASTS_SECONDS * 3,
         )

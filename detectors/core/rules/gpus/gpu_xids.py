@@ -50,6 +50,8 @@ EXIT_SECONDS: Final = 120.0
 VICTIM_SECONDS: Final = 30.0
 #: An operator is notified of an error that no second layer confirmed within this time.
 PAGE_AFTER_SECONDS: Final = 60.0
+#: One that drains an idle node waits only this long, so that a job that fails needs a single order.
+DRAIN_AFTER_SECONDS: Final = 20.0
 #: Lines reported later than this are old: a program's error of long ago needs nothing now, a lost
 #: GPU does.
 OLD_SECONDS: Final = 60.0
@@ -271,7 +273,9 @@ class GpuXidRule(Rule):
                 case.evidence.append(piece)
                 self._report(case, now)
                 return
-        busy = bool(self.cluster.jobs_on(node)) and self.thresholds.needs_second_layer
+        waits = (
+            not self.drains_on_one_layer(node, "gpu.missing") and self.thresholds.needs_second_layer
+        )
         # Any program can print such a line, so it proves nothing by itself.
         unproven = signal.source in PRINTED and self.thresholds.needs_second_layer
         reason, repair = _FAILED_STARTS.get(str(payload.event), _FAILED_STARTS["gpu_init_failed"])
@@ -282,10 +286,10 @@ class GpuXidRule(Rule):
             piece.subject,
             key_subject=Subject(node=node),
             now=now,
-            response="page" if busy or unproven else "drain",
+            response="page" if waits or unproven else "drain",
             culprit="none" if is_of_container else None,
             repair=repair,
-            decisive=not busy and not unproven,
+            decisive=not waits and not unproven,
             evidence=(piece,),
             reason=reason.format(node=node),
             reason_code=str(payload.event),
@@ -638,12 +642,19 @@ class GpuXidRule(Rule):
         # NVML's event of an NVLink error may come before or after the line that has its severity.
         awaits_line = response == "page" and cause.reading.lacks_severity and not layered
         is_unproven = response in ("drain", "restart") and not decisive
+        may_stop_jobs = None
         if (awaits_line or is_unproven) and self.thresholds.needs_second_layer:
+            drains = response == "restart" and self.drains_on_one_layer(
+                cause.gpu.node, case.fault()
+            )
             if case.page_at is None:
-                case.page_at = now + PAGE_AFTER_SECONDS
+                case.page_at = now + (DRAIN_AFTER_SECONDS if drains else PAGE_AFTER_SECONDS)
                 self.wake_at(case.page_at)
             if awaits_line:
                 response = "page" if case.waited and not self._is_nonfatal(cause) else "watch"
+            elif case.waited and drains:
+                response = "drain"
+                decisive = may_stop_jobs = True
             elif case.waited:
                 response = "page" if _needs_operator(case) else "watch"
         name = "SXid" if cause.reading.code.code > 9999 else "Xid"
@@ -654,7 +665,15 @@ class GpuXidRule(Rule):
             if verdict is not cause:
                 text += f"; {verdict.reading.note} (Xid {verdict.reading.code.code})"
         sure = decisive or response in ("page", "watch")
-        self._suspect(case, now, response=response, sure=sure, decisive=decisive, text=text)
+        self._suspect(
+            case,
+            now,
+            response=response,
+            sure=sure,
+            decisive=decisive,
+            text=text,
+            may_stop_jobs=may_stop_jobs,
+        )
 
     def _is_nonfatal(self, event: CodeLine) -> bool:
         """Return whether the kernel has reported the same error, and as harmless."""
@@ -700,6 +719,7 @@ class GpuXidRule(Rule):
         sure: bool,
         decisive: bool,
         text: str,
+        may_stop_jobs: bool | None = None,
     ) -> None:
         line = case.cause() or max(
             case.lines.values(), key=lambda line: RESPONSES.index(line.reading.response)
@@ -752,6 +772,7 @@ class GpuXidRule(Rule):
                 lines=case.count(),
                 dead_ranks={job: sorted(ranks) for job, ranks in dead.items() if ranks},
                 replaces=tuple(replaced),
+                may_stop_jobs=may_stop_jobs,
             ),
             lasts=LASTS_SECONDS,
             culprit="node" if several else "app" if line.reading.role == "app" else None,

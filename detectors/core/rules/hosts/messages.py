@@ -64,9 +64,8 @@ class KernelMessageRule(Rule):
         if response == "restart":
             self._last_severe[node] = (now, message, subject)
         if response in ("drain", "restart"):
-            # Keeping an idle node out of work harms no job.
-            is_idle = self.thresholds.sees_jobs and not self.cluster.jobs_on(node)
-            response = "drain" if is_idle else self.thresholds.response_for_single_layer(response)
+            drains = self.thresholds.sees_jobs and self.drains_on_one_layer(node, message.fault)
+            response = "drain" if drains else self.thresholds.response_for_single_layer(response)
         piece = confirmation(now, "kernel", subject, signal.text or message.headline)
         if response != "ignore":
             self._suspect(message, subject, piece, response, now)
