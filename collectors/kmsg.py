@@ -22,6 +22,7 @@ from typing import ClassVar, Protocol
 
 import msgspec
 
+from collectors.runtime.block_devices import is_attached
 from collectors.runtime.files import replace_file
 from collectors.runtime.gpu_inventory import GpuInventory
 from collectors.runtime.types import (
@@ -368,6 +369,9 @@ class Kmsg(Collector):
             data["sequence"] = int(cursor)
         if 0.0 < signal.t < now - LATE_SECONDS:
             data["observed_s"] = signal.t
+        section = self.context.section
+        if data.get("disk") and is_attached(data["disk"], section.sysfs_root, section.proc_root):
+            data["attached"] = True
         gpu = self._inventory.by_pci(signal.pci)
         return msgspec.structs.replace(
             signal,

@@ -36,6 +36,8 @@ KINDS: Final[dict[str, Layer]] = {
     "kernel": "hardware",
     "storage": "hardware",
     "reclaim": "hardware",
+    # A node's parts of one kind; the value is `ports` or `gpus`.
+    "inventory": "hardware",
     # A fan, a power supply or their redundancy; the value is `failed` or `ok`.
     "sensor": "hardware",
     # The result of an active test of a node: `passed`, `failed` or `unknown`.
@@ -60,6 +62,8 @@ KINDS: Final[dict[str, Layer]] = {
     "maintenance": "operator",
     # All nodes that are empty, and that others have drained in their scheduler.
     "drained_nodes": "operator",
+    # An operator has accepted a part as it is; the value is that of its `inventory`.
+    "part_accepted": "operator",
     "witness": "operator",
     # Whether a witness can read the store that stands in for agents: `ok` or `failed`.
     "metrics_store": "operator",
@@ -612,6 +616,21 @@ class KernelPayload(GpuPayload):
     where: str | int | None = None
 
 
+#: The level of a part that works, at an unknown rate or width. It is below all real ones.
+UNKNOWN_LEVEL: Final = 0.001
+
+
+class InventoryPayload(Payload):
+    """The best that each part has been since the agent's start.
+
+    Attributes:
+        parts: `device/port` -> its rate in Gb/s, 0 if it is down; or a GPU's address -> PCIe width.
+    """
+
+    boot: str = ""
+    parts: dict[str, Number] = {}
+
+
 class DrainedNodesPayload(Payload):
     """The whole list, which replaces the one before."""
 
@@ -626,6 +645,7 @@ class StoragePayload(Payload):
         interval_s: between the probes of this client; None: it does not probe.
         disk: name of a local disk; None for a remote file system.
         gone: whether the disk is lost or read-only.
+        attached: the disk is a network volume or a pod's, and not the node's own.
     """
 
     ok: Flag = None
@@ -636,6 +656,7 @@ class StoragePayload(Payload):
     server: str | None = None
     disk: str | None = None
     gone: Flag = None
+    attached: Flag = None
 
 
 class CollectiveTimeoutPayload(Payload):
@@ -983,6 +1004,8 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "process_exit": ProcessExitPayload,
     "snapshot": SnapshotPayload,
     "drained_nodes": DrainedNodesPayload,
+    "inventory": InventoryPayload,
+    "part_accepted": Payload,
     "suspension": SuspensionPayload,
     "maintenance": Payload,
     "witness": WitnessPayload,

@@ -15,6 +15,7 @@ from collectors.agent.base.slots import NodeSlots
 from collectors.agent.base.state import Folders, boot_id, lower_oom_score, next_start
 from collectors.agent.collector_reports import CollectorReports
 from collectors.agent.copies.partner import PartnerCopies, PartnerSettings
+from collectors.agent.inventory_reports import InventoryReports
 from collectors.agent.jobs.job_metrics import JobMetrics
 from collectors.agent.jobs.job_owners import JobOwners
 from collectors.agent.jobs.local_socket import LocalSocketServer
@@ -144,6 +145,7 @@ class Agent:
         self.reports = CollectorReports(
             node, self.supervisor.states, self.spool.add, self.server.users
         )
+        self.inventory = InventoryReports(node, self.boot, self.supervisor.states, self.spool.add)
         self.exposition.sources.append(self.supervisor.families)
 
     def _build(self, config: Config, credential: AgentCredential) -> None:
@@ -272,6 +274,7 @@ class Agent:
             self.ranks.copies.free_unneeded,
             self.ranks.table.reclaim,
             self.folders.save,
+            lambda: self.inventory.check(self.loop.clock.monotonic()),
             self._refresh_owners,
             self.launcher_keys.keep_current,
         ):
@@ -354,6 +357,7 @@ class Agent:
         """Repeat what a witness lacks if it has started again."""
         self.ranks.report_jobs_again()
         self.reports.send_again()
+        self.inventory.send_again()
         self.outgoing.counters.send_again()
         self.outgoing.locations.send_again()
 

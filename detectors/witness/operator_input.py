@@ -3,10 +3,14 @@
 from dataclasses import dataclass, replace
 from typing import Any, Final, cast
 
+import msgspec
+
+from detectors.core.rules.hosts.inventory import INVENTORY_FAULTS
 from detectors.ledger.incident_record import iso
 from detectors.ledger.protocol import CommandOrigin, Control, Ledger, encode_body
 from detectors.ledger.views import IncidentView, read_leader_state
 from outrider.incidents import OperatorEvent
+from outrider.signals import Signal
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +41,8 @@ REVOKED: Final = "revoked"
 #: the signals that a restarted witness reads again.
 RELEASED: Final = "released"
 RELEASED_SECONDS: Final = 600.0
+#: Entry with the signal that a part was accepted as it is. It stays as long.
+ACCEPTED: Final = "part_accepted"
 #: Entry that names the spares of a job's restart: witnesses believe them that they run the job.
 MOVED: Final = "moved"
 MOVED_SECONDS: Final = 3600.0
@@ -87,6 +93,28 @@ async def forget_xids(ledger: Ledger, dismissed: IncidentView, origin: CommandOr
         await ledger.put_control(
             Control(kind=RELEASED, key=node, body=body, seconds_left=RELEASED_SECONDS)
         )
+
+
+async def accept_part(ledger: Ledger, dismissed: IncidentView) -> None:
+    """After a false alarm about a port or a GPU, let the witnesses expect it as it is."""
+    part = dismissed.subject
+    for kind, faults in INVENTORY_FAULTS.items():
+        if dismissed.fault in faults:
+            signal = Signal(
+                t=0.0,
+                kind=ACCEPTED,
+                value=kind,
+                node=part.node,
+                nic=part.nic,
+                port=part.port,
+                pci=part.pci,
+            )
+            body = msgspec.Raw(msgspec.json.encode(signal))
+            await ledger.put_control(
+                Control(
+                    kind=ACCEPTED, key=dismissed.incident, body=body, seconds_left=RELEASED_SECONDS
+                )
+            )
 
 
 def read_commands(controls: list[Control], before: InForce) -> tuple[list[CouncilCommand], InForce]:

@@ -72,6 +72,7 @@ from detectors.witness.local_state.journal_retention import JournalRetention
 from detectors.witness.local_state.kept_commands import KeptCommands
 from detectors.witness.local_state.state_folder import mark_format
 from detectors.witness.operator_input import (
+    ACCEPTED,
     MOVED,
     PLANNED,
     RELEASED,
@@ -299,6 +300,7 @@ class Witness:
         #: Number of the newest entry about a released node that was read.
         self._has_read_controls = False
         self._released_read = 0
+        self._accepted_read = 0
 
     async def run(self, ready: Callable[[], None] = lambda: None) -> None:
         """Serve until cancelled. `ready` is called when all sockets listen.
@@ -552,6 +554,9 @@ class Witness:
                 self._jobs_read = max(self._jobs_read, control.number)
                 if over := self.engine.read_entry(control, self.recent_state.is_running):
                     self._forget_job(over, Announce.NOTHING)
+            elif control.kind == ACCEPTED and control.number > self._accepted_read:
+                self._accepted_read = control.number
+                self.engine.observe(replace(read_view(Signal, control.body), t=now))
             elif control.kind == RELEASED and control.number > self._released_read:
                 self._released_read = control.number
                 # A witness that has just started reads it late, and must keep what came since.

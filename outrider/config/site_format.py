@@ -26,6 +26,7 @@ CHANGES: Final = {
         "a pause that shows work, or that is like an earlier one, is not reported",
         "a job without steps gets a warning if its GPUs show that it hangs",
         "evidence that drains an idle node also drains a busy one, whose jobs run on",
+        "a port or a GPU that is worse than on the peers of its node gets a warning",
     ),
 }
 FORMAT: Final = max(CHANGES)

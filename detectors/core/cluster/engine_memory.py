@@ -1,8 +1,8 @@
 """The part of an engine's state that must survive a restart of its witness.
 
 A node that died or a job that stopped around the restart sends no more signals, so without this
-state it would go unnoticed. No signal repeats a job's earlier loss level, step time or pauses.
-Nothing else is kept, because evidence is reported again.
+state it would go unnoticed. No signal repeats a job's earlier loss level, step time or pauses, nor
+the parts that a node had. Nothing else is kept, because evidence is reported again.
 """
 
 import msgspec
@@ -97,6 +97,20 @@ class KnownPauses(msgspec.Struct, kw_only=True, omit_defaults=True):
     restarted: list[str] = []
 
 
+class KnownParts(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """A node's ports, or its GPUs.
+
+    Attributes:
+        levels: the best of each, as in `InventoryPayload`.
+        boot: the last one in which none was missing.
+        accepted: those that an operator allows to differ from the node's peers.
+    """
+
+    levels: dict[str, float] = {}
+    boot: str = ""
+    accepted: set[str] = set()
+
+
 class EngineMemory(msgspec.Struct, frozen=True, kw_only=True):
     """All that an engine keeps over a restart."""
 
@@ -105,3 +119,4 @@ class EngineMemory(msgspec.Struct, frozen=True, kw_only=True):
     losses: dict[str, KnownLoss] = {}
     paces: dict[str, KnownStepTime] = {}
     pauses: dict[str, KnownPauses] = {}
+    inventory: dict[str, dict[str, KnownParts]] = {}

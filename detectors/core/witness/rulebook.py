@@ -15,9 +15,11 @@ from detectors.core.rules.gpus.gpu_xids import GpuXidRule
 from detectors.core.rules.hosts.domains import DomainRule
 from detectors.core.rules.hosts.heartbeats import HeartbeatRule
 from detectors.core.rules.hosts.host import HostRule
+from detectors.core.rules.hosts.inventory import InventoryRule
 from detectors.core.rules.hosts.messages import KernelMessageRule
 from detectors.core.rules.hosts.node_checks import NodeCheckRule
 from detectors.core.rules.hosts.node_reports import NodeReportRule
+from detectors.core.rules.hosts.released_nodes import ReleasedNodeRule
 from detectors.core.rules.hosts.sensors import SensorRule
 from detectors.core.rules.hosts.silent_nodes import SilenceRule
 from detectors.core.rules.hosts.storage import StorageRule
@@ -85,6 +87,8 @@ def add_rules(
             messages,
             PciePortRule(context, gpus, health.pcie, links),
             SensorRule(context),
+            InventoryRule(context, links.table.of_node),
+            ReleasedNodeRule(context),
             NodeCheckRule(context),
             NodeReportRule(context),
             LostWitnessRule(context),

@@ -49,6 +49,7 @@ from detectors.witness.operator_input import (
     ONCE_SECONDS,
     PLANNED,
     REVOKED,
+    accept_part,
     forget_xids,
     put_command,
 )
@@ -232,6 +233,7 @@ def _add_once(
         await put_command(ledger, kind, target, origin)
         if kind == "false_alarm" and scope.is_site:
             await forget_xids(ledger, found.view(), origin)
+            await accept_part(ledger, found.view())
         result = {"ok": True, "order": kind, "target": target}
         if kind == "approve" and pause_of(await ledger.controls()) is not None:
             result["paused"] = True

@@ -20,8 +20,9 @@ log = structlog.get_logger()
 
 #: How often changes are written, seconds.
 SAVE_SECONDS = 5.0
-#: After a longer pause, seconds, the site may have changed: the witness keeps only the pauses.
+#: After a longer pause, seconds, the site may have changed: the witness keeps only what lasts.
 KEPT_SECONDS = 3600.0
+_LASTING = ("pauses", "inventory")
 
 
 class Remembers(Protocol):
@@ -50,7 +51,7 @@ class EngineMemoryFiles:
         found = {}
         for name, path in self._paths.items():
             try:
-                if name == "pauses" or time.time() - path.stat().st_mtime <= KEPT_SECONDS:
+                if name in _LASTING or time.time() - path.stat().st_mtime <= KEPT_SECONDS:
                     found[name] = msgspec.msgpack.decode(path.read_bytes())
             except FileNotFoundError:
                 continue

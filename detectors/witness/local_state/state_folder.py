@@ -6,8 +6,8 @@ from typing import Final
 
 from outrider.formats import check_format
 
-#: Format 3 lacks the pauses of jobs. Format 2 lists jobs by name, and format 1 also has a line for
-#: each rank's exit. All are read.
+#: Format 3 lacks the pauses of jobs and the parts of nodes. Format 2 lists jobs by name, and
+#: format 1 also has a line for each rank's exit. All are read.
 FORMAT: Final = 4
 
 

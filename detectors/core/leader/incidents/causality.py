@@ -206,9 +206,15 @@ def _pcie_error_of_a_device(cause: Incident, effect: Incident) -> bool | None:
 
 
 def _gpus_fail_together(cause: Incident, effect: Incident) -> bool | None:
-    """Join errors of a node's GPUs. A weaker response never hides a stronger one."""
+    """Join errors of a node's GPUs. A weaker response never hides a stronger one.
+
+    Another GPU's fault joins only if it spreads, or is new and would remove the node a second time.
+    """
     if not (_is_of_gpu(cause) and _is_of_gpu(effect)):
         return None
+    is_second_removal = effect.state is State.SUSPECTED and effect.asked in ("drain", "restart")
+    if _is_same_gpu(cause, effect) is False and not (is_second_removal or _spreads(effect)):
+        return False
     excess = _severity(cause) - _severity(effect)
     if _entry(cause).depth == _entry(effect).depth:
         return excess > 0 or (excess == 0 and _is_earlier(cause, effect))
@@ -281,8 +287,7 @@ def explains_in_record(cause: Incident, effect: Incident) -> str | None:
         is_separate = _is_of_gpu(effect) if is_later else effect.fault == "node.memory"
         return None if is_separate and _has_lost_host(cause) else explains(cause, effect)
     is_shared = cause.culprit == "node" and "other_gpus" in _entry(cause).explains
-    spreads = "other_gpus" in _entry(effect).explains or effect.fault in ("gpu.nvlink", "gpu.other")
-    if is_shared and spreads:
+    if is_shared and _spreads(effect):
         return explains(cause, effect)
     is_same = _is_same_gpu(cause, effect)
     if is_same is None:
@@ -308,6 +313,10 @@ def _severity(incident: Incident) -> int:
 
 def _is_of_gpu(incident: Incident) -> bool:
     return incident.fault.startswith("gpu.")
+
+
+def _spreads(effect: Incident) -> bool:
+    return "other_gpus" in _entry(effect).explains or effect.fault in ("gpu.nvlink", "gpu.other")
 
 
 def _is_deeper(cause: Incident, effect: Incident) -> bool:

@@ -352,6 +352,10 @@ class GpuHealthRule(Rule):
                 response="page",
                 repair="check_link",
             )
+        elif width and width == most:
+            known = self.suspicions.find("gpu.slow", gpu.key())
+            if known is not None and known.reason_code == "pcie_width":
+                self.suspicions.retract_subject("gpu.slow", gpu.key(), now, "all lanes are up")
         match payload.aer:
             case "not_recovered":
                 # The driver's answer to a fatal error of the port above.

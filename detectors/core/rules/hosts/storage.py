@@ -44,6 +44,10 @@ _SHARED: Final = {"rack": "rack", "power": "power", "switch": "switch", "spine":
 LOCKS_LOST: Final = "locks lost"
 #: The disk of a partition or name space: `nvme0n1p2` is on `nvme0`, `sda1` on `sda`.
 _DISK: Final = re.compile(r"nvme\d+|sd[a-z]+|vd[a-z]+")
+#: What can be a node's own: such a disk, an array, a PCI address, or a mount that is not a pod's.
+_OWN: Final = re.compile(
+    r"nvme|(?:s|h|x?v)d[a-z]|mmcblk|pmem|bcache|ata\d|md\d|dm-|[0-9a-f]+:|/(?!.*/kubernetes\.io)"
+)
 
 
 @dataclass(slots=True)
@@ -348,6 +352,7 @@ class StorageRule(Rule):
         """Handle a report about a local disk: lost or read-only, failed, or late."""
         if payload.ok:
             return
+        is_own = not payload.attached and _OWN.match(name) is not None
         match = _DISK.match(name)
         name = match[0] if match else name
         disk = self._disks.get((node, name))
@@ -368,7 +373,11 @@ class StorageRule(Rule):
             signal.text or f"{name}: {payload.error}",
         )
         if disk.lost:
-            response, code, what = "drain", "disk_lost", "is lost or read-only"
+            response, code, what = (
+                "drain" if is_own else "page",
+                "disk_lost",
+                "is lost or read-only",
+            )
         elif disk.failed or disk.late >= DISK_TIMEOUTS:
             response, code = "page", "disk_errors"
             what = "reports errors" if disk.failed else "answers late again and again"
@@ -379,10 +388,11 @@ class StorageRule(Rule):
             Subject(node=node, mount=name),
             now,
             piece,
-            f"the local disk {name} of {node} {what}",
+            f"the {'local disk' if is_own else 'volume'} {name} of {node} {what}",
             code,
             response=response,
             decisive=disk.lost,
+            repair=None if is_own else "fix_storage",
         )
 
     # --- suspicions ---
@@ -414,6 +424,7 @@ class StorageRule(Rule):
         details: VoteDetails | None = None,
         culprit: str | None = None,
         decisive: bool | None = True,
+        repair: str | None = None,
     ) -> None:
         self.suspicions.suspect(
             fault,
@@ -427,6 +438,7 @@ class StorageRule(Rule):
             lasts=LASTS_SECONDS,
             details=details,
             culprit=culprit,
+            repair=repair,
         )
 
 

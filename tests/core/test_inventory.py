@@ -1,0 +1,109 @@
+"""A node's parts are compared with its past and its peers, and each has its own incident."""
+
+import pytest
+
+from collectors.agent.inventory_reports import InventoryReports
+from collectors.agent.supervisor import CollectorState
+from collectors.runtime.block_devices import is_attached
+from collectors.runtime.types import MetricSample
+from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
+from outrider.parsers.kernel.host_kernel_messages import read_file_system
+
+
+@pytest.fixture
+def cluster():
+    cluster = Cluster(small_fleet(gpus=2), step_s=5.0)
+    cluster.run(5)
+    return cluster
+
+
+def start_agent(cluster, node="n5", boot="next", widths=(16, 16), **rates):
+    samples = []
+    for nic, rate in ({"a": 400, "b": 400} | rates).items():
+        if rate is not None:
+            labels = {"nic": nic, "port": "1"}
+            samples.append(MetricSample("outrider_port_up", bool(rate), labels))
+            samples.append(MetricSample("outrider_port_rate_bytes_per_second", rate / 8e-9, labels))
+    for gpu, width in enumerate(widths):
+        labels = {"uuid": f"{boot}{gpu}", "pci": f"0000:0{gpu}:00"}
+        samples.append(MetricSample("outrider_gpu_info", 1, labels))
+        samples.append(MetricSample("outrider_gpu_pcie_width", width, labels))
+    states = dict.fromkeys(("ports", "nvml"), CollectorState(None, samples=samples))
+    InventoryReports(node, boot, states, cluster.deliver).check(cluster.now)
+
+
+def faults_after(cluster, seconds=35):
+    cluster.run(seconds)
+    return [incident.fault for incident in cluster.council.open.values()]
+
+
+def release(cluster):
+    cluster.release("n5")
+    cluster.signal("maintenance", node="n5", value="off")
+
+
+@pytest.mark.parametrize(
+    ("change", "faults"),
+    [
+        ({"b": 0}, ["nic.down"]),
+        ({"b": None}, ["nic.down"]),
+        ({"b": 200}, ["nic.degraded"]),
+        ({"widths": [16, 8]}, ["gpu.slow"]),
+        ({"widths": [16]}, ["gpu.missing"]),
+        ({"b": None, "renamed": 400, "unused": 0}, []),
+        ({"b": None, "boot": "first"}, []),
+    ],
+)
+def test_a_part_that_is_worse_after_a_reboot_is_reported_until_it_is_well(cluster, change, faults):
+    start_agent(cluster, boot="first")
+    cluster.restart(*WITNESSES)
+    start_agent(cluster, **change)
+    assert faults_after(cluster) == faults
+    release(cluster)
+    assert faults_after(cluster, 20) == faults
+    start_agent(cluster, boot="third")
+    assert faults_after(cluster, 1) == []
+
+
+def test_a_node_differs_from_its_peers_until_that_part_is_accepted(cluster):
+    for node in ("n1", "n2", "n3"):
+        start_agent(cluster, node, c=400, unused=0)
+    start_agent(cluster, "n4", a=200, b=200, c=200, unused=0)  # an older model
+    start_agent(cluster, b=0, c=100, unused=0)
+    assert faults_after(cluster) == ["nic.down", "nic.degraded"]
+    cluster.signal("part_accepted", node="n5", nic="b", port="1", value="ports")
+    start_agent(cluster, boot="third", b=0, c=100, unused=0)
+    assert faults_after(cluster) == ["nic.degraded"]
+
+
+def test_a_port_that_went_down_before_the_reboot_keeps_its_one_incident(cluster):
+    start_agent(cluster, boot="first")
+    cluster.signal("link", node="n5", nic="b", port="1", data={"state": "down"})
+    start_agent(cluster, b=0)
+    assert faults_after(cluster) == ["nic.down"]
+
+
+@pytest.mark.parametrize(("width", "faults"), [(8, ["gpu.slow"]), (16, [])])
+def test_a_narrow_link_outlasts_another_gpus_fault_and_the_release(cluster, width, faults):
+    cluster.signal("pcie", node="n5", gpu=0, data={"width": 8, "width_max": 16})
+    cluster.run(5)
+    cluster.signal("xid", node="n5", gpu=1, value=95)
+    assert faults_after(cluster, 5) == ["gpu.slow", "gpu.ecc_uncontained"]
+    cluster.signal("pcie", node="n5", gpu=0, data={"width": width, "width_max": 16})
+    release(cluster)
+    assert faults_after(cluster, 20) == faults
+
+
+@pytest.mark.parametrize("device", ["sda", "dm-0", "pxd!pxd812", "rbd0", "sdb", "dm-1", "nvme3n1"])
+def test_only_its_own_disk_drains_a_node(cluster, tmp_path, device):
+    block = tmp_path / "class/block"
+    for folder in (block / "dm-0/slaves/sda", block / "dm-1/slaves/sdb", tmp_path / "1"):
+        folder.mkdir(parents=True)
+    (block / "sdb").symlink_to("../../devices/platform/host3/session1/target3:0:0/block/sdb")
+    mount = "/var/lib/kubelet/pods/1/volumes/kubernetes.io~csi/pvc-1/mount"
+    (tmp_path / "1/mounts").write_text(f"/dev/sda / ext4\n/dev/nvme3n1 {mount} ext4\n")
+    data = read_file_system(f"EXT4-fs ({device}): Remounting filesystem read-only").data
+    attached = is_attached(data["disk"], str(tmp_path), str(tmp_path))
+    cluster.signal("storage", node="n5", data=data | {"attached": attached})
+    expected = "drain" if device in ("sda", "dm-0") else "page"
+    assert [action.action for action in cluster.actions()] == [expected]
