@@ -31,10 +31,12 @@ from prometheus_client.registry import Collector
 from alerts.audit import delivery_entry
 from alerts.disabled_targets import CircuitBreaker, DisabledTargets
 from alerts.node_checks import NodeCheckRunner
+from alerts.node_work import NodeWork
 from alerts.redact import Redactor
 from alerts.registry import make_senders
 from alerts.schedulers import watch
-from alerts.schedulers.base import Scheduler, SchedulerSender
+from alerts.schedulers.base import EventRecorder, Scheduler, SchedulerSender
+from alerts.schedulers.events import EventQueue
 from alerts.schedulers.launcher import RESTART, LauncherRestarts
 from alerts.schedulers.unpin import pinned_jobs, unpin
 from alerts.schedulers.witness_client import Report, SignalSender
@@ -302,6 +304,15 @@ class Deliverer:
         self.disabled_targets = DisabledTargets(self.ledger, breakers)
         self.pause = ActionPause(self.ledger)
         self.launchers = LauncherRestarts(self.ledger, check=self.settings.spare_check)
+        schedulers = [each.scheduler for each in self.senders if isinstance(each, SchedulerSender)]
+        recorders: list[EventRecorder] = [
+            each for each in schedulers if isinstance(each, EventRecorder) and each.records_events
+        ]
+        self._events = EventQueue(self.ledger, recorders, Redactor(self.settings.redact))
+        work = NodeWork(schedulers)
+        for sender in self.senders:
+            if isinstance(sender, Pager):
+                sender.find_work = work.of
         #: The leader's records and when they were read.
         self._records = (-inf, CouncilView())
         self._in_flight: set[str] = set()
@@ -325,6 +336,7 @@ class Deliverer:
                 await sender.open()
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._keep_lease())
+                group.create_task(self._events.run())
                 if self.reporter is not None:
                     group.create_task(self.reporter.run(self._may_send, self._failing_pagers))
                 if self.node_checks is not None:
@@ -581,6 +593,7 @@ class Deliverer:
 
     async def _fan_out(self, row: OutboxRow) -> None:
         """Replace an unaddressed row by one for each target that handles its type."""
+        self._events.add(row)
         names = self._targets(row)
         if not names:
             reason = f"no target handles {row.type}"
@@ -645,6 +658,9 @@ class Deliverer:
             status=attempt.status,
             reason=attempt.reason,
         )
+        is_last = attempt.outcome != "retry" or row.attempts + 1 >= route.sender.attempts_max
+        if is_last and (isinstance(route.sender, SchedulerSender) or row.action == "repair"):
+            self._events.add(row, attempt)
         audit = (delivery_entry(row, attempt),)
         match attempt.outcome:
             case "accepted":

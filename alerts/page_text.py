@@ -31,6 +31,9 @@ JOBS_MAX: Final = 6
 #: States in which an incident has ended.
 ENDED: Final = ("resolved", "refuted")
 
+#: Node -> its pods or jobs, each with whether it is being ended; None: the scheduler did not say.
+WorkByNode = dict[str, dict[str, bool] | None]
+
 #: What an operator does for each repair.
 NEXT_STEPS: Final[dict[str, str]] = {
     "none": "nothing to repair",
@@ -90,14 +93,21 @@ def incident_page(
 ) -> Page:
     """Return the page of an incident's first alert, or the one that it would get."""
     alerts = incident.all_alerts() or replace(incident, alerts=None).all_alerts()
-    return _page(incident, alerts[0], settings, site, redactor)
+    return _page(incident, alerts[0], settings, site, redactor, {})
 
 
 def incident_pages(
-    incident: IncidentView, settings: AlertsConfig, site: str, redactor: Redactor
+    incident: IncidentView,
+    settings: AlertsConfig,
+    site: str,
+    redactor: Redactor,
+    work: WorkByNode | None = None,
 ) -> list[Page]:
     """Return a page for each alert of an incident, which has its `history` and `actions`."""
-    return [_page(incident, alert, settings, site, redactor) for alert in incident.all_alerts()]
+    return [
+        _page(incident, alert, settings, site, redactor, work or {})
+        for alert in incident.all_alerts()
+    ]
 
 
 def _page(
@@ -106,6 +116,7 @@ def _page(
     settings: AlertsConfig,
     site: str,
     redactor: Redactor,
+    work: WorkByNode,
 ) -> Page:
     fault = incident.fault
     entry = FAULTS.get(fault)
@@ -119,13 +130,14 @@ def _page(
     parts = [
         *(_one_line(full_text(outage)) for outage in outages),
         *map(_one_line, _refused_restarts(incident)),
-        _one_line(_still_out_of_service(incident)),
+        _one_line(_still_out_of_service(incident, work)),
         _one_line(f"What happened: {incident.explanation or 'no explanation recorded'}"),
         _one_line(f"Culprit: {incident.culprit} ({subject}). Class: {fault}."),
         "" if outages else _job_ids(incident),
         _evidence(incident),
         _votes(incident),
         _actions(incident),
+        *map(_one_line, _remaining_work(work)),
         _one_line(_next_steps(incident, names)),
         _warnings(incident),
         "" if settings.runbook_link else f"Runbook: `{outrider_command('explain', fault)}`",
@@ -152,10 +164,23 @@ def _ending(incident: IncidentView, alert: IncidentAlert) -> str:
     return "No job waits any more: " if alert.standing else "Silenced: "
 
 
-def _still_out_of_service(incident: IncidentView) -> str:
+def _still_out_of_service(incident: IncidentView, work: WorkByNode) -> str:
     if incident.state not in ENDED or not incident.out_of_service:
         return ""
-    return f"No job waits for this, but still broken: {', '.join(incident.out_of_service)}."
+    words = "Still" if _remaining_work(work) else "No job waits for this, but still"
+    return f"{words} broken: {', '.join(incident.out_of_service)}."
+
+
+def _remaining_work(work: WorkByNode) -> list[str]:
+    lines = []
+    for node, found in work.items():
+        if found is None:
+            lines.append(f"What still runs on {node} is not known: ask its scheduler.")
+            continue
+        for is_ending, words in ((False, "not evicted"), (True, "being evicted or ending")):
+            if names := sorted(name for name in found if found[name] == is_ending):
+                lines.append(f"Still on {node}, {words}: {', '.join(names)}.")
+    return lines
 
 
 def _redacted(text: str, redactor: Redactor) -> str:
@@ -191,7 +216,7 @@ def alert_labels(alert: IncidentAlert, site: str, settings: AlertsConfig) -> dic
     if fault == "monitor.blind" and alert.subject.server is not None:
         labels["server"] = alert.subject.server
     more = {"standing": alert.standing, "job": alert.job, "owner": settings.owner_of(alert.job)}
-    return labels | {name: value for name, value in more.items() if value}
+    return labels | alert.tenant | {name: value for name, value in more.items() if value}
 
 
 def _refused_restarts(incident: IncidentView) -> list[str]:

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from email.utils import parsedate_to_datetime
 from typing import Final, Literal, Protocol
@@ -10,7 +10,9 @@ from typing import Final, Literal, Protocol
 import aiohttp
 import structlog
 
+from alerts.page_text import WorkByNode
 from detectors.ledger.protocol import Ledger, OutboxRow
+from detectors.ledger.views import IncidentView
 from outrider.config.alerts import AlertsConfig
 from outrider.deprecation import renamed_names
 from outrider.incidents import ResultDetail
@@ -82,6 +84,12 @@ class Pager:
     #: Why its last message was not accepted; empty: it was. `error_t`: monotonic seconds.
     error = ""
     error_t = 0.0
+    #: Returns what runs on an incident's nodes. The deliverer sets it.
+    find_work: Callable[[IncidentView], Awaitable[WorkByNode]] | None = None
+
+    async def work_of(self, incident: IncidentView) -> WorkByNode:
+        """Return what runs on an incident's nodes, as far as a scheduler reports that."""
+        return await self.find_work(incident) if self.find_work else {}
 
     def note(self, attempt: Attempt) -> Attempt:
         """Remember the outcome of an attempt, and return it."""

@@ -21,6 +21,7 @@ class IncidentAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     Attributes:
         incident, fault, subject, job: its first diagnosis.
         standing: the `reason_code` of the job that is down; empty: it is the alert of the fault.
+        tenant: the labels that say whose its jobs are.
         since: when it began, seconds since 1970.
     """
 
@@ -30,5 +31,6 @@ class IncidentAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     subject: Subject = Subject()
     job: str = ""
     standing: str = ""
+    tenant: dict[str, str] = {}
     since: float = 0.0
     is_over: bool = False

@@ -235,6 +235,7 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
         left_to_owner: it is the error of a program that has not asked to be restarted.
         leaves_suspect: no restart cures this error, but it may be that of a node.
         has_faulty_part: a fault that was merged into it needs a new part, so that is its repair.
+        tenant: the `namespace`, `user` and `account` that all of its jobs have.
     """
 
     short_of_spares: str | None = None
@@ -251,6 +252,7 @@ class IncidentDetails(FaultDetails, kw_only=True, omit_defaults=True):
     left_to_owner: bool | None = None
     leaves_suspect: bool | None = None
     has_faulty_part: bool | None = None
+    tenant: dict[str, str] | None = None
 
 
 class ChangeDetails(IncidentDetails, kw_only=True, omit_defaults=True):

@@ -39,6 +39,8 @@ SECONDS: Final = (
 INCIDENT_LABELS: Final = ("fault", "culprit", "response", "node", "gpu", "nic", "switch", "job")
 #: Labels of an alert, beside its fault.
 ALERT_LABELS: Final = ("severity", "standing", "node", "gpu", "nic", "switch", "job", "owner")
+#: Further labels of an alert, which are fields of `JobOwner`.
+TENANT_LABELS: Final = ("namespace", "user", "account")
 
 
 def _rows(labels: tuple[str, ...], helps: dict[str, str]) -> tuple[Row, ...]:
@@ -642,7 +644,7 @@ _ALL: Final[tuple[Metric, ...]] = (
         name="outrider_alert_undelivered",
         type="gauge",
         component="witness",
-        labels=("fault", *ALERT_LABELS),
+        labels=("fault", *ALERT_LABELS, *TENANT_LABELS),
         help="1 for each alert that no pager gets from the deliverer. The alerting rules send it.",
     ),
     Metric(

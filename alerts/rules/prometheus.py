@@ -17,7 +17,7 @@ from outrider.catalogue import FAULTS, FaultClass
 from outrider.catalogue.own_alerts import OWN_ALERTS
 from outrider.config.alerts import AlertsConfig
 from outrider.config.site import SiteSection
-from outrider.metrics import ALERT_LABELS
+from outrider.metrics import ALERT_LABELS, TENANT_LABELS
 from outrider.protocol.wire import JsonObject
 from outrider.shell_commands import outrider_command
 from outrider.system.tls import (
@@ -66,7 +66,7 @@ def fault_expression(key: str) -> str:
     if FAULTS[key].severity == "info":
         return f'max by ({", ".join(SUBJECT_LABELS)}) (outrider_incident_open{{fault="{key}"}}) > 0'
     series = f'outrider_alert_undelivered{{fault="{key}"}}'
-    return f"max by ({', '.join(ALERT_LABELS)}) (max_over_time({series}[90s])) > 0"
+    return f"max by ({', '.join(ALERT_LABELS + TENANT_LABELS)}) (max_over_time({series}[90s])) > 0"
 
 
 def of_site(expression: str, site: str) -> str:

@@ -234,11 +234,36 @@ class UnstartedWork(Protocol):
 
 @runtime_checkable
 class SharedNodes(Protocol):
-    """A scheduler whose nodes others drain too. This is optional."""
+    """A scheduler whose nodes others use and drain too. This is optional."""
 
     async def empty(self, nodes: Collection[NodeState]) -> set[str]:
         """Return those of the nodes, just read, on which no workload is seen."""
         ...
+
+    async def work_on(self, node: str) -> dict[str, bool]:
+        """Return a node's pods or jobs in words, each with whether it is being ended."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SchedulerEvent:
+    """What has happened to some nodes and jobs. `jobs`: their keys; `reason`: in CamelCase."""
+
+    id: str
+    reason: str
+    text: str
+    is_warning: bool
+    nodes: Collection[str]
+    jobs: Collection[str]
+
+
+@runtime_checkable
+class EventRecorder(Protocol):
+    """A scheduler that shows events to its users. This is optional."""
+
+    records_events: bool
+
+    async def record(self, event: SchedulerEvent) -> None: ...
 
 
 class SchedulerSender:

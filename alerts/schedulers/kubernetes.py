@@ -27,6 +27,7 @@ from alerts.schedulers.base import (
     NodeState,
     RestartSteps,
     SchedulerError,
+    SchedulerEvent,
     order_job,
     order_node,
     still_needed,
@@ -34,9 +35,10 @@ from alerts.schedulers.base import (
 )
 from alerts.schedulers.drain_reason import reason_text
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
+from alerts.schedulers.kube_events import node_object, write_event
 from alerts.schedulers.kube_identity import are_of_another_launch, has_launch, is_later_job, is_uid
 from alerts.schedulers.kube_jobs import JobFinder
-from alerts.schedulers.kube_nodes import KubeNodes
+from alerts.schedulers.kube_nodes import KubeNodes, is_workload
 from alerts.schedulers.kube_objects import (
     ATTEMPT,
     FENCE,
@@ -67,7 +69,7 @@ from detectors.core.leader.scheduler_view import JobObject, ScheduledJob, Schedu
 from detectors.witness.api.pod_jobs import pod_collections
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
-from outrider.job_keys import id_of
+from outrider.job_keys import id_of, name_of
 from outrider.protocol.wire import JsonObject
 
 #: Creation time of the newest pod of the attempt that is being ended.
@@ -101,6 +103,7 @@ class KubernetesScheduler(KubeNodes):
 
     def __init__(self, target: KubernetesTarget, api: KubeApi | None = None) -> None:
         self.name = target.name
+        self.records_events = target.events
         self._target = target
         super().__init__(api or KubeApi(target), no_execute=target.no_execute)
         self._owners = Owners(self._api)
@@ -144,6 +147,22 @@ class KubernetesScheduler(KubeNodes):
     async def empty(self, nodes: Collection[NodeState]) -> set[str]:
         await self._workloads.refresh(at_once=True)
         return {node.node for node in nodes} - self._workloads.busy_nodes()
+
+    async def work_on(self, node: str) -> dict[str, bool]:
+        selector = f"spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed"
+        work = {}
+        for path in pod_collections(self._target):
+            # Version 0 is read from the server's cache, which has an index by node.
+            pods, _ = await self._api.list(path, fieldSelector=selector, resourceVersion="0")
+            for meta in (pod["metadata"] for pod in pods if is_workload(pod)):
+                work[f"pod {meta['namespace']}/{meta['name']}"] = "deletionTimestamp" in meta
+        return work
+
+    async def record(self, event: SchedulerEvent) -> None:
+        jobs = (self._jobs.known(name_of(key), id_of(key)) for key in event.jobs)
+        own = [job for job in jobs if job and job.namespace in self._target.namespaces]
+        for about in (*map(node_object, event.nodes), *own):
+            await write_event(self._api, about, event)
 
     def _may_read(self, namespace: str) -> bool:
         is_name = LABEL_VALUE.fullmatch(namespace) is not None  # a job reports it itself

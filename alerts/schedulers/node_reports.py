@@ -21,6 +21,7 @@ import structlog
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.drain_reason import read_fence
 from alerts.schedulers.kube_api import KubeApi
+from alerts.schedulers.kube_events import COMPONENT
 from alerts.schedulers.slurm_api import make_api
 from alerts.schedulers.witness_client import Report
 from outrider.config.alerts import AlertsConfig
@@ -66,7 +67,8 @@ def of_event(event: JsonObject, patterns: Iterable[str], wall: float) -> NodeCon
     name = str(event.get("type"))
     when = event.get("lastTimestamp") or event["metadata"]["creationTimestamp"]
     is_recent = wall - datetime.fromisoformat(when).timestamp() <= EVENT_SECONDS
-    if not (is_recent and _is_problem(name, event, patterns)):
+    is_own = event.get("reportingComponent") == COMPONENT
+    if is_own or not (is_recent and _is_problem(name, event, patterns)):
         return None
     text = f"event {name}: {event.get('message')}"
     return NodeConditionReport(event["involvedObject"]["name"], text, failed=False)

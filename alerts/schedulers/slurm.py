@@ -90,6 +90,8 @@ _OUT: Final = frozenset(
     {"DRAIN", "DOWN", "FAIL", "MAINT", "MAINTENANCE", "POWERED_DOWN", "NOT_RESPONDING", "FUTURE"}
 )
 _SILENT: Final = frozenset({"NOT_RESPONDING", "NO_RESPOND"})
+#: How long one list of all allocations serves the alerts of all nodes, seconds.
+WORK_SECONDS: Final = 10.0
 
 
 @dataclass(slots=True, eq=False)
@@ -133,6 +135,9 @@ class SlurmScheduler:
         self._target = target
         self._api = api
         self._polls = polls or api
+        #: When all jobs were last read for alerts, and those of each node.
+        self._work: tuple[float, dict[str, dict[str, bool]]] = (float("-inf"), {})
+        self._reading_work = asyncio.Lock()
         self._sleep = sleep
         self._clock = clock
         self._folder = Path(target.rank_map_dir)
@@ -186,6 +191,17 @@ class SlurmScheduler:
 
     async def empty(self, nodes: Collection[NodeState]) -> set[str]:
         return {node.node for node in nodes if not node.busy}
+
+    async def work_on(self, node: str) -> dict[str, bool]:
+        async with self._reading_work:
+            if self._clock() >= self._work[0] + WORK_SECONDS:
+                work: dict[str, dict[str, bool]] = {}
+                for job in await self._polls.allocations():
+                    for name in job.nodes:
+                        text = f"job {job.reference} ({job.name}) of user {job.user}"
+                        work.setdefault(name, {})[text] = job.is_ending
+                self._work = (self._clock(), work)
+        return self._work[1].get(node, {})
 
     async def unpin(self, name: str, launch: str) -> bool:
         if (number := self._number(name, launch)) is None:

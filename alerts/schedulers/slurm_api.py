@@ -78,6 +78,7 @@ _KEYS: Final = {
 }
 #: Target and user -> the requests that Slurm allows; None: any number.
 _BUDGETS: Final[dict[tuple[str, str], RequestBudget | None]] = {}
+_ALLOCATED: Final = ("RUNNING", "SUSPENDED", "COMPLETING")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,6 +134,28 @@ class SlurmJob:
         return self.array_task or str(self.job_id)
 
 
+@dataclass(frozen=True, slots=True)
+class SlurmAllocation:
+    """A job that holds nodes. `user`: a name, or a number."""
+
+    reference: str
+    name: str
+    user: str
+    nodes: tuple[str, ...]
+    is_ending: bool
+
+
+def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
+    """Return the allocations of those jobs that have one."""
+    return [
+        SlurmAllocation(
+            job.reference, job.name, str(job.user), job.nodes, "COMPLETING" in job.states
+        )
+        for job in jobs
+        if job.states.intersection(_ALLOCATED)
+    ]
+
+
 def job_id_of(launch: str) -> str:
     """Return Slurm's job ID of a submission. The example scripts add `.taskN` within an array."""
     return launch.partition(".task")[0]
@@ -152,6 +175,8 @@ class SlurmApi(Protocol):
     async def job(self, job_id: int) -> SlurmJob: ...
 
     async def jobs(self) -> list[SlurmJob]: ...
+
+    async def allocations(self) -> list[SlurmAllocation]: ...
 
     async def running(self) -> set[int]:
         """Return the ids of all jobs that run, from one request."""
@@ -209,11 +234,23 @@ class ScontrolApi:
     async def running(self) -> set[int]:
         if not self._program:
             return {job.job_id for job in await self.jobs() if "RUNNING" in job.states}
+        text = await self._squeue("--states=RUNNING", "--format=%A")
+        return {int(word) for word in text.split() if word.isdecimal()}
+
+    async def allocations(self) -> list[SlurmAllocation]:
+        if not self._program:
+            return allocations_of(await self.jobs())
+        text = await self._squeue(f"--states={','.join(_ALLOCATED)}", "--format=%i %t %u %N %j")
+        rows = re.findall(r"(?m)^(\d\S*) ([A-Z]+) (\S+) (\S*) (.{0,64})", text)
+        return [
+            SlurmAllocation(job, name, user, _node_list(nodes), state == "CG")
+            for job, state, user, nodes, name in rows
+        ]
+
+    async def _squeue(self, *words: str) -> str:
         await self._wait_for_turn(_own_user(), 2)
         squeue = os.path.join(os.path.dirname(self._program), "squeue")
-        words = ("--all", "--noheader", "--states=RUNNING", "--format=%A")
-        text = await self._call(*words, program=squeue)
-        return {int(word) for word in text.split() if word.isdecimal()}
+        return await self._call("--all", "--noheader", *words, program=squeue)
 
     async def update(self, *words: str) -> None:
         await self._run("update", *words)

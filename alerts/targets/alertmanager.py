@@ -153,7 +153,7 @@ class AlertmanagerSender(Pager):
                     await self._post_incident(view, time.time())
 
     async def _post_incident(self, incident: IncidentView, now_wall: float) -> Attempt:
-        alerts = self._alerts(incident, now_wall)
+        alerts = await self._alerts(incident, now_wall)
         attempt = Attempt(
             outcome="accepted", reason="another incident has its alerts", reason_code="not_wanted"
         )
@@ -171,10 +171,11 @@ class AlertmanagerSender(Pager):
                     del self._open[next(iter(self._open))]
         return attempt
 
-    def _alerts(self, incident: IncidentView, now_wall: float) -> list[JsonObject]:
+    async def _alerts(self, incident: IncidentView, now_wall: float) -> list[JsonObject]:
         # The clock may have stepped back, and Alertmanager refuses an end before the start.
         since = min(incident.opened or _rfc3339(now_wall), _rfc3339(now_wall))
-        pages = incident_pages(incident, self._settings, self._site, self._redactor)
+        work = await self.work_of(incident)
+        pages = incident_pages(incident, self._settings, self._site, self._redactor, work)
         for page in pages:
             if switch := self._switches.get(page.labels.get("node", "")):
                 page.labels.setdefault("switch", switch)

@@ -84,7 +84,8 @@ class NotifySender(Pager):
             reason = "the ledger has no such incident any more"
             return Attempt(outcome="refused", reason=reason, reason_code="unknown_incident")
         attempt = _filtered("it has no alert that has begun or ended")
-        for page in incident_pages(incident.view(), self._settings, self._site, self._redactor):
+        work = await self.work_of(view := incident.view())
+        for page in incident_pages(view, self._settings, self._site, self._redactor, work):
             name = alert_key(page)
             if why := self._target.why_unwanted(page.severity, page.labels.get("job", "")):
                 attempt = attempt if attempt.reason_code == "accepted" else _filtered(why)

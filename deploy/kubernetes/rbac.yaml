@@ -49,7 +49,7 @@ rules:
   # Only its events show why a Job cannot create pods, and which Job has had a uid.
   - apiGroups: [""]
     resources: ["events"]
-    verbs: ["list"]
+    verbs: ["list", "create"]
   - apiGroups: ["batch"]
     resources: ["jobs"]
     verbs: ["get", "list", "patch"]
@@ -100,7 +100,7 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: ["events"]
-    verbs: ["list"]
+    verbs: ["list", "create"]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

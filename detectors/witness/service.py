@@ -85,7 +85,7 @@ from detectors.witness.sources.bmc_sensors import BmcSensors
 from detectors.witness.sources.node_probes import NodeProbes
 from detectors.witness.sources.power import PowerProbes
 from detectors.witness.sources.prometheus_watch import PrometheusWatch
-from detectors.witness.status.alert_states import NOTIFY, urgent_alerts
+from detectors.witness.status.alert_states import NOTIFY, concerns_site, urgent_alerts
 from detectors.witness.status.health import DirectPath, ServiceFacts, judge_health
 from detectors.witness.status.metrics import (
     Metrics,
@@ -682,8 +682,12 @@ class Witness:
             for record in records.values()
             if record.state in CONFIRMED and record.response in NOTIFY
         ]
+        own = (record.details for record in notable if not concerns_site(record))
+        failed = {key for details in own for key in details.job_keys or details.jobs or ()}
+        others = [job for job in jobs.values() if job.key not in failed]
+        notable = list(filter(concerns_site, notable))
         alerts = (alert for record in notable for alert in urgent_alerts(record))
-        return judge_health(self._services, coverage, jobs.values(), len(notable), alerts)
+        return judge_health(self._services, coverage, others, len(notable), alerts)
 
     def _job_statuses(self, council: CouncilView) -> dict[str, JobStatus]:
         return council.with_conditions(

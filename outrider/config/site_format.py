@@ -27,6 +27,7 @@ CHANGES: Final = {
         "a job without steps gets a warning if its GPUs show that it hangs",
         "evidence that drains an idle node also drains a busy one, whose jobs run on",
         "a port or a GPU that is worse than on the peers of its node gets a warning",
+        "alerts about jobs have the labels `namespace`, `user` and `account`",
     ),
 }
 FORMAT: Final = max(CHANGES)

@@ -184,6 +184,9 @@ class KubernetesTarget(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     #: Whether a quarantined node gets the taint effect `NoExecute`, which ends pods that do not
     #: tolerate it, in place of `NoSchedule`.
     no_execute: bool = False
+    #: Whether to write incidents and actions as Events on their nodes, and on their jobs in
+    #: `namespaces`. The chart turns this on where it gives the rights to write.
+    events: bool = False
     #: Whether to write attempt, fence and rank map of the next attempt into the ConfigMap
     #: `outrider-ranks-JOB` before a restart.
     rank_map: bool = True

@@ -91,6 +91,15 @@ def urgent_alerts(record: IncidentRecord) -> Iterator[IncidentAlert]:
     return (alert for alert in record.alerts or () if alert.standing or is_urgent)
 
 
+def concerns_site(record: IncidentRecord) -> bool:
+    """Return whether an incident counts for the site's health; a program's own failure does not."""
+    has_exited = record.culprit in ("app", "data") and record.details.exit_code is not None
+    is_urgent = any(
+        alert.severity == "critical" and not alert.is_over for alert in urgent_alerts(record)
+    )
+    return is_urgent or not (has_exited or record.details.left_to_owner)
+
+
 def is_next_diagnosis(earlier: IncidentRecord, later: IncidentRecord) -> bool:
     """Return whether an incident about a job has ended only because another explains it better."""
     if earlier.state in OPEN or not earlier.fault.startswith("job.") or earlier.out_of_service:
@@ -155,5 +164,6 @@ def _new_alert(
         subject=record.subject,
         job=record.subject.job or (jobs[0] if len(jobs) == 1 else ""),
         standing=standing,
+        tenant=record.details.tenant or {},
         since=wall,
     )

@@ -23,7 +23,7 @@ from outrider.coverage import KINDS, Coverage
 from outrider.fleet import Fleet, leaf_of
 from outrider.incident_alerts import IncidentAlert
 from outrider.incidents import CONFIRMED, PROGRAM_FAILED, Action, Decision, IncidentChange
-from outrider.metrics import ALERT_LABELS, INCIDENT_LABELS, METRICS
+from outrider.metrics import ALERT_LABELS, INCIDENT_LABELS, METRICS, TENANT_LABELS
 from outrider.refusals import ActionRefusal
 from outrider.restart_phases import RestartPhases
 from outrider.site_health import HEALTH_STATES, HealthCheck, SiteHealth
@@ -221,6 +221,7 @@ def undelivered_alerts(
     for alert in due:
         labels = {
             **alert.subject.names(),
+            **alert.tenant,
             "fault": alert.fault,
             "severity": alert.severity,
             "standing": alert.standing,
@@ -228,7 +229,9 @@ def undelivered_alerts(
             "job": alert.job,
             "owner": settings.owner_of(alert.job),
         }
-        shown.add(tuple(str(labels.get(label, "")) for label in ("fault", *ALERT_LABELS)))
+        shown.add(
+            tuple(str(labels.get(label, "")) for label in ("fault", *ALERT_LABELS, *TENANT_LABELS))
+        )
     for values in sorted(shown):
         yield "outrider_alert_undelivered", values, 1.0
 

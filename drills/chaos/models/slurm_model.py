@@ -13,7 +13,13 @@ from typing import Final
 from alerts.schedulers.base import Scheduler
 from alerts.schedulers.ranks import DamagedError, read_map
 from alerts.schedulers.slurm import SlurmScheduler
-from alerts.schedulers.slurm_api import SlurmJob, SlurmNode, parse_error
+from alerts.schedulers.slurm_api import (
+    SlurmAllocation,
+    SlurmJob,
+    SlurmNode,
+    allocations_of,
+    parse_error,
+)
 from alerts.schedulers.slurm_states import FAILED_PROLOG
 from drills.chaos.models.machines import Flaw, Machine, ProcessModel, TaskEnvironment
 from drills.chaos.models.scheduler_model import (
@@ -337,6 +343,9 @@ class SlurmModel:
     async def jobs(self) -> list[SlurmJob]:
         await asyncio.sleep(LIST_SECONDS)
         raise parse_error("Socket timed out on send/recv operation")
+
+    async def allocations(self) -> list[SlurmAllocation]:
+        return allocations_of(await self.jobs())
 
     async def running(self) -> set[int]:
         await self._ask()

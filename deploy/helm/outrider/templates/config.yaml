@@ -91,7 +91,9 @@ data:
     read_all_namespaces = true
     {{- end }}
     {{- $scheduler := dict "ca_file" "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt" }}
-    {{- if not (include "outrider.writes" .) }}
+    {{- if include "outrider.writes" . }}
+    {{- $_ := set $scheduler "events" true }}
+    {{- else }}
     {{- $_ := set $scheduler "types" (list "test") }}
     {{- end }}
     {{- range $key, $value := .Values.scheduler }}{{ $_ := set $scheduler $key $value }}{{ end }}

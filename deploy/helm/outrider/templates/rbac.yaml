@@ -121,7 +121,7 @@ rules:
   # Only its events show why a Job cannot create pods, and which Job has had a uid.
   - apiGroups: [""]
     resources: ["events"]
-    verbs: ["list"]
+    verbs: ["list", "create"]
   - apiGroups: ["batch"]
     resources: ["jobs"]
     verbs: ["get", "list", "patch"]
@@ -177,7 +177,7 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: ["events"]
-    verbs: ["list"]
+    verbs: ["list"{{ if $writes }}, "create"{{ end }}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

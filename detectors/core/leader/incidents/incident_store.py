@@ -40,6 +40,7 @@ from outrider.incidents import (
     vote_key,
     with_job_name,
 )
+from outrider.metrics import TENANT_LABELS
 from outrider.signals import NO_SERIES, Subject
 
 #: Ids of dropped incidents remembered: a fault that returns needs a new id, or no one is notified.
@@ -393,6 +394,9 @@ class IncidentStore:
         if incident.state is State.SUSPECTED:
             incident.move(State.CONFIRMED, now)
             incident.confirmed_t = now
+        if self.policy.format >= 3:
+            jobs = list(filter(None, map(self.cluster.jobs.get, incident.jobs)))
+            incident.details.tenant = _tenant_of(jobs) or None
         self._ordered.guard.blind |= _is_blinding(incident)
         consequences = self.consequences_of(incident, vote) if vote is not None else []
         for other in consequences:
@@ -559,6 +563,11 @@ class IncidentStore:
         incident.nodes = [subject.node] if subject.node else []
         self.add(incident, now)
         return incident
+
+
+def _tenant_of(jobs: list[JobState]) -> dict[str, str]:
+    found = {label: {getattr(job.owner, label) for job in jobs} for label in TENANT_LABELS}
+    return {label: min(names) for label, names in found.items() if len(names) == 1 and all(names)}
 
 
 def _has_left(job: JobState, incident: Incident) -> bool:

@@ -1,0 +1,82 @@
+"""Tell a scheduler's users of incidents and actions, as events on their nodes and jobs.
+
+As in Kubernetes itself, that is best effort: an event is tried once, and delays no delivery.
+"""
+
+import asyncio
+import contextlib
+from typing import Final
+
+import structlog
+
+from alerts.redact import Redactor
+from alerts.schedulers.base import EventRecorder, SchedulerError, SchedulerEvent
+from alerts.sender import Attempt
+from alerts.webhook_schema import read_message
+from detectors.ledger.protocol import Ledger, LedgerError, OutboxRow
+from outrider.errors import InputError
+from outrider.job_keys import job_key
+
+#: Events that wait; more are dropped.
+WAITING_MAX: Final = 4096
+#: `OutboxRow.action` -> the reason of its event.
+_REASONS: Final = {
+    "page": "FaultConfirmed",
+    "resolved": "IncidentResolved",
+    "drain": "Drain",
+    "quarantine": "Quarantine",
+    "release": "Release",
+    "repair": "Repair",
+    "restart": "Restart",
+}
+
+log = structlog.get_logger()
+
+
+class EventQueue:
+    """The events of one deliverer."""
+
+    def __init__(self, ledger: Ledger, recorders: list[EventRecorder], redactor: Redactor) -> None:
+        self._ledger = ledger
+        self._recorders = recorders
+        self._redactor = redactor
+        self._waiting = asyncio.Queue[tuple[OutboxRow, Attempt | None]](WAITING_MAX)
+
+    def add(self, row: OutboxRow, outcome: Attempt | None = None) -> None:
+        """Queue a notice before its delivery, or an order with the `outcome` of its delivery."""
+        is_notice = row.type.startswith("incident.")
+        if self._recorders and row.action in _REASONS and is_notice == (outcome is None):
+            with contextlib.suppress(asyncio.QueueFull):
+                self._waiting.put_nowait((row, outcome))
+
+    async def run(self) -> None:
+        """Write events until cancelled."""
+        while self._recorders:
+            row, outcome = await self._waiting.get()
+            for recorder in self._recorders:
+                try:
+                    await recorder.record(await self._event(row, outcome))
+                except (SchedulerError, LedgerError, InputError) as error:
+                    log.warning("event_not_written", row=row.id, error=str(error))
+                except Exception:  # it must not end the deliveries
+                    log.exception("event_bug", row=row.id)
+
+    async def _event(self, row: OutboxRow, outcome: Attempt | None) -> SchedulerEvent:
+        data = read_message(row.body).data
+        nodes = [data.node or data.subject.node]
+        jobs = [job_key(data.job, data.launch)] if data.job else [*data.job_keys]
+        if outcome is None and (stored := await self._ledger.incident(row.incident)):
+            incident = stored.view()
+            nodes += incident.out_of_service
+            jobs += incident.details.job_keys or ()
+        has_failed = outcome is not None and outcome.outcome != "accepted"
+        text = outcome.reason if outcome else data.explanation
+        incident_text = f"{data.fault}, incident {row.incident[:8]}: " if data.fault else ""
+        return SchedulerEvent(
+            id=row.id,
+            reason=_REASONS[row.action] + ("Failed" if has_failed else ""),
+            text=self._redactor.text(f"{incident_text}{text}"),
+            is_warning=has_failed or row.action == "page",
+            nodes=set(filter(None, nodes)),
+            jobs=set(jobs),
+        )
