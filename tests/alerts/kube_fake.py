@@ -189,6 +189,8 @@ class Kube:
                 return self._page([*self.nodes.values()], request)
             case ("GET", ["api", "v1", "namespaces", "default", "events"]):
                 return self._page([], request)
+            case ("POST", ["api", "v1", "namespaces", "default", "events"]):
+                return self._refused(misfit("CoreV1Event", body)) or web.json_response(body)
             case ("GET", ["api", "v1", "nodes", name]):
                 return (
                     web.json_response(self.nodes[name])

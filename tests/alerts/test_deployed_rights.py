@@ -10,7 +10,7 @@ from kube_crds import misfit_of_custom
 from kube_fake import TOKEN, Kube
 from kube_openapi import misfit
 
-from alerts.schedulers.base import SchedulerError
+from alerts.schedulers.base import SchedulerError, SchedulerEvent
 from alerts.schedulers.kube_objects import map_name
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.schedulers.node_reports import read_kubernetes
@@ -62,6 +62,9 @@ async def use_all_operations(kind: str, queue: str, token: str) -> set[tuple[str
 
     try:
         await scheduler.nodes()
+        await scheduler.record(
+            SchedulerEvent(id="e", reason="R", text="", is_warning=True, nodes=["n2"], jobs=())
+        )
         assert [report async for report in read_kubernetes(target)] == []
         await scheduler.quarantine(order(1, 1))
         await scheduler.restart(order(2, 1))

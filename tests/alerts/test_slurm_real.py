@@ -271,6 +271,7 @@ async def test_job_requeued_by_slurm_moves_to_spare(
             return await state() == "RUNNING"
 
         await until(running)
+        assert await scheduler.work_on("gpu1") == {f"job {job} (j2) of user root": False}
         await scheduler.quarantine(order(8, node="gpu1", job_keys=(f"j2@{job}",)))
         slurm.scontrol(
             "update", "NodeName=gpu1", "State=DOWN", "Reason=outrider fence=8 test"

@@ -127,7 +127,7 @@ SEQUENCES: dict[str, tuple[list[Signal], str, str]] = {
     "a 45 names a lost GPU whose own line is missing": (
         kernel((0, xid(45, "Ch 1 caused by previous Xid 79", process="pid=1, name=p"))),
         "gpu.fallen_off_bus",
-        "page",
+        "drain",
     ),
     "an uncontained memory error": (
         kernel((0, xid(95, "Uncontained: LTC TAG (0x2, 0x1). RST: Yes, D-RST: No"))),
@@ -164,7 +164,7 @@ SEQUENCES: dict[str, tuple[list[Signal], str, str]] = {
         "gpu.row_remap_failed",
         "drain",
     ),
-    "an NVLink error": (kernel((0, xid(74, REGISTERS))), "gpu.nvlink", "page"),
+    "an NVLink error": (kernel((0, xid(74, REGISTERS))), "gpu.nvlink", "drain"),
     "an NVLink that trains again and again": (
         readings("nvlink", lambda gpu, n: {"link": 4, "recovery": n * (gpu == 3)}),
         "gpu.nvlink",
@@ -173,7 +173,7 @@ SEQUENCES: dict[str, tuple[list[Signal], str, str]] = {
     "a firmware that does not answer": (
         kernel((0, xid(119, "Timeout after 6s of waiting for RPC response from GPU1 GSP!"))),
         "gpu.gsp_hang",
-        "page",
+        "drain",
     ),
     "a driver call that does not return": (
         [
@@ -181,7 +181,7 @@ SEQUENCES: dict[str, tuple[list[Signal], str, str]] = {
             for t in (15.0, 45.0)
         ],
         "gpu.driver_hang",
-        "page",
+        "drain",
     ),
     "a GPU that is not there": (
         [
@@ -194,7 +194,7 @@ SEQUENCES: dict[str, tuple[list[Signal], str, str]] = {
     "a GPU that the driver cannot start": (
         kernel((0, "NVRM: GPU 0000:3b:00.0: RmInitAdapter failed! (0x26:0xffff:1482)")),
         "gpu.missing",
-        "page",
+        "drain",
     ),
     "an error on the bus from which the driver does not recover": (
         kernel((0, "nvidia 0000:3b:00.0: AER: can't recover (no error_detected callback)")),

@@ -141,7 +141,7 @@ def test_full_disk_elsewhere_does_not_explain_a_failed_snapshot() -> None:
     assert {line["fault"] for line in final(lines)} == {"storage.full", "job.snapshot_failed"}
 
 
-@pytest.mark.parametrize(("hangs", "response"), [(True, "restart"), (False, "page")])
+@pytest.mark.parametrize(("hangs", "response"), [(True, "restart"), (False, "drain")])
 def test_fatal_switch_error_is_above_watch(hangs: bool, response: str) -> None:
     signals: list[dict[str, Any]] = [
         {

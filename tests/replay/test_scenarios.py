@@ -155,7 +155,8 @@ def test_lost_gpu_is_confirmed_at_once_and_its_node_replaced() -> None:
 
 
 def test_uncertain_error_code_waits_for_a_second_layer() -> None:
-    assert confirmed(run(header(until=70), xid(40, 119))) == []
+    assert confirmed(run(header(until=70), xid(40, 119))) == [("gpu.gsp_hang", "drain")]
+    assert actions(run(header(until=200), xid(40, 94))) == ["drain"]
     lines = run(
         header(until=90),
         xid(40, 119),
@@ -893,7 +894,6 @@ NOTHING: dict[str, tuple[dict[str, Any], list[dict[str, Any]]]] = {
             for k in range(20)
         ],
     ),
-    "a code of a program without an exit": (header(until=200), [xid(40, 94)]),
     "an injected code": (header(until=100), [xid(40, 79, data={"injected": True})]),
     "a finished job": (
         header(until=600),

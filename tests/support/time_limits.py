@@ -20,6 +20,7 @@ LONG_SECONDS = 120.0
 NEVER_SECONDS = 3600
 #: Each table is module -> the limits after which it gives up on a process that is merely slow.
 SERVICE_LIMITS = {
+    "alerts.node_work": "ANSWER_SECONDS",
     "alerts.schedulers.witness_client": "ANSWER_SECONDS",
     "detectors.ledger.etcd_client": "CALL_SECONDS",
     "detectors.ledger.etcd_replica": "APPLY_SECONDS",

@@ -11,7 +11,7 @@ from alerts.page_text import incident_pages
 from alerts.redact import Redactor
 from detectors.ledger.protocol import CommandOrigin
 from detectors.witness.api.operators import _window
-from detectors.witness.operator_input import put_command
+from detectors.witness.operator_input import accept_part, put_command
 from detectors.witness.status.alert_states import next_alerts
 from drills.harness.settings import node_settings
 from outrider.config.alerts import AlertsConfig
@@ -379,3 +379,28 @@ async def test_a_silence_ends_one_alert_for_its_time(running):
         site.silent["n1"] = "refused"
         await site.wait(30)
         assert site.alerts == ["agent.lost warning firing over firing", "agent.lost warning firing"]
+
+
+@pytest.mark.parametrize(("site_format", "user"), [(2, None), (3, "ada")])
+async def test_a_programs_failure_goes_to_its_user_and_leaves_the_site_healthy(
+    running, site_format, user
+):
+    async with running(job=(), site_format=site_format) as site:
+        site.attempt, site.slots = 1, ["n0"]
+        site.of_job("job", 1, slots=[["n0", 0]], synchronous=False, owner={"user": "ada"})
+        site.of_job("process_exit", 1)
+        for _ in range(6):
+            await site.wait(3)
+            assert not site.metric("outrider_site_health").keys() & {("incidents",), ("jobs",)}
+        assert site.page.labels.get("user") == user
+
+
+async def test_a_false_alarm_accepts_a_changed_port(running):
+    async with running(job=()) as site:
+        for rate in (400, 0):
+            site.report("inventory", "ports", "n1", {"parts": {"mlx5_2/1": rate}})
+        await site.wait(35)
+        ledger = site.witness.ledger
+        await accept_part(ledger, (await ledger.incident(site.page.labels["incident"])).view())
+        await site.wait(3)
+        assert site.alerts == ["nic.down warning firing over"]

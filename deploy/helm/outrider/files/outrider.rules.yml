@@ -126,7 +126,7 @@ groups:
   - name: "outrider-faults"
     rules:
       - alert: "OutriderGpuFallenOffBus"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.fallen_off_bus\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.fallen_off_bus\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.fallen_off_bus"
@@ -139,7 +139,7 @@ groups:
           description: "Outrider confirmed gpu.fallen_off_bus. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.fallen_off_bus"
       - alert: "OutriderGpuEccUncontained"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.ecc_uncontained\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.ecc_uncontained\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.ecc_uncontained"
@@ -152,7 +152,7 @@ groups:
           description: "Outrider confirmed gpu.ecc_uncontained. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.ecc_uncontained"
       - alert: "OutriderGpuEccContained"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.ecc_contained\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.ecc_contained\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.ecc_contained"
@@ -165,7 +165,7 @@ groups:
           description: "Outrider confirmed gpu.ecc_contained. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.ecc_contained"
       - alert: "OutriderGpuEccCorrected"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.ecc_corrected\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.ecc_corrected\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.ecc_corrected"
@@ -178,7 +178,7 @@ groups:
           description: "Outrider confirmed gpu.ecc_corrected. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.ecc_corrected"
       - alert: "OutriderGpuRowRemapPending"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.row_remap_pending\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.row_remap_pending\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.row_remap_pending"
@@ -191,7 +191,7 @@ groups:
           description: "Outrider confirmed gpu.row_remap_pending. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.row_remap_pending"
       - alert: "OutriderGpuRowRemapFailed"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.row_remap_failed\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.row_remap_failed\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.row_remap_failed"
@@ -204,7 +204,7 @@ groups:
           description: "Outrider confirmed gpu.row_remap_failed. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.row_remap_failed"
       - alert: "OutriderGpuNvlink"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.nvlink\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.nvlink\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.nvlink"
@@ -217,7 +217,7 @@ groups:
           description: "Outrider confirmed gpu.nvlink. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.nvlink"
       - alert: "OutriderGpuGspHang"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.gsp_hang\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.gsp_hang\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.gsp_hang"
@@ -230,7 +230,7 @@ groups:
           description: "Outrider confirmed gpu.gsp_hang. Repair: reset_gpu. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.gsp_hang"
       - alert: "OutriderGpuDriverHang"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.driver_hang\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.driver_hang\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.driver_hang"
@@ -243,7 +243,7 @@ groups:
           description: "Outrider confirmed gpu.driver_hang. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.driver_hang"
       - alert: "OutriderGpuMissing"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.missing\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.missing\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.missing"
@@ -256,7 +256,7 @@ groups:
           description: "Outrider confirmed gpu.missing. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.missing"
       - alert: "OutriderGpuThermal"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.thermal\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.thermal\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.thermal"
@@ -269,7 +269,7 @@ groups:
           description: "Outrider confirmed gpu.thermal. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.thermal"
       - alert: "OutriderGpuSlow"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.slow\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.slow\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.slow"
@@ -282,7 +282,7 @@ groups:
           description: "Outrider confirmed gpu.slow. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.slow"
       - alert: "OutriderGpuOther"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.other\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.other\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.other"
@@ -295,7 +295,7 @@ groups:
           description: "Outrider confirmed gpu.other. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.other"
       - alert: "OutriderGpuSdc"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.sdc\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.sdc\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.sdc"
@@ -308,7 +308,7 @@ groups:
           description: "Outrider confirmed gpu.sdc. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.sdc"
       - alert: "OutriderNodeLost"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.lost\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.lost\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.lost"
@@ -321,7 +321,7 @@ groups:
           description: "Outrider confirmed node.lost. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.lost"
       - alert: "OutriderNodePanic"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.panic\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.panic\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.panic"
@@ -334,7 +334,7 @@ groups:
           description: "Outrider confirmed node.panic. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.panic"
       - alert: "OutriderNodeMemory"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.memory\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.memory\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.memory"
@@ -347,7 +347,7 @@ groups:
           description: "Outrider confirmed node.memory. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.memory"
       - alert: "OutriderNodeReboot"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.reboot\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.reboot\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.reboot"
@@ -360,7 +360,7 @@ groups:
           description: "Outrider confirmed node.reboot. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.reboot"
       - alert: "OutriderNodeReclaim"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.reclaim\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.reclaim\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.reclaim"
@@ -373,7 +373,7 @@ groups:
           description: "Outrider confirmed node.reclaim. Repair: none. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.reclaim"
       - alert: "OutriderNodeHung"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.hung\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.hung\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.hung"
@@ -386,7 +386,7 @@ groups:
           description: "Outrider confirmed node.hung. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.hung"
       - alert: "OutriderNodeUnstable"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.unstable\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.unstable\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.unstable"
@@ -399,7 +399,7 @@ groups:
           description: "Outrider confirmed node.unstable. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.unstable"
       - alert: "OutriderNodeRepeatedFailures"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.repeated_failures\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.repeated_failures\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.repeated_failures"
@@ -412,7 +412,7 @@ groups:
           description: "Outrider confirmed node.repeated_failures. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.repeated_failures"
       - alert: "OutriderAgentLost"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"agent.lost\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"agent.lost\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "agent.lost"
@@ -425,7 +425,7 @@ groups:
           description: "Outrider confirmed agent.lost. Repair: none. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain agent.lost"
       - alert: "OutriderPathBroken"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"path.broken\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"path.broken\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "path.broken"
@@ -438,7 +438,7 @@ groups:
           description: "Outrider confirmed path.broken. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain path.broken"
       - alert: "OutriderNicDown"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"nic.down\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"nic.down\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "nic.down"
@@ -451,7 +451,7 @@ groups:
           description: "Outrider confirmed nic.down. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain nic.down"
       - alert: "OutriderNicDegraded"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"nic.degraded\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"nic.degraded\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "nic.degraded"
@@ -464,7 +464,7 @@ groups:
           description: "Outrider confirmed nic.degraded. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain nic.degraded"
       - alert: "OutriderNicCongestion"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"nic.congestion\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"nic.congestion\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "nic.congestion"
@@ -477,7 +477,7 @@ groups:
           description: "Outrider confirmed nic.congestion. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain nic.congestion"
       - alert: "OutriderLinkFlapping"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"link.flapping\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"link.flapping\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "link.flapping"
@@ -490,7 +490,7 @@ groups:
           description: "Outrider confirmed link.flapping. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain link.flapping"
       - alert: "OutriderLinkErrors"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"link.errors\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"link.errors\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "link.errors"
@@ -503,7 +503,7 @@ groups:
           description: "Outrider confirmed link.errors. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain link.errors"
       - alert: "OutriderSwitchDown"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"switch.down\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"switch.down\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "switch.down"
@@ -516,7 +516,7 @@ groups:
           description: "Outrider confirmed switch.down. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain switch.down"
       - alert: "OutriderDomainLost"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"domain.lost\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"domain.lost\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "domain.lost"
@@ -529,7 +529,7 @@ groups:
           description: "Outrider confirmed domain.lost. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain domain.lost"
       - alert: "OutriderStorageHang"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"storage.hang\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"storage.hang\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "storage.hang"
@@ -542,7 +542,7 @@ groups:
           description: "Outrider confirmed storage.hang. Repair: fix_storage. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain storage.hang"
       - alert: "OutriderStorageFull"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"storage.full\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"storage.full\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "storage.full"
@@ -555,7 +555,7 @@ groups:
           description: "Outrider confirmed storage.full. Repair: fix_storage. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain storage.full"
       - alert: "OutriderStorageErrors"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"storage.errors\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"storage.errors\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "storage.errors"
@@ -568,7 +568,7 @@ groups:
           description: "Outrider confirmed storage.errors. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain storage.errors"
       - alert: "OutriderJobRankExit"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.rank_exit\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.rank_exit\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.rank_exit"
@@ -581,7 +581,7 @@ groups:
           description: "Outrider confirmed job.rank_exit. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.rank_exit"
       - alert: "OutriderJobHang"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.hang\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.hang\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.hang"
@@ -594,7 +594,7 @@ groups:
           description: "Outrider confirmed job.hang. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.hang"
       - alert: "OutriderJobStanding"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.standing\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.standing\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.standing"
@@ -607,7 +607,7 @@ groups:
           description: "Outrider confirmed job.standing. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.standing"
       - alert: "OutriderJobDesync"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.desync\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.desync\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.desync"
@@ -620,7 +620,7 @@ groups:
           description: "Outrider confirmed job.desync. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.desync"
       - alert: "OutriderJobStraggler"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.straggler\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.straggler\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.straggler"
@@ -633,7 +633,7 @@ groups:
           description: "Outrider confirmed job.straggler. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.straggler"
       - alert: "OutriderJobOom"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.oom\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.oom\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.oom"
@@ -646,7 +646,7 @@ groups:
           description: "Outrider confirmed job.oom. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.oom"
       - alert: "OutriderJobAppError"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.app_error\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.app_error\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.app_error"
@@ -659,7 +659,7 @@ groups:
           description: "Outrider confirmed job.app_error. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.app_error"
       - alert: "OutriderJobLossNan"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.loss_nan\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.loss_nan\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.loss_nan"
@@ -672,7 +672,7 @@ groups:
           description: "Outrider confirmed job.loss_nan. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.loss_nan"
       - alert: "OutriderJobLossSpike"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.loss_spike\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.loss_spike\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.loss_spike"
@@ -685,7 +685,7 @@ groups:
           description: "Outrider confirmed job.loss_spike. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.loss_spike"
       - alert: "OutriderJobBadBatch"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.bad_batch\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.bad_batch\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.bad_batch"
@@ -698,7 +698,7 @@ groups:
           description: "Outrider confirmed job.bad_batch. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.bad_batch"
       - alert: "OutriderJobLossStagnant"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.loss_stagnant\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.loss_stagnant\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.loss_stagnant"
@@ -711,7 +711,7 @@ groups:
           description: "Outrider confirmed job.loss_stagnant. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.loss_stagnant"
       - alert: "OutriderJobDataloaderStall"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.dataloader_stall\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.dataloader_stall\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.dataloader_stall"
@@ -724,7 +724,7 @@ groups:
           description: "Outrider confirmed job.dataloader_stall. Repair: fix_data. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.dataloader_stall"
       - alert: "OutriderJobResumeMismatch"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.resume_mismatch\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.resume_mismatch\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.resume_mismatch"
@@ -737,7 +737,7 @@ groups:
           description: "Outrider confirmed job.resume_mismatch. Repair: fix_app. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.resume_mismatch"
       - alert: "OutriderJobSnapshotFailed"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.snapshot_failed\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.snapshot_failed\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.snapshot_failed"
@@ -750,7 +750,7 @@ groups:
           description: "Outrider confirmed job.snapshot_failed. Repair: fix_storage. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.snapshot_failed"
       - alert: "OutriderJobStepsLost"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.steps_lost\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.steps_lost\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.steps_lost"
@@ -763,7 +763,7 @@ groups:
           description: "Outrider confirmed job.steps_lost. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.steps_lost"
       - alert: "OutriderJobGpusIdle"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.gpus_idle\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.gpus_idle\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.gpus_idle"
@@ -776,7 +776,7 @@ groups:
           description: "Outrider confirmed job.gpus_idle. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.gpus_idle"
       - alert: "OutriderJobCopiesMissing"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.copies_missing\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.copies_missing\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.copies_missing"
@@ -803,7 +803,7 @@ groups:
           description: "Outrider confirmed job.planned_stop. Repair: none. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.planned_stop"
       - alert: "OutriderGpuPcie"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"gpu.pcie\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"gpu.pcie\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "gpu.pcie"
@@ -816,7 +816,7 @@ groups:
           description: "Outrider confirmed gpu.pcie. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain gpu.pcie"
       - alert: "OutriderNodePcie"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.pcie\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.pcie\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.pcie"
@@ -829,7 +829,7 @@ groups:
           description: "Outrider confirmed node.pcie. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.pcie"
       - alert: "OutriderNodeDriverMismatch"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.driver_mismatch\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.driver_mismatch\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.driver_mismatch"
@@ -842,7 +842,7 @@ groups:
           description: "Outrider confirmed node.driver_mismatch. Repair: reboot_node. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.driver_mismatch"
       - alert: "OutriderNodeFabric"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.fabric\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.fabric\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.fabric"
@@ -855,7 +855,7 @@ groups:
           description: "Outrider confirmed node.fabric. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.fabric"
       - alert: "OutriderNodeCheckFailed"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.check_failed\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.check_failed\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.check_failed"
@@ -868,7 +868,7 @@ groups:
           description: "Outrider confirmed node.check_failed. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.check_failed"
       - alert: "OutriderNodeFan"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.fan\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.fan\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.fan"
@@ -881,7 +881,7 @@ groups:
           description: "Outrider confirmed node.fan. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.fan"
       - alert: "OutriderNodePowerSupply"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.power_supply\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.power_supply\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.power_supply"
@@ -894,7 +894,7 @@ groups:
           description: "Outrider confirmed node.power_supply. Repair: replace_part. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.power_supply"
       - alert: "OutriderNodeReported"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.reported\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.reported\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.reported"
@@ -907,7 +907,7 @@ groups:
           description: "Outrider confirmed node.reported. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.reported"
       - alert: "OutriderNodeLimit"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"node.limit\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"node.limit\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "node.limit"
@@ -920,7 +920,7 @@ groups:
           description: "Outrider confirmed node.limit. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain node.limit"
       - alert: "OutriderJobStartFailed"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"job.start_failed\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"job.start_failed\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "job.start_failed"
@@ -933,7 +933,7 @@ groups:
           description: "Outrider confirmed job.start_failed. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.start_failed"
       - alert: "OutriderMonitorWitnessLost"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"monitor.witness_lost\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"monitor.witness_lost\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "monitor.witness_lost"
@@ -946,7 +946,7 @@ groups:
           description: "Outrider confirmed monitor.witness_lost. Repair: none. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain monitor.witness_lost"
       - alert: "OutriderMonitorBlind"
-        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner) (max_over_time(outrider_alert_undelivered{fault=\"monitor.blind\"}[90s])) > 0"
+        expr: "max by (severity, standing, node, gpu, nic, switch, job, owner, namespace, user, account) (max_over_time(outrider_alert_undelivered{fault=\"monitor.blind\"}[90s])) > 0"
         for: "0s"
         labels:
           fault: "monitor.blind"

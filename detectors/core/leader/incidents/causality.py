@@ -227,7 +227,8 @@ def _part_is_lost_with_its_host(cause: Incident, effect: Incident) -> bool | Non
         # A GPU that was only suspected when its machine was lost needs no action. One that fails
         # after a reboot does, if the reboot needs none.
         if not _is_earlier(cause, effect):
-            suffices = effect.state is State.SUSPECTED
+            is_unproven = bool(effect.details.may_stop_jobs) and effect.asked == "drain"
+            suffices = effect.state is State.SUSPECTED or (is_unproven and suffices)
     elif effect.fault == "node.memory":
         if cause.fault == "node.hung" and not _lacks_heartbeats(cause):
             return False  # a stuck CPU does not break memory

@@ -654,7 +654,8 @@ class GpuXidRule(Rule):
                 response = "page" if case.waited and not self._is_nonfatal(cause) else "watch"
             elif case.waited and drains:
                 response = "drain"
-                decisive = may_stop_jobs = True
+                decisive = True
+                may_stop_jobs = _needs_operator(case) or None
             elif case.waited:
                 response = "page" if _needs_operator(case) else "watch"
         name = "SXid" if cause.reading.code.code > 9999 else "Xid"
