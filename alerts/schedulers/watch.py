@@ -34,7 +34,7 @@ POLL_SECONDS: Final = 5.0
 LIST_SECONDS: Final = 30.0
 #: Interval of the readings of all nodes while a job waits for one, seconds.
 WAITING_SECONDS: Final = 15.0
-#: The same while nodes fall silent: witnesses wait until their hard limit for a maintenance.
+#: The same while nodes fall silent: witnesses wait about 25 s for word of a maintenance.
 SILENT_SECONDS: Final = 10.0
 #: How long an answer counts if no deliverer renews it, seconds.
 KEPT_SECONDS: Final = 300.0

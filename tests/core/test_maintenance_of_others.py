@@ -53,6 +53,14 @@ def test_a_reboot_is_no_fault_but_what_the_node_shows_afterwards_is(nodes, known
     assert alerts(cluster) == ["gpu.fallen_off_bus"]
 
 
+def test_an_idle_rack_that_is_shut_down_without_a_drain_is_one_incident():
+    fleet = small_fleet(12, rack=lambda index: f"r{index // 4}")
+    cluster = started(msgspec.structs.replace(fleet, jobs=()))
+    shut_down(cluster, "n1", "n2", "n3", "n4")
+    cluster.run(45)
+    assert alerts(cluster) == ["domain.lost"]
+
+
 def test_a_node_that_is_resumed_and_stays_silent_is_lost():
     cluster = started()
     drain(cluster, "n5")

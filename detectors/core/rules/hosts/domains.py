@@ -9,17 +9,17 @@ Verdicts on single nodes wait for a moment if either is possible: the nodes of a
 within one heartbeat of each other, and the first must not be quarantined before the last is late.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil
 from typing import Any, Protocol
 
 from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.cluster.window import Arrivals
-from detectors.core.rules.base import LateNode, Rule, RuleContext
+from detectors.core.rules.base import Handler, LateNode, Rule, RuleContext
 from detectors.core.rules.hosts.silent_nodes import HOLD_SECONDS, SilenceCase, SilenceRule
 from outrider.incidents import Evidence, VoteDetails, confirmation
-from outrider.signals import Subject
+from outrider.signals import DrainedNodesPayload, Signal, Subject
 
 #: Neighbours without a recent heartbeat that delay the verdict on a node: number, and share of the
 #: rack.
@@ -181,6 +181,14 @@ class DomainRule(Rule):
         self._blind_since = 0.0
         #: Whether many agents are silent while the jobs on their nodes keep running.
         self._agents_lost = False
+
+    def reads(self) -> Mapping[str, Handler]:
+        return {"drained_nodes": self._drained_nodes}
+
+    def _drained_nodes(self, signal: Signal, payload: DrainedNodesPayload, now: float) -> None:
+        """Retract the common causes of nodes whose silence has turned out to be a maintenance."""
+        self._retract_recovered(now, "send heartbeats again or are drained in their scheduler")
+        self._retract_blind(now)
 
     def _above(self, node: str) -> tuple[tuple[str, str], ...]:
         return self._topology.above(("node", node))

@@ -430,6 +430,10 @@ JUDGE_AGAIN_SECONDS = 0.5
 PROOF_MARGIN_SECONDS = 0.001
 #: A node may have worked this long after its last heartbeat; that is not part of its hang.
 UNSEEN_SECONDS = 1.0
+#: Shares of the hard limit for which a scheduler may report the maintenance of an idle node, and
+#: after which a common cause is searched for the nodes of which it has not.
+MAINTENANCE_SHARE = 0.75
+COMMON_CAUSE_SHARE = 0.9
 #: Transport errors kept per node.
 PEER_ERRORS_MAX = 16
 
@@ -638,6 +642,7 @@ class SilenceRule(Rule):
             case = self.cases.get(node)
             if case is not None and case.due == due:
                 limit = limit or now >= case.since + self.policy.hard_limit_seconds
+                limit = limit or due in self._maintenance_limits(case)[1:]
                 self.judge(case, now)
         if limit:
             self.rules.silence_past_limit(now)
@@ -654,6 +659,7 @@ class SilenceRule(Rule):
             case.base + self.policy.hard_limit_seconds,
             case.base + self._hung_after(case),
             self._jobs_hang_t(case),
+            *self._maintenance_limits(case),
             case.opened + HOLD_SECONDS,
             case.opened + PROBE_ANSWER_SECONDS,
             *(
@@ -665,6 +671,13 @@ class SilenceRule(Rule):
         if due != case.due:
             case.due = due
             heappush(self._checks, (due, case.node))
+
+    def _maintenance_limits(self, case: SilenceCase) -> list[float]:
+        """Return the times of both shares; none if no scheduler is waited for."""
+        if self.cluster.drained is None or self.cluster.jobs_on(case.node):
+            return []
+        shares = (MAINTENANCE_SHARE, COMMON_CAUSE_SHARE)
+        return [case.since + share * self.policy.hard_limit_seconds for share in shares]
 
     def _proof_seconds(self, state: JobState) -> float:
         """Return how long after its last progress a job proves that its nodes work."""
@@ -763,9 +776,7 @@ class SilenceRule(Rule):
         case.answered = any(answer not in UNANSWERED for answer in answers.values())
         case.unanswered = "none" in answers.values() and not case.answered
         is_young = now < case.since + self.policy.hard_limit_seconds
-        case.may_be_maintained = (
-            is_young and self.cluster.drained is not None and not self.cluster.jobs_on(case.node)
-        )
+        case.may_be_maintained = any(now < t for t in self._maintenance_limits(case)[:1])
         # A witness that restarts together with an agent has missed the announcement of its stop.
         case.is_restarting = is_young and (case.lacks_agent_only or case.since <= self._recalled_t)
         # After a sign of life the silence counts from there, not from the last heartbeat.
