@@ -313,10 +313,12 @@ class ScontrolApi:
             async with asyncio.timeout(self._seconds):
                 output, errors = await process.communicate()
         except TimeoutError:
-            process.kill()
-            await process.wait()
             reason = f"{os.path.basename(program)} did not answer within {self._seconds:g} s"
             raise SchedulerError(reason, "unreachable", again=True) from None
+        finally:
+            if process.returncode is None:  # also if the caller has stopped waiting
+                process.kill()
+                await process.wait()
         text = output.decode("utf-8", "replace")
         if process.returncode != 0:
             raise parse_error(errors.decode("utf-8", "replace") or text)
