@@ -48,7 +48,7 @@ def test_a_reboot_is_no_fault_but_what_the_node_shows_afterwards_is(nodes, known
     cluster.signal("link", node=nodes[0], nic="mlx5_0", data={"state": "down"})
     cluster.run(60)
     boot(cluster, *nodes)
-    assert (alerts(cluster), cluster.actions()) == ([], [])
+    assert (alerts(cluster), cluster.actions(), cluster.council.open) == ([], [], {})
     cluster.signal("xid", node=nodes[0], gpu=0, value=79)
     assert alerts(cluster) == ["gpu.fallen_off_bus"]
 

@@ -288,6 +288,9 @@ class IncidentLifecycle:
         known = self.store.known
         before, known.unvoted = known.unvoted, {}
         for incident in list(self.store.open.values()):
+            if incident.reason_code == "planned_boot" and incident.state is State.CONFIRMED:
+                decisions += self.store.close(incident, State.RESOLVED, "it needs nothing", now)
+                continue
             if incident.keys[0] in self.vote_table.ballots or incident.fault == OUTAGE_FAULT:
                 continue
             since = known.unvoted[incident.id] = before.get(incident.id, now)

@@ -561,14 +561,26 @@ class HostRule(Rule):
         if not again:
             return
         jobs = [state for state in self.cluster.jobs_on(node) if not _had_exited(state, node)]
-        if node in self.cluster.shut_down:
-            jobs = []  # one that was evicted has its slots here until it starts again
         orderly = node in self._shut_down and not self.thresholds.sees_nodes
         self._shut_down.discard(node)
         self._without_nvswitch.discard(node)
         if not self.thresholds.sees_nodes and self._crashed(node):
             return  # the boot is how that continued
         error = self._errors.pop(node, None)
+        if node in self.cluster.shut_down:  # a job that was evicted may still have slots here
+            reason = f"{node} has booted in a maintenance"
+            self.suspicions.suspect(
+                "node.reboot",
+                Subject(node=node),
+                incarnation=str(boot),
+                now=now,
+                evidence=(confirmation(now, "heartbeat", Subject(node=node), reason),),
+                reason=reason,
+                reason_code="planned_boot",
+                response="watch",
+                lasts=self.policy.hard_limit_seconds,
+            )
+            return
         if error is not None and jobs and not orderly and now - error.t <= LASTS_SECONDS:
             reason = f"{node} has booted after an error of its memory or a CPU"
             self._suspect(
