@@ -173,6 +173,13 @@ async def test_refuses_an_unknown_state(client: Client, ledger: SqliteLedger) ->
     assert reply["error"].startswith("state: 'confrmed' is not one of suspected, confirmed")
 
 
+async def test_an_approval_says_if_nothing_waits_for_it(client, ledger, monkeypatch) -> None:
+    monkeypatch.setattr("detectors.witness.api.operators.check_approval", lambda *_: None)
+    await write(ledger, "0123abcd99")
+    async with client.post("/v1/approve", json={"incident": "0123"}, headers=OPERATOR) as answer:
+        assert (await answer.json())["nothing_waits"]
+
+
 async def test_refuses_an_approval_in_mode_observe(client: Client, ledger: SqliteLedger) -> None:
     await write(ledger, "0123abcd99")
     async with client.post("/v1/approve", json={"incident": "0123"}, headers=OPERATOR) as answer:
