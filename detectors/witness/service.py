@@ -21,7 +21,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from detectors.core.leader.council import Council
-from detectors.core.leader.orders.action_limits import mode_of
+from detectors.core.leader.modes import mode_of
 from detectors.core.rules.hosts.heartbeats import ignored_heartbeats
 from detectors.core.witness.engine import Engine
 from detectors.ledger import make_ledger

@@ -6,7 +6,8 @@ from support.votes import make_vote
 
 from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.leader.council_state import CouncilState, Guard, RecoveryRecord
-from detectors.core.leader.orders.action_limits import ActionLimiter, mode_of
+from detectors.core.leader.modes import mode_of
+from detectors.core.leader.orders.action_limits import ActionLimiter
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node

@@ -12,8 +12,9 @@ from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import NodeCheck
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.job_controller import JobController
+from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_controller import NodeController
-from detectors.core.leader.orders.action_limits import ActionLimiter, mode_of
+from detectors.core.leader.orders.action_limits import ActionLimiter
 from outrider.incidents import short_hash
 from outrider.signals import CheckOccasion, NodeCheckPayload, Signal
 

@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 
 from detectors.core.leader.jobs.job_states import is_pending
-from detectors.core.leader.orders.action_limits import mode_of
+from detectors.core.leader.modes import mode_of
 from detectors.ledger.incident_record import PendingApproval, iso
 from detectors.ledger.protocol import (
     AuditRecord,

@@ -18,7 +18,7 @@ from detectors.core.leader.incidents.causality import (
 )
 from detectors.core.leader.incidents.open_index import OpenIndex
 from detectors.core.leader.incidents.quorum import Tally
-from detectors.core.leader.orders.action_limits import mode_of
+from detectors.core.leader.modes import mode_of
 from outrider.catalogue import FAULTS, RESPONSES
 from outrider.catalogue.faults import named_response
 from outrider.config.policy import Policy

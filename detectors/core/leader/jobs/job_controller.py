@@ -28,8 +28,8 @@ from detectors.core.leader.jobs.node_suspects import NodeSuspects
 from detectors.core.leader.jobs.outages import STOP_FAULTS, Outages
 from detectors.core.leader.jobs.restart_needs import RestartNeeds, calls_for_restart
 from detectors.core.leader.jobs.successors import Successors
+from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
-from detectors.core.leader.orders.action_limits import mode_of
 from detectors.core.leader.orders.gate import OrderGate
 from outrider.catalogue import FAULTS
 from outrider.incidents import (

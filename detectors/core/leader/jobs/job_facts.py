@@ -17,8 +17,8 @@ from detectors.core.leader.jobs.restart_needs import (
     calls_for_restart,
     description_due_t,
 )
+from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
-from detectors.core.leader.orders.action_limits import mode_of
 from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.incidents import Incident, JobStop, Lifecycle

@@ -12,8 +12,8 @@ from detectors.core.leader.incidents.causality import is_exit
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.attempt_progress import AttemptProgress
 from detectors.core.leader.jobs.restart_needs import RestartNeeds
+from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
-from detectors.core.leader.orders.action_limits import mode_of
 from outrider.catalogue import FAULTS
 from outrider.catalogue.message_book import MessageBook
 from outrider.incidents import Decision, Incident, State

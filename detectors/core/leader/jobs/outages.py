@@ -18,8 +18,8 @@ from detectors.core.leader.council_state import Outage
 from detectors.core.leader.incidents.causality import is_exit
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, VIEW_LAG_SECONDS
+from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
-from detectors.core.leader.orders.action_limits import mode_of
 from outrider.catalogue.faults import FAULTS, with_symptom
 from outrider.incidents import (
     CONFIRMED,

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from detectors.core.cluster.state import ClusterState, JobState
-from detectors.core.leader.orders.requests import OwnedJob
+from detectors.core.leader.modes import OwnedJob
 from outrider.config.policy import Policy
 from outrider.signals import JobOwner
 

@@ -6,8 +6,9 @@ from typing import Final
 
 from detectors.core.cluster.state import ClusterState
 from detectors.core.leader.council_state import CouncilState
-from detectors.core.leader.orders.requests import OrderRequest, OwnedJob
-from outrider.config.policy import Mode, Policy, matches_node
+from detectors.core.leader.modes import OwnedJob, mode_of
+from detectors.core.leader.orders.requests import OrderRequest
+from outrider.config.policy import Policy
 from outrider.incidents import Incident
 from outrider.maintenance import silence_key
 from outrider.refusals import (
@@ -19,8 +20,6 @@ from outrider.refusals import (
     RefusalKind,
 )
 
-#: Modes, most careful first.
-MODES: Final[tuple[Mode, ...]] = ("observe", "advise", "act")
 #: Actions that touch a job or a node; the others only notify operators or copy memory.
 DISRUPTIVE_ACTIONS: Final = frozenset({"quarantine", "drain", "restart", "repair"})
 HOUR: Final = 3600.0
@@ -31,36 +30,6 @@ _BLIND: Final = ActionRefusal(
 _MASS_FAILURE: Final = ActionRefusal(
     RefusalKind.BRAKE, "many nodes were lost at once without a common cause"
 )
-
-
-def mode_of(
-    policy: Policy,
-    fault: str,
-    jobs: Sequence[OwnedJob] = (),
-    nodes: Sequence[str] = (),
-    hit_jobs: Sequence[OwnedJob] = (),
-) -> Mode:
-    """Return the most careful mode that applies; see `OrderRequest` for the arguments.
-
-    A selected job's mode and a fault's own mode replace the site's. Those of `[policy.jobs]` and
-    `[policy.groups]` can only make it more careful.
-    """
-    site: Mode = policy.mode or "observe"
-    modes = [
-        policy.selected_mode(job.name, job.user, job.owner) or site for job in jobs or hit_jobs
-    ]
-    if not jobs:
-        modes = [max([site, *modes], key=MODES.index)]
-    if (rule := policy.faults.get(fault)) is not None and rule.mode is not None:
-        selected = (policy.selected_mode(job.name, job.user, job.owner) for job in jobs)
-        modes = [rule.mode, *(mode for mode in selected if mode)]
-    scopes = [policy.jobs[job.name] for job in jobs if job.name in policy.jobs]
-    scopes += [
-        group
-        for group in policy.groups.values()
-        if any(matches_node(pattern, node) for node in nodes for pattern in group.nodes)
-    ]
-    return min([*modes, *(scope.mode for scope in scopes if scope.mode)], key=MODES.index)
 
 
 class ActionLimiter:

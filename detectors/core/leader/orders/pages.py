@@ -9,7 +9,8 @@ from typing import Final
 
 from detectors.core.leader.incidents.causality import is_exit
 from detectors.core.leader.incidents.incident_store import IncidentStore
-from detectors.core.leader.orders.action_limits import ActionLimiter, mode_of
+from detectors.core.leader.modes import mode_of
+from detectors.core.leader.orders.action_limits import ActionLimiter
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
 from detectors.core.leader.scheduler_view import SchedulerViews
 from outrider.incidents import OPEN, Incident, PageTarget, with_job_name

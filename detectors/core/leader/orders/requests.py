@@ -2,27 +2,10 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
+from detectors.core.leader.modes import OwnedJob
 from outrider.incidents import ActionName, ActionTarget
 from outrider.refusals import ActionRefusal
-from outrider.signals import JobOwner
-
-
-class OwnedJob(Protocol):
-    """What a job's mode and its maintenance depend on."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def key(self) -> str: ...
-
-    @property
-    def user(self) -> int | None: ...
-
-    @property
-    def owner(self) -> JobOwner: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
