@@ -510,7 +510,8 @@ class CouncilView(msgspec.Struct):
     """The fields of the leader's state that status and console show."""
 
     recovery: _Recovery = msgspec.field(default_factory=_Recovery)
-    incidents: dict[str, _Incident] = {}
+    #: A leader up to 0.3 stores a list.
+    incidents: dict[str, _Incident] | list[_Incident] = {}
     node_faults: dict[str, list[str]] = {}
     standstills: dict[str, _JobOutage] = {}
     conditions: dict[str, JobCondition] = {}
@@ -541,9 +542,10 @@ class CouncilView(msgspec.Struct):
 
     def suspected_silences(self) -> set[str]:
         """Return the incidents of silent nodes that are not decided yet."""
+        incidents = self.incidents if isinstance(self.incidents, dict) else {}
         return {
             name
-            for name, incident in self.incidents.items()
+            for name, incident in incidents.items()
             if incident.state == "suspected" and incident.fault in ("node.lost", "agent.lost")
         }
 

@@ -129,6 +129,11 @@ def test_a_recovery_continues_from_a_state_of_version_4(mode):
     assert not cluster.council.open and row(cluster).is_removed
 
 
+def test_status_reads_a_state_of_version_4_before_a_leader_has_converted_it():
+    stored = json.dumps(state_of_version_4("lost_gpu_act")).encode()
+    assert read_leader_state(stored).nodes["n2"].is_removed
+
+
 def selecting(mode, **lists):
     return {"selected_jobs": [{"mode": mode, **lists}]}
 
