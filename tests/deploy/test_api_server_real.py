@@ -490,14 +490,14 @@ async def test_a_job_runs_again_after_a_lost_node(job: RunningJob, pods: int, sp
 async def test_a_job_that_finds_no_node_is_reported_in_the_schedulers_words(
     job: RunningJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    watch_start = JobPods.watch_start
+    check_start = JobPods.check_start
 
     async def watch_once_all_pods_are_decided(*arguments):
         while not (await job.nodes() and "Unschedulable" in str(await job.pods())):
             await asyncio.sleep(0.1)
-        return await watch_start(*arguments)
+        return await check_start(*arguments)
 
-    monkeypatch.setattr(JobPods, "watch_start", watch_once_all_pods_are_decided)
+    monkeypatch.setattr(JobPods, "check_start", watch_once_all_pods_are_decided)
     await job.submit(2, 2)
     with pytest.raises(SchedulerError, match=r"Unschedulable: 0/\d+ nodes are available") as caught:
         await job.lose_a_node(start_seconds=0.1)
