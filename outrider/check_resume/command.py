@@ -24,7 +24,9 @@ from outrider.check_resume.comparison import (
     judge,
     judge_start,
     settle,
+    values_to_watch,
     why_not_killed,
+    with_decisions,
 )
 from outrider.check_resume.kills import LAST, SECOND, Kill, choose_kills
 from outrider.check_resume.scratch import PLACEHOLDER, Scratch
@@ -230,10 +232,27 @@ class _Check:
             raise self._no_checkpoint(first)
         for number in range(2, NOISY_RUNS if baseline.divergence else 2):
             baseline.add(self._undisturbed(number + 1, self._plan))
-        outcomes = settle([outcome for kill in kills for outcome in self._kill(baseline, kill)])
+        outcomes = self._run_kills(baseline, kills)
         if trial and trial.difference and not any(outcome.difference for outcome in outcomes):
             outcomes.append(trial)
         return baseline, sorted(outcomes, key=lambda outcome: outcome.kill.description == SECOND)
+
+    def _run_kills(self, baseline: Baseline, kills: Sequence[Kill]) -> list[KillOutcome]:
+        """Return the settled results. That of a late kill is left out if it adds nothing."""
+        outcomes: list[KillOutcome] = []
+        for kill in kills:
+            if not (kill.is_late and any(outcome.difference for outcome in outcomes)):
+                outcomes += self._kill(baseline, kill)
+        if names := values_to_watch(settle(outcomes)):
+            self._scratch.reset()
+            plan = self._plan._replace(watched=names)
+            watched = self._start("use of lost values", self._command, plan)
+            outcomes = [with_decisions(outcome, watched) for outcome in outcomes]
+        return [
+            outcome
+            for outcome in settle(outcomes)
+            if not outcome.kill.is_late or outcome.difference or outcome.reason
+        ]
 
     def _no_checkpoint(self, run: CommandStart) -> InputError:
         if run.uses_sdk:

@@ -33,6 +33,7 @@ class Kill(NamedTuple):
         then: where the resumed job is killed.
         by_signal: it gets SIGTERM in the step after `after_step`, and may end by itself.
         is_tentative: no resume was seen to read what the script writes after `after_step`.
+        is_late: it repeats a position near the run's end, for what the script changes on the way.
     """
 
     description: str
@@ -43,6 +44,7 @@ class Kill(NamedTuple):
     then: "Kill | None" = None
     by_signal: bool = False
     is_tentative: bool = False
+    is_late: bool = False
 
 
 def choose_kills(run: CommandStart, other_saves: Collection[int] = ()) -> list[Kill]:
@@ -89,6 +91,11 @@ def _at_saved_steps(run: CommandStart) -> list[Kill]:
                 end = min([*(step for step in ends if step in later), later[len(later) // 2]])
                 second = Kill(SECOND, max(step for step in later if step < end or step == later[0]))
             kills[index] = kill._replace(then=second)
+            late = [step for step in later if step + _STEPS_AFTER_CHECKPOINT in steps][-1:]
+            if late and late[0] > (second.after_step or 0):
+                position = _END if late[0] in ends else _WITHIN
+                in_step = None if run.uses_sdk else late[0] + 1
+                kills.append(Kill(position, late[0], in_step=in_step, is_late=True))
             return kills
     return [*kills, Kill(SECOND, None)]
 

@@ -54,6 +54,8 @@ class LostValue(NamedTuple):
     Attributes:
         is_state: that is a failure.
         doubt: or it leaves the result open, for this reason.
+        is_plain: it is a number or text, which matters only if the script decides by it.
+        may_decide: it looks like a counter, a flag or a best score.
     """
 
     step: int
@@ -61,6 +63,8 @@ class LostValue(NamedTuple):
     value: ValuePair
     is_state: bool = False
     doubt: str = ""
+    is_plain: bool = False
+    may_decide: bool = False
 
 
 class StepComparison:
@@ -334,6 +338,12 @@ class StepComparison:
         is_gone = last.is_one_sided and "[" not in last.name and baseline.is_stable(rank, last)
         if is_state or (is_gone and kind == ValueKind.TENSOR):
             return lost._replace(is_state=True)
+        if kind == ValueKind.VARIABLE and not is_gone:
+            may_decide = last.is_count or self._is_record(rank, first)
+            is_length = last.name.startswith("len(")  # its items are watched
+            return lost._replace(
+                doubt=_LATER, is_plain=True, may_decide=may_decide and not is_length
+            )
         return lost._replace(doubt=_LATER) if is_gone or kind in VARIABLES else lost
 
 

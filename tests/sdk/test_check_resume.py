@@ -4,6 +4,7 @@ Most tests fork the script from this process, which has torch loaded. Two run a 
 """
 
 import copy
+import json
 import os
 import random
 import shutil
@@ -11,6 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from support.forked_checks import Forked, forked_check
@@ -88,8 +90,7 @@ def check(*faults, place=None):
 
 
 def check_own(*words, place=None):
-    options = ("--steps=12", "--accept=loss_sum")
-    return forked_check(own.train, *options, "train", "{scratch}", *words, place=place)
+    return forked_check(own.train, "--steps=12", "train", "{scratch}", *words, place=place)
 
 
 def test_a_script_that_resumes_exactly_passes_and_leaves_no_file(tmp_path, monkeypatch):
@@ -159,10 +160,9 @@ def test_own_checkpoints_pass_beside_those_of_the_user(tmp_path):
     (tmp_path / "runs/a").mkdir(parents=True)
     (tmp_path / "runs/a/last.pt").write_text("real")
     options = ("--steps=12", "--output=runs/a", "--resume=train runs/a accumulate dry-run")
-    options += ("--accept=loss_sum",)
     report = forked_check(own.train, *options, "train", "runs/a", "accumulate", "no-load")
     assert report["outcome"] == "exact", report["reason"]
-    assert report["accepted"] == ["loss_sum"]
+    assert "loss_sum" in report["without_effect"]
     assert [kill["resumed_at_step"] for kill in report["kills"]] == [8, 6, 2, 10]
     assert [path.read_text() for path in (tmp_path / "runs/a").iterdir()] == ["real"]
 
@@ -202,6 +202,53 @@ def test_an_optimizers_lost_history_is_found_before_it_has_an_effect(container):
     report = forked_check(train_with_history, "train", "{scratch}", place=WITHIN)
     assert report["outcome"] == "differs"
     assert report["difference"]["detail"].startswith("len(optimizer.history")
+
+
+def train_with_variables(folder, use):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    path, first = Path(folder, "last.pt"), 0
+    if path.exists():
+        weights, first, _ = torch.load(path)
+        model.load_state_dict(weights)
+    seen, stage, history = 0, "warm-up", []
+    sums = {"torch": 0.0, "numpy": 0.0, "printed": 0.0, "tensor": torch.zeros(())}
+    for step in range(first, 12):
+        if (step, use) == (7, "freezes"):
+            model.bias.requires_grad_(False)
+        loss = model(torch.ones(1)).sum()
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        seen += 8
+        stage = "main" if step == 2 else stage
+        history.append(loss.item())
+        sums = {key: total + loss.item() for key, total in sums.items()}
+        print(f"{stage} {sums['printed'] / seen:.2f}", json.dumps(history, indent=1))
+        if use == "compares":
+            print(
+                seen / 8 > 1000, stage == "end", loss < sums["torch"], np.float64(1) < sums["numpy"]
+            )
+        torch.save((model.state_dict(), step + 1, seen), f"{path}.new")
+        os.replace(f"{path}.new", path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("use", "open_names"),
+    [("prints", set()), ("compares", {"seen", "stage", "sums['torch']", "sums['numpy']"})],
+)
+def test_a_lost_value_leaves_the_result_open_if_the_script_compares_it(use, open_names):
+    report = forked_check(train_with_variables, "train", "{scratch}", use, place=WITHIN)
+    assert (report["passed"], set(report["not_compared"])) == (not open_names, open_names)
+    assert {"sums['printed']", "len(history)"} <= set(report["without_effect"])
+
+
+@pytest.mark.slow
+def test_a_change_late_in_the_run_has_to_survive_a_resume_too():
+    report = forked_check(train_with_variables, "train", "{scratch}", "freezes")
+    assert report["difference"]["detail"].startswith("model.bias")
 
 
 NEWEST = "--resume={command} {checkpoint}"

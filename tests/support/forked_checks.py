@@ -67,7 +67,8 @@ def forked_check(script, *arguments, place=None):
     """Return the JSON report; with `place`, that of one kill and of the one that follows it."""
 
     def choose_kills(*run):
-        return [kill for kill in kills.choose_kills(*run) if place in (None, kill.description)]
+        chosen = kills.choose_kills(*run)
+        return [kill for kill in chosen if kill.description == place][:1] if place else chosen
 
     Forked.starts = 0
     popen = functools.partial(Forked, script)

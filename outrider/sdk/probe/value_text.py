@@ -3,6 +3,7 @@
 A tensor also gets a sketch, from which its distance to another one can be estimated.
 """
 
+import enum
 import functools
 import hashlib
 import math
@@ -27,7 +28,10 @@ _sketches: dict[str, list[float]] = {}
 
 
 def record(kind: ValueKind, owner: str, value: Any) -> RecordedValue | None:
-    """Return the record of a number, tensor or array; None for other types."""
+    """Return the record of a number, tensor, array or variable with text; None for other types."""
+    if kind == ValueKind.VARIABLE and (type(value) is str or issubclass(type(value), enum.Enum)):
+        # Not the text itself, which may be a credential.
+        return RecordedValue(kind, owner, f"text #{_digest(ascii(value).encode())}")
     value = as_tensor(value)
     text = describe(value)
     if not issubclass(type(value), torch.Tensor):
