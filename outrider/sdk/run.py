@@ -23,7 +23,6 @@ from outrider.sdk.save.step_copier import StepCopier
 from outrider.sdk.save.writer import WriteRequest
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state import run_identity
-from outrider.sdk.state.loop_state import StepCount
 from outrider.sdk.state.training_state import TrainingState
 from outrider.sdk.step_loop import StepLoop
 from outrider.sdk.watch.failures import describe_failure
@@ -102,11 +101,9 @@ class Run:
     @property
     def next_step(self) -> int:
         """The number of the next step, or of the one in flight."""
-        step = self._progress.finished + 1
-        if self.restored_from and self.loop.passes is not None and not self._steps.has_trained:
-            step = StepCount(step)
-            step.passes = self.loop.passes
-        return step
+        step = self.finished + 1
+        is_first = self.restored_from and not self._steps.has_trained
+        return self.loop.noting_division(step) if is_first else step
 
     @property
     def timeline(self) -> int:

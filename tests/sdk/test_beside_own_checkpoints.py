@@ -1,5 +1,6 @@
 """A script that also loads a checkpoint of its own resumes at least as well as without the SDK."""
 
+import itertools
 import shutil
 
 import pytest
@@ -23,6 +24,9 @@ class Stream(torch.utils.data.IterableDataset):
             yield self.rows[self.position - 1]
         self.position = 0
 
+    def __len__(self):
+        raise NotImplementedError
+
     def state_dict(self):
         return {"position": self.position}
 
@@ -42,7 +46,8 @@ def training(folder, words, fault=None):
         rows = torch.randn(8, 3)
         loader = StatefulDataLoader(rows, 1 if "pairs" in words else 2)
         if "plain" in words:
-            loader = torch.utils.data.DataLoader(rows, 2, shuffle=True)
+            own = torch.Generator() if "ordered" in words else None
+            loader = torch.utils.data.DataLoader(rows, 2, own is None, generator=own)
         if "stream" in words:
             loader = StatefulDataLoader(Stream(rows), 2)
         if "custom" in words:
@@ -54,16 +59,24 @@ def training(folder, words, fault=None):
             for stateful, state in zip(objects, states, strict=True):
                 if stateful is not optimizer or "no-moments" not in words:
                     stateful.load_state_dict(state)
+            if "resets" in words:
+                optimizer.param_groups[0]["lr"] = scheduler.get_last_lr()[0]
             if "random" in words:
                 torch.set_rng_state(random)
         extra = {"seen": 0}
         attached = None if "unattached" in words else scheduler
         run = outrider.attach(
-            model=model, optimizer=optimizer, scheduler=attached, data=loader, extra=extra
+            model=model,
+            optimizer=optimizer,
+            scheduler=attached,
+            data=loader,
+            extra=extra if "extra" in words else None,
         )
         run.resume(4 * first)
         for epoch in range(first, 3) if "range" in words else run.epochs(3):
             batches = iter(loader)
+            if "skips" in words:
+                batches = itertools.islice(batches, run.next_step % 4, None)
             for batch in batches:
                 if "pairs" in words:
                     next(batches)
@@ -136,6 +149,10 @@ def killed_and_resumed(folder, words, fault):
         ("custom random", "saved"),
         ("extra older range", 10),
         ("newer random", 8),
+        ("plain ordered skips", 6),
+        ("extra custom older range", 10),
+        ("no-moments resets range random", "saved"),
+        ("no-moments resets later range random", 8),
     ],
 )
 def test_the_training_continues_as_without_a_kill(tmp_path, words, fault):

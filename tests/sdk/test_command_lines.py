@@ -112,8 +112,8 @@ def test_a_long_command_line_has_a_bounded_record_and_is_compared_to_its_end():
 
 
 def test_a_later_format_is_refused():
-    with pytest.raises(LaterReleaseError, match="has format 5"):
-        changes(facts("") | {"format": 5}, "")
+    with pytest.raises(LaterReleaseError, match="has format 6"):
+        changes(facts("") | {"format": 6}, "")
 
 
 @pytest.mark.parametrize("query", ["sig=q7x9z2k4&se={}", "X-Amz-Date={}&X-Amz-Signature=q7x9z2k4"])

@@ -75,6 +75,17 @@ def find_own_state(
     return RestoredLoop(saved.step, position, end, moments, has_rng_state, lost=lost), own
 
 
+def recorded_end(step: int, contents: ShardContents, states: RankStates) -> StepEndState:
+    """Return the newest record of a step's end; empty: none can be read."""
+    tree, facts, _ = contents
+    own = states.find(step, facts.get("held", {}), facts.get("timeline", 0))
+    try:
+        end: StepEndState = thaw(own.get("end") or tensor_bytes(tree["loop"]["end"]))
+    except (KeyError, ValueError):  # `find_own_state` reports the damage
+        return {}
+    return end
+
+
 def _report_lost_objects(identity: RankIdentity, facts: ShardFacts) -> None:
     """Name the small objects that this rank takes from a replica, although its own differed."""
     assert identity.root is not None

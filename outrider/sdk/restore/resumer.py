@@ -18,7 +18,7 @@ from outrider.sdk.restore.collectives import (
 )
 from outrider.sdk.restore.late_copies import AgentStatus, OwnNode
 from outrider.sdk.restore.lost_steps import EarlierProgress, LossReason, notify_loss, report_start
-from outrider.sdk.restore.own_state import find_own_state
+from outrider.sdk.restore.own_state import find_own_state, recorded_end
 from outrider.sdk.restore.reruns import Reruns
 from outrider.sdk.restore.resume_check import (
     LossCheck,
@@ -238,8 +238,11 @@ class Resumer:
             }
             own = {"model": parameters, "optimizer": live["optimizer"]}
             is_changed = "run" in facts and facts["run"].get("changes_between_steps")
+            is_cleared = recorded_end(saved.step, contents, self._states).get("clears_moments")
             optimizers = self._state.optimizers.values()
-            if not is_changed and all(is_untouched(item.inner) for item in optimizers):
+            if not (is_changed or is_cleared) and all(
+                is_untouched(item.inner) for item in optimizers
+            ):
                 del own["optimizer"]
             fits = not why_not_loaded(own, tree)
         return on_all_ranks(fits, self._identity.world)

@@ -20,7 +20,7 @@ def describe_restore(
         text += f". The script's checkpoint has the same step, and what it has set stays: {names}"
     if 0 < own_steps <= resume.step:
         text += f". This replaces the script's checkpoint of {own_steps} steps"
-        if loop.passes is None and not loop.framework:
+        if loop.passes is None and not loop.framework and "counters" not in resume.end:
             text += (
                 f", so a loop that begins there runs {resume.step + 1 - own_steps} steps twice "
                 "(`run.continue_from` keeps that checkpoint)"

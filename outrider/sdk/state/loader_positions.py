@@ -195,3 +195,11 @@ def _with_workers(plain: StateDict, workers: int, original: Mapping[str, Any]) -
         "_steps_since_snapshot": 0,
         "_iterator_finished": plain["_iterator_finished"],
     }
+
+
+def length_of(loader: Any) -> int | None:
+    """Return the batches in a pass; None: the loader has no length, as a stream."""
+    try:
+        return len(loader)
+    except (TypeError, NotImplementedError):
+        return None

@@ -36,6 +36,10 @@ from outrider.snapshots.manifest import ShardFacts
 _POSITION_BYTES_MAX: Final = 1 << 17
 #: Where a script is when it has run its code after a step. `close`: its run has ended there.
 MOMENTS: Final = ("fetch", "step", "pass", "close")
+_EMPTY_EPOCHS: Final = (
+    "the loop began with an earlier epoch than was saved: those epochs ran without batches; "
+    "`for epoch in run.epochs(N)` begins with the saved one"
+)
 _UNCHANGED: Final = {at: freeze((at, {}, {})) for at in MOMENTS}
 
 
@@ -53,6 +57,7 @@ class StepEndState(TypedDict, total=False):
         at_start: digests of generators and small objects before a start that restored nothing.
         counters: see `EpochCounters.offsets`.
         first_values: see `UnsavedState`.
+        clears_moments: it was seen to empty an optimizer's state between two steps.
     """
 
     random: RandomState
@@ -72,6 +77,7 @@ class StepEndState(TypedDict, total=False):
     at_start: list[bytes]
     counters: dict[str, int]
     first_values: dict[str, bytes]
+    clears_moments: bool
 
 
 class Moment(NamedTuple):
@@ -159,10 +165,12 @@ class LoopState:
             self._observers.append(self.passes)
         self._counted: CountedPasses | None = None
         if states is not None and not self.passes and CountedPasses.can_observe(state.data):
-            self._counted = CountedPasses(state.data)
+            self._counted = CountedPasses(state.data, self._undo_empty_epochs)
         self._end: StepEndState = {}
         self.own = Moment("step", {}, {})
         self.own_steps = 0
+        self._clears_moments = False
+        self._optimizers_with_state = 0
         #: That checkpoint has the restored step, which was the last one of its pass.
         self._ends_pass = False
         self._at_start: list[bytes] = []
@@ -229,6 +237,8 @@ class LoopState:
         self._parts = self._resume = None
         self._saved_index = 0
         ahead = self.passes.step_ended() if self.passes is not None else []
+        if self._counted is not None:
+            self._counted.step_ended()
         if not can_be_saved:
             return None
         position, epoch = self._state.record_step_end()
@@ -249,12 +259,17 @@ class LoopState:
             end["at_start"] = self._at_start
         if self.first_values:
             end["first_values"] = self.first_values
+        if self._clears_moments:
+            end["clears_moments"] = True
+        elif self._at_start:
+            self._optimizers_with_state = self._state.optimizers_with_state()
+        if counted := self.passes or self._counted:
+            end["passes"] = counted.passes
+            if counted.counters and counted.counters.offsets:
+                end["counters"] = counted.counters.offsets
         if (passes := self.passes) is not None:
-            end["passes"] = passes.passes
             end["peeks"] = passes.peeks
             end["leaves_passes"] = passes.leaves_passes
-            if passes.counters and passes.counters.offsets:
-                end["counters"] = passes.counters.offsets
             is_sure = passes.ahead.is_sure
             if ahead and ahead[0].position is not None:
                 position, epoch, end["passes"], order, _ = ahead[0]
@@ -293,6 +308,11 @@ class LoopState:
         if self._restored is not None:
             self._guarded(self._report_open_conditions, self._restored)
             self._restored = None
+        had = self._optimizers_with_state
+        if had and self._parts and self._state.optimizers_with_state() < had:
+            self._clears_moments = self._end["clears_moments"] = True
+            self._parts["end"] = freeze_plain(self._end)
+            self.keep(self._proof)
         self._is_back = True
         self._parts = None
 
@@ -363,6 +383,7 @@ class LoopState:
             self._saved_index = None if resume.is_resharded else end.get("enumerated")
         self._scheduler_step = self._state.scheduler_step()
         self.counted_epoch = end.get("counted_epoch")
+        self._clears_moments = end.get("clears_moments", False)
         self.first_values.update(end.get("first_values", {}))
         self.orders = end.get("orders", [])
         for observer, order in zip(self._observers, self.orders, strict=False):
@@ -370,6 +391,9 @@ class LoopState:
         self.at_saved_step()
         if self._counted is not None and resume.position is not None:
             self._counted.resume(resume.position, end.get("batches", 0))
+            self._counted.passes = end.get("passes", 0)
+        if (counted := self.passes or self._counted) and counted.counters:
+            counted.counters.offsets = end.get("counters", {})
         if (passes := self.passes) is not None and resume.position is not None:
             random = end.get("random", {})
             ahead = end.get("ahead", [])
@@ -387,16 +411,29 @@ class LoopState:
             if "fetches" in end:
                 passes.ahead = FetchedAhead(*end["fetches"])
             passes.peeks = end.get("peeks", 0)
-            if passes.counters:
-                passes.counters.offsets = end.get("counters", {})
 
     def note_start(self) -> Moment:
         """Return what the script has before a restore. If none follows, keep its digests."""
-        if self.passes is not None and not self.framework:
-            self.passes.counters = EpochCounters()
+        if (counted := self.passes or self._counted) and not self.framework:
+            counted.counters = EpochCounters()
         now = Moment("step", self._random(), self._state.small.capture())
         self._at_start = list(map(_digest, [*now.random.items(), *now.small.items()]))
         return now
+
+    def noting_division(self, step: int) -> int:
+        """Return a step's number as a `StepCount`, if the passes have a use for that."""
+        passes = self.passes or self._counted
+        if passes is not None and (passes is self.passes or passes.counters):
+            step = StepCount(step)
+            step.passes = passes
+        return step
+
+    def _undo_empty_epochs(self) -> None:
+        if self._resume is not None:
+            info(_EMPTY_EPOCHS, always=self._should_log)
+            small = self._resume.end.get("small", {})
+            self._state.load_small(small, small)
+            self.at_saved_step()
 
     def keep_own(self, before: Moment, position: Any) -> None:
         """Set again what the script had loaded from its own checkpoint of the restored step.
@@ -573,11 +610,7 @@ class LoopState:
         keys = set(moment.small)
         if self.passes is not None and self.passes.skipped:
             keys = set(small)
-            info(
-                "the loop began with an earlier epoch than was saved: those epochs ran without "
-                "batches; `for epoch in run.epochs(N)` begins with the saved one",
-                always=self._should_log,
-            )
+            info(_EMPTY_EPOCHS, always=self._should_log)
             self.passes.skipped = False
         elif self._before_head is not None:
             small = {**self._before_head, **moment.small}
@@ -710,7 +743,7 @@ class StepCount(int):
     nothing else shows that the loop has advanced to it.
     """
 
-    passes: Passes
+    passes: Passes | CountedPasses
 
     def __floordiv__(self, other: int) -> int:
         self.passes.divided = self % other

@@ -233,8 +233,8 @@ class Passes(OrderOnly):
         """Return whether the saved pass has no batch left. A stream is asked for its next one."""
         if (saved := self._saved) is None:
             return False
-        if _has_length(self.loader):
-            return loader_positions.batches_of(saved.position) >= len(self.loader)
+        if (length := loader_positions.length_of(self.loader)) is not None:
+            return loader_positions.batches_of(saved.position) >= length
         iterator = self._rebuild(saved._replace(position=detached(saved.position)))
         del loader_hooks.observers[iterator]
         is_over = next(iterator, _END) is _END
@@ -257,7 +257,7 @@ class Passes(OrderOnly):
             self._is_peeking = False
             iterator = self._return_to(saved)
             if self._peeks_done < self.peeks and (
-                self._is_at_end() or not _has_length(self.loader)
+                self._is_at_end() or loader_positions.length_of(self.loader) is None
             ):
                 return self._peek(plain)
             self._peeks_done += 1
@@ -400,16 +400,8 @@ class Passes(OrderOnly):
         return bool(getattr(self.loader._iterator, "_finished", False))
 
     def _is_at_end(self) -> bool:
-        try:
-            return self._is_exhausted() or self.loader._iterator._num_yielded >= len(self.loader)
-        except AttributeError:  # no pass has begun
+        if (iterator := self.loader._iterator) is None:
             return False
-        except TypeError:  # a stream without a length
-            return self.divided == 0
-
-
-def _has_length(loader: Any) -> bool:
-    try:
-        return len(loader) >= 0
-    except (TypeError, NotImplementedError):
-        return False
+        length = loader_positions.length_of(self.loader)
+        is_last = self.divided == 0 if length is None else iterator._num_yielded >= length
+        return self._is_exhausted() or is_last

@@ -16,8 +16,9 @@ CONTINUE_VARIABLE: Final = "OUTRIDER_CONTINUE"
 
 #: Format 1 has the words of the command line, and format 2 digests of its arguments. A shard of
 #: format 3 may have trained tensors outside the model, and the count of `Run.enumerate`.
-#: One of format 4 may have the script's counters of epochs.
-FORMAT: Final = 4
+#: One of format 4 may have the script's counters of epochs, and one of format 5 whether the script
+#: clears its optimizer's state.
+FORMAT: Final = 5
 #: Format 1 has a digest in place of a longer word, and one of all further words.
 _WORD_LENGTH_MAX: Final = 200
 _WORDS_MAX: Final = 255

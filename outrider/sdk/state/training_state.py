@@ -12,6 +12,7 @@ from typing import Any, Final
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import live_types, module_names, sharding, state_check
 from outrider.sdk.state.fabric_loaders import unwrapped_loader
+from outrider.sdk.state.loader_positions import length_of
 from outrider.sdk.state.master_weights import PlainAttributes, adapt_optimizer
 from outrider.sdk.state.optimizers import AttachedOptimizer, has_hooks, load_with_saved_types
 from outrider.sdk.state.plain_values import FRAMEWORK_PREFIX, PLAIN, extra_objects
@@ -217,10 +218,11 @@ class TrainingState:
 
     def data_length(self) -> int:
         """Return the batches in a pass over the data, also without a position; 0: unknown."""
-        try:
-            return len(self._given_data)
-        except (TypeError, NotImplementedError):
-            return 0
+        return length_of(self._given_data) or 0
+
+    def optimizers_with_state(self) -> int:
+        """Return how many optimizers have moments or other state."""
+        return sum(bool(getattr(item.inner, "state", None)) for item in self.optimizers.values())
 
     def has_unattached_scheduler(self) -> bool:
         """Return whether one of torch's schedulers drives an optimizer, and none is attached."""
