@@ -21,6 +21,9 @@ nav:
       - Train: [how-to/run.md, sdk.md, frameworks.md, how-to/check-resume.md]
       - Connect:
           - how-to/schedulers.md
+          - how-to/connect-slurm.md
+          - how-to/connect-kubernetes.md
+          - how-to/connect-hosts.md
           - how-to/alerting.md
           - how-to/prometheus.md
           - how-to/grafana.md

@@ -127,7 +127,8 @@ def test_example_job_is_valid_and_uses_rank_map() -> None:
 @pytest.mark.parametrize(
     "page",
     [
-        "docs/how-to/schedulers.md",
+        "docs/how-to/connect-slurm.md",
+        "docs/how-to/connect-kubernetes.md",
         "docs/reference/webhooks.md",
         "docs/explanation/safety.md",
         "docs/how-to/alerting.md",
