@@ -234,3 +234,15 @@ def test_a_gpu_that_hangs_is_drained_and_only_a_person_ends_its_job(cluster, sig
     assert orders(cluster) - {"snapshot a@7"} == ({"drain n1"} if "act" in modes else set())
     cluster.command("approve", *cluster.council.open)
     assert restarted(cluster) == ([] if "act" in modes else ["a"])
+
+
+def test_the_incident_of_an_approved_restart_carries_its_outage(cluster):
+    cluster.policy = Policy(mode="advise")
+    cluster.change_leader()
+    start(cluster, "a", 0)
+    cluster.signal("xid", node="n1", gpu=0, value=119)
+    cluster.run(25)
+    cluster.command("approve", *cluster.council.open)
+    send(cluster, "process_exit", "a", -15, 0)
+    cluster.run(20)
+    assert [incident.fault for incident in cluster.council.open.values()] == ["gpu.gsp_hang"]

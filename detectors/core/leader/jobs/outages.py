@@ -325,7 +325,7 @@ class Outages:
             if incident.state in CONFIRMED
             and incident.response in ("page", "drain", "restart")
             and (
-                incident.asked == "restart"
+                "restart" in (incident.asked, incident.response)
                 or incident.fault in STOP_FAULTS
                 or is_exit(incident)
                 or any(
