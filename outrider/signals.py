@@ -785,6 +785,8 @@ class StackLocation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     Attributes:
         activity: a `stack_activity.Activity`, `backward`, or `silent` if they gave no stack.
         frames: the innermost one, and those of the user's own code that led to it.
+        in_library: they are in a library other than torch, or join a thread. Either may wait for
+            work that is done elsewhere.
     """
 
     ranks: tuple[int, ...]
@@ -792,6 +794,7 @@ class StackLocation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     frames: Annotated[
         tuple[Annotated[str, msgspec.Meta(max_length=200)], ...], msgspec.Meta(max_length=8)
     ] = ()
+    in_library: bool = False
 
 
 class DevicesAt(msgspec.Struct, frozen=True, kw_only=True, gc=False):

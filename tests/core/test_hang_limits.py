@@ -1,5 +1,7 @@
 """How long a stall may last follows from what its ranks do, and from the job's earlier pauses."""
 
+import os
+
 import pytest
 
 from detectors.core.witness.engine import Engine
@@ -180,3 +182,23 @@ def test_a_pause_is_known_by_where_its_rank_has_waited_for_its_gpu_before_it_wor
     job.train(7)
     job.pause(PauseKind((waits,)), 40)
     assert not job.votes
+
+
+@pytest.mark.parametrize(
+    ("calls", "limits"),
+    [
+        ("threading.py:3:wait concurrent/futures/_base.py:4:result", (600, 600)),
+        ("selectors.py:3:poll asyncio/runners.py:4:run", (600, 600)),
+        ("subprocess.py:3:waitpid", (600, 600)),
+        ("site-packages/any/client.py:3:get", (600, 600)),
+        ("threading.py:3:acquire threading.py:4:join", (600, 600)),
+        ("threading.py:3:wait queue.py:4:get", (75, 75)),
+        ("/job/train.py:9:acquire", (75, 75)),
+        ("/job/train.py:9:flock", (600, 75)),
+    ],
+)
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_a_wait_for_work_that_cannot_be_seen_gets_the_full_limit(calls, limits, is_in_step):
+    frames = [os.path.join("/usr/lib/python3.11", call) for call in calls.split()]
+    kind = PauseKind((("idle", *frames, "/job/train.py:9:main"),), is_in_step=is_in_step)
+    assert training().pause(kind, 700) == pytest.approx(limits[is_in_step], abs=3)

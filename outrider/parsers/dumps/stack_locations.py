@@ -3,6 +3,7 @@
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import takewhile
 from typing import Final
 
 import msgspec
@@ -16,6 +17,8 @@ from outrider.signals import DevicesAt, SignalData, StackLocation
 OWN_FRAMES: Final = 2
 FRAME_CHARS_MAX: Final = 120
 _LIBRARY: Final = re.compile(r"/torch/|/outrider/(?:sdk|launcher)/|-packages/|/lib/python3|^<")
+#: These do nothing but what their caller asks for.
+_TRANSPARENT: Final = re.compile(r"/torch/|/outrider/|/(?:threading|queue)\.py$|^<")
 #: DDP's all-reduce is awaited within the backward pass.
 _BACKWARD: Final = re.compile(r"/torch/autograd/")
 #: Activities in which a rank may be waiting for the others.
@@ -41,13 +44,14 @@ def group_by_location(stacks: Mapping[int, Iterable[str]]) -> list[StackLocation
     Args:
         stacks: rank -> the lines of its training thread in faulthandler's form; none: no answer.
     """
-    ranks: dict[tuple[str, tuple[str, ...]], list[int]] = defaultdict(list)
+    ranks: dict[tuple[str, tuple[str, ...], bool], list[int]] = defaultdict(list)
     for rank, lines in sorted(stacks.items()):
         frames = read_frames(lines)
-        ranks[activity_of([frame for frame, _ in frames]), _shown(frames)].append(rank)
+        calls = [frame for frame, _ in frames]
+        ranks[activity_of(calls), _shown(frames), _is_in_library(calls)].append(rank)
     return [
-        StackLocation(ranks=tuple(group), activity=activity, frames=shown)
-        for (activity, shown), group in ranks.items()
+        StackLocation(ranks=tuple(group), activity=activity, frames=shown, in_library=in_library)
+        for (activity, shown, in_library), group in ranks.items()
     ]
 
 
@@ -66,6 +70,13 @@ def activity_of(frames: list[Frame]) -> str:
 def is_library(frame: Frame) -> bool:
     """Return whether a frame is outside the user's own code."""
     return _LIBRARY.search(frame.file) is not None
+
+
+def _is_in_library(frames: list[Frame]) -> bool:
+    return any(
+        frame.function == "join" or not _TRANSPARENT.search(frame.file)
+        for frame in takewhile(is_library, frames)
+    )
 
 
 def _shown(frames: list[tuple[Frame, int]]) -> tuple[str, ...]:

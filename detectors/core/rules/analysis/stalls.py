@@ -49,19 +49,32 @@ def work_of(activity: str, use: str, *, is_in_step: bool) -> str:
     return "checkpoint" if use == "io" or (use, activity) == ("cpu", "storage") else ""
 
 
-def conduct_of(activity: str, use: str) -> Conduct:
+def conduct_of(place: StackLocation, use: str, *, is_in_step: bool) -> Conduct:
     """Return what a rank does that shows no work."""
+    activity = place.activity
     if use == "traced" or activity == "debugger":
         return Conduct.DEBUGGED
     if use == "stopped":
         return Conduct.STOPPED
     if activity in WAITING:
         return Conduct.WAITS if use == "idle" and activity != "gpu" else Conduct.WAITS_FOR_GPU
-    if use == "idle" and activity not in _MAY_WORK:
+    if use == "idle" and not _may_wait_for_work(place, is_in_step=is_in_step):
         return Conduct.LOOPS if activity == "sleep" else Conduct.IDLE
     # Behind a loader or a lock, it is another thread or process that computes.
     is_own_loop = use == "cpu" and activity in ("unknown", "compute", "sleep")
     return Conduct.LOOPS if is_own_loop else Conduct.UNKNOWN
+
+
+def _may_wait_for_work(place: StackLocation, *, is_in_step: bool) -> bool:
+    """Return whether an idle rank may wait for a server, a program or an upload.
+
+    Between steps, any unknown call may do so, and a restart would not repeat it.
+    """
+    if place.activity in ("data", "silent"):
+        return False
+    takes_lock = bool(place.frames) and place.frames[0].startswith("acquire ")
+    is_known = takes_lock or place.activity in ("lock", "sleep")
+    return place.activity in _MAY_WORK or place.in_library or not (is_known or is_in_step)
 
 
 def _is_stack(site: str) -> bool:
@@ -119,7 +132,7 @@ class Stall:
             for rank in place.ranks if began_t >= self.progress_t else ():
                 if (use := uses.get(rank)) is None:
                     continue
-                conduct = conduct_of(place.activity, use)
+                conduct = conduct_of(place, use, is_in_step=rank in in_step)
                 work = work_of(place.activity, use, is_in_step=rank in in_step)
                 if work and conduct < Conduct.WORKS:
                     conduct = Conduct.WORKS
