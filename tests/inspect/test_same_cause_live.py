@@ -215,12 +215,12 @@ def test_printed_error_does_not_hide_the_kernels_report(t: float) -> None:
 
 
 @pytest.mark.parametrize("name", ["amdgpu_uncorrectable", "ascend_heartbeat_lost"])
-def test_kernel_message_pages_until_a_rank_fails_on_its_node(name: str) -> None:
+def test_kernel_message_ends_no_job_until_a_rank_fails_on_its_node(name: str) -> None:
     entry = MESSAGES.named(name)
     read = KernelLog().feed(f"Mar 12 07:00:00 n2 kernel: {entry.examples[0]}")
     reported = Signal(t=5.0, kind=read.kind, node="n2", gpu=read.gpu, pci=read.pci, data=read.data)
     (alone,), actions = live(reported)
-    assert (alone.fault, alone.response, ("restart" in actions)) == (entry.fault, "page", False)
+    assert (alone.fault, alone.response, ("restart" in actions)) == (entry.fault, "drain", False)
     (both,), actions = live(reported, EXIT)
     assert (both.fault, both.culprit, {"drain", "restart"} <= actions) == (entry.fault, "gpu", True)
 
