@@ -23,7 +23,11 @@ class SchedulerStops:
 
     def signals(self, controls: Iterable[Control], now: float, wall: float) -> Iterator[Signal]:
         """Yield the new answers to the witnesses' questions, and the nodes in maintenance."""
-        new = [one for one in controls if one.kind == SCHEDULER_VIEW and one.number > self._read]
+        new = [
+            control
+            for control in controls
+            if control.kind == SCHEDULER_VIEW and control.number > self._read
+        ]
         for control in new:
             self._read = max(self._read, control.number)
             view = read_view(SchedulerView, control.body)

@@ -153,7 +153,9 @@ class JobController:
             record.restart = None
         reason = "its scheduler has stopped the job"
         return [
-            one for found in exits for one in self._store.close(found, State.RESOLVED, reason, now)
+            decision
+            for found in exits
+            for decision in self._store.close(found, State.RESOLVED, reason, now)
         ]
 
     def _end_launchers_turn(self, state: JobState) -> None:
