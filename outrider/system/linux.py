@@ -65,6 +65,12 @@ def pidfd_send_signal(descriptor: int, number: int) -> None:
     _system_call(_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
 
 
+def enter_namespace(path: str) -> None:
+    """Move this thread into the namespace of a file in /proc/PID/ns. Raises OSError."""
+    with open(path, "rb") as namespace:
+        _checked(_libc.setns(namespace.fileno(), 0))
+
+
 def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
     """Have the kernel send this process a signal when its parent ends.
 

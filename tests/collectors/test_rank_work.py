@@ -3,10 +3,12 @@
 import os
 import signal
 import subprocess
+import sys
 
 import pytest
 
 from collectors.agent.jobs.rank_work import TreeCounters, read_trees, use_between
+from collectors.runtime.tcp_traffic import TcpTraffic
 
 
 def test_the_reads_of_a_child_and_a_stop_are_seen():
@@ -27,6 +29,36 @@ def test_the_reads_of_a_child_and_a_stop_are_seen():
     assert uses == ["io", "stopped"]
 
 
+DOWNLOAD = """
+import os, socket
+server = socket.create_server(("127.0.0.1", 0))
+if not (child := os.fork()):
+    connection = socket.create_connection(server.getsockname())
+    while connection.recv(9_000_000, socket.MSG_WAITALL):
+        print(flush=True)
+    os._exit(0)
+connection = server.accept()[0]
+print(child, flush=True)
+while os.read(0, 1):
+    connection.sendall(bytes(9_000_000))
+"""
+
+
+@pytest.mark.parametrize("in_pod", [False, True])
+def test_a_download_is_work_and_serving_others_is_not(in_pod):
+    isolated = ["unshare", "-n", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    if in_pod and subprocess.run([*isolated, "true"], check=False).returncode:
+        pytest.skip("needs root and iproute2")
+    command = [*isolated * in_pod, sys.executable, "-c", DOWNLOAD]
+    with subprocess.Popen(command, stdin=-1, stdout=-1, bufsize=0) as server:
+        rank = int(server.stdout.readline())
+        before = read_trees([rank], 0.0)[rank]
+        server.stdin.write(b"\n")
+        server.stdout.readline()
+        assert use_between(before, read_trees([rank], 10.0)[rank]) == "io"
+        assert TcpTraffic().of(server.pid) == {}
+
+
 @pytest.mark.parametrize(
     ("after", "use"),
     [
@@ -34,9 +66,11 @@ def test_the_reads_of_a_child_and_a_stop_are_seen():
         (TreeCounters(10, "S", 5.0), "cpu"),
         (TreeCounters(10, "S", is_blocked=True), "blocked"),
         (TreeCounters(10, "S", is_complete=False), "blocked"),
+        (TreeCounters(10, "S", tcp_bytes={"first": 9_000_000}), "idle"),
+        (TreeCounters(10, "S", tcp_bytes={"next": 900}), "blocked"),
         (TreeCounters(10, "t"), "traced"),
         (TreeCounters(0.1, "S"), None),
     ],
 )
 def test_only_readable_counters_that_stand_still_mean_idle(after, use):
-    assert use_between(TreeCounters(0, "S"), after) == use
+    assert use_between(TreeCounters(0, "S", tcp_bytes={"first": 9_000_000}), after) == use

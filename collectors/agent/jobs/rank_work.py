@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from collectors.runtime.files import list_folder, read_text
+from collectors.runtime.tcp_traffic import TcpTraffic
 from outrider.signals import ProcessUse
 
 #: Less is what loggers and monitors cause in the background: bytes a second, and a core's share.
@@ -26,7 +27,7 @@ class TreeCounters:
 
     Attributes:
         state: of the rank, as in /proc/PID/stat; `t` also if it runs under a tracer.
-        io_bytes: by process; `is_complete`: those of each could be read.
+        io_bytes, tcp_bytes: by process, and by connection; `is_complete`: all could be read.
         is_blocked: one of the processes waits in the kernel.
     """
 
@@ -34,6 +35,7 @@ class TreeCounters:
     state: str
     cpu_seconds: float = 0.0
     io_bytes: dict[int, int] = field(default_factory=dict)
+    tcp_bytes: dict[str, int] = field(default_factory=dict)
     is_complete: bool = True
     is_blocked: bool = False
 
@@ -48,6 +50,7 @@ def read_trees(pids: Collection[int], now: float, proc: str = "/proc") -> dict[i
             stats[pid] = fields
             children[int(fields[1])].append(pid)
     trees = {}
+    traffic = TcpTraffic(proc)
     for root in stats.keys() & pids:
         is_traced = _numbers(f"{proc}/{root}/status").get("TracerPid")
         tree = trees[root] = TreeCounters(now, "t" if is_traced else stats[root][0])
@@ -57,6 +60,10 @@ def read_trees(pids: Collection[int], now: float, proc: str = "/proc") -> dict[i
             io = _numbers(f"{proc}/{pid}/io")
             tree.cpu_seconds += sum(map(int, stats[pid][11:15])) / _TICKS  # with ended children
             tree.io_bytes[pid] = sum(io.get(name, 0) for name in ("rchar", "wchar", "read_bytes"))
+            try:
+                tree.tcp_bytes |= traffic.of(pid)
+            except OSError:
+                io = {}
             tree.is_complete &= bool(io) or stats[pid][0] == "Z"
             tree.is_blocked |= stats[pid][0] == "D"
     return trees
@@ -71,9 +78,14 @@ def use_between(before: TreeCounters | None, after: TreeCounters) -> ProcessUse 
     if before.state == after.state == "T":
         return "stopped"
     moved = sum(count - before.io_bytes.get(pid, 0) for pid, count in after.io_bytes.items())
+    moved += sum(count - before.tcp_bytes.get(name, 0) for name, count in after.tcp_bytes.items())
     if moved >= BYTES_A_SECOND_MIN * seconds:
         return "io"
-    if before.is_blocked or after.is_blocked or not after.is_complete:
+    # As with one connection for each file: the kernel keeps no count of those that were closed.
+    has_reconnected = (
+        before.tcp_bytes.keys() - after.tcp_bytes and after.tcp_bytes.keys() - before.tcp_bytes
+    )
+    if before.is_blocked or after.is_blocked or has_reconnected or not after.is_complete:
         return "blocked"
     is_busy = abs(after.cpu_seconds - before.cpu_seconds) >= CPU_SHARE_MIN * seconds
     return "cpu" if is_busy or before.state == after.state == "R" else "idle"
