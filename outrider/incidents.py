@@ -333,6 +333,7 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
         has_seen_progress: if not, `quiet` counts from when the witness first heard of the attempt.
         launchers_left: the launchers of all ranks have left on a signal.
         limit_seconds, limit_reason: of a stall, by what its ranks do; 0: that of its phase.
+        is_expected: they work, or have come out of such a pause before.
     """
 
     kind: StopKind
@@ -345,6 +346,7 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
     launchers_left: bool = False
     limit_seconds: float = 0.0
     limit_reason: str = ""
+    is_expected: bool = False
 
 
 class Lifecycle(StrEnum):

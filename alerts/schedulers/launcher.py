@@ -6,6 +6,7 @@ the launchers start no attempt in time, the controller is told, and decides what
 that need a new node end the attempt and wait for it; some request it themselves.
 """
 
+import textwrap
 from dataclasses import dataclass
 from typing import Final
 
@@ -186,7 +187,7 @@ def _orders(row: OutboxRow, order: Data, job: LedgerJob) -> list[OrderTo]:
         attempt=order.attempt,
         fence=order.fence,
         incident=order.incident,
-        reason=" ".join((order.explanation or order.reason or "").split())[:200],
+        reason=textwrap.shorten(order.explanation or order.reason or "", 200, placeholder=" .."),
         without=lost,
         resume=order.resume.rule if order.resume is not None else "newest",
         placement=order.placement,

@@ -237,6 +237,7 @@ STATES = {
         None,
     ),
     "quiet": (stop("quiet"), "training", "quiet", None),
+    "pauses": (stop("quiet", is_expected=True) | {"should_step": True}, "training", "quiet", None),
     "starts": (STARTING | stop("quiet"), "starting", "starting", PHASE_END),
     "start is over": (STARTING | at(PHASE_END), "running", "", None),
     "no steps": (NO_STEPS, "running", "", None),

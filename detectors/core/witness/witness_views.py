@@ -71,7 +71,12 @@ class WitnessViews(Rule):
             return replace(stop, is_unseen=True)
         limit = self._hangs.stall_limits.get(state.key)
         if stop is not None and stop.kind in ("quiet", "hang") and limit and limit.reason:
-            return replace(stop, limit_seconds=round(limit.seconds), limit_reason=limit.reason)
+            return replace(
+                stop,
+                limit_seconds=round(limit.seconds),
+                limit_reason=limit.reason,
+                is_expected=limit.is_expected,
+            )
         return stop
 
     def _has_new_stop(self, decisions: list[Decision], now: float) -> bool:

@@ -654,6 +654,9 @@ def _is_quiet(facts: JobFacts) -> JobAssessment | None:
         return JobAssessment(
             Lifecycle.RUNNING, UNSEEN, "Its agents are silent, so its steps cannot be seen"
         )
+    if facts.stop.is_expected:
+        why = "It pauses between two steps: its ranks work, or it has paused like this before"
+        return JobAssessment(Lifecycle.TRAINING, "quiet", why)
     state = Lifecycle.STALLED if facts.should_step else Lifecycle.TRAINING
     return JobAssessment(state, "quiet", "It has made no step for a while")
 
