@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import random
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final
@@ -293,6 +293,7 @@ class Deliverer:
     metrics: DelivererMetrics = field(default_factory=DelivererMetrics)
     node_checks: NodeCheckRunner | None = None
     reporter: ServiceReporter | None = None
+    fleet: Collection[str] = ()
 
     def __post_init__(self) -> None:
         failures = self.settings.breaker_failures
@@ -359,7 +360,9 @@ class Deliverer:
 
     async def _follow_scheduler(self, scheduler: Scheduler) -> None:
         """Read a scheduler and take the steps that the jobs' records ask for, until cancelled."""
-        reader = watch.SchedulerWatch(self.ledger, scheduler, self.settings.node_reports_seconds)
+        reader = watch.SchedulerWatch(
+            self.ledger, scheduler, self.settings.node_reports_seconds, self.fleet
+        )
         while True:
             await asyncio.sleep(RECORDS_SECONDS)
             try:
@@ -706,7 +709,7 @@ async def serve(config: Config) -> None:
             jitter = random.Random()  # noqa: S311
             reporter = ServiceReporter(DELIVERER, config, _SECTIONS, ledger)
             await Deliverer(
-                ledger, settings, senders, holder, jitter, metrics, node_checks, reporter
+                ledger, settings, senders, holder, jitter, metrics, node_checks, reporter, switches
             ).run()
     finally:
         following.cancel()

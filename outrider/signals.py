@@ -62,6 +62,8 @@ KINDS: Final[dict[str, Layer]] = {
     "maintenance": "operator",
     # All nodes that are empty, and that others have drained in their scheduler.
     "drained_nodes": "operator",
+    # All nodes on which a scheduler runs several jobs.
+    "shared_nodes": "operator",
     # An operator has accepted a part as it is; the value is that of its `inventory`.
     "part_accepted": "operator",
     "witness": "operator",
@@ -631,7 +633,7 @@ class InventoryPayload(Payload):
     parts: dict[str, Number] = {}
 
 
-class DrainedNodesPayload(Payload):
+class NodeListPayload(Payload):
     """The whole list, which replaces the one before."""
 
     nodes: tuple[str, ...] = ()
@@ -1006,7 +1008,8 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "rank_error": RankErrorPayload,
     "process_exit": ProcessExitPayload,
     "snapshot": SnapshotPayload,
-    "drained_nodes": DrainedNodesPayload,
+    "drained_nodes": NodeListPayload,
+    "shared_nodes": NodeListPayload,
     "inventory": InventoryPayload,
     "part_accepted": Payload,
     "suspension": SuspensionPayload,

@@ -18,7 +18,7 @@ import msgspec
 from alerts.schedulers.spare_check import refuse_unfit_spares
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, Message, read_message
-from detectors.core.leader.scheduler_view import JobObject, ScheduledJob
+from detectors.core.leader.scheduler_view import JobObject, ListedJob, ScheduledJob
 from detectors.ledger.protocol import OutboxRow
 from outrider.config.alerts import SpareCheck
 from outrider.errors import InputError
@@ -194,9 +194,15 @@ class JobReader(Protocol):
 class JobLister(Protocol):
     """A scheduler that can check any number of jobs at a fixed cost. This is optional."""
 
-    async def running(self, jobs: Collection[str]) -> set[str]:
-        """Return those of these jobs, by key, that run. Any other is then read by itself."""
+    async def running(self, jobs: Collection[str]) -> dict[str, ListedJob]:
+        """Return all jobs that run: these by their keys, and the others by their ids."""
         ...
+
+
+def by_known_keys(listed: dict[str, ListedJob], ids: dict[str, str]) -> dict[str, ListedJob]:
+    """Return the answer of `running`. `ids`: key -> id; several keys may have one id."""
+    others = {name: listed[name] for name in sorted(listed.keys() - ids.values())}
+    return others | {key: listed[name] for key, name in ids.items() if name in listed}
 
 
 @runtime_checkable

@@ -2,15 +2,19 @@
 
 import asyncio
 import math
+import re
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import Expired, KubeApi
 from alerts.schedulers.kube_nodes import is_workload
 from alerts.schedulers.kube_states import pod_phase
+from detectors.core.leader.scheduler_view import ListedJob
 from detectors.witness.api.pod_jobs import job_of
 from outrider.protocol.wire import JsonObject
 
@@ -22,14 +26,22 @@ FRESH_SECONDS: Final = 5.0
 RELIST_SECONDS: Final = 1800.0
 #: Workloads that are remembered after their last pod has gone.
 SEEN_MAX: Final = 32768
+_GPU: Final = re.compile(r"/(gpu|mig-)")
 _NOT_ENDED: Final = "status.phase!=Succeeded,status.phase!=Failed"
+
+
+class _Pod(NamedTuple):
+    """`node`: empty if a drain does not wait for it; `has_gpus`: it has requested some."""
+
+    job: ListedJob
+    is_running: bool
+    node: str
+    has_gpus: bool
 
 
 @dataclass(slots=True)
 class _Collection:
-    """`pods`: uid of a pod -> that of its workload, whether it runs, and the node that it uses."""
-
-    pods: dict[str, tuple[str, bool, str]] = field(default_factory=dict)
+    pods: dict[str, _Pod] = field(default_factory=dict)
     version: str = ""
     listed_t: float = -math.inf
 
@@ -38,27 +50,34 @@ class Workloads:
     """The workloads that have pods, by the uid that agents report as their job's id.
 
     Args:
-        paths: the collections of pods.
+        paths: the collections of pods; `label`: of a pod, with the name of its job.
     """
 
-    def __init__(self, api: KubeApi, paths: Sequence[str]) -> None:
+    def __init__(self, api: KubeApi, paths: Sequence[str], label: str) -> None:
+        self._label = label
         self._api = api
         self._collections = {path: _Collection() for path in paths}
         self._read_t = -math.inf
-        self._runs: dict[str, bool] = {}
+        self._pods: dict[str, list[_Pod]] = {}
         self._seen: dict[str, None] = {}
 
-    def runs(self, uid: str) -> bool:
-        """Return whether a workload has a pod that runs."""
-        return self._runs.get(uid, False)
+    def running(self) -> dict[str, ListedJob]:
+        """Return the workloads that have a pod that runs."""
+        return {
+            uid: replace(
+                pods[0].job, nodes=tuple(sorted({pod.node for pod in live if pod.has_gpus}))
+            )
+            for uid, pods in self._pods.items()
+            if (live := [pod for pod in pods if pod.is_running])
+        }
 
     def is_gone(self, uid: str) -> bool:
         """Return whether a workload was seen with pods, and has none left."""
-        return uid in self._seen and uid not in self._runs
+        return uid in self._seen and uid not in self._pods
 
     def busy_nodes(self) -> set[str]:
         """Return the nodes with a pod that a drain waits for."""
-        return {node for known in self._collections.values() for *_, node in known.pods.values()}
+        return {pod.node for pods in self._pods.values() for pod in pods}
 
     async def refresh(self, *, at_once: bool = False) -> None:
         """Catch up with the API server. A namespace that may not be read stays as it was."""
@@ -69,13 +88,12 @@ class Workloads:
             if error and not (isinstance(error, SchedulerError) and error.code == "unauthorised"):
                 raise error
         self._read_t = time.monotonic()
-        self._runs = {}
+        self._pods = {}
         for known in self._collections.values():
-            for uid, is_running, _ in known.pods.values():
-                self._runs[uid] = is_running or self.runs(uid)
-        self._runs.pop("", None)  # pods without an owner
-        gone = [uid for uid in self._seen if uid not in self._runs]
-        self._seen = dict.fromkeys([*gone[-SEEN_MAX:], *self._runs])
+            for pod in known.pods.values():
+                self._pods.setdefault(pod.job.id, []).append(pod)
+        gone = [uid for uid in self._seen if uid not in self._pods]
+        self._seen = dict.fromkeys([*gone[-SEEN_MAX:], *self._pods])
 
     async def _catch_up(self, path: str, known: _Collection) -> None:
         if time.monotonic() >= known.listed_t + RELIST_SECONDS:
@@ -88,7 +106,7 @@ class Workloads:
                 if kind == "DELETED":
                     known.pods.pop(pod["metadata"]["uid"], None)
                 elif kind != "BOOKMARK":
-                    known.pods[pod["metadata"]["uid"]] = _summary(pod)
+                    known.pods[pod["metadata"]["uid"]] = _summary(pod, self._label)
         except Expired:
             await self._list(path)
 
@@ -96,11 +114,18 @@ class Workloads:
         listed = _Collection(listed_t=time.monotonic())
         async for pods, version in self._api.list_chunks(path, fieldSelector=_NOT_ENDED):
             listed.version = version
-            listed.pods |= {pod["metadata"]["uid"]: _summary(pod) for pod in pods}
+            listed.pods |= {pod["metadata"]["uid"]: _summary(pod, self._label) for pod in pods}
         self._collections[path] = listed
 
 
-def _summary(pod: JsonObject) -> tuple[str, bool, str]:
-    is_deleted = pod["metadata"].get("deletionTimestamp")
-    node = pod.get("spec", {}).get("nodeName", "") if is_workload(pod) else ""
-    return job_of(pod["metadata"], "").launch, pod_phase(pod) == "Running" and not is_deleted, node
+def _summary(pod: JsonObject, label: str) -> _Pod:
+    """Return what is kept of a pod. One without an owner is a workload by itself."""
+    meta, spec = pod["metadata"], pod.get("spec", {})
+    job = job_of(meta, label)
+    limits = (each.get("resources", {}).get("limits", ()) for each in spec.get("containers", ()))
+    return _Pod(
+        ListedJob(job.name or meta["name"], job.launch or meta["uid"], namespace=job.namespace),
+        pod_phase(pod) == "Running" and not meta.get("deletionTimestamp"),
+        spec.get("nodeName", "") if is_workload(pod) else "",
+        "resourceClaims" in spec or any(_GPU.search(name) for names in limits for name in names),
+    )

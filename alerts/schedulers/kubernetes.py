@@ -28,6 +28,7 @@ from alerts.schedulers.base import (
     RestartSteps,
     SchedulerError,
     SchedulerEvent,
+    by_known_keys,
     order_job,
     order_node,
     still_needed,
@@ -65,7 +66,7 @@ from alerts.schedulers.kube_workloads import Workloads
 from alerts.schedulers.kueue import Kueue, workload_state
 from alerts.schedulers.ranks import nodes_before
 from alerts.webhook_schema import Data
-from detectors.core.leader.scheduler_view import JobObject, ScheduledJob, SchedulerState
+from detectors.core.leader.scheduler_view import JobObject, ListedJob, ScheduledJob, SchedulerState
 from detectors.witness.api.pod_jobs import pod_collections
 from outrider.config.targets import KubernetesTarget
 from outrider.incidents import ResultDetail
@@ -110,7 +111,7 @@ class KubernetesScheduler(KubeNodes):
         self._kueue = Kueue(self._api, self._owners)
         self._job_pods = JobPods(self._api, self._owners, target.job_label)
         self._jobs = JobFinder(self._api, self._owners, self._job_pods, target.job_label)
-        self._workloads = Workloads(self._api, pod_collections(target))
+        self._workloads = Workloads(self._api, pod_collections(target), target.job_label)
         #: The namespaces in which the last probe found the role, and its time.
         self._permitted: tuple[str, ...] = ()
         self._probed_t = -math.inf
@@ -140,9 +141,9 @@ class KubernetesScheduler(KubeNodes):
                 return ScheduledJob(state="cancelled", reason="it has no pods left")
         return job
 
-    async def running(self, jobs: Collection[str]) -> set[str]:
+    async def running(self, jobs: Collection[str]) -> dict[str, ListedJob]:
         await self._workloads.refresh()
-        return {key for key in jobs if self._workloads.runs(id_of(key))}
+        return by_known_keys(self._workloads.running(), {key: id_of(key) for key in jobs})
 
     async def empty(self, nodes: Collection[NodeState]) -> set[str]:
         await self._workloads.refresh(at_once=True)

@@ -29,6 +29,7 @@ from alerts.schedulers.base import (
     NodeState,
     RestartSteps,
     SchedulerError,
+    by_known_keys,
     not_yet,
     order_job,
     order_node,
@@ -67,7 +68,7 @@ from alerts.schedulers.slurm_states import (
     job_state,
 )
 from alerts.webhook_schema import Data
-from detectors.core.leader.scheduler_view import ScheduledJob
+from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob
 from outrider.catalogue import FAULTS
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import ResultDetail
@@ -185,9 +186,15 @@ class SlurmScheduler:
             ran_seconds=job.seconds_before_suspend if is_counted and job.suspend_wall else None,
         )
 
-    async def running(self, jobs: Collection[str]) -> set[str]:
-        numbers = await self._polls.running()
-        return {key for key in jobs if self._number(name_of(key), id_of(key)) in numbers}
+    async def running(self, jobs: Collection[str]) -> dict[str, ListedJob]:
+        listed = {
+            str(job.job_id): ListedJob(job.name, str(job.job_id), job.nodes, job.user)
+            for job in await self._polls.allocations()
+            if job.state == "running"
+        }
+        return by_known_keys(
+            listed, {key: str(self._number(name_of(key), id_of(key))) for key in jobs}
+        )
 
     async def empty(self, nodes: Collection[NodeState]) -> set[str]:
         return {node.node for node in nodes if not node.busy}
@@ -199,7 +206,7 @@ class SlurmScheduler:
                 for job in await self._polls.allocations():
                     for name in job.nodes:
                         text = f"job {job.reference} ({job.name}) of user {job.user}"
-                        work.setdefault(name, {})[text] = job.is_ending
+                        work.setdefault(name, {})[text] = job.state == "ending"
                 self._work = (self._clock(), work)
         return self._work[1].get(node, {})
 

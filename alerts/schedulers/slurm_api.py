@@ -10,6 +10,7 @@ import json
 import os
 import pwd
 import re
+import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
@@ -21,7 +22,7 @@ import aiohttp
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.drain_reason import read_fence
 from alerts.schedulers.slurm_rate import RequestBudget, RequestLimit, parse_limit
-from alerts.schedulers.slurm_states import ENDED, FAILED_STARTS, RUNNING
+from alerts.schedulers.slurm_states import ENDED, FAILED_STARTS, RUNNING, job_state
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
 from outrider.config.targets import SlurmTarget
@@ -138,18 +139,24 @@ class SlurmJob:
 class SlurmAllocation:
     """A job that holds nodes. `user`: a name, or a number."""
 
+    job_id: int
     reference: str
     name: str
     user: str
     nodes: tuple[str, ...]
-    is_ending: bool
+    state: str | None
 
 
 def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
     """Return the allocations of those jobs that have one."""
     return [
         SlurmAllocation(
-            job.reference, job.name, str(job.user), job.nodes, "COMPLETING" in job.states
+            job.job_id,
+            job.reference,
+            job.name[:64],
+            str(job.user),
+            job.nodes,
+            job_state(job.states),
         )
         for job in jobs
         if job.states.intersection(_ALLOCATED)
@@ -177,10 +184,6 @@ class SlurmApi(Protocol):
     async def jobs(self) -> list[SlurmJob]: ...
 
     async def allocations(self) -> list[SlurmAllocation]: ...
-
-    async def running(self) -> set[int]:
-        """Return the ids of all jobs that run, from one request."""
-        ...
 
     async def update(self, *words: str) -> None:
         """Run `scontrol update` with words such as `NodeName=n1`."""
@@ -231,26 +234,19 @@ class ScontrolApi:
     async def jobs(self) -> list[SlurmJob]:
         return [parse_job(record) for record in await self._show("job", "jobs")]
 
-    async def running(self) -> set[int]:
-        if not self._program:
-            return {job.job_id for job in await self.jobs() if "RUNNING" in job.states}
-        text = await self._squeue("--states=RUNNING", "--format=%A")
-        return {int(word) for word in text.split() if word.isdecimal()}
-
     async def allocations(self) -> list[SlurmAllocation]:
         if not self._program:
             return allocations_of(await self.jobs())
-        text = await self._squeue(f"--states={','.join(_ALLOCATED)}", "--format=%i %t %u %N %j")
-        rows = re.findall(r"(?m)^(\d\S*) ([A-Z]+) (\S+) (\S*) (.{0,64})", text)
-        return [
-            SlurmAllocation(job, name, user, _node_list(nodes), state == "CG")
-            for job, state, user, nodes, name in rows
-        ]
-
-    async def _squeue(self, *words: str) -> str:
         await self._wait_for_turn(_own_user(), 2)
+        mark = secrets.token_hex(4)  # a job's name may have lines that look like other jobs
+        words = f"--states={','.join(_ALLOCATED)}", f"--format={mark} %A %i %T %u %N %j"
         squeue = os.path.join(os.path.dirname(self._program), "squeue")
-        return await self._call("--all", "--noheader", *words, program=squeue)
+        text = await self._call("--all", "--noheader", *words, program=squeue)
+        rows = re.findall(rf"(?m)^{mark} (\d+) (\S+) (\w+) (\S+) (\S*) (.{{0,64}})", text)
+        return [
+            SlurmAllocation(int(number), job, name, user, _node_list(nodes), job_state({state}))
+            for number, job, state, user, nodes, name in rows
+        ]
 
     async def update(self, *words: str) -> None:
         await self._run("update", *words)

@@ -4,7 +4,9 @@ Leader and witnesses read that (`detectors.core.leader.scheduler_view`). All job
 together at intervals. Only one that is in trouble, or that does not run, is read by itself.
 """
 
-from collections.abc import Set
+from collections import Counter
+from collections.abc import Collection, Set
+from itertools import zip_longest
 from math import inf
 from typing import Final
 
@@ -21,8 +23,14 @@ from alerts.schedulers.base import (
     SharedNodes,
     UnstartedWork,
 )
-from detectors.core.leader.scheduler_view import JobObject, ScheduledJob, SchedulerView
-from detectors.ledger.protocol import SCHEDULER_VIEW, SCHEDULERS, Control, Ledger
+from detectors.core.leader.scheduler_view import (
+    JobListing,
+    JobObject,
+    ListedJob,
+    ScheduledJob,
+    SchedulerView,
+)
+from detectors.ledger.protocol import JOB_LISTING, SCHEDULER_VIEW, SCHEDULERS, Control, Ledger
 from detectors.ledger.views import CouncilView, read_leader_state
 from outrider.errors import InputError
 from outrider.incidents import PROGRAM_FAILED, JobCondition, Lifecycle
@@ -40,6 +48,8 @@ SILENT_SECONDS: Final = 10.0
 KEPT_SECONDS: Final = 300.0
 #: Jobs that are read by themselves in one turn.
 JOBS_MAX: Final = 32
+#: Listed jobs in one entry of the ledger, which may have 1 MiB.
+PART_JOBS: Final = 1500
 #: Drained nodes asked for their jobs in one turn, and the interval while they have some.
 NODES_MAX: Final = 32
 BOUND_SECONDS: Final = 60.0
@@ -55,9 +65,18 @@ class SchedulerWatch:
 
     Args:
         nodes_seconds: interval of the readings of all nodes; 0: only while a job waits for one.
+        fleet: the nodes whose jobs are listed.
     """
 
-    def __init__(self, ledger: Ledger, scheduler: Scheduler, nodes_seconds: float) -> None:
+    def __init__(
+        self,
+        ledger: Ledger,
+        scheduler: Scheduler,
+        nodes_seconds: float,
+        fleet: Collection[str] = (),
+    ) -> None:
+        self._fleet = fleet
+        self._parts = 0
         self._ledger = ledger
         self._scheduler = scheduler
         self._nodes_seconds = nodes_seconds
@@ -191,20 +210,40 @@ class SchedulerWatch:
                 located[key] = None  # it must not hold up the others
         return {key: found for key, found in located.items() if found is not None}
 
-    async def _check_steady_jobs(self, steady: Set[str], now: float) -> None:
-        """Find the jobs that seem to run, and that their scheduler does not list as running."""
+    async def _list_jobs(self, known: Set[str], steady: Set[str], now: float) -> None:
+        """Find the jobs that run without a record, and the steady ones that do not run."""
         self._listed &= steady
         self._missing &= steady
         is_due = now >= self._listed_t + LIST_SECONDS
-        if steady and is_due and isinstance(self._scheduler, JobLister):
+        if (steady or self._fleet) and is_due and isinstance(self._scheduler, JobLister):
             self._listed_t = now
             try:
-                running = await self._scheduler.running(steady)
+                running = await self._scheduler.running(known)
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=self._scheduler.name, error=str(error))
                 return
-            self._listed |= running
-            self._missing = set(steady - running)
+            self._listed |= running.keys() & steady
+            self._missing = set(steady - running.keys())
+            await self._store_listing(running, known)
+
+    async def _store_listing(self, running: dict[str, ListedJob], known: Set[str]) -> None:
+        counts = Counter(node for job in set(running.values()) for node in job.nodes)
+        shared = sorted(node for node, count in counts.items() if count > 1 and node in self._fleet)
+        others = [
+            job
+            for key, job in running.items()
+            if key not in known and any(node in self._fleet for node in job.nodes)
+        ]
+        parts = [JobListing(others[at : at + PART_JOBS]) for at in range(0, len(others), PART_JOBS)]
+        parts = [JobListing(shared=shared), *parts] if shared else parts
+        for number, part in zip_longest(range(max(self._parts, len(parts))), parts):
+            body = msgspec.Raw(msgspec.json.encode(part or JobListing()))
+            seconds = 3 * LIST_SECONDS if part else 0.0
+            key = f"{self._scheduler.name}/{number}"
+            await self._ledger.put_control(
+                Control(kind=JOB_LISTING, key=key, body=body, seconds_left=seconds)
+            )
+        self._parts = len(parts)
 
     async def _read_jobs(self, council: CouncilView, now: float) -> dict[str, ScheduledJob]:
         scheduler = self._scheduler
@@ -224,7 +263,7 @@ class SchedulerWatch:
             for key, record in council.jobs.items()
             if record.condition and record.condition.state in _STEADY and key not in troubled
         }
-        await self._check_steady_jobs(steady.keys(), now)
+        await self._list_jobs(council.jobs.keys(), steady.keys(), now)
         # Steps outweigh a scheduler that has never listed their job: the id may mean another.
         asked = troubled | {
             key: steady[key]

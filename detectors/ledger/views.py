@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from detectors.core.leader.council_state import NewestRestart, NodeCheck
-from detectors.core.leader.scheduler_view import JobObject
+from detectors.core.leader.scheduler_view import JobObject, ListedJob
 from outrider.catalogue import FAULTS
 from outrider.coverage import Coverage
 from outrider.incident_alerts import IncidentAlert
@@ -343,6 +343,7 @@ class StatusView(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int = 0
     spares: tuple[str, ...] = ()
     jobs: dict[str, JobStatus] = {}
+    other_jobs: list[ListedJob] = []
     maintenance: tuple[str, ...] = ()
     out_of_service: dict[str, OutOfService] = {}
     node_states: dict[str, NodeStatus] = {}
@@ -365,6 +366,7 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
         leader: name of the leading witness, `term` its term.
         warnings: the sentences of `warning_details`.
         spares: those that are free.
+        other_jobs: those that a scheduler runs, and of which no ranks are known.
         node_states: the node controller's table; `out_of_service`: those that were taken out.
         incidents: state -> number of incidents.
         open: JSON of the open incidents; the console has its own list.
@@ -387,6 +389,7 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
     coverage: Coverage | None = None
     spares: list[str] = []
     jobs: dict[str, JobStatus] = {}
+    other_jobs: list[ListedJob] = []
     training: TrainingTotals = TrainingTotals()
     incidents: dict[str, int] = {}
     open: list[msgspec.Raw] | UnsetType = UNSET

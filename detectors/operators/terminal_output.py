@@ -117,6 +117,10 @@ def print_status(status: StatusView) -> None:
             _print_whole(Text(f"    {plain(full_text(line.standstill))}", style="bold red"))
         elif line.condition is not UNSET:
             _print_whole(Text(f"    {plain(condition_text(line.condition))}"))
+    for other in status.other_jobs:
+        whose_id = f"id {other.id}, {other.namespace or other.user}"
+        text = f"job {other.name}: running on {compress(other.nodes)}, no ranks found ({whose_id})"
+        _print_whole(Text(plain(text)))
     if status.maintenance:
         console.print(Text(plain(f"maintenance: {windows_text(status.maintenance)}")))
     for start in sorted(set(status.planned_maintenance.values())):

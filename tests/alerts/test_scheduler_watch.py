@@ -9,13 +9,14 @@ import pytest
 from support.idle_program import machines, sleeping_job
 
 from alerts.schedulers import kube_workloads, watch
-from alerts.schedulers.base import SchedulerError
+from alerts.schedulers.base import SchedulerError, by_known_keys
 from alerts.schedulers.kubernetes import KubernetesScheduler
 from alerts.schedulers.slurm_api import parse_node
 from alerts.webhook_schema import Data
-from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
+from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob, SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW
-from detectors.ledger.views import CouncilView
+from detectors.ledger.views import CouncilView, JobStatus
+from detectors.witness.intake.listed_jobs import ListedJobs
 from detectors.witness.intake.scheduler_stops import SchedulerStops
 from drills.chaos.models.slurm_model import SlurmModel
 from outrider.incidents import JobCondition, Lifecycle
@@ -186,7 +187,9 @@ class ListingScheduler:
         self.asked = []
 
     async def running(self, jobs):
-        return {key for key in jobs if self.states.get(key.partition("@")[2]) == "running"}
+        ids = [name for name, state in self.states.items() if state == "running"]
+        listed = {name: ListedJob("j", name, (f"n{int(name) // 8}",), "ann") for name in ids}
+        return by_known_keys(listed, {key: key.partition("@")[2] for key in jobs})
 
     async def job(self, name, launch):
         self.asked.append(launch)
@@ -221,6 +224,25 @@ async def test_an_error_about_one_job_stays_with_that_job(code, state):
     assert (found["j@0"].problem, found["j@1"].state) == ("no", state)
 
 
+async def test_jobs_without_ranks_are_known_from_the_list_for_as_long_as_they_run(leader):
+    scheduler = ListingScheduler({str(number): "running" for number in range(12_000)})
+    fleet = {f"n{number}" for number in range(1250)}
+    reader, listed = watch.SchedulerWatch(leader.ledger, scheduler, 0.0, fleet), ListedJobs()
+
+    async def read(now):
+        await reader._read_jobs(records(2, state="running"), now)
+        (signal,) = listed.signals(await leader.ledger.controls(), now)
+        return set(signal.data["nodes"]), {
+            int(job.id) for job in listed.without([JobStatus(id="2")])
+        }
+
+    assert await read(0.0) == (fleet, set(range(3, 10_000)))
+    scheduler.states = dict.fromkeys(["0", "7", "8"], "running")
+    assert await read(watch.LIST_SECONDS) == ({"n0"}, {7, 8})
+    scheduler.states = {}
+    assert await read(2 * watch.LIST_SECONDS) == (set(), set())
+
+
 async def test_a_job_that_trains_is_not_ended_for_another_with_its_id():
     reader = watch.SchedulerWatch(None, ListingScheduler({"0": "cancelled"}), 0.0)
     assert await reader._read_jobs(records(1, state="training"), 0.0) == {}
@@ -246,11 +268,14 @@ async def test_a_workload_without_a_label_runs_for_as_long_as_it_has_pods(
         pod["metadata"]["labels"] = {}
         pod["metadata"]["ownerReferences"][0].update(kind="StatefulSet", name="web", uid=uid)
     keys = {f"web@{uid}", "web@other"}
-    assert await scheduler.running(keys) == {f"web@{uid}"}
+    pod["spec"]["containers"] = [{"resources": {"limits": {"nvidia.com/gpu": "1"}}}]
+    web = ListedJob("web", uid, (pod["spec"]["nodeName"],), "", pod["metadata"]["namespace"])
+    assert await scheduler.running(keys) == {f"web@{uid}": web}
+    assert await scheduler.running(()) == {uid: web}
     assert (await scheduler.job("web", uid)).state == "unknown"
     kube.events += [(10**6, "pods", "DELETED", pod) for pod in kube.pods.values()]
     kube.pods.clear()
     kube.watch_ends.append(ending)
-    assert await scheduler.running(keys) == set()
+    assert await scheduler.running(keys) == {}
     assert (await scheduler.job("web", uid)).state == "cancelled"
     assert {method for method, _, _ in kube.requests} == {"GET", "WATCH"}

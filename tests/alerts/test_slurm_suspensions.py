@@ -10,7 +10,7 @@ import pytest
 from alerts.schedulers import watch
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.slurm import SlurmScheduler
-from alerts.schedulers.slurm_api import SlurmJob, parse_job, parse_lines
+from alerts.schedulers.slurm_api import SlurmAllocation, SlurmJob, parse_job, parse_lines
 from alerts.webhook_schema import Data
 from detectors.ledger.protocol import SCHEDULERS
 from detectors.ledger.views import CouncilView
@@ -44,8 +44,8 @@ class ReadOnlySlurm:
             raise SchedulerError("invalid job id", "no_such_job", again=False)
         return self._job
 
-    async def running(self) -> set[int]:
-        return {17, 18}
+    async def allocations(self):
+        return [SlurmAllocation(job, str(job), "j", "ann", (), "running") for job in (17, 18)]
 
 
 def run_beside_slurm(cluster: Cluster, job: SlurmJob, seconds: int) -> None:

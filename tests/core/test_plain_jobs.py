@@ -246,3 +246,11 @@ def test_the_incident_of_an_approved_restart_carries_its_outage(cluster):
     send(cluster, "process_exit", "a", -15, 0)
     cluster.run(20)
     assert [incident.fault for incident in cluster.council.open.values()] == ["gpu.gsp_hang"]
+
+
+@pytest.mark.parametrize(("gpus", "ended"), [([], []), ([2], ["a"])])
+def test_a_job_without_ranks_counts_as_a_neighbour(cluster, gpus, ended):
+    start(cluster, "a", *gpus)
+    cluster.signal("shared_nodes", data={"nodes": ["n1"]})
+    lose_gpu(cluster, 2)
+    assert restarted(cluster) == ended

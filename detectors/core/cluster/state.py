@@ -572,6 +572,8 @@ class ClusterState:
         self.drained: frozenset[str] | None = None
         #: Nodes that fell silent in such a maintenance, and have not been heard since.
         self.shut_down: set[str] = set()
+        #: Nodes on which a scheduler runs several jobs, with or without ranks.
+        self.shared_nodes: frozenset[str] = frozenset()
         #: By key; see `outrider.job_keys`.
         self.jobs: dict[str, JobState] = {}
         #: Node, or name -> the keys of its jobs, the one that started last at the end.

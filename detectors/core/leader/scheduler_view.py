@@ -88,6 +88,23 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
         return self.state in ("failed", "completed", "gone")
 
 
+class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A job that its scheduler runs. `nodes`: those on which it may use GPUs."""
+
+    name: str
+    id: str
+    nodes: tuple[str, ...] = ()
+    user: str = ""
+    namespace: str = ""
+
+
+class JobListing(msgspec.Struct, frozen=True):
+    """Running `jobs` whose ranks no agent has found, and the nodes that any jobs have `shared`."""
+
+    jobs: list[ListedJob] = []
+    shared: list[str] = []
+
+
 class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
     """The answer of one scheduler.
 

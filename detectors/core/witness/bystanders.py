@@ -25,7 +25,8 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     newest_t = max([vote.t - ENDED_SECONDS, *(state.began_t for state in listed)])
     jobs = [state for state in listed if not (state.has_no_ranks and state.ended_t < newest_t)]
     uses = {state.key: _uses(state, gpu, cluster) for state in listed}
-    unknown = [state for state in jobs if uses[state.key] is None and len(jobs) > 1]
+    is_shared = len(jobs) > 1 or gpu.node in cluster.shared_nodes
+    unknown = [state for state in jobs if uses[state.key] is None and is_shared]
     spared = unknown + [state for state in listed if uses[state.key] is False]
     if not spared:
         return vote

@@ -72,6 +72,11 @@ class JobScope:
         return msgspec.structs.replace(
             status,
             jobs=jobs,
+            other_jobs=[
+                job
+                for job in status.other_jobs
+                if any(job.namespace in team.namespaces for team in self.teams or ())
+            ],
             training=TrainingTotals.of(jobs.values()),
             open=UNSET if status.open is UNSET else [*filter(self.is_touched_by, status.open)],
             maintenance=[name for name in status.maintenance if self.has_job(name_of(name))],

@@ -345,11 +345,8 @@ class SlurmModel:
         raise parse_error("Socket timed out on send/recv operation")
 
     async def allocations(self) -> list[SlurmAllocation]:
-        return allocations_of(await self.jobs())
-
-    async def running(self) -> set[int]:
         await self._ask()
-        return {job.number for job in self._jobs.values() if job.state == "RUNNING"}
+        return allocations_of([*map(self._show_job, self._jobs.values())])
 
     async def job(self, job_id: int) -> SlurmJob:
         await self._ask()

@@ -19,7 +19,7 @@ from detectors.core.cluster.window import Arrivals
 from detectors.core.rules.base import Handler, LateNode, Rule, RuleContext
 from detectors.core.rules.hosts.silent_nodes import HOLD_SECONDS, SilenceCase, SilenceRule
 from outrider.incidents import Evidence, VoteDetails, confirmation
-from outrider.signals import DrainedNodesPayload, Signal, Subject
+from outrider.signals import NodeListPayload, Signal, Subject
 
 #: Neighbours without a recent heartbeat that delay the verdict on a node: number, and share of the
 #: rack.
@@ -185,7 +185,7 @@ class DomainRule(Rule):
     def reads(self) -> Mapping[str, Handler]:
         return {"drained_nodes": self._drained_nodes}
 
-    def _drained_nodes(self, signal: Signal, payload: DrainedNodesPayload, now: float) -> None:
+    def _drained_nodes(self, signal: Signal, payload: NodeListPayload, now: float) -> None:
         """Retract the common causes of nodes whose silence has turned out to be a maintenance."""
         self._retract_recovered(now, "send heartbeats again or are drained in their scheduler")
         self._retract_blind(now)

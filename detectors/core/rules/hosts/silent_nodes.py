@@ -34,7 +34,7 @@ from outrider.signals import (
     BY_WITNESS,
     KINDS,
     CollectiveErrorPayload,
-    DrainedNodesPayload,
+    NodeListPayload,
     Payload,
     PowerPayload,
     ProbePayload,
@@ -525,7 +525,7 @@ class SilenceRule(Rule):
         if signal.value == "on" and signal.node is not None:
             self.node_returned(signal.node, now)
 
-    def _drained_nodes(self, signal: Signal, payload: DrainedNodesPayload, now: float) -> None:
+    def _drained_nodes(self, signal: Signal, payload: NodeListPayload, now: float) -> None:
         """Follow the maintenance of others. A drain does not excuse a node that had failed."""
         drained = self.cluster.drained = frozenset(payload.nodes)
         for case in [self.cases[node] for node in sorted(drained & self.cases.keys())]:

@@ -5,7 +5,15 @@ from collections.abc import Mapping
 from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from outrider.protocol.step_summaries import NodeSteps
-from outrider.signals import JobPayload, Payload, PhasePayload, RankGpusPayload, Signal, StepPayload
+from outrider.signals import (
+    JobPayload,
+    NodeListPayload,
+    Payload,
+    PhasePayload,
+    RankGpusPayload,
+    Signal,
+    StepPayload,
+)
 
 
 class JobProgressRule(Rule):
@@ -28,6 +36,7 @@ class JobProgressRule(Rule):
             "step": self._step,
             "phase": self._phase,
             "job": self._job,
+            "shared_nodes": self._shared_nodes,
             "rank_gpus": self._rank_gpus,
             "process_exit": self._process_exit,
         }
@@ -57,6 +66,9 @@ class JobProgressRule(Rule):
     def _rank_gpus(self, signal: Signal, payload: RankGpusPayload, now: float) -> None:
         if signal.node is not None and signal.job is not None:
             self.cluster.set_rank_gpus(signal.node, signal.job, payload.uuids, payload.others)
+
+    def _shared_nodes(self, signal: Signal, payload: NodeListPayload, now: float) -> None:
+        self.cluster.shared_nodes = frozenset(payload.nodes)
 
     def _job(self, signal: Signal, payload: JobPayload, now: float) -> None:
         state = self.cluster.update_job(signal, payload, now)
