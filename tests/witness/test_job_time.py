@@ -2,6 +2,7 @@
 
 import json
 from collections import Counter
+from unittest import mock
 
 import pytest
 from witness_doubles import FLEET, RecentWithEngine
@@ -327,6 +328,8 @@ async def test_a_nodes_log_has_changes_only_and_is_bounded(site):
 
 async def test_a_step_of_each_minute_outlasts_the_witness_for_a_day(site):
     site.train(1, 60)
+    with mock.patch.object(site.history.files, "write", side_effect=OSError):
+        await site.history.write()
     await site.history.write()
     site.start_witness()
     steps = [point.step for point in await site.history.stored_points("j@a")]

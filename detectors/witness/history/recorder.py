@@ -174,7 +174,7 @@ class HistoryRecorder:
         """Write the new rows and the accounts; rows stay in memory until they are written."""
         if self.files is None or self._curves is None:
             return
-        samples, self._samples = self._samples, []
+        samples = list(self._samples)
         del self.time.closed[:-WAITING_MAX], self._log.new[:-WAITING_MAX]
         del self.coverage.closed[:-WAITING_MAX]
         intervals, entries = list(self.time.closed), list(self._log.new)
@@ -187,6 +187,7 @@ class HistoryRecorder:
             del self.time.closed[: len(intervals)], self._log.new[: len(entries)]
             await asyncio.to_thread(self.files.delete_before, oldest)
             await asyncio.to_thread(self._curves.write, samples, self._clock.wall())
+            del self._samples[: len(samples)]
         except OSError as error:
             self.error = f"{self.files.folder}: {error.strerror}"
         else:
