@@ -1,4 +1,4 @@
-"""A failed run never has the exit status 0, and stray errors do not take it from a good one."""
+"""A failed run never has the exit status 0, and stray errors do not make a good one fail."""
 
 import pytest
 from test_abstaining import ask
@@ -72,7 +72,6 @@ RUNS = pytest.mark.parametrize(
 @pytest.mark.parametrize(
     "end",
     [
-        "Process finished with exit code 0\n",
         AT_EXIT + traceback("KeyError: 'a'"),
         "Exception ignored in: <f>\n" + traceback("KeyError: 1") + CHAIN + traceback("OSError: a"),
         "--- Logging error ---\n" + traceback("ValueError: I/O operation on closed file."),
@@ -81,10 +80,16 @@ RUNS = pytest.mark.parametrize(
         THREAD + traceback("RuntimeError: cannot schedule new futures after interpreter shutdown"),
         traceback("OSError: [Errno 39] Directory not empty: 'a'", "util.py", "_run_finalizers"),
     ],
-    ids=range(8),
+    ids=range(7),
 )
-def test_stray_error_after_the_last_step_is_no_finding(run: str, end: str) -> None:
-    assert ask(run + end)[:2] == (0, [])
+def test_stray_error_after_the_last_step_is_shown_without_an_alert(run: str, end: str) -> None:
+    status, found, _ = ask(run + end)
+    assert (status, [finding["response"] for finding in found]) == (1, ["watch"])
+
+
+@RUNS
+def test_a_good_exit_is_no_error(run: str) -> None:
+    assert ask(run + "Process finished with exit code 0\n")[:2] == (0, [])
 
 
 @RUNS

@@ -77,6 +77,7 @@ def test_a_recurring_error_at_the_end_hides_no_failure(end, words):
         "could not write the weights",
         "KeyError: 7",
         "the upload timed out",
+        "E0102 03:04:05.123456 77 upload.py:3] the bucket is read-only",
     ],
 )
 def test_an_end_does_not_erase_the_error_above_it(error, end):
@@ -91,6 +92,37 @@ def test_a_bad_exit_is_explained_by_a_stop_but_not_by_a_regular_end(line):
     status, text = answer(f"{steps(20)}{END}{line}\n")
     assert status == 2 and line in text and "ended well" not in text
     assert answer(f"{steps(10)}{STOP}{line}\n")[0] == 0
+
+
+@pytest.mark.parametrize(
+    "results",
+    ["step 20 | val loss 0.1\n", "".join(f"task {n} accuracy: 0.{n}1\n" for n in range(600))],
+    ids=["of_the_step", "many"],
+)
+def test_an_evaluation_does_not_erase_the_error_above_it(results):
+    status, text = answer(f"{steps(20)}CRITICAL the bucket is read-only\n{results}{END}")
+    assert status == 2 and "read-only" in text
+
+
+@pytest.mark.parametrize(
+    ("line", "status"),
+    [
+        ("RuntimeError: DataLoader worker (pid 7) is killed by signal: Terminated.\n", 0),
+        ("RuntimeError: [gloo/transport/tcp/pair.cc:5] Connection closed by peer [::1]:4\n", 0),
+        (OOM, 1),
+        ("Segmentation fault (core dumped)\n", 1),
+    ],
+)
+def test_a_stop_explains_only_its_own_consequences(line, status):
+    code, text = answer(steps(10) + STOP + line)
+    assert code == status and "Outcome: stopped" in text
+
+
+def test_a_survived_timeout_is_counted():
+    assert (
+        "2 times"
+        in answer(steps(20).replace("step 5/", nccl_timeout(1, 9, 9, 8) * 2 + "step 5/"))[1]
+    )
 
 
 def test_json_has_a_line_that_is_no_finding_only_on_request():

@@ -295,7 +295,8 @@ def test_job_without_a_gpu_drains_no_node(tmp_path: Path) -> None:
 
 def test_exception_that_python_ignores_needs_no_operator(tmp_path: Path) -> None:
     text = "Exception ignored in: <f>\nTraceback (most recent call last):\nOSError: closed"
-    assert run(tmp_path, steps(1, 3) + text).return_value == 0
+    assert "Outcome: running" in run(tmp_path, steps(1, 3) + text).stdout
+    assert run(tmp_path, f"{steps(1, 3)}{text}\n{steps(4, 6)}").return_value == 0
 
 
 @pytest.mark.parametrize("stamp", ["", "2026-01-02 03:04:05 "])

@@ -87,10 +87,6 @@ HARMLESS = {
         "[1.0] usb 1-1: new\n" * 9 + f"{WARN} The moon is in the wrong phase\n{STEPS}"
     ),
     "an exception after which the job went on": TRACEBACK + STEPS,
-    "an exception after the order to stop": (
-        f"{STEPS}slurmstepd: error: *** JOB 17 ON n1 CANCELLED AT 2026-06-14T03:00:00 DUE TO "
-        f"TIME LIMIT ***\n{TRACEBACK}"
-    ),
     "an Xid that is only mentioned": STEPS
     + "[rank0]: this run stops at the first Xid (GPU error) of its node\n",
     "an ignored Xid": "[1.0] NVRM: Xid (PCI:0000:b9:00): 14, pid=3, name=inject, Ch 0\n",
@@ -108,6 +104,13 @@ HARMLESS = {
 def test_does_not_report_harmless_lines(text: str) -> None:
     done = ask(text)
     assert (done.return_value, "could not be read" in done.stdout) == (0, False), done.stdout
+
+
+def test_an_exception_after_the_order_to_stop_is_shown_and_is_no_failure() -> None:
+    stop = "slurmstepd: error: *** JOB 17 ON n1 CANCELLED AT 2026-06-14T03:00:00 DUE TO TIME LIMIT"
+    done = ask(f"{STEPS}{stop} ***\n{TRACEBACK}")
+    assert done.return_value == 1
+    assert "response watch" in done.stdout and "Outcome: stopped" in done.stdout
 
 
 def test_unread_rank_output_next_to_a_fault_is_not_reported(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """Account for the errors below a run's last step that no finding explains."""
 
+import re
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
@@ -25,8 +26,11 @@ from outrider.parsers.training.trailing_errors import is_diagnostic, is_only_a_n
 
 #: A launcher also closes its ranks after a regular end.
 _ERROR_KINDS: Final = (FATAL | WAITS) - {"elastic_closing"}
+_STOP_SIGNAL: Final = re.compile(r"\b(?:SIGTERM|SIGINT|SIGKILL|Terminated|Killed)\b")
 _RECURRING: Final = "The log ends with an error that the run has survived several times"
-_AFTER_END: Final = "The run has logged errors after its end, which may be those of its teardown"
+_AFTER_END: Final = (
+    "The run has logged errors after its last step, which may be those of its teardown"
+)
 
 
 def with_late_errors(verdict: FilesVerdict, log: TrainingLog, context: Context) -> FilesVerdict:
@@ -39,6 +43,8 @@ def with_late_errors(verdict: FilesVerdict, log: TrainingLog, context: Context) 
     end_lines = {event.file: event.line for event in reversed(ends)}
 
     def may_be_of_teardown(line: EvidenceLine) -> bool:
+        if any(line.line in stray for stray in log.strays.get(line.file, ())):
+            return True
         is_below = line.line > end_lines.get(line.file, 0 if ends else inf)
         is_exit = log.success is None and reports_bad_exit(line.text)
         return is_below and not (is_exit or has_error_level(line.text) or is_diagnostic(line.text))
@@ -64,7 +70,7 @@ def with_late_errors(verdict: FilesVerdict, log: TrainingLog, context: Context) 
 def _late_errors(log: TrainingLog, records: list[LogRecord]) -> Iterator[EvidenceLine]:
     """Yield the errors below each file's last progress, but not the known reports of a stop."""
     is_ordered = any(event.kind in PLANS - {"finished", "done"} for event in records)
-    explained = {(event.file, event.line) for event in records if is_ordered}
+    explained = {(event.file, event.line) for event in records if is_ordered and _is_of_stop(event)}
     is_open = not is_ordered and any(not episode.recovered for episode in log.episodes[-1:])
     fatal = [event for event in records if is_open and event.kind in _ERROR_KINDS]
     has_finished = log.has_ended_well()
@@ -73,15 +79,22 @@ def _late_errors(log: TrainingLog, records: list[LogRecord]) -> Iterator[Evidenc
         lines |= {line.line: line for line in log.errors.late.get(source.file, {}).values()}
         lines |= {event.line: event.evidence() for event in fatal if event.file == source.file}
         for number, line in sorted(lines.items()):
-            if number in source.excused or (line.file, number) in explained:
+            if (line.file, number) in explained:
                 continue
             if is_ordered and reports_bad_exit(line.text):
                 continue
             is_error = has_error_level(line.text) or parse_line(line.text, book=log.messages)
             may_pass = has_finished and not is_diagnostic(line.text)
             is_notice = not is_error and is_only_a_notice(line.text, has_finished=may_pass)
-            if not (is_notice or continues_after(source, number)):
+            # Results stand in for steps only in a file that has none.
+            is_after_steps = is_error and 0 < log.metrics.last_line(source.file) < number
+            if is_after_steps or not (is_notice or continues_after(source, number)):
                 yield line
+
+
+def _is_of_stop(event: LogRecord) -> bool:
+    """Return whether a record can be the report of a stop, or of a peer that it has ended."""
+    return event.cause is None or _STOP_SIGNAL.search(event.record.text) is not None
 
 
 def _failures_at_end(source: Source, log: TrainingLog) -> Iterator[EvidenceLine]:

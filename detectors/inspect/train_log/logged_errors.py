@@ -16,12 +16,17 @@ from outrider.parsers.training.trailing_errors import LINE_CHARS_MAX, is_own_fai
 
 #: An unknown line without any of these is not looked at.
 _WORDS: Final = b"rror|ERROR|CRITICAL|FATAL|ailed|annot |ould not|nable to".split(b"|")
-_LEVEL: Final = re.compile(r"(?:^|[\s\[|:])(?:ERROR|CRITICAL|FATAL)[\s\]|:]+\S")
+#: Nor without glog's prefix of an error, whose digits an outline lacks.
+_GLOG_WORDS: Final = (b"E ::", b"F ::")
+_LEVEL: Final = re.compile(
+    r"(?:^|[\s\[|:])(?:(?:ERROR|CRITICAL|FATAL)[\s\]|:]+\S|[EF]\d{3,8} \d\d:\d\d:\d)"
+)
 _LOWER_LEVEL: Final = re.compile(r"\b(?:INFO|DEBUG|WARN(?:ING)?)\b|(?i:level|verbosity)")
 _NOT_ZERO: Final = re.compile(rb"\d{2,}|[1-9]")
 _PROGRESS_KINDS: Final = ("step", "progress", "loss_line")
 _ERROR_KINDS: Final = frozenset(
     {"exception", "cause", "cuda_error", "nccl_error", "storage_error", "checkpoint_failed"}
+    | {"ignored_exception", "watchdog_timeout", "gloo_timeout", "barrier_timeout"}
 )
 #: Different errors that are kept. Further ones are only counted.
 _FORMS_MAX: Final = 200
@@ -49,10 +54,12 @@ class LoggedErrors:
         self._pending = Counter[EvidenceLine | None]()
         self._all = Counter[EvidenceLine | None]()
         self._is_error: dict[bytes, bool] = {}
+        self._step: int | None = None
 
     def begin_file(self) -> None:
         """Continue with another file, whose steps do not show what followed these errors."""
         self._pending.clear()
+        self._step = None
 
     def add_block(
         self,
@@ -61,15 +68,9 @@ class LoggedErrors:
         start: EvidenceLine,
         records: Mapping[int, Record],
         in_tracebacks: Set[int],
-        ignored: Set[int],
     ) -> None:
-        """Count the errors of the block at `start`, whose lines are numbered from 0.
-
-        Args:
-            ignored: the lines of exceptions that Python reports as ignored.
-        """
-        steps = (at for at in reversed(list(records)) if records[at].kind in _PROGRESS_KINDS)
-        if (progress := next(steps, -1)) >= 0:
+        """Count the errors of the block at `start`, whose lines are numbered from 0."""
+        if (progress := self._last_progress(records)) >= 0:
             self._survived.update(self._pending)
             self._pending.clear()
             self.late[start.file] = {}
@@ -80,7 +81,7 @@ class LoggedErrors:
                 self._first.setdefault(form, line)
             self._all[self._first.get(form)] += 1
             (self._survived if at < progress else self._pending)[self._first.get(form)] += 1
-            if at > progress and at not in ignored and (form in late or len(late) < _FORMS_MAX):
+            if at > progress and (form in late or len(late) < _FORMS_MAX):
                 late[form] = line
 
     def counted(self, *, with_late: bool) -> list[CountedError]:
@@ -88,11 +89,23 @@ class LoggedErrors:
         errors = self._all if with_late else self._survived
         return [CountedError(*counted) for counted in errors.most_common()]
 
+    def _last_progress(self, records: Mapping[int, Record]) -> int:
+        """Return the block's last line of progress, or -1. A step's evaluation is not another."""
+        progress = -1
+        for at, record in records.items():
+            if (step := record.step) is not None and not step.is_evaluation:
+                self._step = step.number
+            elif step is not None and self._step is not None and step.number in (None, self._step):
+                continue
+            if record.kind in _PROGRESS_KINDS:
+                progress = at
+        return progress
+
     def _errors(
         self, block: bytes, outline: bytes, records: Mapping[int, Record], in_tracebacks: Set[int]
     ) -> Iterator[tuple[int, bytes, str]]:
         known = {at for at, record in records.items() if _is_known_error(record)}
-        words = [word for word in _WORDS if word in outline]
+        words = [word for word in (*_WORDS, *_GLOG_WORDS) if word in outline]
         if not (known or words):
             return
         suspects = set(filter(re.compile(b"|".join(words) or b"(?!)").search, outline.split(b"\n")))

@@ -850,7 +850,7 @@ def _read(
         ignored = {offset for traceback in tracebacks for offset in traceback.ignored_lines}
         start = EvidenceLine(line=number, text="", file=file)
         inside = {offset for traceback in tracebacks for offset in traceback.lines}
-        log.errors.add_block(block, outline, start, dict(records), inside, ignored)
+        log.errors.add_block(block, outline, start, dict(records), inside)
         if not before or b"nranks" in outline:
             sizes = [size for size in map(int, _WORLD_SIZE.findall(block)) if size <= RANKS_MAX]
             log.world_size = max([log.world_size, *sizes])
