@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 from aiohttp.test_utils import TestServer
 from kube_cluster import CHAINS
 from kube_crds import misfit_of_custom
@@ -35,6 +36,17 @@ def right(method: str, path: str) -> tuple[str, str, str] | None:
     group, resource, name, part = found.groups()
     verb = VERBS.get(method) or ("get" if name else "list")
     return group or "", f"{resource}/{part}" if part else resource, verb
+
+
+def granted_by(file: str) -> set[tuple[str, str, str]]:
+    return {
+        (group, resource, verb)
+        for part in yaml.safe_load_all((ROOT / file).read_text())
+        for rule in part.get("rules", ())
+        for group in rule["apiGroups"]
+        for resource in rule["resources"]
+        for verb in rule["verbs"]
+    }
 
 
 async def use_all_operations(kind: str, queue: str, token: str) -> set[tuple[str, str, str]]:
@@ -102,16 +114,31 @@ async def test_kubernetes_role_grants_exactly_the_rights_needed(
                 kind, "gpus" if kind != "VolcanoJob" else "", str(token)
             )
             needed |= await use_all_operations(kind, "", str(token))
-    granted = set()
-    for part in yaml.safe_load_all((ROOT / "deploy/kubernetes/rbac.yaml").read_text()):
-        for rule in part.get("rules", ()):
-            granted |= {
-                (group, what, verb)
-                for group in rule["apiGroups"]
-                for what in rule["resources"]
-                for verb in rule["verbs"]
-            }
-    assert granted == needed
+    assert granted_by("deploy/kubernetes/rbac.yaml") == needed
+    missing = needed - granted_by("tests/releases/rbac-0.3.0.yaml")
+    assert {resource for _, resource, _ in missing} == {"events"}, "an earlier role must still do"
+
+
+@pytest.mark.parametrize("kind", ["Job", "JobSet", "TrainJob"])
+async def test_a_job_of_release_0_3_is_restarted_without_the_right_to_events(start_kube, kind):
+    kube, _, scheduler = await start_kube(kind)
+    assert not re.search("backoffLimitPerIndex|JOBSET_NAME", f"{kube.owners}{kube.pods}")
+    serve = kube._serve
+
+    def refuse_events(request, body):
+        is_refused = request.path.endswith("/events")
+        return web.json_response({}, status=403) if is_refused else serve(request, body)
+
+    kube._serve = refuse_events
+    move = (Replace(slot=1, from_="n2", to="n9"),)
+    order = Data(fence=5, fault="node.lost", job="j1", node="n2", attempt=1, replace=move)
+    await scheduler.quarantine(order)
+    assert (await scheduler.restart(order)).status == "done"
+    assert kube.placed() == ["n1", "n9", "n3"]
+    assert (await scheduler.job("j1", "")).state == "running"
+    kube.pods.clear()
+    await scheduler.job("j1", "")
+    assert any(path.endswith("/events") for _, path, _ in kube.requests)
 
 
 def test_example_job_is_valid_and_uses_rank_map() -> None:

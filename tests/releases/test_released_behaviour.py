@@ -8,6 +8,10 @@ from released_traces import TRACES
 from site_behaviour import SITES, behaviour
 from support.releases import last_release
 
+from drills.harness.core_cluster import Cluster
+from outrider.config.policy import Policy
+from outrider.signals import BY_WITNESS
+
 FOLDER = Path(__file__).parent
 RECORDED = {path.stem: json.loads(path.read_text()) for path in FOLDER.glob("*.json")}
 #: Trace -> the releases whose result was wrong, the right result, and why.
@@ -37,6 +41,19 @@ def test_a_site_file_keeps_its_meaning(site):
                 assert then - today <= ({"notify tickets"} if "notify oncall" in today else set())
             else:
                 assert today == then, f"{trace} differs from {release}"
+
+
+@pytest.mark.parametrize(("answer", "fault"), [("refused", "agent.lost"), ("none", "node.lost")])
+def test_witnesses_need_not_reach_the_ports_that_peers_probe(answer, fault):
+    """The firewall of release 0.3.0 lets only nodes probe each other."""
+    cluster = Cluster(None, Policy(mode="act"))
+    cluster.run(10)
+    cluster.silence("n5")
+    cluster.answers["n5"] = answer
+    for _ in range(45):
+        cluster.signal("probe", node="n5", data={"by": BY_WITNESS, "answer": "none"})
+        cluster.run(1)
+    assert {change.fault for change in cluster.changes("confirmed")} == {fault}
 
 
 def test_the_last_release_is_recorded():
