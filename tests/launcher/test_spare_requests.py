@@ -30,7 +30,7 @@ class Queue:
         self.requests = self.with_program("sbatch")
 
     def with_program(self, name: str) -> SpareRequests:
-        return SpareRequests([name, "{lost}"], str, self.log.append, self._spawn)
+        return SpareRequests([name, "--exclude={lost}"], str, self.log.append, self._spawn)
 
     def _spawn(self, work) -> asyncio.Task:
         self.tasks.append(asyncio.ensure_future(work))
@@ -64,7 +64,7 @@ async def test_one_request_for_each_loss_of_a_node(queue: Queue) -> None:
         queue.requests.on_waiting({"n1"})
         queue.requests.on_waiting({"n1"})
         queue.requests.on_attempt({"n1"})
-    assert await queue.calls(2) == ["sbatch n1"] * 2
+    assert await queue.calls(2) == ["sbatch --exclude=n1"] * 2
     await queue.requests.close()
     assert len(queue.tasks) == len(await queue.calls(2)) == 2, "the job may go on elsewhere"
 
@@ -85,11 +85,11 @@ async def test_request_is_withdrawn_when_the_node_is_back(queue, program, output
     await queue.calls(1)
     requests.on_attempt(set())
     await requests.close()
-    assert await queue.calls(1) == [f"{program} n1", *cancelled]
+    assert await queue.calls(1) == [f"{program} --exclude=n1", *cancelled]
 
 
 async def test_end_of_the_job_withdraws_requests_and_stops_their_tries(queue: Queue) -> None:
-    queue.answer("sbatch", '[ "$1" = n1 ] && echo Submitted batch job 7')
+    queue.answer("sbatch", '[ "$1" = --exclude=n1 ] && echo Submitted batch job 7')
     queue.requests.on_attempt({"n1", "n2"})
     await queue.calls(2)
     queue.requests.on_job_end()
