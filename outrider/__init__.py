@@ -10,7 +10,7 @@ from outrider import moved_modules
 if TYPE_CHECKING:
     from outrider.sdk import Run, attach, run_id
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 __all__ = ["Run", "__version__", "attach", "run_id"]
 
 moved_modules.install()

@@ -11,8 +11,8 @@ site:
   format: 0
 
 images:
-  agent: outrider-agent:0.4.0
-  witness: outrider-witness:0.4.0
+  agent: outrider-agent:0.5.0
+  witness: outrider-witness:0.5.0
   pullPolicy: IfNotPresent
   pullSecrets: []
 
