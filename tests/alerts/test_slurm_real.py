@@ -30,11 +30,13 @@ from testbed.deliveries import until
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 #: One behaviour, on one version of Slurm and through one of its interfaces.
 one_setup = pytest.mark.sampled(count=1)
+SHIPPED = "deploy/slurm/train.sbatch"
+RELEASED = "tests/releases/train-0.3.0.sbatch"
 
 
-def script_text(ranks: Path, out: Path, job: str = "j1") -> str:
-    """Return the shipped batch script, with a rank that writes down its node."""
-    shipped = (Path(__file__).parents[2] / "deploy/slurm/train.sbatch").read_text()
+def script_text(ranks: Path, out: Path, job: str = "j1", file: str = SHIPPED) -> str:
+    """Return a shipped batch script, with a rank that writes down its node."""
+    shipped = (Path(__file__).parents[2] / file).read_text()
     rank = f"echo $SLURMD_NODENAME > {out}/$OUTRIDER_ATTEMPT-$SLURM_PROCID; exec sleep 300"
     text = re.sub("#SBATCH.*\n", "", shipped).replace("exec python train.py", rank)
     return text.replace("/shared/outrider/ranks/$OUTRIDER_JOB", f"{ranks}/{job}")
@@ -118,12 +120,13 @@ def places(out: Path, attempt: int) -> list[str]:
 
 
 @pytest.mark.sampled
+@pytest.mark.parametrize("file", [SHIPPED, RELEASED], ids=["shipped", "released"])
 async def test_job_moves_to_spare_with_same_rank_order(
-    slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path
+    slurm: SlurmCluster, scheduler: SlurmScheduler, tmp_path: Path, file: str
 ) -> None:
     out = tmp_path
     script = slurm.folder / "job.sh"
-    script.write_text(script_text(ranks=slurm.folder / "ranks", out=out))
+    script.write_text(script_text(ranks=slurm.folder / "ranks", out=out, file=file))
     job = slurm.sbatch(
         "-N3",
         "--ntasks-per-node=2",
@@ -459,13 +462,20 @@ async def test_slurm_chooses_where_the_first_choice_does_not_fit(
 
 @one_setup
 @pytest.mark.parametrize("scheduler", ["scontrol"], indirect=True)
-async def test_a_job_waits_in_the_queue_for_a_node_of_its_reservation(slurm, scheduler, tmp_path):
+@pytest.mark.parametrize(
+    ("file", "after"),
+    [(SHIPPED, ["gpu2", "gpu1"]), (RELEASED, ["gpu1", "gpu2"])],
+    ids=["shipped", "released"],
+)
+async def test_a_job_waits_in_the_queue_for_a_node_of_its_reservation(
+    slurm, scheduler, tmp_path, file, after
+):
     when = ("StartTime=now", "Duration=60", "Users=root")
     slurm.scontrol("create", "ReservationName=big", "Nodes=gpu[0-2]", *when)
     options = ("--reservation=big", "--requeue", f"--output={tmp_path}/log")
     other = slurm.sbatch("-wgpu2", "--exclusive", *options, "--wrap=sleep 300")
     script = tmp_path / "job.sh"
-    script.write_text(script_text(slurm.folder / "ranks", tmp_path))
+    script.write_text(script_text(slurm.folder / "ranks", tmp_path, file=file))
     job = slurm.sbatch("-N2", "--ntasks-per-node=1", "-wgpu[0-1]", *options, str(script))
     move = (Replace(slot=0, from_="gpu0"),)
     keep_pace_with_slurm(scheduler, job, any_nodes_fit=False)
@@ -474,7 +484,7 @@ async def test_a_job_waits_in_the_queue_for_a_node_of_its_reservation(slurm, sch
         with pytest.raises(SchedulerError, match="waits in the queue"):
             await scheduler.restart(order(5, job="j1", launch=str(job), attempt=1, replace=move))
         _cancel(slurm, other)
-        await until(lambda: places(tmp_path, 2) == ["gpu2", "gpu1"])
+        await until(lambda: places(tmp_path, 2) == after)
     finally:
         _cancel(slurm, other)
         _cancel(slurm, job)
