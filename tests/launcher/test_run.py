@@ -158,11 +158,16 @@ def test_ranks_can_save_when_every_process_gets_sigterm(start: Start) -> None:
         launcher = int(open(f"/proc/{parent}/stat").read().rpartition(") ")[2].split()[1])
         for pid in (parent, launcher):  # as Slurm does
             os.kill(pid, signal.SIGTERM)
-        signal.sigwait({signal.SIGTERM})
+        while signal.SIGTERM not in signal.sigpending():  # no other thread may take it
+            time.sleep(0.01)
         time.sleep(0.5)
         print("saved")
     """
-    status, output, errors = end(start(script))
+    keeps_its_thread = (  # as with an agent
+        "import time; from outrider.sdk.watch.stack_reporter import StackReporter\n"
+        "StackReporter.run = lambda _: time.sleep(3600)"
+    )
+    status, output, errors = end(start(script, startup=keeps_its_thread))
     assert (status, output) == (143, "saved\n"), errors
 
 

@@ -79,8 +79,13 @@ def report_stacks(path: str, training_thread: int, hello: StackHello) -> None:
         if isinstance(thread, StackReporter) and thread.path == path:
             thread.training_thread = training_thread
             return
-    with contextlib.suppress(RuntimeError):  # no thread can be started
-        StackReporter(path, training_thread, hello).start()
+    # It may start before the script, and would get the signals that the script blocks.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        with contextlib.suppress(RuntimeError):  # no thread can be started
+            StackReporter(path, training_thread, hello).start()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def format_stack(frame: FrameType | None) -> str:
