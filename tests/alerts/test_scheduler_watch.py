@@ -61,6 +61,9 @@ async def test_a_silence_has_the_nodes_read_for_a_maintenance(
         await reader.once()
     (signal,) = stops.signals(await leader.ledger.controls(), 0.0, 0.0)
     assert (signal.data, slurm.nodes.call_count) == ({"nodes": ["n1"]}, 1)
+    assert not list(stops.signals(await leader.ledger.controls(), 0.0, 0.0))
+    (signal,) = stops.signals([], 0.0, 0.0)  # no deliverer has renewed the report
+    assert (signal.data, stops.maintained) == ({"nodes": []}, set())
 
 
 async def test_a_node_that_answers_and_stays_down_counts_as_drained(leader, council, tmp_path):

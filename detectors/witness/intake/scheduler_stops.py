@@ -10,35 +10,35 @@ from outrider.signals import Signal, SignalData
 
 
 class SchedulerStops:
-    """Reads the same reports as the leader, each once."""
+    """Reads the same reports as the leader, each once.
+
+    Attributes:
+        maintained: the empty nodes that others have drained, by the reports that still count.
+    """
 
     def __init__(self) -> None:
+        self.maintained: set[str] = set()
         self._read = 0
-        self._maintained: dict[str, tuple[str, ...]] = {}
-
-    @property
-    def maintained(self) -> set[str]:
-        """The empty nodes that others have drained, by each scheduler's last report."""
-        return {node for nodes in self._maintained.values() for node in nodes}
+        self._by_scheduler: dict[str, tuple[str, ...]] = {}
 
     def signals(self, controls: Iterable[Control], now: float, wall: float) -> Iterator[Signal]:
         """Yield the new answers to the witnesses' questions, and the nodes in maintenance."""
-        new = [
-            control
-            for control in controls
-            if control.kind == SCHEDULER_VIEW and control.number > self._read
-        ]
-        for control in new:
+        reports = {control.key: control for control in controls if control.kind == SCHEDULER_VIEW}
+        current = {name: nodes for name, nodes in self._by_scheduler.items() if name in reports}
+        for control in [control for control in reports.values() if control.number > self._read]:
             self._read = max(self._read, control.number)
             view = read_view(SchedulerView, control.body)
-            if view.maintained is not None and view.maintained != self._maintained.get(control.key):
-                self._maintained[control.key] = view.maintained
-                data = {"nodes": sorted(self.maintained)}
-                yield Signal(t=now, kind="drained_nodes", source="scheduler", data=data)
+            if view.maintained is not None:
+                current[control.key] = view.maintained
             for form, job in view.jobs.items():
                 name = name_of(from_short_form(form, job.launch))
                 if job.question and (signal := suspension_signal(name, job, now, wall)):
                     yield signal
+        if current != self._by_scheduler:
+            self._by_scheduler = current
+            self.maintained = {node for nodes in current.values() for node in nodes}
+            data = {"nodes": sorted(self.maintained)}
+            yield Signal(t=now, kind="drained_nodes", source="scheduler", data=data)
 
 
 def suspension_signal(name: str, job: ScheduledJob, now: float, wall: float) -> Signal | None:
