@@ -162,7 +162,8 @@ class PolicySection(DetectionSection, frozen=True, kw_only=True, forbid_unknown_
     rack_actions_per_hour: int = 6
     #: The same for the nodes connected to one switch. 0: no limit.
     switch_actions_per_hour: int = 12
-    #: Whether to refuse to drain a node that still works while no spare is free.
+    #: Whether to refuse to drain a node that still works while no spare is free. From site
+    #: format 3, it is false unless it is set.
     drain_needs_spare: bool = True
     #: Whether a node becomes a spare when it is released, in place of the spare that took its slot.
     refill_spares: bool = False

@@ -26,7 +26,10 @@ CHANGES: Final = {
         "a pause that shows work, or that is like an earlier one, is not reported",
         "a job without steps gets a warning if its GPUs show that it hangs",
         "evidence that drains an idle node also drains a busy one, whose jobs run on",
-        "a port or a GPU that is worse than on the peers of its node gets a warning",
+        "an NVLink error without further evidence drains its node after 20 s",
+        "`drain_needs_spare` is false unless it is set",
+        "in mode observe, the alert of a broken node that others have drained ends with its resume",
+        "a port or a GPU that is missing or worse beside the peers of its node gets a warning",
         "alerts about jobs have the labels `namespace`, `user` and `account`",
     ),
 }
@@ -36,8 +39,14 @@ _KEYS_OF_FORMAT_2: Final = (("site", "notify"), ("policy", "notify"), ("policy",
 
 
 def with_implied_format(table: JsonObject) -> JsonObject:
-    """Return a file's content, with format 2 if it names none and has a key of release 0.4.0."""
+    """Return a file's content with the defaults of its format.
+
+    That is 2 if it names none and has a key of release 0.4.0.
+    """
     site = table.get("site", {})
+    policy = table.get("policy", {})
+    if isinstance(site, dict) and isinstance(policy, dict) and site.get("format", 1) not in (1, 2):
+        return {**table, "policy": {"drain_needs_spare": False, **policy}}
     is_implied = any(
         isinstance(table.get(name), dict) and key in table[name] for name, key in _KEYS_OF_FORMAT_2
     )

@@ -157,10 +157,10 @@ def test_exit_confirms_a_contained_error_of_its_gpu_at_once(code: int) -> None:
         data={},
     )
     cluster.run(0.7)
-    assert reported(cluster) == []
+    assert reported(cluster) == [("gpu.ecc_contained", "drain")]
     end(cluster, code)
     cluster.run(0.3)
-    assert reported(cluster) == [("gpu.ecc_contained", "restart")]
+    assert reported(cluster)[1:] == [("gpu.ecc_contained", "restart")]
     cluster.run(30)
     assert len(orders(cluster, "restart")) == 1
 
@@ -179,7 +179,7 @@ def test_abort_waits_for_its_cause_if_only_another_gpu_has_a_contained_error() -
     cluster.run(0.5)
     end(cluster, -6, rank=1)
     cluster.run(5)
-    assert reported(cluster) == []
+    assert reported(cluster) == [("gpu.ecc_contained", "drain")]
 
 
 def test_incident_that_only_pages_does_not_hide_one_that_needs_a_restart() -> None:

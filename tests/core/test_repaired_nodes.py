@@ -61,6 +61,7 @@ def confirmed_faults(*, released: bool) -> list[str]:
         decision.fault
         for decision in decisions
         if isinstance(decision, IncidentChange) and decision.event == "confirmed"
+        if decision.response == "restart"
     ]
 
 

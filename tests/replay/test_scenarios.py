@@ -162,7 +162,7 @@ def test_uncertain_error_code_waits_for_a_second_layer() -> None:
         xid(40, 119),
         {"t": 45, "kind": "process_exit", "job": "j1", "rank": 1, "value": 1},
     )
-    assert confirmed(lines) == [("gpu.gsp_hang", "restart")]
+    assert confirmed(lines) == [("gpu.gsp_hang", "drain"), ("gpu.gsp_hang", "restart")]
 
 
 def test_error_code_after_the_exit_takes_over_the_incident() -> None:

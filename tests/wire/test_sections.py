@@ -232,3 +232,13 @@ def test_does_not_show_a_secret_of_the_wrong_type(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="Expected") as caught:
         load(tmp_path, "[security]\nheartbeat_key_file = 424242\nagent_token_file = 424242\n")
     assert "424242" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("number", "key", "needs_spare"),
+    [(1, "", True), (2, "", True), (3, "", False), (3, "drain_needs_spare = true", True)],
+)
+def test_the_default_of_drain_needs_spare_follows_the_format(tmp_path, number, key, needs_spare):
+    path = tmp_path / "site.toml"
+    path.write_text(f"[site]\nformat = {number}\n[policy]\n{key}\n")
+    assert site_policy(read_config(path)).drain_needs_spare is needs_spare

@@ -495,7 +495,7 @@ class GpuHealthRule(Rule):
             reason_code="missing",
             decisive=True,
             response=self.thresholds.lost_gpu_response if payload.lost else None,
-            sure=seen >= 2 or not self.cluster.jobs_on(str(node)),
+            sure=seen >= 2 or self.drains_on_one_layer(str(node), "gpu.missing"),
             lasts=LASTS_SECONDS,
         )
 

@@ -50,8 +50,9 @@ EXIT_SECONDS: Final = 120.0
 VICTIM_SECONDS: Final = 30.0
 #: An operator is notified of an error that no second layer confirmed within this time.
 PAGE_AFTER_SECONDS: Final = 60.0
-#: One that drains an idle node waits only this long, so that a job that fails needs a single order.
-DRAIN_AFTER_SECONDS: Final = 20.0
+#: An unproven error of a link may come from its other end, and on all nodes of a job. Its drain
+#: waits so long: drains of them all would engage the mass-failure brake before the job's restart.
+LINK_DRAIN_SECONDS: Final = 20.0
 #: Lines reported later than this are old: a program's error of long ago needs nothing now, a lost
 #: GPU does.
 OLD_SECONDS: Final = 60.0
@@ -632,9 +633,12 @@ class GpuXidRule(Rule):
         response, decisive = case.response(), case.decisive() or layered
         if decisive and not layered and self.thresholds.needs_second_layer:
             response = case.response(decisive=True)
+        is_busy = bool(self.cluster.jobs_on(cause.gpu.node))
+        may_be_remote = case.fault() == "gpu.nvlink" and not (decisive or case.waited)
+        waits = may_be_remote and self.thresholds.needs_second_layer and self.policy.format >= 3
         if response == "restart":
-            case.met_job = case.met_job or bool(self.cluster.jobs_on(cause.gpu.node))
-        if response == "restart" and not self.cluster.jobs_on(cause.gpu.node):
+            case.met_job = case.met_job or is_busy
+        if response == "restart" and not (is_busy or waits):
             # Nothing runs there: keep the node out of work, which harms no job.
             response, decisive = "drain", True
         if case.old and not cause.reading.decisive:
@@ -643,19 +647,17 @@ class GpuXidRule(Rule):
         awaits_line = response == "page" and cause.reading.lacks_severity and not layered
         is_unproven = response in ("drain", "restart") and not decisive
         may_stop_jobs = None
-        if (awaits_line or is_unproven) and self.thresholds.needs_second_layer:
-            drains = response == "restart" and self.drains_on_one_layer(
-                cause.gpu.node, case.fault()
-            )
+        lacks_layer = (awaits_line or is_unproven) and self.thresholds.needs_second_layer
+        drains = response == "restart" and self.drains_on_one_layer(cause.gpu.node, case.fault())
+        if lacks_layer and drains and not waits:
+            response, decisive = "drain", True
+            may_stop_jobs = _needs_operator(case) or None
+        elif lacks_layer:
             if case.page_at is None:
-                case.page_at = now + (DRAIN_AFTER_SECONDS if drains else PAGE_AFTER_SECONDS)
+                case.page_at = now + (LINK_DRAIN_SECONDS if drains else PAGE_AFTER_SECONDS)
                 self.wake_at(case.page_at)
             if awaits_line:
                 response = "page" if case.waited and not self._is_nonfatal(cause) else "watch"
-            elif case.waited and drains:
-                response = "drain"
-                decisive = True
-                may_stop_jobs = _needs_operator(case) or None
             elif case.waited:
                 response = "page" if _needs_operator(case) else "watch"
         name = "SXid" if cause.reading.code.code > 9999 else "Xid"
