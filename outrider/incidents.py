@@ -33,6 +33,8 @@ StopKind = Literal["quiet", "hang", "failed", "dead", "stopped", "cancelled", "f
 RESTARTING = "restarting"
 #: `JobOutage.reason_code` of a job that waits for a file system that hangs.
 STORAGE_HANGS = "storage"
+#: How the reason codes of errors on a disk's own PCIe link begin.
+DISK_LINK: Final = "pcie_disk"
 #: `JobOutage.reason_code` of a job that its own error has ended: that is its owner's matter.
 PROGRAM_FAILED = "program_failed"
 #: `JobCondition.reason_code` of a job whose steps cannot be seen.

@@ -7,6 +7,7 @@ from collectors.agent.supervisor import CollectorState
 from collectors.runtime.block_devices import is_attached
 from collectors.runtime.types import MetricSample
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
+from outrider.config.policy import Policy
 from outrider.parsers.kernel.host_kernel_messages import read_file_system
 
 
@@ -74,6 +75,72 @@ def test_a_node_differs_from_its_peers_until_that_part_is_accepted(cluster):
     cluster.signal("part_accepted", node="n5", nic="b", port="1", value="ports")
     start_agent(cluster, boot="third", b=0, c=100, unused=0)
     assert faults_after(cluster) == ["nic.degraded"]
+
+
+@pytest.mark.parametrize(
+    ("change", "fault", "part"),
+    [
+        ({"b": None}, "nic.down", {"value": "ports", "nic": "b"}),
+        ({"b": 0, "unused": None}, "nic.down", {"value": "ports", "nic": "b"}),  # names have moved
+        ({"widths": [16]}, "gpu.missing", {"value": "gpus", "pci": "0000:01:00"}),
+    ],
+)
+def test_a_card_that_only_the_peers_ever_had_is_missing_until_accepted(
+    cluster, change, fault, part
+):
+    for node in ("n1", "n2", "n3"):
+        start_agent(cluster, node, unused=0)
+    start_agent(cluster, **{"unused": 0} | change)
+    assert faults_after(cluster) == [fault]
+    cluster.signal("part_accepted", node="n5", **part)
+    start_agent(cluster, boot="third", **{"unused": 0} | change)
+    assert faults_after(cluster) == []
+
+
+def test_several_nodes_with_fewer_cards_are_another_model():
+    cluster = Cluster(small_fleet(12), step_s=5.0)
+    for index in range(12):
+        start_agent(cluster, f"n{index + 1}", b=400 if index >= 3 else None)
+    assert faults_after(cluster) == []
+
+
+@pytest.mark.parametrize("codes", [(95, 95), (95, 64), (79, 95), (95, 119), (119, 95), (119, 79)])
+def test_two_gpus_keep_their_own_incidents(cluster, codes):
+    for gpu, code in enumerate(codes):
+        cluster.run(65 * gpu)
+        cluster.signal("xid", node="n5", gpu=gpu, value=code)
+    cluster.run(2)
+    assert [incident.subject.gpu for incident in cluster.council.open.values()] == [0, 1]
+
+
+def test_a_gpu_does_not_explain_the_link_of_a_disk(cluster):
+    cluster.signal("pcie", node="n5", pci="0000:c1:00", data={"aer": "fatal", "driver": "nvme"})
+    cluster.signal("xid", node="n5", gpu=1, value=79)
+    assert faults_after(cluster, 2) == ["node.pcie", "gpu.fallen_off_bus"]
+
+
+@pytest.mark.parametrize(("code", "repairs"), [(95, 1), (64, 0)])
+def test_no_repair_returns_a_node_on_which_another_part_must_be_replaced(code, repairs):
+    cluster = Cluster(small_fleet(gpus=2), Policy(mode="act", repairs=("reboot_node",)))
+    cluster.signal("xid", node="n5", gpu=0, value=79)
+    cluster.signal("xid", node="n5", gpu=1, value=code)
+    for action in cluster.actions():
+        cluster.result(action, "done")
+    cluster.run(3)
+    assert [action.action for action in cluster.actions()].count("repair") == repairs
+
+
+@pytest.mark.parametrize("node", ["n1", "n5"])
+@pytest.mark.parametrize(
+    ("kind", "value"), [("xid", 94), ("xid", 119), ("xid", 74), ("gpu_count", 1)]
+)
+def test_a_busy_node_is_drained_as_soon_as_an_idle_one(cluster, node, kind, value):
+    cluster.signal(kind, node=node, gpu=0, value=value)
+    if value == 74:
+        cluster.run(19)
+        assert cluster.actions() == []
+        cluster.run(2)
+    assert {action.action for action in cluster.actions()} - {"snapshot"} == {"drain"}
 
 
 def test_a_port_that_went_down_before_the_reboot_keeps_its_one_incident(cluster):

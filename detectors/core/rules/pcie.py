@@ -12,7 +12,7 @@ from msgspec import structs
 from detectors.core.cluster.state import GpuIndex
 from detectors.core.cluster.table_quotas import TableReserve
 from detectors.core.rules.base import Handler, Rule, RuleContext
-from outrider.incidents import confirmation
+from outrider.incidents import DISK_LINK, confirmation
 from outrider.signals import PciePayload, Signal, Subject
 
 #: The kernel's driver of ports.
@@ -181,7 +181,7 @@ class PciePortRule(Rule):
             now=now,
             evidence=(piece,),
             reason=text,
-            reason_code=f"pcie_{payload.aer}",
+            reason_code=f"{DISK_LINK if payload.driver in DISK_DRIVERS else 'pcie'}_{payload.aer}",
             response=response,
             decisive=False,
             lasts=LASTS_SECONDS,

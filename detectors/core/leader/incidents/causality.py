@@ -12,7 +12,7 @@ import msgspec
 
 from outrider.catalogue import FAULTS, RESPONSES, FaultClass
 from outrider.catalogue.faults import with_symptom
-from outrider.incidents import MACHINE_CULPRITS, Incident, State, Vote
+from outrider.incidents import DISK_LINK, MACHINE_CULPRITS, Incident, State, Vote
 
 #: From this depth on a fault can stop a job, whatever its response is.
 STOPS_JOB_DEPTH: Final = 5
@@ -201,20 +201,35 @@ def _pcie_error_of_a_device(cause: Incident, effect: Incident) -> bool | None:
         # The root port announces an error by address, before the device reports that it is a port.
         return cause.subject.pci == effect.subject.pci and _severity(cause) >= _severity(effect)
     if effect.fault == "node.pcie":
-        return cause.fault.startswith(("gpu.", "nic.")) and _is_deeper(cause, effect)
+        is_of_disk = effect.reason_code.startswith(DISK_LINK)
+        return (
+            not is_of_disk
+            and cause.fault.startswith(("gpu.", "nic."))
+            and _is_deeper(cause, effect)
+        )
     return None
 
 
 def _gpus_fail_together(cause: Incident, effect: Incident) -> bool | None:
-    """Join errors of a node's GPUs. A weaker response never hides a stronger one.
+    """Join the errors of one GPU, and those of others that share a link or a failed part with it.
 
-    Another GPU's fault joins only if it spreads, or is new and would remove the node a second time.
+    Of a fault that spreads, a new report joins too. An incident that is confirmed stays open.
     """
     if not (_is_of_gpu(cause) and _is_of_gpu(effect)):
         return None
-    is_second_removal = effect.state is State.SUSPECTED and effect.asked in ("drain", "restart")
-    if _is_same_gpu(cause, effect) is False and not (is_second_removal or _spreads(effect)):
-        return False
+    is_new = effect.state is State.SUSPECTED
+    is_joined = _is_same_gpu(cause, effect)
+    if is_joined is None:
+        is_joined = is_new or _spreads(effect)
+    elif not is_joined and _spreads(effect):
+        follows = is_new and (effect.fault != "gpu.fallen_off_bus" or cause.fault == effect.fault)
+        can_spread = "other_gpus" in _entry(cause).explains and (follows or cause.culprit == "node")
+        is_joined = can_spread or effect.fault == "gpu.nvlink"
+    return is_joined and _outweighs(cause, effect)
+
+
+def _outweighs(cause: Incident, effect: Incident) -> bool:
+    """Return whether a fault is the deeper one. A weaker response never hides a stronger one."""
     excess = _severity(cause) - _severity(effect)
     if _entry(cause).depth == _entry(effect).depth:
         return excess > 0 or (excess == 0 and _is_earlier(cause, effect))
@@ -278,8 +293,7 @@ def explains(cause: Incident, effect: Incident) -> str | None:
 def explains_in_record(cause: Incident, effect: Incident) -> str | None:
     """Return the same as `explains` for a finished record.
 
-    Live, a machine with two bad GPUs is drained once. A record shows which parts need repair: one
-    incident for each GPU.
+    A record shows which parts need repair: one incident for each GPU, over a longer time.
     """
     if not (_is_of_gpu(cause) and _is_of_gpu(effect)):
         # A record has no delay: what a GPU reports after its machine was lost is of the next boot.
@@ -292,6 +306,7 @@ def explains_in_record(cause: Incident, effect: Incident) -> str | None:
         return explains(cause, effect)
     is_same = _is_same_gpu(cause, effect)
     if is_same is None:
+        effect = msgspec.structs.replace(effect, state=State.SUSPECTED)  # it has had no alert
         return None if "node" in (cause.culprit, effect.culprit) else explains(cause, effect)
     if not is_same or abs(effect.opened_t - cause.opened_t) > SAME_GPU_SECONDS:
         return None

@@ -41,6 +41,8 @@ def wanted_repairs(
     for node, repair in waiting.items():
         if node in batch_hosts or store.cluster.jobs_on(node):
             continue
+        if (row := store.known.nodes.get(node)) and row.repair == "replace_part":
+            continue  # the release after this repair would end the other part's fault
         objection = None
         if limiter.is_repeat_offender(node, now):
             times = limiter.times_removed(node, now)

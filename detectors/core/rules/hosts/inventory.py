@@ -1,13 +1,14 @@
 """Compare a node's ports and GPUs with its own best ones, and with those of its peers.
 
 A difference may be intended, so it only notifies. Peers are nodes with as many GPUs, the same names
-of parts, and the same level of their best part.
+of parts, and the same level of their best part. A node that has hardly any is compared with those
+that have all its parts, and more.
 """
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from detectors.core.cluster.engine_memory import EngineMemory, KnownParts
 from detectors.core.rules.base import Handler, Rule, RuleContext
@@ -27,10 +28,20 @@ CHECK_SECONDS: Final = 2.0
 #: A level is the usual one if so many peers have it, and this share of all.
 PEERS_MIN: Final = 3
 PEERS_SHARE: Final = 0.75
+#: Nodes with fewer parts are another model if they are `PEERS_MIN`, and this share of the others.
+MODEL_SHARE: Final = 0.02
 #: Parts of one kind that are kept of a node.
 PARTS_MAX: Final = 64
 #: Keeps these suspicions apart from those of the rules that follow a part's readings.
 _INCARNATION: Final = "inventory"
+
+
+class _Group(NamedTuple):
+    """What peers have in common. `gpus`: 0 if the parts are the GPUs."""
+
+    gpus: int = 0
+    best: float = 0.0
+    parts: frozenset[str] = frozenset()
 
 
 @dataclass(slots=True)
@@ -39,7 +50,7 @@ class _Report:
 
     parts: dict[str, float] = field(default_factory=dict)
     boot: str = ""
-    group: Hashable = None
+    group: _Group = field(default_factory=_Group)
     suspected: set[str] = field(default_factory=set)
 
 
@@ -54,7 +65,9 @@ class InventoryRule(Rule):
         #: Node and kind -> since when its report waits to be compared.
         self._waiting: dict[tuple[str, str], float] = {}
         #: Group of peers and part -> how many of them have each level.
-        self._levels: dict[tuple[Hashable, str], Counter[float]] = {}
+        self._levels: dict[tuple[_Group, str], Counter[float]] = {}
+        #: The groups of at least `PEERS_MIN` nodes.
+        self._models: set[_Group] = set()
 
     def reads(self) -> Mapping[str, Handler]:
         return {"inventory": self._read, "part_accepted": self._accept}
@@ -70,7 +83,8 @@ class InventoryRule(Rule):
         if parts != report.parts:
             self._count(report, -1)
             report.parts = parts
-            report.group = (self.cluster.node[node].gpus, frozenset(parts), max(parts.values()))
+            gpus = self.cluster.node[node].gpus if kind == "ports" else 0
+            report.group = _Group(gpus, max(parts.values()), frozenset(parts))
             self._count(report, 1)
             self._waiting[key] = now
         report.boot = payload.boot
@@ -85,6 +99,24 @@ class InventoryRule(Rule):
             levels += Counter({level: change})  # which drops a count of 0
             if not levels:
                 del self._levels[report.group, part]
+        self._models.discard(report.group)
+        if self._size(report.group) >= PEERS_MIN:
+            self._models.add(report.group)
+
+    def _size(self, group: _Group) -> int:
+        return self._levels.get((group, min(group.parts, default="")), Counter()).total()
+
+    def _peers(self, own: _Group) -> _Group:
+        """Return the group with which the nodes of a group are compared."""
+        size = self._size(own)
+        larger = [
+            group
+            for group in self._models
+            if (group.gpus, group.best) == (own.gpus, own.best) and group.parts > own.parts
+            if size < max(PEERS_MIN, MODEL_SHARE * self._size(group))
+            if self._size(group) >= PEERS_SHARE * (self._size(group) + size)
+        ]
+        return min(larger, key=lambda group: (len(group.parts), sorted(group.parts)), default=own)
 
     def _accept(self, signal: Signal, payload: Payload, now: float) -> None:
         """Expect no more of a part than it shows, or of all of its kind if none is named."""
@@ -93,12 +125,13 @@ class InventoryRule(Rule):
             return
         known = self._known[node][kind]
         named = signal.pci if kind == "gpus" else signal.nic and f"{signal.nic}/{signal.port or 1}"
-        for part in [part for part in known.levels if named in (None, part)]:
+        expected = self._peers(report.group).parts.union(known.levels)
+        for part in [part for part in expected if named in (None, part)]:
+            known.accepted.add(part)
             if part in report.parts:
                 known.levels[part] = 0.0 if self._is_down(node, part) else report.parts[part]
-                known.accepted.add(part)
             else:
-                del known.levels[part]
+                known.levels.pop(part, None)
         self._compare(node, kind, now, is_settled=False)
 
     def advance(self, now: float) -> None:
@@ -115,8 +148,9 @@ class InventoryRule(Rule):
         report = self._reports[node, kind]
         known = self._known[node][kind]
         before, report.suspected = report.suspected, set()
-        for part in known.levels:
-            if not (difference := self._difference(kind, part, report, known)):
+        peers = self._peers(report.group)
+        for part in sorted(peers.parts.union(known.levels)):
+            if not (difference := self._difference(kind, part, report, known, peers)):
                 continue
             fault = INVENTORY_FAULTS[kind][bool(report.parts.get(part))]
             subject, name = _named(node, kind, part)
@@ -139,19 +173,21 @@ class InventoryRule(Rule):
         for key in sorted(before - report.suspected):
             self.suspicions.retract(key, now, "it is as expected again")
 
-    def _difference(self, kind: str, part: str, report: _Report, known: KnownParts) -> str:
+    def _difference(
+        self, kind: str, part: str, report: _Report, known: KnownParts, group: _Group
+    ) -> str:
         """Return how a part is worse than expected; empty: it is not."""
         level = report.parts.get(part)
-        best = known.levels[part]
-        if level is None:  # within one boot, a pod or a virtual machine may have taken it
-            return "is missing since its boot" if best and report.boot != known.boot else ""
-        if level == UNKNOWN_LEVEL:
+        best = known.levels.get(part, 0.0)
+        if level is None and best:  # within one boot, a pod or a virtual machine may have taken it
+            return "is missing since its boot" if report.boot != known.boot else ""
+        if level == UNKNOWN_LEVEL or part not in group.parts:
             return ""
-        if level < best:
+        if (level or 0.0) < best:
             return f"is {_level_text(kind, level)}, and was {_level_text(kind, best)}"
-        levels = self._levels[report.group, part]
+        levels = self._levels[group, part]
         ((usual, peers),) = levels.most_common(1)
-        is_odd = level < usual and peers >= max(PEERS_MIN, PEERS_SHARE * levels.total())
+        is_odd = (level or 0.0) < usual and peers >= max(PEERS_MIN, PEERS_SHARE * levels.total())
         if not is_odd or part in known.accepted or self.policy.format < 3:
             return ""
         return f"is {_level_text(kind, level)}, and {_level_text(kind, usual)} on {peers} peers"
@@ -199,7 +235,6 @@ def _learn(known: KnownParts, parts: dict[str, float], before: dict[str, float],
             known.levels[part] = max(best, level)
     for part in set(missing).difference(replaceable[:PARTS_MAX]):
         known.levels.pop(part, None)
-    known.accepted &= known.levels.keys()
     if not replaceable:
         known.boot = boot
 
@@ -211,7 +246,9 @@ def _named(node: str, kind: str, part: str) -> tuple[Subject, str]:
     return Subject(node=node, nic=nic, port=port), f"{nic} port {port}"
 
 
-def _level_text(kind: str, level: float) -> str:
+def _level_text(kind: str, level: float | None) -> str:
+    if level is None:
+        return "missing"
     if level <= UNKNOWN_LEVEL:
         return "up" if level else "down"
     return f"at PCIe width x{level:g}" if kind == "gpus" else f"at {level:g} Gb/s"
