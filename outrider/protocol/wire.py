@@ -100,7 +100,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         avoided: nodes of the allocation that are not quarantined, but on which no rank may start.
         suspects: those that were first to fail too often; they are the last choice.
         failures: of the job in a row, without progress between them.
-        graceful: the job still trains, so its ranks get the time to save their last step.
+        graceful: its last step may not be saved yet, so its ranks get the time for that.
         attempt_fence: under which the attempt to end was started; 0: unknown. Pods that are all
             started again count their attempts from an earlier number, under a higher fence.
         unwanted: those of `suspects` that have not failed first: they are drained, maintained, or

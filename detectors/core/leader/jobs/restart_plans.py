@@ -193,7 +193,9 @@ class RestartPlanner:
                 can_stay=not in_allocation
                 and (may_shrink or (is_planned(incident) and can_go_on) or only_suspects),
                 failures=self.failure_count(state.key),
-                graceful=is_planned(incident),
+                # The order of a snapshot misses the nodes that have not been reported yet.
+                graceful=is_planned(incident)
+                or (state.job.attempt != state.attempt and rule == "newest"),
                 attempt_fence=state.described.fence
                 if state.described.attempt == state.attempt
                 else 0,
