@@ -28,7 +28,6 @@ CHANGES: Final = {
         "evidence that drains an idle node also drains a busy one, whose jobs run on",
         "an NVLink error without further evidence drains its node after 20 s",
         "`drain_needs_spare` is false unless it is set",
-        "in mode observe, the alert of a broken node that others have drained ends with its resume",
         "a port or a GPU that is missing or worse beside the peers of its node gets a warning",
         "alerts about jobs have the labels `namespace`, `user` and `account`",
     ),

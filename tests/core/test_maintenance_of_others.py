@@ -3,10 +3,8 @@
 import msgspec
 import pytest
 
-from detectors.core.leader.scheduler_view import SchedulerView, SchedulerViews
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
-from outrider.node_conditions import IN_SERVICE
 from outrider.signals import BY_WITNESS
 
 
@@ -53,22 +51,6 @@ def test_a_reboot_is_no_fault_but_what_the_node_shows_afterwards_is(nodes, known
     assert (alerts(cluster), cluster.actions(), cluster.council.open) == ([], [], {})
     cluster.signal("xid", node=nodes[0], gpu=0, value=79)
     assert alerts(cluster) == ["gpu.fallen_off_bus"]
-
-
-@pytest.mark.parametrize("mode", ["observe", "advise"])
-def test_an_observed_fault_ends_with_the_resume_and_leaves_no_order_to_approve(mode):
-    cluster = Cluster(None, Policy(mode=mode))
-    cluster.run(10)
-    cluster.signal("xid", node="n5", gpu=0, value=79)
-    cluster.council.observe(SchedulerViews([SchedulerView(drained={"n5": "NHC"})]), cluster.now)
-    drain(cluster, "n5")
-    shut_down(cluster, "n5")
-    cluster.run(20)
-    boot(cluster, "n5")
-    assert bool(cluster.council.nodes.table.of("n5").incident) == (mode == "observe")
-    cluster.council.observe(SchedulerViews([SchedulerView()]), cluster.now)
-    cluster.run(2)
-    assert cluster.council.nodes.table.of("n5") == IN_SERVICE
 
 
 def test_an_idle_rack_that_is_shut_down_without_a_drain_is_one_incident():

@@ -3,15 +3,13 @@
 import asyncio
 import contextlib
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 from witness_doubles import record
 
 from alerts.page_text import incident_pages
 from alerts.redact import Redactor
-from detectors.core.leader.scheduler_view import SchedulerView
-from detectors.ledger.protocol import SCHEDULER_VIEW, CommandOrigin, Control
+from detectors.ledger.protocol import CommandOrigin
 from detectors.witness.api.operators import _window
 from detectors.witness.operator_input import accept_part, put_command
 from detectors.witness.status.alert_states import next_alerts
@@ -178,27 +176,6 @@ async def test_a_broken_node_reaches_a_lone_pager_or_the_health_says_that_it_doe
         assert site.alerts == [f"gpu.fallen_off_bus {severity} firing"]
         unreached = {("pager",): 1} if site_format == 2 else {}
         assert site.metric("outrider_site_health") == {("incidents",): 1, **unreached}
-
-
-async def test_an_observed_fault_is_one_warning_until_others_resume_its_node(running):
-    async def drain(*nodes):
-        view = SchedulerView(drained=dict.fromkeys(nodes, "NHC"), maintained=nodes)
-        body = msgspec.Raw(msgspec.json.encode(view))
-        await site.witness.ledger.put_control(Control(kind=SCHEDULER_VIEW, key="slurm", body=body))
-        await site.witness._read_controls()
-        await site.wait(3)
-
-    async with running(mode="observe", more="notify = true", job=(), site_format=3) as site:
-        site.report("xid", 79, "n0", gpu=0)
-        await drain("n0")
-        site.silent["n0"] = "none"
-        await site.wait(10)
-        site.silent.clear()
-        site.boots["n0"] = "b"
-        await site.wait(10)
-        assert site.alerts == ["gpu.fallen_off_bus warning firing"]
-        await drain()
-        assert site.alerts == ["gpu.fallen_off_bus warning firing over"]
 
 
 def test_the_open_alert_of_release_0_3_stays_the_only_one_of_its_broken_node():

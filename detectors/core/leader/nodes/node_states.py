@@ -1,8 +1,7 @@
 """Derive each node's state from its faults, its scheduler and the operators, and keep the table.
 
 A fault outlasts its incident, which ends when the jobs train again. Once the node's removal is
-ordered, only a release ends it. Before that, evidence can end it too. In mode observe, the drain
-and the resume of others stand in for both orders.
+ordered, only a release ends it. Before that, evidence can end it too.
 """
 
 from collections.abc import Iterable
@@ -11,7 +10,6 @@ from typing import Final
 from detectors.core.cluster.state import ClusterState
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.incidents.quorum import VoteOutcome
-from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.scheduler_view import SchedulerViews
@@ -64,7 +62,6 @@ class NodeStateKeeper:
         self._gate = gate
         self._table = table
         self._cluster = lifecycle.store.cluster
-        self._policy = lifecycle.store.policy
         #: Node -> the jobs whose batch scripts it runs, and when that was collected.
         self._batch_jobs: tuple[dict[str, list[str]], float | None] = ({}, None)
 
@@ -85,7 +82,6 @@ class NodeStateKeeper:
                 fault
                 for fault in self._faults(node)
                 if self._removed_by(node) == fault.id
-                or self._awaits_resume(fault, node)
                 or fault.state in OPEN
                 or fault.opened_t >= boot_t
                 or fault.repair not in ("reset_gpu", "reboot_node")
@@ -146,16 +142,6 @@ class NodeStateKeeper:
     def _removed_by(self, node: str) -> str | None:
         return self._ordered.quarantined.get(node) or self._ordered.drained.get(node)
 
-    def _awaits_resume(self, fault: Incident, node: str) -> bool:
-        """Return whether others have drained a node for which Outrider orders nothing."""
-        jobs = list(filter(None, map(self._cluster.jobs.get, fault.jobs)))
-        return (
-            node in self._table.schedulers.drained
-            and self._policy.format >= 3
-            and not self._cluster.jobs_on(node)
-            and mode_of(self._policy, fault.fault, jobs, [node]) == "observe"
-        )
-
     def _lasts(self, fault: Incident, node: str, now: float) -> bool:
         if self._removed_by(node) == fault.id:
             return True
@@ -165,8 +151,6 @@ class NodeStateKeeper:
             return True
         if fault.merged_into or fault.details.false_alarm is not None:
             return False
-        if self._awaits_resume(fault, node):
-            return True
         ballot = self._votes.ballots.get(fault.keys[0])
         if ballot is not None and self._quorum.tally(ballot, now).outcome is VoteOutcome.REFUTED:
             return False
