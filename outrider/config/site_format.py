@@ -27,6 +27,7 @@ CHANGES: Final = {
         "a job without steps gets a warning if its GPUs show that it hangs",
         "evidence that drains an idle node also drains a busy one, whose jobs run on",
         "an NVLink error without further evidence drains its node after 20 s",
+        "the PCIe errors of a disk have their own incident, and the reason code `pcie_disk_*`",
         "`drain_needs_spare` is false unless it is set",
         "a port or a GPU that is missing or worse beside the peers of its node gets a warning",
         "alerts about jobs have the labels `namespace`, `user` and `account`",

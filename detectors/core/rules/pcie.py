@@ -175,13 +175,14 @@ class PciePortRule(Rule):
                 return
         piece = confirmation(now, "pcie", signal.subject(), signal.text or text)
         subject = Subject(node=node, pci=port)
+        is_of_disk = payload.driver in DISK_DRIVERS and self.policy.format >= 3
         self.suspicions.suspect(
             "node.pcie",
             subject,
             now=now,
             evidence=(piece,),
             reason=text,
-            reason_code=f"{DISK_LINK if payload.driver in DISK_DRIVERS else 'pcie'}_{payload.aer}",
+            reason_code=f"{DISK_LINK if is_of_disk else 'pcie'}_{payload.aer}",
             response=response,
             decisive=False,
             lasts=LASTS_SECONDS,
