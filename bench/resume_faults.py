@@ -38,7 +38,7 @@ def main() -> int:
         print(f"{variant}: found {found} of {len(script.FAULTS)}, named {named}, passed {passed}")
         has_failed |= found < 18 or named < 16 or passed > 0
     alarms = {
-        words: (report["outcome"], report["reason"])
+        words: (report["outcome"], report["reason"] or report["difference"]["detail"])
         for words in CORRECT
         if not (report := check(words))["passed"]
     }

@@ -3,6 +3,7 @@
 Most tests fork the script from this process, which has torch loaded. Two run a real command.
 """
 
+import collections
 import copy
 import json
 import os
@@ -10,6 +11,7 @@ import random
 import shutil
 import subprocess
 import sys
+import types
 from pathlib import Path
 
 import numpy as np
@@ -23,6 +25,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import outrider
 from outrider.cli.shell import main
+from outrider.sdk.probe import step_recorder, watched_values
 from outrider.sdk.state.part_digests import without_paths
 from outrider.system.linux import landlock_version
 
@@ -202,6 +205,27 @@ def test_an_optimizers_lost_history_is_found_before_it_has_an_effect(container):
     report = forked_check(train_with_history, "train", "{scratch}", place=WITHIN)
     assert report["outcome"] == "differs"
     assert report["difference"]["detail"].startswith("len(optimizer.history")
+
+
+def test_a_probe_that_fails_to_load_in_a_resume_is_no_fault_of_the_script(monkeypatch):
+    def load(trace, plain=step_recorder.step_recorder):
+        if trace.plan.name == "trial":
+            raise ImportError("its files have changed")
+        return plain(trace)
+
+    monkeypatch.setattr(step_recorder, "step_recorder", load)
+    report = forked_check(train_with_variables, "--steps=5", "train", "{scratch}", "prints")
+    assert report["outcome"] == "cannot tell" and "its files have changed" in report["reason"]
+
+
+def test_watching_a_value_runs_no_name_and_adds_no_key(monkeypatch):
+    held = types.SimpleNamespace(counts=collections.defaultdict(int, seen=1))
+    monkeypatch.setattr(watched_values, "script_roots", lambda: ([("held", held)], []))
+    names = ["held.counts.clear()", "held.counts[0]", "held.counts['seen']"]
+    events = []
+    watched_values.watch(names, lambda kind, _: events.append(kind))
+    assert held.counts == {"seen": 1}
+    assert events == ["unwatched", "unwatched", "decision"]
 
 
 def train_with_variables(folder, use):

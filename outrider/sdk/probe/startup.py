@@ -21,10 +21,13 @@ def install() -> None:
     sys.addaudithook(guard.on_audit_event)
 
     def hook_torch() -> None:
-        from outrider.sdk.probe.step_recorder import step_recorder
+        try:
+            from outrider.sdk.probe.step_recorder import step_recorder
 
-        guard.patch_torch()
-        step_recorder(trace)
+            guard.patch_torch()
+            step_recorder(trace)
+        except Exception as error:  # the script would exit, which counts against its resume
+            trace.stop("refused", f"the check cannot load its probe into the script: {error!r}")
 
     _AfterImport("torch", hook_torch).install()
     _AfterImport("safetensors", guard.patch_safetensors).install()

@@ -4,6 +4,7 @@ A sum that is only printed and a counter with a distant threshold both leave a s
 So in one further run each is replaced by an equal value that reports when it is compared.
 """
 
+import ast
 import ctypes
 import functools
 import operator
@@ -94,19 +95,35 @@ def watch(names: Iterable[str], report: Callable[[EventKind, str], None]) -> Non
 
 def _replace(name: str, roots: dict[str, Any], report: Callable[[], None]) -> None:
     root = max((key for key in roots if re.match(rf"{re.escape(key)}($|[.\[])", name)), key=len)
-    target = "root" + name.removeprefix(root)
-    old = eval(target, {"root": roots[root]})  # noqa: S307 - attributes and literal keys
+    path = ast.parse("root" + name.removeprefix(root), mode="eval").body
+    old, assign = _find(path, roots[root])
     if (new := _watched(old, {name: report})) is old:
         raise TypeError(type(old))
-    if name != root:
-        exec(f"{target} = new", {"root": roots[root], "new": new})  # noqa: S102 - the same
+    if assign is not None:
+        assign(new)
         return
     module, _, key = name.rpartition(":")[2].rpartition(".")
     if (variables := vars(sys.modules[module or "__main__"])).get(key) is old:
         variables[key] = new
     for frame in () if module else script_frames():
-        for variables in (frame.f_globals, frame.f_locals):
-            if variables.get(key) is old:
-                variables[key] = new
-        if sys.version_info < (3, 13):  # `f_locals` is a copy (PEP 667)
-            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
+        if frame.f_globals.get(key) is old:
+            frame.f_globals[key] = new
+        if frame.f_locals.get(key) is old:
+            frame.f_locals[key] = new
+            if sys.version_info < (3, 13):  # `f_locals` is a copy (PEP 667)
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
+
+
+def _find(path: ast.expr, root: Any) -> tuple[Any, Callable[[Any], None] | None]:
+    """Return a value and what replaces it. A name is never run: it may hold any text."""
+    if isinstance(path, ast.Name):
+        return root, None
+    if not isinstance(path, ast.Attribute | ast.Subscript):
+        raise TypeError(type(path))
+    outer, _ = _find(path.value, root)
+    if isinstance(path, ast.Attribute):
+        return getattr(outer, path.attr), functools.partial(setattr, outer, path.attr)
+    key = ast.literal_eval(path.slice)
+    if isinstance(outer, dict) and key not in outer:  # a `defaultdict` would add it
+        raise KeyError(key)
+    return outer[key], functools.partial(operator.setitem, outer, key)
