@@ -219,14 +219,14 @@ class StepComparison:
                 continue
             own = repeated.get(value.name)
             grade = baseline.grade(rank, step, value)
-            is_stable = baseline.is_stable(rank, value)
+            is_unique = baseline.is_stable(rank, value) and grade == "differs"
             if (
                 own
                 and is_first
                 and (self._had_diverged or (self._is_noisy and value.kind in exact))
             ):
                 yield own, "differs" if own.differs else "same"
-            elif self._is_wide and not (value.is_one_sided or (is_stable and grade == "differs")):
+            elif self._is_wide and not (value.is_one_sided or is_unique):
                 # Runs with other weights are no reference: their distances have a heavy tail.
                 if own is None:
                     yield value, "unknown" if value.differs else "same"
@@ -234,10 +234,18 @@ class StepComparison:
                     yield own, "differs" if value.kind in VARIABLES else "unclear"
                 else:
                     yield own, "same"
+            elif self._is_wide and self._may_follow_weights(rank, value, own):
+                yield value, "same" if own else "unclear"
             elif grade == "differs" and self._may_be_noise(step, rank, value):
                 yield value, "unclear"
             else:
                 yield value, grade
+
+    def _may_follow_weights(self, rank: int, value: ValuePair, own: ValuePair | None) -> bool:
+        """Return whether unseeded runs may agree on state by chance, as if none had an overflow."""
+        if value.is_one_sided or value.kind == ValueKind.BATCH:
+            return False
+        return self._baseline.is_state(rank, value) and not (own and own.differs)
 
     def _is_record(self, rank: int, value: ValuePair) -> bool:
         """Return whether a number has started over that, like a best score, catches up by luck."""
@@ -286,6 +294,8 @@ class StepComparison:
         return is_schedule or self._is_direct(rank, value)
 
     def _describe_doubt(self, step: int, rank: int, value: ValuePair) -> str:
+        if self._is_wide and value.name not in self._repeated.get((step, rank), {}):
+            return f"{value.name} of step {step} may differ because the weights do: {_ADVICE}"
         if self._is_wide:
             return f"{value.name} of step {step} is not the killed job's, but {_UNSTABLE}"
         spread = self._baseline.spread(rank, step, value.name)

@@ -81,6 +81,20 @@ def test_without_a_seed_the_spread_neither_blames_nor_excuses_a_job(total, begin
     assert report(first, second, killed, resumed).startswith(begins)
 
 
+@pytest.mark.parametrize("kind", ["scaler", "hyperparameter", "optimizer"])
+@pytest.mark.parametrize(
+    ("killed_from", "resumed_from", "begins"),
+    [(5, 5, "CANNOT TELL"), (7, 7, "CANNOT TELL"), (8, 5, "DIFFERS"), (8, 8, "EXACT")],
+)
+def test_unseeded_runs_that_agree_by_chance_convict_no_job(kind, killed_from, resumed_from, begins):
+    def job(weights, steps, overflow=8):
+        texts = {at: {kind: "0" if at >= overflow else "1{}"} for at in steps}
+        return CommandStart({0: [step(at, parameter=weights, **texts[at]) for at in steps]})
+
+    starts = job("y{}", range(6), killed_from), job("y{}", range(4, 8), resumed_from)
+    assert report(job("w{}", range(8)), job("x{}", range(8)), *starts).startswith(begins)
+
+
 @pytest.mark.parametrize(
     ("undisturbed", "resumed", "begins"),
     [("00033355", "0055", "CANNOT TELL: variable"), ("01201201", "0101", "EXACT")],
