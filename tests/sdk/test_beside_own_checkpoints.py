@@ -34,6 +34,28 @@ class Stream(torch.utils.data.IterableDataset):
         self.position = state["position"]
 
 
+class Cursor(Stream):
+    """Is its own iterator, and begins a new pass if it is asked at the end of one."""
+
+    def __iter__(self):
+        self.position %= len(self)
+        return self
+
+    def __next__(self):
+        if self.position == len(self):
+            raise StopIteration
+        self.position += 1
+        return self.rows[self.position - 1]
+
+    def __len__(self):
+        return len(self.rows)
+
+
+class Mapped(Stream):
+    def __iter__(self):
+        return map(torch.clone, super().__iter__())
+
+
 def training(folder, words, fault=None):
     """Return three epochs of four steps, with a trained temperature outside the model."""
 
@@ -50,8 +72,8 @@ def training(folder, words, fault=None):
             loader = torch.utils.data.DataLoader(rows, 2, own is None, generator=own)
         if "stream" in words:
             loader = StatefulDataLoader(Stream(rows), 2)
-        if "custom" in words:
-            loader = Stream(rows.chunk(4))
+        for word, kind in {"custom": Stream, "cursor": Cursor, "mapped": Mapped}.items():
+            loader = kind(rows.chunk(4)) if word in words else loader
         objects = [model, optimizer, scheduler] + [loader] * ("position" in words)
         first = 0
         if (folder / "own.pt").exists():
@@ -72,7 +94,7 @@ def training(folder, words, fault=None):
             data=loader,
             extra=extra if "extra" in words else None,
         )
-        run.resume(4 * first)
+        (run.continue_from if "continues" in words else run.resume)(4 * first)
         for epoch in range(first, 3) if "range" in words else run.epochs(3):
             batches = iter(loader)
             if "skips" in words:
@@ -151,6 +173,11 @@ def killed_and_resumed(folder, words, fault):
         ("newer random", 8),
         ("plain ordered skips", 6),
         ("extra custom older range", 10),
+        ("cursor older range", 10),
+        ("cursor older range", "saved"),
+        ("cursor random", "saved"),
+        ("mapped older range", 10),
+        ("mapped random", "saved"),
         ("no-moments resets range random", "saved"),
         ("no-moments resets later range random", 8),
     ],
@@ -160,6 +187,16 @@ def test_the_training_continues_as_without_a_kill(tmp_path, words, fault):
     expected = attempt(whole, training(whole, words))[1]
     status, records, lines = killed_and_resumed(tmp_path, words, fault)
     assert (status, len(records), records) == (0, 12, expected), lines
+
+
+@pytest.mark.slow
+def test_without_a_position_the_script_can_keep_its_checkpoint_and_the_loss_is_logged(tmp_path):
+    words = "plain continues range random"
+    (whole := tmp_path / "whole").mkdir()
+    expected = attempt(whole, training(whole, words))[1]
+    status, records, lines = killed_and_resumed(tmp_path, words, 6)
+    assert (status, records) == (0, expected[:6] + expected[4:]), lines
+    assert any("lost" in line for line in lines), lines
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 
 from outrider.sdk.log import info, warn_once
 from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions
-from outrider.sdk.state.counted_passes import CountedPasses
+from outrider.sdk.state.counted_passes import CountedPasses, IteratorPasses
 from outrider.sdk.state.derived_epoch import DerivedEpoch, unknown_epoch
 from outrider.sdk.state.epoch_counters import EpochCounters
 from outrider.sdk.state.fetched_ahead import FetchedAhead, LoaderPosition
@@ -28,7 +28,7 @@ from outrider.sdk.state.resume_conditions import open_conditions, shuffle_buffer
 from outrider.sdk.state.run_identity import CONTINUE_VARIABLE
 from outrider.sdk.state.sample_order import Order
 from outrider.sdk.state.small_objects import SmallValues
-from outrider.sdk.state.training_state import TrainingState
+from outrider.sdk.state.training_state import TrainingState, detached
 from outrider.snapshots.errors import RestoreError
 from outrider.snapshots.manifest import ShardFacts
 
@@ -166,6 +166,8 @@ class LoopState:
         self._counted: CountedPasses | None = None
         if states is not None and not self.passes and CountedPasses.can_observe(state.data):
             self._counted = CountedPasses(state.data, self._undo_empty_epochs)
+        #: Sees every batch of the script's loop, unlike the observer that `note_start` may add.
+        self._batches = self.passes or self._counted
         self._end: StepEndState = {}
         self.own = Moment("step", {}, {})
         self.own_steps = 0
@@ -414,6 +416,8 @@ class LoopState:
 
     def note_start(self) -> Moment:
         """Return what the script has before a restore. If none follows, keep its digests."""
+        if not (self._batches or self.framework) and IteratorPasses.can_observe(self._state.data):
+            self._counted = IteratorPasses(self._state.data, self._undo_empty_epochs)
         if (counted := self.passes or self._counted) and not self.framework:
             counted.counters = EpochCounters()
         now = Moment("step", self._random(), self._state.small.capture())
@@ -458,7 +462,7 @@ class LoopState:
         self.own = Moment("step", random, loaded(before.small, resume.end.get("small", {})))
         self.own_steps = resume.step + 1
         epoch = resume.end.get("counted_epoch") or resume.end.get("passes", 0)
-        observer = self.passes or (None if self.framework else self._counted)
+        observer = self.passes or (None if self.framework else self._batches)
         restored = self._generators.capture()  # a stream may draw when it is asked for a batch
         self._ends_pass = (
             ("pass" in resume.moments and not resume.end.get("ahead"))
@@ -477,7 +481,7 @@ class LoopState:
             return False
         if length := self._state.data_length():
             return steps_done % length == 0
-        return self._counted is None and isinstance(self._state.data, Iterable)
+        return self._batches is None and isinstance(self._state.data, Iterable)
 
     def verify_epoch(self, step: int) -> None:
         """Raise RestoreError if this step refutes the epoch that `epochs` has derived."""
@@ -534,7 +538,7 @@ class LoopState:
 
     def _first_index(self) -> int:
         """Return how many items the attached loader's pass has yielded before a restart."""
-        if observer := self.passes or self._counted:
+        if observer := self._batches:
             # A wrapper may group or drop batches, so its own count goes first.
             return observer.begun_at and (self._saved_index or observer.begun_at)
         if self._saved_index is None:
@@ -704,6 +708,11 @@ class LoopState:
             if self.passes.has_left:
                 return True
         elif (ends_pass or self.keeps_own_position(self.own_steps)) and resume.position is not None:
+            if self._counted and not (ends_pass or "next" in resume.moments):
+                random = self._generators.capture()
+                state.data.load_state_dict(detached(resume.position))
+                ends_pass = self._counted.is_saved_pass_over()
+                self._generators.apply(random)
             state.data.load_state_dict(resume.position)
         if ends_pass or "next" in resume.moments:
             state.load_small(resume.end.get("small", {}), self.own.small)

@@ -119,7 +119,8 @@ _ENGINE_COUNTERS: Final = ("global_steps", "global_samples", "micro_steps", "ski
 _POSITION_LOST: Final = (
     "its position is not saved: after a restore it starts from the beginning, and the resumed job "
     "sees other data than one that was never stopped; torchdata's StatefulDataLoader has a "
-    "position (Accelerate: use_stateful_dataloader=True)"
+    "position (Accelerate: use_stateful_dataloader=True). Beside checkpoints of the script's own, "
+    "run.continue_from() repeats no batch"
 )
 
 
