@@ -765,10 +765,10 @@ class Coordinator:
         if self._stop_is_own and self._failure and not self._failure.is_planned:
             present = {name for name, node in self.nodes.items() if not node.is_silent(now)}
             moves = self._moves(present - self._drained, now)
-            # A rank can tell which nodes have its replicas only if all nodes are of one size.
-            is_known = len(moves) <= 1 or len(set(self.layout.ranks)) == 1
-            if is_known and all(moves.values()) and len(moves) < len(self.layout.slots):
-                stop = replace(stop, moves=len(moves))
+            if all(moves.values()) and len(moves) < len(self.layout.slots):
+                nodes = zip(self._first_ranks.items(), self.layout.ranks, strict=True)
+                moved = tuple((first, count) for (name, first), count in nodes if name in moves)
+                stop = replace(stop, moved=moved)
         for name, node in self.nodes.items():
             if node.running and node.lost_t is None:
                 self._outgoing.append((name, stop))

@@ -286,14 +286,15 @@ class Stop(_Message, tag="stop", frozen=True, kw_only=True):
     """End this node's ranks. They are killed after `grace_seconds`, unless one is writing.
 
     With 0 they are killed at once. `rank` failed first, and has exited; -1: none did.
-    `moves`: the nodes that spares replace, if the others restart at once; -1: they may not.
+    `moved`: the first rank and the number of ranks of each node that a spare replaces, if the
+    others restart at once; None: they may not.
     """
 
     attempt: int
     grace_seconds: float
     reason: str
     rank: int = -1
-    moves: int = -1
+    moved: tuple[tuple[int, int], ...] | None = None
 
 
 class Finish(_Message, tag="finish", frozen=True, kw_only=True):

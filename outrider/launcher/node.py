@@ -515,7 +515,7 @@ class Launcher:
             return
         self._stopping = True
         if stop.grace_seconds > 0:
-            self._memory.announce_failure(stop.rank, -1 if self._leaving else stop.moves)
+            self._memory.announce_failure(stop.rank, None if self._leaving else stop.moved)
             self._end_ranks(signal.SIGTERM, stop.grace_seconds)
         elif self._ending is None or not self._is_writing():
             self._signal_ranks(signal.SIGKILL)

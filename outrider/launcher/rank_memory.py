@@ -6,6 +6,7 @@ content is described in `outrider.protocol.launcher_notes`.
 
 import os
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -70,10 +71,10 @@ class RankMemory:
         files.began_ns = time.monotonic_ns()
         return {COPIES_VARIABLE: _path(files.copies), NOTES_VARIABLE: _path(files.notes)}
 
-    def announce_failure(self, rank: int, moves: int = -1) -> None:
+    def announce_failure(self, rank: int, moved: Sequence[tuple[int, int]] | None = None) -> None:
         """Pass these fields of a `Stop` on to the local ranks."""
         for files in self._files.values():
-            note_failed_rank(files.notes, rank, moves)
+            note_failed_rank(files.notes, rank, moved)
 
     def discard_copies(self) -> None:
         """Free all copies: the job continues without this node."""

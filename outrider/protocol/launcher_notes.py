@@ -9,6 +9,7 @@ writes it. The other has the notes below, which the rank writes unless they say 
     16  from the launcher: 1 + the rank whose exit has ended the attempt; 0: none is known
     24  from the launcher: 1 + the nodes that spares replace, if the job restarts at once; else 0
     256 the times of its start (`start_times`)
+    512 from the launcher: the first rank and the number of ranks of each of those nodes
 
 Standard library only.
 """
@@ -17,6 +18,8 @@ import contextlib
 import os
 import struct
 import time
+from collections.abc import Sequence
+from pathlib import Path
 from typing import Final, NamedTuple
 
 #: Variables with the paths of the two files.
@@ -29,6 +32,7 @@ _NUMBER: Final = struct.Struct("<q")
 _NOTES: Final = struct.Struct("<qq")
 _FAILED_RANK_OFFSET: Final = 16
 _MOVES_OFFSET: Final = 24
+_MOVED_OFFSET: Final = 512
 
 
 class Notes(NamedTuple):
@@ -46,8 +50,12 @@ def read_notes(descriptor: int) -> Notes:
     return Notes(bool(resumes), writing_ns)
 
 
-def note_failed_rank(descriptor: int, rank: int, moves: int = -1) -> None:
-    """Set a rank's `failed_rank` and `restart_moves`; -1: none. For the launcher."""
+def note_failed_rank(
+    descriptor: int, rank: int, moved: Sequence[tuple[int, int]] | None = None
+) -> None:
+    """Set a rank's `failed_rank` (-1: none) and `moved_ranks`. For the launcher."""
+    os.pwrite(descriptor, b"".join(_NOTES.pack(*node) for node in moved or ()), _MOVED_OFFSET)
+    moves = -1 if moved is None else len(moved)
     os.pwrite(descriptor, _NOTES.pack(rank + 1, moves + 1), _FAILED_RANK_OFFSET)
 
 
@@ -56,9 +64,14 @@ def failed_rank() -> int | None:
     return _read(_FAILED_RANK_OFFSET)
 
 
-def restart_moves() -> int | None:
-    """Return how many nodes the coming restart replaces; None: none is sure to come."""
-    return _read(_MOVES_OFFSET)
+def moved_ranks() -> set[int] | None:
+    """Return the ranks that the coming restart moves to spares; None: none is sure to come."""
+    with contextlib.suppress(OSError, struct.error):
+        if (moves := _read(_MOVES_OFFSET)) is not None:
+            notes = Path(os.environ[NOTES_VARIABLE]).read_bytes()[_MOVED_OFFSET:]
+            nodes = (_NOTES.unpack_from(notes, index * _NOTES.size) for index in range(moves))
+            return {first + local for first, count in nodes for local in range(count)}
+    return None
 
 
 def _read(offset: int) -> int | None:

@@ -12,7 +12,7 @@ import itertools
 import json
 import sys
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
@@ -24,8 +24,8 @@ HOLDERS: Final = "holders"
 #: The same, but kept for the next attempt, which finds the copies in memory by it.
 LAST_HOLDERS: Final = "last-holders"
 #: Format 1 is one JSON object, in a file whose name ends with `.json`; 2 has no second partners,
-#: and 3 lacks `reads_node_files`.
-_FORMAT: Final = 4
+#: 3 lacks `reads_node_files`, and 4 `partner_slots`.
+_FORMAT: Final = 5
 
 _Key = TypeVar("_Key")
 
@@ -62,6 +62,7 @@ class Holders:
         partner_addresses: slot -> `address:port` at which that node hands its copies out.
         second_partners, second_partner_addresses: the same of a further node, where the agents want
             two.
+        partner_slots: for the first and the second partners: by slot, a slot of that node.
         homes: slot -> the address of its own node, which holds what it sends if `send_every` is
             set. If no slot is `copied`, it hands out what the rank has copied at a fault.
         copies_key: secret of this attempt, for which they do so. Those who can read it can read the
@@ -82,6 +83,7 @@ class Holders:
     partner_addresses: Mapping[int, str] = field(default_factory=dict)
     second_partners: Mapping[str, str] = field(default_factory=dict)
     second_partner_addresses: Mapping[int, str] = field(default_factory=dict)
+    partner_slots: tuple[tuple[int, ...], ...] = ()
     homes: Mapping[int, str] = field(default_factory=dict)
     copies_key: str = ""
     schedule: SnapshotSchedule = field(default_factory=SnapshotSchedule)
@@ -92,6 +94,11 @@ class Holders:
     def series(self) -> str:
         """A name for this attempt's copies that does not reveal the key."""
         return hashlib.blake2s(self.copies_key.encode(), digest_size=8).hexdigest()
+
+    def states_on(self, slots: Collection[int]) -> set[int]:
+        """Return the states that the nodes with exactly these slots have, also as partners."""
+        kept = (slot for of in self.partner_slots for slot in self.copied if of[slot] in slots)
+        return {self.first[slot] for slot in itertools.chain(slots, kept)}
 
 
 class _Row(NamedTuple):
@@ -116,6 +123,7 @@ def write_holders(job_folder: Path, holders: Holders) -> None:
         "step": holders.step,
         "first": _pack(holders.first),
         "copied": _pack(sorted(holders.copied)),
+        "partner_slots": list(map(_pack, holders.partner_slots)),
         "every": holders.every,
         "send_every": holders.send_every,
         "rows": len(holders.nodes),
@@ -154,7 +162,7 @@ def read_holders(job_folder: Path, name: str = HOLDERS, *, slot: int | None = No
         with path.open("rb") as file:
             table = slot_table.SlotTable(file)
             head = table.head
-            if head["format"] not in (2, 3, _FORMAT):
+            if head["format"] not in (2, 3, 4, _FORMAT):
                 return Holders()
             slots = range(head["rows"])
             slots = slots if slot is None else slots[slot : slot + 1]
@@ -163,6 +171,7 @@ def read_holders(job_folder: Path, name: str = HOLDERS, *, slot: int | None = No
             step=head["step"],
             first=_unpack(head["first"]),
             copied=frozenset(_unpack(head["copied"])),
+            partner_slots=tuple(map(_unpack, head.get("partner_slots", ()))),
             every=head["every"],
             send_every=head["send_every"],
             nodes={at: row.node for at, row in rows.items()},
@@ -202,6 +211,6 @@ def _pack(numbers: Iterable[int]) -> str:
     return base64.b64encode(zlib.compress(json.dumps(steps).encode(), 9)).decode()
 
 
-@functools.lru_cache(maxsize=2)  # they rarely change from one comparison to the next
+@functools.lru_cache(maxsize=4)  # they rarely change from one comparison to the next
 def _unpack(text: str) -> tuple[int, ...]:
     return tuple(itertools.accumulate(json.loads(zlib.decompress(base64.b64decode(text)))))

@@ -254,6 +254,10 @@ def compare(job_folder: Path, world: int) -> Holders:
     def keepers(of: Mapping[str, str]) -> dict[int, str]:
         return {slot: nodes[of[found[slot].info.node]].copies_at for slot in copied if of}
 
+    def partner_slots(of: Mapping[str, str]) -> tuple[int, ...]:
+        slots = {member.info.node: slot for slot, member in enumerate(found)}
+        return tuple(slots[of[member.info.node]] for member in found)
+
     # A replica's only copy may stay behind on a node that the job leaves.
     served = (copied if partners else ()) if copied else range(world)
     homes = {slot: found[slot].info.copies_at for slot in served}
@@ -274,6 +278,7 @@ def compare(job_folder: Path, world: int) -> Holders:
         partner_addresses=keepers(partners),
         second_partners=second,
         second_partner_addresses=keepers(second),
+        partner_slots=tuple(partner_slots(of) for of in (partners, second) if of),
         reads_node_files=all(member.info.reads_node_files for member in found),
         homes=homes if has_rows else {},
     )

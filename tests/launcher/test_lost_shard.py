@@ -114,14 +114,16 @@ def test_every_node_learns_which_rank_has_exited_first() -> None:
     assert ranks == {"n0": 3, "n1": 3}
 
 
-@pytest.mark.parametrize(("spares", "lost", "moves"), [(0, "", 0), (1, "n1", 1), (0, "n1", -1)])
-def test_survivors_learn_whether_a_restart_follows_at_once(spares, lost, moves) -> None:
+@pytest.mark.parametrize(
+    ("spares", "lost", "moved"), [(0, "", ()), (1, "n1", ((2, 2),)), (0, "n1", None)]
+)
+def test_survivors_learn_whether_a_restart_follows_at_once(spares, lost, moved) -> None:
     job = SimulatedJob(2, spares)
     if lost:
         job.kill(lost)
     job.exit("n0", 1)
     sent = job.coordinator.advance(job.now + 1)
-    assert {message.moves for _, message in sent if isinstance(message, Stop)} == {moves}
+    assert {message.moved for _, message in sent if isinstance(message, Stop)} == {moved}
 
 
 def test_the_next_attempt_knows_of_no_failed_rank(monkeypatch: pytest.MonkeyPatch) -> None:

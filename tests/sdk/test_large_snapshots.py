@@ -386,6 +386,7 @@ def cost_for_one_rank(root, world, monkeypatch):
         copied=frozenset(range(world)),
         nodes=nodes,
         partners=dict.fromkeys(nodes.values(), "n0"),
+        partner_slots=(tuple((slot // 8 * 8 + 48) % world for slot in nodes),),
         partner_addresses={slot: f"10.0.0.{slot // 8}:9472" for slot in range(world)},
     )
     (spec.folder / holders.FOLDER).mkdir()

@@ -13,19 +13,15 @@ from outrider.sdk.save.protection import describe_losses, describe_memory
 from outrider.sdk.save.snapshotter import Snapshotter
 from outrider.sdk.state.state_check import StateHolders
 from outrider.signals import Signal
+from outrider.snapshots import replicas
 from outrider.snapshots.holders import Holders
-from outrider.snapshots.replicas import choose_partners
 
 SHARDED = Holders(
     step=0, first=(0, 1, 2, 3), copied=frozenset(range(4)), partner_addresses={0: "a"}
 )
 HYBRID = Holders(step=0, first=(0, 1, 0, 1))
 SLOW_NETWORK = replace(SHARDED, send_every=4)
-REPLICATED = Holders(step=0, first=(0, 0, 0, 0))
-NODES = "abcd"
-PARTNERED = replace(
-    SHARDED, nodes=dict(enumerate(NODES)), partners=choose_partners(dict.fromkeys(NODES, ""))
-)
+NODES = "abcde"
 
 
 @pytest.mark.parametrize(
@@ -65,7 +61,7 @@ def context_of(found: Holders, slot: int = 0) -> Mock:
     """Return the context of a rank that writes a snapshot, in a job with one rank on each node."""
     sent_step = 4 if found.send_every else 8 if found.copied else -1
     copier = Mock(last_step=8, area=Mock(sent_step=sent_step))
-    holders = StateHolders(slot, 4, differ=False)
+    holders = StateHolders(slot, len(found.first) or 4, differ=False)
     holders.found = found
     identity = Mock(world=4, slot=slot, node_ranks=1, node_slots=[slot])
     context = Mock(identity=identity, holders=holders, copier=copier)
@@ -73,25 +69,44 @@ def context_of(found: Holders, slot: int = 0) -> Mock:
     return context
 
 
-@pytest.mark.parametrize(
-    ("found", "most"), [(REPLICATED, 3), (HYBRID, 1), (PARTNERED, 1), (SHARDED, 0)]
-)
-def test_launchers_replace_so_many_nodes_without_storage(found, most, monkeypatch):
-    for moves in range(4):
-        monkeypatch.setattr(launcher_notes, "restart_moves", Mock(return_value=moves))
-        assert Snapshotter(context_of(found), None).can_leave_unwritten() == (moves <= most)
+@pytest.fixture(params=[("00000", 1), ("01010", 1), ("00112", 1), ("01234", 1), ("01234", 2)])
+def found(request, tmp_path) -> Holders:
+    """Compare ranks with these states and this number of partners, and write the table."""
+    states, partners = request.param
+    for slot, node in enumerate(NODES):
+        info = replicas.RankInfo(node=node, partners=partners)
+        replicas.record(tmp_path, slot, replicas.StateRecord(1, states[slot]), info)
+    replicas.write_holders(tmp_path, table := replicas.compare(tmp_path, len(NODES)))
+    return table
 
 
-@pytest.mark.parametrize("found", [REPLICATED, HYBRID, PARTNERED])
+def is_whole_without(found: Holders, gone: tuple[str, ...]) -> bool:
+    kept = set()
+    for slot, node in enumerate(NODES):
+        tables = (found.partners, found.second_partners) if slot in found.copied else ()
+        if {node, *(partners.get(node, node) for partners in tables)}.difference(gone):
+            kept.add(found.first[slot])
+    return kept == set(found.first)
+
+
+def test_launchers_wait_for_storage_only_if_a_state_leaves(found, tmp_path, monkeypatch):
+    with (tmp_path / "notes").open("wb") as notes:
+        monkeypatch.setenv(launcher_notes.NOTES_VARIABLE, notes.name)
+        snapshotter = Snapshotter(context_of(replicas.read_holders(tmp_path, slot=0)), None)
+        for gone in (gone for count in (4, 3, 2, 1, 0) for gone in combinations(NODES, count)):
+            moved = [(NODES.index(node), 1) for node in gone]
+            launcher_notes.note_failed_rank(notes.fileno(), -1, moved)
+            assert snapshotter.can_leave_unwritten() == is_whole_without(found, gone), gone
+        launcher_notes.note_failed_rank(notes.fileno(), -1)
+        assert not snapshotter.can_leave_unwritten()
+
+
 @pytest.mark.parametrize("are_dead", [False, True])
-def test_a_site_waits_for_storage_only_if_a_state_leaves_with_its_nodes(found, are_dead):
-    for gone in (gone for count in range(5) for gone in combinations(NODES, count)):
+def test_a_site_waits_for_storage_only_if_a_state_leaves_with_its_nodes(found, are_dead, tmp_path):
+    contexts = [context_of(replicas.read_holders(tmp_path, slot=slot), slot) for slot in range(5)]
+    for gone in (gone for count in range(6) for gone in combinations(NODES, count)):
         waits = SnapshotWaits(Mock(snapshot_deadline_seconds=5.0))
-        kept = set()
-        for slot, node in enumerate(NODES):
-            if {node, found.partners.get(node, node)}.difference(gone):
-                kept.add(found.first[slot])
-            context = context_of(found, slot)
+        for context, node in zip(contexts, NODES, strict=True):
             Snapshotter(context, None).report_writing(1.0, agent_keeps_copies=True)
             data = context.notify.call_args.kwargs | {"fence": 1}
             if not (are_dead and node in gone):
@@ -103,4 +118,4 @@ def test_a_site_waits_for_storage_only_if_a_state_leaves_with_its_nodes(found, a
             Mock(action="restart", awaits_effect=False, body=body, dry_run=False),
         ]
         needless = waits.needless(rows, lambda _: NODES.upper(), 6.0)
-        assert bool(needless) == (kept == set(found.first)), gone
+        assert bool(needless) == is_whole_without(found, gone), gone

@@ -44,7 +44,7 @@ class _Holder(msgspec.Struct, frozen=True):
 
     Attributes:
         partner: the node that keeps its copies.
-        states: in a job of replicas, which of the `state_count` different states it has.
+        states: which of the `state_count` different states it has, also as a partner.
     """
 
     partner: Annotated[str, msgspec.Meta(max_length=255)] | None = None

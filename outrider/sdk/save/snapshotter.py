@@ -227,25 +227,27 @@ class Snapshotter:
     def can_leave_unwritten(self) -> bool:
         """Return whether the launchers are waiting to restart the job from its copies."""
         copier = self._context.copier
-        moves = launcher_notes.restart_moves()
-        if moves is None or not self._restarts_from_memory() or isinstance(copier.area, AreaOnDisk):
+        moved = launcher_notes.moved_ranks()
+        if moved is None or not self._restarts_from_memory() or isinstance(copier.area, AreaOnDisk):
             return False
-        holders = self._context.holders
-        if holders.found.copied:
-            has_partner = bool(self._identity.agent and holders.found.partners)
-            survives = not moves or (moves == 1 and has_partner and self._is_on_other_node())
-            return survives and copier.newest() is not None
-        survives = moves <= 1 or moves < holders.fewest_nodes(self._identity.node_ranks)
-        return survives and copier.newest(copier.last_step) is not None
+        found = self._context.holders.found
+        if found.copied and moved and not (self._identity.agent and self._is_on_other_node()):
+            return False
+        staying = set(range(len(found.first))) - moved
+        copy = copier.newest() if found.copied else copier.newest(copier.last_step)
+        return copy is not None and found.states_on(staying) == set(found.first)
 
     def _placement(self) -> dict[str, Any]:
         """Return the facts about this node from which the site tells if several may be replaced."""
         holders = self._context.holders
         found = holders.found
-        if found.copied or not found.first:
-            return {"partner": found.partners.get(found.nodes.get(self._identity.slot, ""))}
-        states = {found.first[slot] for slot in self._identity.node_slots}
-        return {"states": sorted(states), "state_count": len(holders.writers())}
+        if not found.first:
+            return {}
+        return {
+            "partner": found.partners.get(found.nodes.get(self._identity.slot, "")),
+            "states": sorted(found.states_on(self._identity.node_slots)),
+            "state_count": len(holders.writers()),
+        }
 
     def _restarts_from_memory(self) -> bool:
         """Return whether a restart on the same nodes finds all that a snapshot would have.

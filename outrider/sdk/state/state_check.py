@@ -14,7 +14,6 @@ import queue
 import secrets
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -147,11 +146,6 @@ class StateHolders:
         """Return whether a comparison has shown that no other rank holds this slot's state."""
         first = self.found.first
         return slot < len(first) and first.count(first[slot]) == 1
-
-    def fewest_nodes(self, node_ranks: int) -> int:
-        """Return how many nodes hold the rarest state, if each has this number of ranks."""
-        held = {(state, slot // node_ranks) for slot, state in enumerate(self._first)}
-        return min(Counter(state for state, _ in held).values())
 
     def own_and_others(self) -> frozenset[int]:
         """Return this rank's slot, and one for each state that it does not hold."""
