@@ -56,6 +56,6 @@ export OUTRIDER_ATTEMPT=$((SLURM_RESTART_COUNT + 1))
 export MASTER_PORT=$((29400 + SLURM_RESTART_COUNT % 64))
 # Each node's agent has its own socket ([agent] run_dir); it answers root and those that [agent] users
 # names.
-srun $how bash -c 'export OUTRIDER_AGENT=/run/outrider/$SLURMD_NODENAME/agent.sock \
+srun $how --wait=0 bash -c 'export OUTRIDER_AGENT=/run/outrider/$SLURMD_NODENAME/agent.sock \
     OUTRIDER_SLOT=$SLURM_PROCID RANK=$SLURM_PROCID WORLD_SIZE=$SLURM_NTASKS \
     LOCAL_RANK=$SLURM_LOCALID; exec python train.py'

@@ -59,3 +59,10 @@ def test_wait_time_of_slurm_is_named_unless_the_job_overrides_it() -> None:
     assert "WaitTime (10 s)" in next(order.srun_warnings("WaitTime   = 10 sec", {}))
     assert not [*order.srun_warnings("WaitTime   = 10 sec", {"SLURM_WAIT": "0"})]
     assert not [*order.srun_warnings("WaitTime   = 0 sec", {})]
+
+
+@pytest.mark.parametrize("name", ["run", "container", "train"])
+def test_batch_scripts_override_the_wait_time(name: str) -> None:
+    script = (Path(__file__).parents[2] / f"deploy/slurm/{name}.sbatch").read_text()
+    (options,) = re.findall(r"^srun (.*)", script, re.MULTILINE)
+    assert "--wait=0" in options.split()
