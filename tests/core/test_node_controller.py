@@ -129,6 +129,19 @@ def test_a_recovery_continues_from_a_state_of_version_4(mode):
     assert not cluster.council.open and row(cluster).is_removed
 
 
+@pytest.mark.parametrize(
+    ("results", "removal"), [({}, "ordered"), ({"quarantine": "done"}, "done")]
+)
+def test_a_quarantine_that_was_done_before_an_upgrade_is_shown_as_done(results, removal):
+    stored = state_of_version_4("lost_gpu_act")
+    stored["incidents"][0]["extra"]["results"] = results
+    cluster = with_lost_gpu()
+    cluster.out.clear()
+    cluster.change_leader(json.dumps(stored).encode())
+    cluster.run(3)
+    assert (row(cluster).removal, orders(cluster)) == (removal, [])
+
+
 def test_status_reads_a_state_of_version_4_before_a_leader_has_converted_it():
     stored = json.dumps(state_of_version_4("lost_gpu_act")).encode()
     assert read_leader_state(stored).nodes["n2"].is_removed

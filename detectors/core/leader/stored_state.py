@@ -68,10 +68,26 @@ def decode_state(stored: bytes) -> CouncilState:
     if version < 6:
         for key, condition in by_key(state.older_conditions, lambda found: found.launch).items():
             state.job(key).condition = condition
+        _note_finished_removals(state)
     state.older_conditions = {}
     state.version = STATE_VERSION
     state.outages = by_key(state.outages, lambda outage: outage.incarnation.rpartition("/")[0])
     return state
+
+
+def _note_finished_removals(state: CouncilState) -> None:
+    """Complete orders from before version 5, when only the incident kept their outcome.
+
+    It kept one for each kind of action, which does not show how each of several orders ended.
+    """
+    for name, orders in state.recovery.requests.items():
+        incident = state.incidents.get(name)
+        results = (incident.details.results if incident else None) or {}
+        for action in ("quarantine", "drain"):
+            answers = [found for topic, found in orders.answers.items() if topic.startswith(action)]
+            is_only_order = len(answers) == 1 and not answers[0].repeats
+            if is_only_order and answers[0].is_under_way and results.get(action) == "done":
+                answers[0].outcome = "done"
 
 
 # --- versions 1 to 4 ---
