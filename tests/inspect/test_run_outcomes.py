@@ -188,3 +188,21 @@ def test_an_index_in_quotes_is_read_or_refused_by_its_key():
     assert make_context({"inventory": [{"index": "2"}]}).inventory[0].index == 2
     with pytest.raises(InputError, match=r"inventory\.0\.index"):
         make_context({"inventory": [{"index": "two"}]})
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "Warm-up training complete\nstep 11/20 | loss 0.19\nstep 12/20 | loss 0.18\n",
+        "Epoch 1 training complete\n",
+        "Training finished for epoch 1\n",
+    ],
+    ids=["stage", "epoch before", "epoch after"],
+)
+def test_the_end_of_a_stage_or_an_epoch_is_not_that_of_the_run(rest):
+    status, text = answer(steps(10) + rest)
+    assert status == 0 and "Outcome: running" in text and "ended" not in text
+
+
+def test_a_clean_stop_mentions_no_errors():
+    assert "errors" not in answer(steps(10) + STOP)[1].lower()

@@ -103,8 +103,9 @@ def find_planned_stop(
         cause_strength(event) == CauseStrength.NAMES_CAUSE or exit_code(event) not in (None, 1)
         for event in causes
     )
-    if has_failed or episode.of("watchdog_timeout"):
+    if has_failed or episode.of("watchdog_timeout") or episode.recovered:
         # The end of training explains lost peers, but not a failure of the last save.
+        # If steps follow, only a stage has ended.
         plans = [event for event in plans if event.kind != "done"]
     if not plans:
         return None
@@ -169,8 +170,8 @@ def find_planned_stop(
             job=context.job_name,
             node=plan.record.node if plan.details.level != "STEP" else None,
         ),
-        f"The job did not fail: {words}. Errors after that are one side being ended before the "
-        "other.",
+        f"The job did not fail: {words}."
+        + (" The errors after that come from its shutdown." if trouble else ""),
         evidence=[plan.evidence(), *(event.evidence() for event in trouble[:3])],
         state="resolved",
     )

@@ -245,8 +245,10 @@ _END: Final[Gates] = (
         rule(
             "done",
             "raining ",
-            _NO_ERROR + r"\b[Tt]raining (?:is |has |was )?(?:completed?|finished|done|ended)\b"
-            r"(?! (?:step|epoch|iteration|batch|unexpectedly|abnormally|prematurely))"
+            r"^(?!.*\b[Ee]poch \d+ [Tt]raining )"
+            + _NO_ERROR
+            + r"\b[Tt]raining (?:is |has |was )?(?:completed?|finished|done|ended)\b"
+            r"(?! (?:step|(?:for )?epoch|iteration|batch|unexpectedly|abnormally|prematurely))"
             r"(?! (?:with|due to) (?:an? )?(?:error|exception|fail|(?:exit )?code:? -?[1-9]))",
         ),
     ),
