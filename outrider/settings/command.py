@@ -77,9 +77,11 @@ def check(config: Path | None) -> int:
 
 
 def _list_newer_formats(present: int, alerts: AlertsConfig) -> None:
+    heading = f"It has format {present}. With"
     for number, changes in CHANGES.items():
         if number > present:
-            click.echo(f"It has format {present}. With `[site] format = {number}`:", err=True)
+            click.echo(f"{heading} `[site] format = {number}`:", err=True)
+            heading = "In addition, with"
             unreached = map(unreached_problem, alerts.unreached_severities(number))
             for change in (*changes, *(problem.text for problem in unreached)):
                 click.echo(f"  - {change}", err=True)

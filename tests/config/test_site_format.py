@@ -34,6 +34,7 @@ def checked(folder, text):
 def test_check_lists_what_a_newer_format_would_change(tmp_path, text, is_first):
     said = checked(tmp_path, text)
     assert {change in said for change in CHANGES[2]} == {is_first}
+    assert ("In addition, with `[site] format = 3`" in said) == is_first
 
 
 @pytest.mark.parametrize(
