@@ -206,3 +206,8 @@ def test_the_end_of_a_stage_or_an_epoch_is_not_that_of_the_run(rest):
 
 def test_a_clean_stop_mentions_no_errors():
     assert "errors" not in answer(steps(10) + STOP)[1].lower()
+
+
+def test_an_error_analysis_is_no_error_unless_it_fails():
+    assert answer(steps(20) + END + "Saved error analysis to out.csv\n")[0] == 0
+    assert answer(steps(20) + END + "The error analysis failed\n")[0] != 0

@@ -68,7 +68,8 @@ _AS_PLANNED: Final = re.compile(
 )
 _LEVEL: Final = re.compile(r"\b(?:warn(?:ing)?|info)\b|(?:^|(?<=\[))[wi]\d{0,4} ")
 _FAILED: Final = re.compile(
-    r"\berror\b(?! (?:handl|report|record|type|injec|rate))|\bfail(?:ed|ure|ing)\b|\bcould not\b"
+    r"\berror\b(?! (?:handl|report|record|type|injec|rate|analysis))"
+    r"|\bfail(?:ed|ure|ing)\b|\bcould not\b"
     r"|\bunable to\b|\bcannot\b|timed out|\btimeout\b(?!\W?[=:(]| set)|\blost\b|\bh[au]ng\b"
     r"|\bno (?:usable|available)|\buncorrect|\bunhealthy|\bexceeded\b|\bxid \d|[:=] *nan\b"
     rf"|^\w{{1,60}}error\([\"']|\b(?:training|loss|run) (?:has )?diverged\b|{_GIVES_UP.pattern}"
