@@ -196,7 +196,7 @@ class Outages:
         record = self._known.job(state.key)
         restart = record.restart_of(state.attempt)
         is_lost = restart is not None and job.state in ("pending", "held", "failed", "gone")
-        if not (is_lost or (job.state == "failed" and record.is_attached)):
+        if not (is_lost or job.is_by_scheduler or (job.state == "failed" and record.is_attached)):
             return stops
         known_seconds = now - (restart.decided_t if restart else state.began_t)
         seconds = min((stop.seconds for stop in stops), default=known_seconds)
