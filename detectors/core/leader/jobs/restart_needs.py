@@ -87,6 +87,7 @@ class RestartNeeds:
         restart = self.planner.newest_restart(state)
         spares = {move.to for move in plan.replace if move.to} if plan else ()
         short = incident.details.short_of_spares if incident.fault == "domain.lost" else None
+        drained = self._store.known.recovery.drained
         return OrderRequest(
             action="restart",
             incident=incident.id,
@@ -95,7 +96,10 @@ class RestartNeeds:
             attempt=state.attempt,
             jobs=[state],
             nodes=[*incident.nodes, *sorted(spares)],
-            takes_nodes=any(node not in self._quarantined for node in still_faulty(incident)),
+            takes_nodes=any(
+                node not in self._quarantined and drained.get(node) != incident.id
+                for node in still_faulty(incident)
+            ),
             is_commanded=is_commanded(incident),
             is_amended=bool(restart and restart.causes) or self.progress.gets_cold_retry(state),
             objection=parse_refusal(short) if short else None,

@@ -126,7 +126,7 @@ class NodeController:
             jobs=jobs,
             nodes=incident.nodes if node in incident.nodes else [*incident.nodes, node],
             hit_jobs=[] if jobs else self._jobs_without_ranks_on(node, incident),
-            takes_nodes=not is_own,
+            takes_nodes=is_new,
             objection=self._lack_of_spares(node, incident, now) if needs_spare else None,
         )
         if request.objection and self._gate.limiter.refusal(request, now) is request.objection:
