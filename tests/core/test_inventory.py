@@ -143,6 +143,48 @@ def test_a_busy_node_is_drained_as_soon_as_an_idle_one(cluster, node, kind, valu
     assert {action.action for action in cluster.actions()} - {"snapshot"} == {"drain"}
 
 
+def ordered(cluster, name):
+    return [one.node for one in cluster.actions() if one.action == name and not one.refusal]
+
+
+@pytest.mark.parametrize("code", [74, 109, 119])
+def test_an_unproven_xid_of_all_nodes_drains_only_the_first(code):
+    cluster = Cluster(small_fleet(9), Policy(mode="act", cluster_actions_per_hour=6))
+    cluster.run(10)
+    for number in range(1, 9):
+        cluster.signal("xid", node=f"n{number}", gpu=0, value=code)
+    cluster.run(65)
+    assert (ordered(cluster, "drain"), len(ordered(cluster, "page"))) == (["n1", "n2", "n3"], 5)
+    cluster.signal("xid", node="n9", gpu=0, value=code)
+    cluster.run(21)
+    assert ordered(cluster, "drain")[3:] == ["n9"]
+    cluster.kill(7)
+    cluster.run(15)
+    assert (ordered(cluster, "quarantine"), len(ordered(cluster, "restart"))) == (["n8"], 1)
+
+
+@pytest.mark.parametrize(("first", "quarantined"), [(1, ["n1", "n2", "n3"]), (6, [])])
+def test_a_stall_after_such_an_xid_restarts_the_job_and_takes_no_further_node(first, quarantined):
+    cluster = Cluster(small_fleet(8, spares=3), Policy(mode="act", train_seconds=30.0))
+    cluster.run(10)
+    for number in (*range(first, 9), *range(1, first)):
+        cluster.signal("xid", node=f"n{number}", gpu=0, value=109)
+    cluster.stepping = False
+    cluster.run(90)
+    assert ordered(cluster, "quarantine") == quarantined
+    assert ordered(cluster, "restart")
+
+
+def test_a_drain_that_reaches_a_limit_does_not_hold_back_its_own_restart():
+    cluster = Cluster(None, Policy(mode="act", rack_actions_per_hour=1))
+    cluster.run(10)
+    cluster.signal("xid", node="n2", gpu=0, value=119)
+    assert ordered(cluster, "drain") == ["n2"]
+    cluster.kill(1)
+    cluster.run(15)
+    assert (ordered(cluster, "quarantine"), len(ordered(cluster, "restart"))) == (["n2"], 1)
+
+
 def test_a_port_that_went_down_before_the_reboot_keeps_its_one_incident(cluster):
     start_agent(cluster, boot="first")
     cluster.signal("link", node="n5", nic="b", port="1", data={"state": "down"})

@@ -99,6 +99,8 @@ class CodeCase:
     recovered: bool = False
     #: It asks for a restart, and whether a job has run on its node since; None: it does not.
     met_job: bool | None = None
+    #: Too many other nodes had its code just before; None: it has not been counted.
+    is_widespread: bool | None = None
 
     def add(
         self, gpu: Gpu, reading: CodeMeaning, role: Role, now: float, pid: int | None = None

@@ -148,6 +148,8 @@ class GpuXidRule(Rule):
         self._failed_links: dict[str, tuple[float, str]] = {}
         #: NVLink domain -> its newest cases that began with an error without a link, and when.
         self._linkless: dict[str, dict[str, tuple[float, CodeCase]]] = {}
+        #: Unproven code -> when a case last began with it, and the first nodes of that series.
+        self._series: dict[int, tuple[float, set[str]]] = {}
 
     # --- signals ---
 
@@ -596,11 +598,11 @@ class GpuXidRule(Rule):
                     self._report(case, now)
 
     def job_stalled(self, job: str, now: float, text: str) -> None:
-        """Handle a stalled job: errors of its nodes' GPUs explain it."""
+        """Handle a stalled job: errors of its nodes' GPUs explain it, unless many have them."""
         state = self.cluster.jobs.get(job)
         for node in state.node_ranks if state is not None and self.cases else ():
             for case in self.cases.get(node, ()):
-                if case.cause() is None or case.old or case.recovered:
+                if case.cause() is None or case.old or case.recovered or case.is_widespread:
                     continue
                 if any(piece.kind == "step" for piece in case.evidence):
                     continue
@@ -638,6 +640,8 @@ class GpuXidRule(Rule):
         waits = may_be_remote and self.thresholds.needs_second_layer and self.policy.format >= 3
         if response == "restart":
             case.met_job = case.met_job or is_busy
+            if not (decisive or waits or case.old) and self._is_widespread(case, cause, now):
+                response = "page"
         if response == "restart" and not (is_busy or waits):
             # Nothing runs there: keep the node out of work, which harms no job.
             response, decisive = "drain", True
@@ -664,6 +668,8 @@ class GpuXidRule(Rule):
         text = "" if cause.reading.is_inferred else f"{name} {cause.reading.code.code}: "
         text += cause.reading.code.meaning
         text += f"; {cause.reading.note}" if cause.reading.note else ""
+        if case.is_widespread:
+            text += "; several nodes report it at once, so check their job and their driver"
         for verdict in case.of_role("verdict"):
             if verdict is not cause:
                 text += f"; {verdict.reading.note} (Xid {verdict.reading.code.code})"
@@ -677,6 +683,22 @@ class GpuXidRule(Rule):
             text=text,
             may_stop_jobs=may_stop_jobs,
         )
+
+    def _is_widespread(self, case: CodeCase, cause: CodeLine, now: float) -> bool:
+        """Count an unproven error once; return whether `brake_nodes` others have just had it.
+
+        Draining all nodes of a job would use up the hourly limits, which its restart needs too.
+        """
+        policy = self.policy
+        if case.is_widespread is None and policy.format >= 3 and self.thresholds.needs_second_layer:
+            last, first = self._series.get(cause.reading.code.code, (now, set()))
+            if now - last > policy.brake_window_seconds:
+                first.clear()
+            if len(first) < max(1, policy.brake_nodes):
+                first.add(cause.gpu.node)
+            self._series[cause.reading.code.code] = (now, first)
+            case.is_widespread = cause.gpu.node not in first
+        return bool(case.is_widespread)
 
     def _is_nonfatal(self, event: CodeLine) -> bool:
         """Return whether the kernel has reported the same error, and as harmless."""
