@@ -175,6 +175,18 @@ def test_a_stall_after_such_an_xid_restarts_the_job_and_takes_no_further_node(fi
     assert ordered(cluster, "restart")
 
 
+def test_the_end_of_all_ranks_after_such_an_xid_takes_no_further_node():
+    cluster = Cluster(small_fleet(8, spares=3), Policy(mode="act"))
+    cluster.run(10)
+    for number in range(1, 9):
+        cluster.signal("xid", node=f"n{number}", gpu=0, value=109)
+    for rank in range(8):
+        cluster.kill(rank)
+    cluster.run(90)
+    assert ordered(cluster, "quarantine") == ["n1", "n2", "n3"]
+    assert ordered(cluster, "restart")
+
+
 def test_a_drain_that_reaches_a_limit_does_not_hold_back_its_own_restart():
     cluster = Cluster(None, Policy(mode="act", rack_actions_per_hour=1))
     cluster.run(10)

@@ -575,6 +575,8 @@ class GpuXidRule(Rule):
                 continue
             if case.response() in ("ignore", "watch") and self.thresholds.sees_jobs:
                 continue  # such an error ends no rank, and its incident would not restart the job
+            if case.is_widespread and len(state.exits) > self.policy.brake_nodes:
+                continue  # neither the error nor the exit sets this node apart
             case.evidence.append(_exit_evidence(job, rank, text, now))
             self._report(case, now)
             return True
