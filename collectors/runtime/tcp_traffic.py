@@ -9,12 +9,11 @@ import os
 import socket
 import struct
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from collectors.runtime.ethtool import attributes
 from collectors.runtime.files import list_folder
-from outrider.system.linux import enter_namespace
+from outrider.system.linux import network_namespace
 
 _NETLINK_SOCK_DIAG: Final = 4
 _BY_FAMILY: Final = 20
@@ -44,8 +43,7 @@ class TcpTraffic:
         """
         path = f"{self._proc}/{pid}/ns/net"
         if (namespace := os.readlink(path)) not in self._namespaces:
-            with ThreadPoolExecutor(1) as pool:  # its thread may change its namespace
-                self._namespaces[namespace] = pool.submit(_outgoing, path).result()
+            self._namespaces[namespace] = _outgoing(path)
         known = self._namespaces[namespace]
         found = {}
         for descriptor in list_folder(f"{self._proc}/{pid}/fd"):
@@ -56,9 +54,8 @@ class TcpTraffic:
 
 
 def _outgoing(namespace: str) -> dict[str, int]:
-    if not os.path.samefile(namespace, "/proc/thread-self/ns/net"):
-        enter_namespace(namespace)
-    sockets = [*_dump(socket.AF_INET), *_dump(socket.AF_INET6)]
+    with network_namespace(namespace):
+        sockets = [*_dump(socket.AF_INET), *_dump(socket.AF_INET6)]
     served = {port for state, port, _, _ in sockets if state == _LISTEN}
     return {f"socket:[{inode}]": moved for _, port, inode, moved in sockets if port not in served}
 

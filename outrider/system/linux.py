@@ -65,10 +65,17 @@ def pidfd_send_signal(descriptor: int, number: int) -> None:
     _system_call(_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
 
 
-def enter_namespace(path: str) -> None:
-    """Move this thread into the namespace of a file in /proc/PID/ns. Raises OSError."""
-    with open(path, "rb") as namespace:
-        _checked(_libc.setns(namespace.fileno(), 0))
+@contextlib.contextmanager
+def network_namespace(path: str) -> Iterator[None]:
+    """Run this thread in the namespace of a /proc/PID/ns/net. Raises OSError."""
+    with open("/proc/thread-self/ns/net", "rb") as own, open(path, "rb") as other:
+        if is_foreign := not os.path.sameopenfile(own.fileno(), other.fileno()):
+            _checked(_libc.setns(other.fileno(), 0))
+        try:
+            yield
+        finally:
+            if is_foreign:
+                _checked(_libc.setns(own.fileno(), 0))
 
 
 def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
