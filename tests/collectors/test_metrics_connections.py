@@ -69,11 +69,13 @@ def test_a_request_that_trickles_in_is_cut_off(served: Served) -> None:
     assert scrape(served.connect()) == b"HTTP/1.0 200"  # so the first was accepted
     served.loop.post(lambda: served.clock.advance(NEVER_SECONDS))
     slow.settimeout(0.1)
-    with pytest.raises(ConnectionError):
-        for _ in range(1200):
+    answer = None
+    with contextlib.suppress(ConnectionError):  # a reset may come before the end of the stream
+        while answer is None:
             slow.sendall(b"G")
             with contextlib.suppress(TimeoutError):
-                slow.recv(1)
+                answer = slow.recv(1)
+    assert not answer
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,16 @@ from outrider.protocol.cells import Command
 from outrider.snapshots import replicas
 
 
+class PatientReader(progress_page.ProgressReader):
+    """Waits for a thread that the kernel has interrupted in the middle of a write."""
+
+    def side(self):
+        return until(super().side)
+
+    def trainer(self):
+        return until(super().trainer)
+
+
 class FakeAgent:
     """Gives memory to ranks, stores their events and writes commands, in a thread."""
 
@@ -47,7 +57,7 @@ class FakeAgent:
             self._thread.join()
 
     def page(self, slot: int) -> progress_page.ProgressReader:
-        return progress_page.ProgressReader(progress_page.open_progress_page(self._newest(slot)[0]))
+        return PatientReader(progress_page.open_progress_page(self._newest(slot)[0]))
 
     def area(self, slot: int) -> area.CopyArea:
         return area.CopyArea.open(self.copy_path(slot))
