@@ -47,8 +47,8 @@ while os.read(0, 1):
 @pytest.mark.parametrize("in_pod", [False, True])
 def test_a_download_is_work_and_serving_others_is_not(in_pod):
     isolated = ["unshare", "-n", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
-    if in_pod and subprocess.run([*isolated, "true"], check=False).returncode:
-        pytest.skip("needs root and iproute2")
+    if in_pod and subprocess.run(["unshare", "-n", "true"], check=False).returncode:
+        pytest.skip("no right to make a namespace")
     command = [*isolated * in_pod, sys.executable, "-c", DOWNLOAD]
     with subprocess.Popen(command, stdin=-1, stdout=-1, bufsize=0) as server:
         rank = int(server.stdout.readline())
