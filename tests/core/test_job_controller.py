@@ -574,6 +574,25 @@ def test_a_job_that_is_cancelled_while_it_is_down_is_given_up_until_an_operator_
     assert condition(cluster).reason_code == "restarting"
 
 
+@pytest.mark.parametrize(
+    ("kind", "data", "faults"),
+    [
+        ("step", {"loss": float("nan"), "step_s": 0.5, "age_s": 200.0}, []),
+        ("snapshot", {"state": "failed"}, ["job.snapshot_failed"]),
+    ],
+)
+def test_of_a_cancelled_job_only_lost_work_is_still_reported(kind, data, faults):
+    """An agent that was restarted repeats the last step of the ranks whose copies it keeps."""
+    cluster = running()
+    stop_all_ranks(cluster)
+    scheduler_says(cluster, "cancelled")
+    cluster.restart("w1", "w2", "w3")
+    cluster.run(15)
+    cluster.signal(kind, job="j1", rank=1, value=cluster.step, data=cluster.start() | data)
+    cluster.run(5)
+    assert [incident.fault for incident in cluster.council.open.values()] == faults
+
+
 def test_a_dead_job_is_given_up_when_another_gets_its_gpus():
     cluster = running()
     cluster.command("pause")

@@ -298,6 +298,7 @@ timeout_seconds = 60
         try:
             return self.processes.until(condition, seconds=seconds, pause_seconds=0.1)
         except DrillError as error:
+            logs, error.__notes__ = getattr(error, "__notes__", []), []  # long, so they come last
             error.add_note(self.slurm.call("squeue", "--states=all"))
             error.add_note(
                 str(
@@ -307,4 +308,5 @@ timeout_seconds = 60
                     ]
                 )
             )
+            error.__notes__ += logs
             raise

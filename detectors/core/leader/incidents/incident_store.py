@@ -14,7 +14,6 @@ from detectors.core.leader.incidents.causality import (
     explains,
     explains_in_record,
     is_about_job,
-    is_exit,
 )
 from detectors.core.leader.incidents.open_index import OpenIndex
 from detectors.core.leader.incidents.quorum import Tally
@@ -49,6 +48,8 @@ PAST_MAX = 4_000
 RELEASED_EARLY_SECONDS = 30.0
 #: Reason codes of the council's own findings and of commands, whose response no policy changes.
 _WITHOUT_VOTES = ("views", "command", "save")
+#: Faults that are news even after their job was given up.
+_LOST_WORK = ("job.snapshot_failed", "job.steps_lost")
 
 
 class IncidentStore:
@@ -159,8 +160,9 @@ class IncidentStore:
             return True
         outage = self.known.outages.get(job)
         is_given_up = outage and outage.given_up and outage.incarnation == vote.incarnation
-        is_effect = vote.fault in JOB_EFFECTS or is_exit(vote)
-        return attempt < state.attempt or bool(is_given_up and is_effect)
+        is_of_attempt = vote.fault in JOB_EFFECTS or is_about_job(vote)
+        is_moot = is_given_up and is_of_attempt and vote.fault not in _LOST_WORK
+        return attempt < state.attempt or bool(is_moot)
 
     def restart_ordered(self, incident: Incident) -> bool:
         """Return whether a restart was ordered for the incident."""
