@@ -143,6 +143,12 @@ def test_a_busy_node_is_drained_as_soon_as_an_idle_one(cluster, node, kind, valu
     assert {action.action for action in cluster.actions()} - {"snapshot"} == {"drain"}
 
 
+@pytest.mark.parametrize("node", ["n1", "n5"])
+def test_a_machine_check_drains_a_busy_node_and_an_idle_one(cluster, node):
+    cluster.signal("kernel", node=node, data={"event": "machine_check", "severity": "fatal"})
+    assert ordered(cluster, "drain") == [node]
+
+
 def ordered(cluster, name):
     return [one.node for one in cluster.actions() if one.action == name and not one.refusal]
 
