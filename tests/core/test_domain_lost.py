@@ -126,6 +126,31 @@ def test_rack_whose_kernels_answer_is_not_lost(answer: str) -> None:
     assert "quarantine" not in {action.action for action in cluster.actions()}
 
 
+@pytest.mark.parametrize("witnesses_restart", [False, True])
+@pytest.mark.parametrize(
+    ("nodes", "answer", "fault"), [(DEAD, "none", "domain.lost"), (DEAD[:1], "mute", "agent.lost")]
+)
+def test_a_job_that_has_ended_is_no_evidence_against_silent_nodes(
+    nodes, answer, fault, witnesses_restart
+) -> None:
+    cluster = Cluster(fleet=small_fleet(nodes=12, spares=4, rack=lambda index: f"r{index // 4}"))
+    cluster.run(10.4)
+    cluster.stepping = False
+    for rank in range(8):
+        cluster.kill(rank, -15)
+    cluster.run(2)
+    if witnesses_restart:
+        cluster.restart("w1", "w2", "w3")
+        cluster.run(2)
+    for node in nodes:
+        cluster.silence(node)
+        cluster.answers[node] = answer
+    cluster.run(70)
+    assert {change.fault for change in cluster.changes("confirmed")} == {fault}
+    assert not {"restart", "quarantine"} & {action.action for action in cluster.actions()}
+    assert not cluster.copies()
+
+
 def test_pages_and_records_the_refusal_if_there_are_too_few_spares() -> None:
     cluster = Cluster(fleet=racks(spares=3))
     cluster.run(10.4)

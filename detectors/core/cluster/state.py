@@ -683,9 +683,13 @@ class ClusterState:
         states = map(self.jobs.__getitem__, self.node_jobs.get(node, ()))
         return [state for state in states if not (state.ended or state.is_inactive)]
 
+    def running_on(self, node: str) -> list[JobState]:
+        """Return those of them that have ranks left, and so can be held up by the node."""
+        return [state for state in self.jobs_on(node) if state.outcome is None]
+
     def has_ranks_on(self, node: str) -> bool:
         """Return whether a node has a rank that is not known to have ended."""
-        return any(set(job.node_ranks[node]).difference(job.exits) for job in self.jobs_on(node))
+        return any(set(job.node_ranks[node]).difference(job.exits) for job in self.running_on(node))
 
     def is_maintained(self, node: str) -> bool:
         """Return whether others have drained a node, and no rank shows that this is outdated."""

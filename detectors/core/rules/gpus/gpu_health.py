@@ -693,7 +693,7 @@ class GpuHealthRule(Rule):
 
     def describe_idle_gpu(self, gpu: Gpu, now: float) -> str | None:
         """Return the text if a GPU idles while its peers spin: they wait for it in a collective."""
-        jobs = self.cluster.jobs_on(gpu.node)
+        jobs = self.cluster.running_on(gpu.node)
         if not jobs:
             return None
         job = jobs[0]

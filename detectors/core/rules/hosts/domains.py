@@ -92,7 +92,7 @@ def outage_of(
     transport to at least two of the nodes, or all of these are past the hard limit and the job is
     past its own.
     """
-    members = [node for node in nodes if cluster.jobs_on(node)]
+    members = [node for node in nodes if cluster.running_on(node)]
     cases = [silence.cases.get(node) for node in members]
     known = [case for case in cases if case is not None]
     if (
@@ -102,7 +102,7 @@ def outage_of(
     ):
         return None
     states = sorted(
-        {state.key: state for node in members for state in cluster.jobs_on(node)}.items()
+        {state.key: state for node in members for state in cluster.running_on(node)}.items()
     )
     peer = [
         case
@@ -138,7 +138,7 @@ def outage_of(
 
 def _moved(cluster: ClusterState, node: str) -> float:
     """Return when any job of the node last made progress."""
-    return max(state.moved_t for state in cluster.jobs_on(node))
+    return max(state.moved_t for state in cluster.running_on(node))
 
 
 class DomainRule(Rule):

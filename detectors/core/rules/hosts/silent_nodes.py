@@ -497,7 +497,7 @@ class SilenceRule(Rule):
         if self.cluster.is_maintained(node):
             self._excuse(case)
             return
-        for state in self.cluster.jobs_on(node):
+        for state in self.cluster.running_on(node):
             self._request(
                 CopyRequest(
                     decision_id=short_hash(
@@ -664,7 +664,7 @@ class SilenceRule(Rule):
             case.opened + PROBE_ANSWER_SECONDS,
             *(
                 state.moved_t + self._proof_seconds(state) + PROOF_MARGIN_SECONDS
-                for state in self.cluster.jobs_on(case.node)
+                for state in self.cluster.running_on(case.node)
             ),
         )
         due = min(limit for limit in limits if limit > now)
@@ -674,7 +674,7 @@ class SilenceRule(Rule):
 
     def _maintenance_limits(self, case: SilenceCase) -> list[float]:
         """Return the times of both shares; none if no scheduler is waited for."""
-        if self.cluster.drained is None or self.cluster.jobs_on(case.node):
+        if self.cluster.drained is None or self.cluster.running_on(case.node):
             return []
         shares = (MAINTENANCE_SHARE, COMMON_CAUSE_SHARE)
         return [case.since + share * self.policy.hard_limit_seconds for share in shares]
@@ -692,7 +692,7 @@ class SilenceRule(Rule):
         node is taken from all its jobs.
         """
         ends = []
-        for state in self.cluster.jobs_on(case.node):
+        for state in self.cluster.running_on(case.node):
             own = self.policy.jobs.get(state.name)
             trains = state.stepping and state.phase in (None, "train", "data")
             if own is None or own.hang_seconds is None or not trains:
@@ -702,7 +702,7 @@ class SilenceRule(Rule):
 
     def _hung_after(self, case: SilenceCase) -> float:
         seconds = self.policy.hung_after_seconds
-        for state in self.cluster.jobs_on(case.node):
+        for state in self.cluster.running_on(case.node):
             own = self.policy.jobs.get(state.name)
             if own is not None and own.hang_seconds is not None:
                 seconds = own.hang_seconds
@@ -766,7 +766,7 @@ class SilenceRule(Rule):
     def _dead_ranks(self, case: SilenceCase) -> dict[str, list[int]]:
         return {
             state.key: list(state.node_ranks[case.node])
-            for state in self.cluster.jobs_on(case.node)
+            for state in self.cluster.running_on(case.node)
         }
 
     def _facts(self, case: SilenceCase, now: float) -> SilenceFacts:
@@ -788,7 +788,7 @@ class SilenceRule(Rule):
             answers=answers,
             peer_errors=self._peer_errors_about(case, now),
             hardware=self._hardware_evidence(case, now),
-            jobs=self.cluster.jobs_on(case.node),
+            jobs=self.cluster.running_on(case.node),
             hung_after=self._hung_after(case),
             hard=hard,
             jobs_hang=now >= self._jobs_hang_t(case),
@@ -801,7 +801,7 @@ class SilenceRule(Rule):
 
         It is valid as long as the job continues.
         """
-        for state in self.cluster.jobs_on(case.node):
+        for state in self.cluster.running_on(case.node):
             life = state.life_of(case.node)
             if life <= case.since:
                 continue
