@@ -23,7 +23,8 @@ def main() -> int:
     forked_check = importlib.import_module("support.forked_checks").forked_check
 
     def check(words: str) -> Any:
-        return forked_check(script.train, "--steps=14", "train", "{scratch}", *words.split())
+        options = ("--steps=14", "--accept=loss_sum")  # a sum that the script only prints
+        return forked_check(script.train, *options, "train", "{scratch}", *words.split())
 
     has_failed = False
     for variant in ("plain", "noise"):

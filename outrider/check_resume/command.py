@@ -24,9 +24,7 @@ from outrider.check_resume.comparison import (
     judge,
     judge_start,
     settle,
-    values_to_watch,
     why_not_killed,
-    with_decisions,
 )
 from outrider.check_resume.kills import LAST, SECOND, Kill, choose_kills
 from outrider.check_resume.scratch import PLACEHOLDER, Scratch
@@ -243,11 +241,6 @@ class _Check:
         for kill in kills:
             if not (kill.is_late and any(outcome.difference for outcome in outcomes)):
                 outcomes += self._kill(baseline, kill)
-        if names := values_to_watch(settle(outcomes)):
-            self._scratch.reset()
-            plan = self._plan._replace(watched=names)
-            watched = self._start("use of lost values", self._command, plan)
-            outcomes = [with_decisions(outcome, watched) for outcome in outcomes]
         return [
             outcome
             for outcome in settle(outcomes)

@@ -14,7 +14,6 @@ from outrider.protocol.resume_trace import TraceEvent, ValueKind
 #: What may differ between two first steps of a seeded script.
 _UNRELATED_TO_STEP: Final = frozenset(kind for kind in ValueKind if kind > ValueKind.BATCH)
 _NO_PARAMETERS: Final = "no parameters could be compared"
-_DECIDES: Final = "it is not restored, and the script compares it, so it may have an effect later"
 _NOTHING_ACCEPTED: Final = Accepted()
 
 
@@ -218,28 +217,6 @@ def settle(outcomes: Sequence[KillOutcome]) -> list[KillOutcome]:
         return outcome
 
     return list(map(settled, outcomes))
-
-
-def values_to_watch(settled: Sequence[KillOutcome]) -> list[str]:
-    """Return the names of the lost numbers and texts that leave the result open."""
-    if any(outcome.difference for outcome in settled):
-        return []
-    plain = {item.value.name for outcome in settled for item in outcome.lost if item.is_plain}
-    return sorted(plain & {name for outcome in settled for name in outcome.not_compared})
-
-
-def with_decisions(outcome: KillOutcome, watched: CommandStart) -> KillOutcome:
-    """Clear the lost values by which a whole run has decided nothing. Call it before `settle`."""
-    decisions, unwatched = watched.texts("decision"), watched.texts("unwatched")
-    has_failed = watched.status or watched.has_timed_out
-
-    def judged(item: LostValue) -> LostValue:
-        if item.value.name in decisions:
-            return item._replace(doubt=_DECIDES)
-        is_unknown = item.may_decide and item.value.name in unwatched
-        return item if is_unknown or has_failed else item._replace(doubt="")
-
-    return outcome._replace(lost=[judged(item) if item.is_plain else item for item in outcome.lost])
 
 
 def conclude(

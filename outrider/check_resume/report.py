@@ -72,7 +72,7 @@ def as_text(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: Resume
     if first:
         notes = dict.fromkeys(note for item in outcomes if item.difference for note in item.notes)
         lines += [f"The SDK logged: {note}" for note in list(notes)[:_NOTES_MAX]]
-    elif names := _without_effect(outcomes):
+    elif names := [name for name in _without_effect(outcomes) if name not in doubts]:
         lines.append(f"Not restored, with no effect seen in these steps: {_some(names)}.")
     return "\n".join(lines)
 
@@ -193,9 +193,7 @@ def _compared(outcomes: Sequence[KillOutcome]) -> list[str]:
 
 
 def _without_effect(outcomes: Sequence[KillOutcome]) -> list[str]:
-    doubts = _not_compared(outcomes)
-    names = (lost.value.name for outcome in outcomes for lost in outcome.lost)
-    return [name for name in dict.fromkeys(names) if name not in doubts]
+    return list(dict.fromkeys(lost.value.name for outcome in outcomes for lost in outcome.lost))
 
 
 def _accepted(outcomes: Sequence[KillOutcome]) -> list[str]:

@@ -54,8 +54,6 @@ class LostValue(NamedTuple):
     Attributes:
         is_state: that is a failure.
         doubt: or it leaves the result open, for this reason.
-        is_plain: it is a number or text, which matters only if the script decides by it.
-        may_decide: it looks like a counter, a flag or a best score.
     """
 
     step: int
@@ -63,8 +61,6 @@ class LostValue(NamedTuple):
     value: ValuePair
     is_state: bool = False
     doubt: str = ""
-    is_plain: bool = False
-    may_decide: bool = False
 
 
 class StepComparison:
@@ -332,7 +328,7 @@ class StepComparison:
         """Return None for what only describes a start, such as its first step or its checkpoint."""
         baseline = self._baseline
         kind = last.kind
-        lost = LostValue(step, rank, first if first.kind == kind else last)
+        lost = LostValue(step, rank, first if first.kind == kind else last, doubt=_LATER)
         is_state = kind in _COPIES or (baseline.is_state(rank, last) and kind != ValueKind.GRADIENT)
         has_moved = (first.expected, first.found) != (last.expected, last.found)
         if last.expected == ABSENT and not has_moved:
@@ -342,19 +338,11 @@ class StepComparison:
             return None
         if self.has_diverged:
             is_batch = kind == ValueKind.GENERATOR
-            return lost if is_batch else lost._replace(doubt=_HIDDEN)
+            return lost._replace(doubt="" if is_batch else _HIDDEN)
         if last.is_one_sided and not (is_kept or has_moved):  # left from an earlier evaluation
             return lost
         is_gone = last.is_one_sided and "[" not in last.name and baseline.is_stable(rank, last)
-        if is_state or (is_gone and kind == ValueKind.TENSOR):
-            return lost._replace(is_state=True)
-        if kind == ValueKind.VARIABLE and not is_gone:
-            may_decide = last.is_count or self._is_record(rank, first)
-            is_length = last.name.startswith("len(")  # its items are watched
-            return lost._replace(
-                doubt=_LATER, is_plain=True, may_decide=may_decide and not is_length
-            )
-        return lost._replace(doubt=_LATER) if is_gone or kind in VARIABLES else lost
+        return lost._replace(is_state=is_state or (is_gone and kind == ValueKind.TENSOR))
 
 
 def in_order(

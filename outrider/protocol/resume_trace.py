@@ -39,8 +39,6 @@ EventKind = Literal[
     "changed",  # a file is new or altered, by whichever program
     "handler",  # the script handles SIGTERM
     "signal",  # it gets SIGTERM
-    "decision",  # it compares a value of `Plan.watched`
-    "unwatched",  # such a value cannot be watched
     "stopped",  # the rank waits to be killed
     "interrupted",  # the same, in a write
     "unsaved",  # the same, without a snapshot
@@ -113,7 +111,6 @@ class Plan(NamedTuple):
         began_t: when the check began, in seconds since 1970. Older files are the user's.
         outputs: the folders in which the script's files appear.
         is_deterministic: torch's deterministic algorithms are switched on.
-        watched: the names of values whose comparisons are recorded.
     """
 
     name: str
@@ -128,7 +125,6 @@ class Plan(NamedTuple):
     began_t: float = 0.0
     outputs: Sequence[str] = ()
     is_deterministic: bool = False
-    watched: Sequence[str] = ()
 
 
 class TraceEvent(NamedTuple):

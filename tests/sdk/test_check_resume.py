@@ -3,7 +3,6 @@
 Most tests fork the script from this process, which has torch loaded. Two run a real command.
 """
 
-import collections
 import copy
 import json
 import os
@@ -11,10 +10,8 @@ import random
 import shutil
 import subprocess
 import sys
-import types
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 from support.forked_checks import Forked, forked_check
@@ -25,7 +22,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import outrider
 from outrider.cli.shell import main
-from outrider.sdk.probe import step_recorder, watched_values
+from outrider.sdk.probe import step_recorder
 from outrider.sdk.state.part_digests import without_paths
 from outrider.system.linux import landlock_version
 
@@ -163,9 +160,10 @@ def test_own_checkpoints_pass_beside_those_of_the_user(tmp_path):
     (tmp_path / "runs/a").mkdir(parents=True)
     (tmp_path / "runs/a/last.pt").write_text("real")
     options = ("--steps=12", "--output=runs/a", "--resume=train runs/a accumulate dry-run")
+    options += ("--accept=loss_sum",)
     report = forked_check(own.train, *options, "train", "runs/a", "accumulate", "no-load")
     assert report["outcome"] == "exact", report["reason"]
-    assert "loss_sum" in report["without_effect"]
+    assert report["accepted"] == ["loss_sum"]
     assert [kill["resumed_at_step"] for kill in report["kills"]] == [8, 6, 2, 10]
     assert [path.read_text() for path in (tmp_path / "runs/a").iterdir()] == ["real"]
 
@@ -218,16 +216,6 @@ def test_a_probe_that_fails_to_load_in_a_resume_is_no_fault_of_the_script(monkey
     assert report["outcome"] == "cannot tell" and "its files have changed" in report["reason"]
 
 
-def test_watching_a_value_runs_no_name_and_adds_no_key(monkeypatch):
-    held = types.SimpleNamespace(counts=collections.defaultdict(int, seen=1))
-    monkeypatch.setattr(watched_values, "script_roots", lambda: ([("held", held)], []))
-    names = ["held.counts.clear()", "held.counts[0]", "held.counts['seen']"]
-    events = []
-    watched_values.watch(names, lambda kind, _: events.append(kind))
-    assert held.counts == {"seen": 1}
-    assert events == ["unwatched", "unwatched", "decision"]
-
-
 def train_with_variables(folder, use):
     torch.manual_seed(0)
     model = torch.nn.Linear(1, 1)
@@ -237,7 +225,7 @@ def train_with_variables(folder, use):
         weights, first, _ = torch.load(path)
         model.load_state_dict(weights)
     seen, stage, history = 0, "warm-up", []
-    sums = {"torch": 0.0, "numpy": 0.0, "printed": 0.0, "tensor": torch.zeros(())}
+    sums = {"printed": 0.0, "tensor": torch.zeros(())}
     for step in range(first, 12):
         if (step, use) == (7, "freezes"):
             model.bias.requires_grad_(False)
@@ -250,23 +238,21 @@ def train_with_variables(folder, use):
         history.append(loss.item())
         sums = {key: total + loss.item() for key, total in sums.items()}
         print(f"{stage} {sums['printed'] / seen:.2f}", json.dumps(history, indent=1))
-        if use == "compares":
-            print(
-                seen / 8 > 1000, stage == "end", loss < sums["torch"], np.float64(1) < sums["numpy"]
-            )
+        if int(seen) > 1000:
+            optimizer.param_groups[0]["lr"] /= 2
         torch.save((model.state_dict(), step + 1, seen), f"{path}.new")
         os.replace(f"{path}.new", path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("use", "open_names"),
-    [("prints", set()), ("compares", {"seen", "stage", "sums['torch']", "sums['numpy']"})],
-)
-def test_a_lost_value_leaves_the_result_open_if_the_script_compares_it(use, open_names):
-    report = forked_check(train_with_variables, "train", "{scratch}", use, place=WITHIN)
-    assert (report["passed"], set(report["not_compared"])) == (not open_names, open_names)
-    assert {"sums['printed']", "len(history)"} <= set(report["without_effect"])
+def test_a_lost_value_leaves_the_result_open_until_it_is_accepted():
+    options = ("--accept=stage", "--accept=sums", "--accept=history")
+    words = ("train", "{scratch}", "prints")
+    report = forked_check(train_with_variables, *words, place=WITHIN)
+    lost = {"seen", "stage", "sums['printed']", "sums['tensor']", "len(history)"}
+    assert lost <= set(report["not_compared"]) & set(report["without_effect"])
+    report = forked_check(train_with_variables, *options, *words, place=WITHIN)
+    assert (report["outcome"], list(report["not_compared"])) == ("cannot tell", ["seen"])
 
 
 @pytest.mark.slow

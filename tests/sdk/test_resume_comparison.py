@@ -107,6 +107,12 @@ def test_a_sum_recovers_with_the_next_epoch_and_a_best_score_does_not(undisturbe
     assert report(run, run, run, counting(4, resumed)).startswith(begins)
 
 
+@pytest.mark.parametrize(("kind", "resumed"), [("generator", {"generator": "0"}), ("variable", {})])
+def test_a_lost_value_that_seldom_changes_leaves_the_result_open(kind, resumed):
+    run = CommandStart({0: [step(at, **{kind: text}) for at, text in enumerate("00011111")]})
+    assert report(run, run, run, start(4, **resumed)).startswith(f"CANNOT TELL: {kind}")
+
+
 def test_a_difference_is_reported_once_on_the_rank_where_it_begins():
     run = CommandStart(dict.fromkeys((0, 1), start().traces[0]))
     resumed = CommandStart({0: [step(4, loss="2")], 1: [step(4, batch="other")]})

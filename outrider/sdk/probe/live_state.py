@@ -73,7 +73,7 @@ def read_state(
         optimizers, models: those in use, in case that no variable leads to them.
         loaded: the buffers before the step, by their module's `id` and their key.
     """
-    variables, frameworks = script_roots()
+    variables, frameworks = _roots()
     in_use = [_Found(type(value).__name__, value) for value in (*optimizers, *models)]
     state = _State(loaded)
     objects = _search([variables, in_use, frameworks], state)
@@ -134,7 +134,7 @@ def _items(container: Any, count: int) -> list[tuple[Any, Any]]:
     ]
 
 
-def script_roots() -> tuple[list[_Found], list[_Found]]:
+def _roots() -> tuple[list[_Found], list[_Found]]:
     """Return the script's variables, and the objects of libraries whose methods are running."""
     variables = dict(vars(sys.modules["__main__"]))
     frameworks = []

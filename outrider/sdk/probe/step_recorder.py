@@ -26,7 +26,6 @@ from outrider.protocol.resume_trace import LOSS, RecordedValue, TraceEvent, Valu
 from outrider.sdk.probe.live_state import leaves, read_state
 from outrider.sdk.probe.rank_trace import RankTrace
 from outrider.sdk.probe.value_text import describe, plain_tensors, record
-from outrider.sdk.probe.watched_values import watch
 from outrider.sdk.torch_patches import Function, Patch, call_after
 
 _PASSES_MAX: Final = 256
@@ -42,7 +41,6 @@ class StepRecorder:
     def __init__(self, trace: RankTrace) -> None:
         self.on_forward: Callable[[Any], None] = lambda _: None
         self._trace = trace
-        self._report = functools.cache(lambda kind, name: trace.record(TraceEvent(kind, text=name)))
         self._steps = 0
         self._state: dict[str, RecordedValue] | None = None
         #: Batch and loss of each backward pass since the last step, and of the next one.
@@ -211,8 +209,6 @@ class StepRecorder:
         if self._state is None:
             models = [] if self._last_model is None else [self._last_model]
             self._state = read_state(self._updating, models, self._loaded_buffers)
-            if names := self._state.keys() & self._trace.plan.watched:
-                watch(names, self._report)
 
     def _after_update(self, optimizer: Any, *_: Any) -> None:
         self._updating.pop()
