@@ -26,6 +26,7 @@ CHANGES: Final = {
         "a pause that shows work, or that is like an earlier one, is not reported",
         "a job without steps gets a warning if its GPUs show that it hangs",
         "evidence that drains an idle node also drains a busy one, whose jobs run on",
+        "a port that is down gets its warning after 15 s also on a busy node, in place of 60 s",
         "an NVLink error without further evidence drains its node after 20 s",
         "the PCIe errors of a disk have their own incident, and the reason code `pcie_disk_*`",
         "`drain_needs_spare` is false unless it is set",
@@ -45,7 +46,8 @@ def with_implied_format(table: JsonObject) -> JsonObject:
     """
     site = table.get("site", {})
     policy = table.get("policy", {})
-    if isinstance(site, dict) and isinstance(policy, dict) and site.get("format", 1) not in (1, 2):
+    named = site.get("format") if isinstance(site, dict) else None
+    if isinstance(named, int) and named >= 3 and isinstance(policy, dict):
         return {**table, "policy": {"drain_needs_spare": False, **policy}}
     is_implied = any(
         isinstance(table.get(name), dict) and key in table[name] for name, key in _KEYS_OF_FORMAT_2

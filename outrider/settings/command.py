@@ -58,6 +58,8 @@ def check(config: Path | None) -> int:
     loaded = read_config(path)
     policy = site_policy(loaded)
     site = loaded.get(SiteSection)
+    if site.format < 1:  # releases up to 0.4.0 ran such a file
+        warn(f"site.format: there is no format {site.format}, so it is read as 1: write that")
     fleet = loaded.get(FleetSection)
     names = [node.node for node in fleet.nodes]
     if lists := [name for name in names if re.search(r"\[\d[\d,-]*\]|[,，]", name)]:
@@ -72,7 +74,7 @@ def check(config: Path | None) -> int:
     nodes = counted(len(fleet.nodes), "node")
     witnesses = counted(len(loaded.get(WitnessSection).members), "witness", "witnesses")
     click.echo(f"{path}: valid; {site.name}, {nodes}, {witnesses}, {site.mode}")
-    _list_newer_formats(site.format, alerts)
+    _list_newer_formats(max(site.format, 1), alerts)
     return 0
 
 

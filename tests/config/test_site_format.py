@@ -37,6 +37,12 @@ def test_check_lists_what_a_newer_format_would_change(tmp_path, text, is_first):
     assert ("In addition, with `[site] format = 3`" in said) == is_first
 
 
+@pytest.mark.parametrize("number", [0, -1])
+def test_a_format_below_the_first_is_read_as_that_with_a_warning(tmp_path, number):
+    said = checked(tmp_path, f"[site]\nformat = {number}")
+    assert f"there is no format {number}" in said and "It has format 1." in said
+
+
 @pytest.mark.parametrize(
     ("targets", "unreached"),
     [

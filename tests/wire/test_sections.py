@@ -236,7 +236,13 @@ def test_does_not_show_a_secret_of_the_wrong_type(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("number", "key", "needs_spare"),
-    [(1, "", True), (2, "", True), (3, "", False), (3, "drain_needs_spare = true", True)],
+    [
+        (0, "", True),
+        (1, "", True),
+        (2, "", True),
+        (3, "", False),
+        (3, "drain_needs_spare = true", True),
+    ],
 )
 def test_the_default_of_drain_needs_spare_follows_the_format(tmp_path, number, key, needs_spare):
     path = tmp_path / "site.toml"
