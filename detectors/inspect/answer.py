@@ -25,7 +25,7 @@ class RunOutcome(StrEnum):
     ENDED_WELL = "ended well"
     RUNNING = "running, as far as its log goes"
     FAILED = "failed"
-    STOPPED = "stopped on request"
+    STOPPED = "stopped"
     UNKNOWN = "not known"
 
 

@@ -38,7 +38,7 @@ def answer(text, *options):
         (20, END, 0, "ended well"),
         (10, "", 0, "running"),
         (11, "", 0, "running"),
-        (10, STOP, 0, "stopped"),
+        (10, STOP, 0, "stopped."),
         (10, OOM, 1, "failed"),
     ],
     ids=["end", "even", "odd", "stop", "failure"],
@@ -211,3 +211,40 @@ def test_a_clean_stop_mentions_no_errors():
 def test_an_error_analysis_is_no_error_unless_it_fails():
     assert answer(steps(20) + END + "Saved error analysis to out.csv\n")[0] == 0
     assert answer(steps(20) + END + "The error analysis failed\n")[0] != 0
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "Early stopping: validation loss failed to improve for 5 evaluations",
+        "2026/01/02 03:04:05 INFO Early stopping due to no improvement",
+        "[01/02 03:04:05] early stop since the score hasn't improved in 3 runs",
+        "EarlyStopping: patience exhausted (5/5)",
+        "Early-stopping criterion met",
+        "No improvement in 4 epochs, stopping training.",
+        "Validation accuracy has plateaued. Stopping.",
+    ],
+)
+def test_an_early_stop_with_its_reason_ends_a_run_and_hides_no_error(line):
+    code, text = answer(f"{steps(10)}{line}\nSaved best model to best.pt\n")
+    assert code == 0 and "Outcome: ended well" in text
+    assert "Outcome: running" in answer(f"{line}\n{steps(10)}")[1]
+    assert answer(f"{steps(10)}{line}\nCRITICAL could not write the weights\n")[0]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "Early stopping: no improvement (2/5)",
+        "Early stopping: the score did not improve for 2 of 5 epochs",
+        "EarlyStopping counter: 3 out of 7",
+        "Early stopping if the score does not improve",
+        "Early stopping criterion not met",
+        "Early stopping: patience 5",
+        "Early stopping: no improvement, the score is nan",
+        "Early stopping: no improvement, the training has diverged",
+        "Validation loss failed to improve",
+    ],
+)
+def test_an_early_stop_that_is_pending_or_a_failure_is_no_good_end(line):
+    assert "ended well" not in answer(f"{steps(10)}{line}\n")[1]

@@ -5,7 +5,7 @@ Their values are not evaluated. They only show that training continued, or that 
 
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice, takewhile
 from typing import Final
 
@@ -55,6 +55,19 @@ _OWN_END: Final = re.compile(
     rf"|(?<![a-z])final[ _](?:\w{{1,20}}[ _]){{0,2}}{_MEASURE}\W{{1,4}}\d"
     r"|final (?:model|checkpoint|weights) saved|saved (?:the )?final|训练(?:完成|结束)\W*$"
     r"|optimization (?:done|finished)|total training time|training took|done training"
+)
+#: A stop with its reason, in either order: the metric is good enough, or improves no more.
+_STOP: Final = re.compile(r"early[ _-]?stop|\bstopp(?:ing|ed)(?: (?:the )?training\b|\W*$)")
+_CONVERGED: Final = re.compile(
+    r"(?:\bno|\bnot|n't|without|failed to|stopped) (?:\w{1,20} ){0,2}(?:improv|decreas|increas)"
+    r"|\bplateau|\bconverged|\bbest (?:iteration|epoch) (?:is|was)"
+    r"|(?:patience|criteri|condition|threshold|target).{0,30}\b(?:reached|met|exceeded|exhausted)"
+)
+#: The same words announce a stop, or count the evaluations up to it: `2/5`, but not `5/5`.
+_NOT_YET: Final = re.compile(
+    r"\b(?:if|when|unless|until|will|would|yet|left|remaining|counter|continuing|enabled|disabled)\b"
+    r"|\bnot (?:reached|met|exceeded|exhausted|converged|triggered|stopping)|\d more\b"
+    r"|(?<!epoch )(?<!step )(?<![\d/])(\d{1,4}) ?(?:/|of|out of) ?(?!\1\b)\d{1,4}(?![\d/]| \d\d:)"
 )
 #: Reasons for leaving the loop that make it no regular end.
 _GAVE_UP: Final = re.compile(r"\b(?:diverg(?:ed|ing)|divergence detected|explod(?:ed|ing))\b")
@@ -108,18 +121,21 @@ def is_only_a_result(line: str) -> bool:
 
 def script_reports_end(source: Source, after: int) -> bool:
     """Return whether the training script reports its regular end below line `after`."""
-    return _last_lines_match(_OWN_END, source, after)
+    return _last_lines_match(_is_own_end, source, after)
+
+
+def _is_own_end(line: str) -> bool:
+    has_converged = _STOP.search(line) and _CONVERGED.search(line) and not _NOT_FINITE.search(line)
+    return bool(_OWN_END.search(line) or (has_converged and not _NOT_YET.search(line)))
 
 
 def wrapper_reports_end(source: Source, after: int) -> bool:
     """Return whether a job script or a logger reports an end below line `after`."""
-    return _last_lines_match(_ANY_END, source, after)
+    return _last_lines_match(_ANY_END.search, source, after)
 
 
-def _last_lines_match(words: re.Pattern[str], source: Source, after: int) -> bool:
+def _last_lines_match(is_end: Callable[[str], object], source: Source, after: int) -> bool:
     lines = list(_last_lines(source, after, _END_LINES_MAX))
     if any(map(_GAVE_UP.search, lines)):
         return False
-    return any(map(words.search, lines)) and all(
-        map(is_only_a_result, filter(reports_failure, lines))
-    )
+    return any(map(is_end, lines)) and all(map(is_only_a_result, filter(reports_failure, lines)))
