@@ -312,6 +312,8 @@ class NodeStatus(NodeCondition, frozen=True, omit_defaults=True):
     """A node that is not simply in service, with what brings it back."""
 
     advice: str = ""
+    #: `drain` or `quarantine`; empty: neither was ordered, or the witness is of release 0.4.
+    action: str = ""
 
 
 class OutOfService(msgspec.Struct, frozen=True, kw_only=True):
@@ -561,8 +563,14 @@ class CouncilView(msgspec.Struct):
 
     def node_statuses(self) -> dict[str, NodeStatus]:
         """Return the table of nodes as `status` has it."""
+        actions = dict.fromkeys(self.recovery.drained, "drain")
+        actions |= dict.fromkeys(self.recovery.quarantined, "quarantine")
         return {
-            node: NodeStatus(**msgspec.structs.asdict(row), advice=node_advice(node, row))
+            node: NodeStatus(
+                **msgspec.structs.asdict(row),
+                advice=node_advice(node, row),
+                action=actions.get(node, ""),
+            )
             for node, row in sorted(self.nodes.items())
         }
 

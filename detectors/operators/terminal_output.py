@@ -63,6 +63,7 @@ EVENTS = {
     "not_broken": "not broken by this any more",
     "first_step": "first step finished",
 }
+_REMOVED = {"drain": "drained", "quarantine": "quarantined"}
 
 
 def print_status(status: StatusView) -> None:
@@ -220,7 +221,9 @@ def node_texts(status: StatusView) -> list[Text]:
             alike.setdefault(replace(row, advice=""), []).append(node)
     lines = []
     for row, nodes in alike.items():
-        removal = "quarantined" if row.removal is Removal.DONE else f"quarantine {row.removal}"
+        removal = f"{row.action or 'drain or quarantine'} {row.removal}"
+        if row.removal is Removal.DONE:
+            removal = _REMOVED.get(row.action, "drained or quarantined")
         state = state_word(row) + (f", {removal}" if row.is_removed else "")
         why = f"{row.reason or 'incident'} {row.incident[:8]}".strip()
         text = f"{state}: {compress(nodes)} ({why})"
@@ -360,7 +363,7 @@ def _event_text(line: HistoryLine) -> str:
     detail = _detail_text(line.detail) if line.detail else ""
     if line.outcome == "done" and detail.startswith("no target handles"):
         return f"no one was notified: {detail}"
-    words = (line.event, line.action, line.outcome, line.refused)
+    words = (line.event, response_name(line.action or ""), line.outcome, line.refused)
     what = " ".join(EVENTS.get(word, word) for word in words if word)
     why = line.explanation or line.reason or detail
     return f"{what}: {why}" if why else what
@@ -390,7 +393,7 @@ def print_audit(entries: Sequence[AuditView]) -> None:
     for column in table.columns[:4]:
         column.no_wrap = True
     for entry in entries:
-        about = entry.action or entry.type or entry.target
+        about = response_name(entry.action or "") or entry.type or entry.target
         about = "" if about == entry.incident else about
         incident = (entry.incident or "")[:8]
         cells = (_short_time(entry.wall), entry.who, entry.what, incident, about, entry.why)

@@ -452,7 +452,7 @@ def _print_line(line: TraceLine) -> None:
     head = click.style(f"{line.t:10.2f} s  {line.event:<9}", fg=_COLOURS.get(line.event))
     if line.target is not UNSET:
         refused = f" ({line.refused})" if line.refused else ""
-        text = f"{line.action} {describe_target(line.target)}{refused}"
+        text = f"{response_name(str(line.action))} {describe_target(line.target)}{refused}"
     else:
         subject = _subject_text(line.subject)
         text = f"{line.fault} {subject} [{response_name(line.response)}] {line.explanation}"
@@ -484,7 +484,7 @@ def _print_history(shown: IncidentExplanation) -> None:
     for entry in shown.timeline:
         action = refused = ""
         if entry.target is not UNSET:
-            action = f" {entry.action} {describe_target(entry.target)}"
+            action = f" {response_name(str(entry.action))} {describe_target(entry.target)}"
         if entry.refused is not UNSET:
             refused = f": {entry.refused}"
         _echo(f"  {entry.t:10.2f} s {entry.event}{action}{refused}")

@@ -1,10 +1,14 @@
 """The target of an action as text: no Python syntax, no empty fields."""
 
+import json
+
 import pytest
+from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
+from traces import header
 
-from detectors.replay.command import describe_target
+from detectors.replay.command import describe_target, explain_incident, replay
 from outrider.incidents import (
     ActionTarget,
     NodeTarget,
@@ -56,3 +60,13 @@ def test_ranges_contain_each_rank_once(ranks: set[int]) -> None:
     shown = describe_target(target).partition("ranks ")[2]
     spans = [tuple(map(int, part.split("-"))) for part in shown.split(",")]
     assert [rank for span in spans for rank in range(span[0], span[-1] + 1)] == sorted(ranks)
+
+
+@pytest.mark.parametrize("command", [replay, explain_incident])
+def test_a_notification_is_called_a_page_only_in_json(command, tmp_path) -> None:
+    down = {"t": 1, "kind": "link", "node": "n5", "nic": "a", "data": {"state": "down"}}
+    (trace := tmp_path / "trace").write_text(
+        f"{json.dumps(header(until=20))}\n{json.dumps(down)}\n"
+    )
+    assert " notify nic.down" in CliRunner().invoke(command, [str(trace)]).stdout
+    assert '"notify"' not in CliRunner().invoke(command, ["--json", str(trace)]).stdout

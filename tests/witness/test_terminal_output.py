@@ -2,9 +2,11 @@
 
 import pytest
 
-from detectors.ledger.views import IncidentView, StatusView, read_view
-from detectors.operators.terminal_output import print_incident, print_status
+from detectors.core.leader.stored_state import encode_state
+from detectors.ledger.views import IncidentView, StatusView, read_leader_state, read_view
+from detectors.operators.terminal_output import node_texts, print_incident, print_status
 from detectors.witness.status.recent_state import RecentState
+from drills.harness.core_cluster import Cluster
 from outrider.fleet import Fleet
 from outrider.signals import Signal
 from outrider.system.clock import SystemClock
@@ -14,8 +16,27 @@ def test_status_names_quarantined_nodes_and_repairs(capsys: pytest.CaptureFixtur
     cause = {"incident": "i1", "fault": "node.hung", "repair": "reboot_node"}
     print_status(read_view(StatusView, {"out_of_service": {"n3": cause, "n4": {"incident": "i2"}}}))
     shown = capsys.readouterr().out
-    assert "quarantined: n3 (node.hung i1): reboot the node, then `outrider release n3`" in shown
+    assert "or quarantined: n3 (node.hung i1): reboot the node, then `outrider release n3`" in shown
     assert "n4 (incident i2): see `outrider incidents i2`" in shown
+
+
+def test_status_tells_a_drain_from_a_quarantine() -> None:
+    cluster = Cluster()
+    cluster.run(10)
+
+    def shown() -> str:
+        rows = read_leader_state(encode_state(cluster.council.state)).node_statuses()
+        return str(*node_texts(StatusView(node_states=rows))).partition(":")[0]
+
+    cluster.signal("xid", node="n2", gpu=0, value=119)
+    assert shown() == "broken, drain ordered"
+    for action in cluster.actions():
+        cluster.result(action, "done")
+    cluster.run(1)
+    assert shown() == "broken, drained"
+    cluster.kill(1)
+    cluster.run(15)
+    assert shown().startswith("broken, quarantine")
 
 
 def test_an_incident_shows_its_whole_outage_and_who_was_not_notified(

@@ -1,7 +1,7 @@
 // Sentences that explain an incident: what happens next, and what speaks against it.
 import { current, t } from "./i18n.js";
 import { state } from "./store.js";
-import { clock, text } from "./ui.js";
+import { actionText, clock, text } from "./ui.js";
 
 /** Repairs in the words of `outrider explain`. */
 const REPAIRS = {
@@ -55,9 +55,9 @@ export function nextSteps(incident, history) {
   const lines = [];
   const actions = actionStates(history);
   const refusal = actions.find(([, last]) => last.state === "refused")?.[1].line;
-  const refused = actions.filter(([, last]) => last.state === "refused").map(([action]) => t(action));
-  const running = actions.filter(([, last]) => last.state === "requested").map(([action]) => t(action));
-  const failed = actions.filter(([, last]) => ["failed", "timed out"].includes(last.state)).map(([action]) => t(action));
+  const refused = actions.filter(([, last]) => last.state === "refused").map(([action]) => actionText(action));
+  const running = actions.filter(([, last]) => last.state === "requested").map(([action]) => actionText(action));
+  const failed = actions.filter(([, last]) => ["failed", "timed out"].includes(last.state)).map(([action]) => actionText(action));
   if (state.status.paused) lines.push(t("An operator has paused all actions. Nothing is done until they are resumed."));
   switch (incident.state) {
     case "suspected": {
@@ -113,7 +113,7 @@ export function counterEvidence(incident, history) {
     if (verdict === "abstain") lines.push(t("{witness} abstains: it cannot judge.", { witness: name }));
   }
   for (const [action, last] of actionStates(history))
-    if (last.state === "refused") lines.push(t("{action} not done: {why}", { action: t(action), why: text(last.line.refused) }));
+    if (last.state === "refused") lines.push(t("{action} not done: {why}", { action: actionText(action), why: text(last.line.refused) }));
   const layers = incident.layers || [];
   if (layers.length === 1 && incident.state === "suspected") lines.push(t("Only one layer ({layer}) reports it so far; a second one must confirm.", { layer: t(layers[0]) }));
   return lines;

@@ -6,7 +6,7 @@ import { faultText, t } from "./i18n.js";
 import { ask, isOpen, keep, OPEN, state, notify, useTopics, who } from "./store.js";
 import { counterEvidence, isOutOfService, nextSteps, votesOf, waitsForApproval } from "./explanations.js";
 import { Timeline } from "./timeline.js";
-import { IncidentChip, link, Prose, Range, since, Subject, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
+import { actionText, IncidentChip, link, Prose, Range, since, Subject, subjectText, Table, text, useAnswer, Wait, When } from "./ui.js";
 
 const PAGE = 20;
 const RANK = { confirmed: 0, acting: 0, recovering: 1, suspected: 2, resolved: 3, refuted: 4 };
@@ -18,12 +18,10 @@ export function sorted(incidents) {
   return incidents.sort((a, b) => key(a) - key(b) || text(b.opened).localeCompare(text(a.opened)));
 }
 
-const responseText = ({ response }) => (response === "page" ? t("notify") : t(text(response)));
-
 export const Line = ({ incident }) => html`<li class="line">
   <a class="lead" href=${link("incident", incident.incident)}><${IncidentChip} incident=${incident} />
     <b>${faultText(incident.fault, state.faults)}</b></a>
-  <span class="sub"><${Subject} subject=${incident.subject} /> · ${responseText(incident)} · <${When} wall=${incident.opened} />${
+  <span class="sub"><${Subject} subject=${incident.subject} /> · ${actionText(incident.response)} · <${When} wall=${incident.opened} />${
     incident.acknowledged ? ` · ${t("acknowledged by {who}", { who: text(incident.acknowledged) })}` : ""}</span>
   ${incident.explanation ? html`<span class="summary">${text(incident.explanation)}</span>` : null}
 </li>`;
@@ -78,7 +76,7 @@ export function IncidentPage({ name }) {
   const fault = state.faults[incident.fault] || {};
   return html`<p class="crumb"><a href="#/incidents">${t("Incidents")}</a> › <code>${text(incident.incident)}</code></p>
     <h1><${IncidentChip} incident=${incident} /> ${faultText(incident.fault, state.faults)}</h1>
-    <p class="sub"><${Subject} subject=${incident.subject} /> · <code>${text(incident.fault)}</code> · ${t("response")} ${responseText(incident)} · <${When} wall=${incident.opened} /></p>
+    <p class="sub"><${Subject} subject=${incident.subject} /> · <code>${text(incident.fault)}</code> · ${t("response")} ${actionText(incident.response)} · <${When} wall=${incident.opened} /></p>
     ${error ? html`<p class="bad" role="alert">${error}</p>` : null}
     <p class="explanation">${text(incident.explanation)}</p>
     <section class="next" aria-labelledby="next"><h2 id="next">${t("What happens next")}</h2>

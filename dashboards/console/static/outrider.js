@@ -3,7 +3,7 @@ import { html, useState } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
 import { ask, state, useTopics } from "./store.js";
 import { Decide } from "./incidents.js";
-import { link, Range, since, span, Subject, Table, text, useAnswer, Wait, When } from "./ui.js";
+import { actionText, link, Range, since, span, Subject, Table, text, useAnswer, Wait, When } from "./ui.js";
 
 const SHOWN_MAX = 300;
 const SEARCHED_MAX = 5000;
@@ -13,7 +13,7 @@ const KINDS = ["action", "refused", "delivery", "ack", "approve", "false_alarm",
 function About({ entry }) {
   const isNamed = entry.target && typeof entry.target === "object" && (entry.target.job || entry.target.node);
   const { job, node } = (isNamed ? entry.target : state.incidents.get(entry.incident)?.subject) || {};
-  const words = [entry.action || entry.type, typeof entry.target === "string" && entry.target !== entry.incident && entry.target !== "*" && entry.target].filter(Boolean).join(" → ");
+  const words = [entry.action ? actionText(entry.action) : entry.type, typeof entry.target === "string" && entry.target !== entry.incident && entry.target !== "*" && entry.target].filter(Boolean).join(" → ");
   return html`<span>${words}${words && (job || node) ? " · " : ""}<${Subject} subject=${{ ...(node && { node }), ...(job && { job }) }} /></span>`;
 }
 

@@ -1,7 +1,7 @@
 // What happened in an incident, in order, and where its seconds went.
 import { html } from "./vendor/preact-htm.js";
 import { t } from "./i18n.js";
-import { span, text, timeOfDay } from "./ui.js";
+import { actionText, span, text, timeOfDay } from "./ui.js";
 
 /** Moves of slots that are named; a lost rack has many. */
 const MOVES_MAX = 6;
@@ -20,7 +20,7 @@ const reachedNoOne = (line) => line?.action === "page" && text(line.detail?.note
 /** One entry for an action and its outcome. */
 function actionEntry(line, result) {
   const target = line.target || {};
-  const title = `${t(text(line.action))} ${text(target.job || target.node)}`;
+  const title = `${actionText(line.action)} ${text(target.job || target.node)}`;
   if (line.refused) return { title, tone: "suspect", note: t("Not done: {why}", { why: text(line.refused) }) };
   if (reachedNoOne(result)) return { title: t("Notification queued"), tone: "silent" };
   const moves = [...new Set((target.replace || []).map((move) => `${move.from} → ${move.to || "?"}`))];

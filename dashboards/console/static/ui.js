@@ -143,3 +143,6 @@ export function useAnswer(get, key, every) {
 }
 
 export const Wait = ({ error }) => error ? html`<p class="bad" role="alert">${error}</p>` : html`<p class="soft" role="status">${t("loading ..")}</p>`;
+
+/** An action or a response as people read it. Stored data and the API call `notify` "page". */
+export const actionText = (name) => (name === "page" ? t("notify") : t(text(name)));

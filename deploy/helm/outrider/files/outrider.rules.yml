@@ -447,7 +447,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A network port that a job uses is down.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A network port is down.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed nic.down. Repair: check_link. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain nic.down"
       - alert: "OutriderNicDegraded"
