@@ -176,6 +176,16 @@ def test_only_old_formats_spare_a_busy_nodes_port_and_machine_check(policy, node
     assert (ordered(cluster, "drain"), ordered(cluster, "restart")) == ([node] * drains, [])
 
 
+@pytest.mark.parametrize("node", ["n1", "n5"])
+def test_a_port_that_flaps_slowly_does_not_warn_at_each_drop(cluster, node):
+    for state in ("down", "up") * 4 + ("down",):
+        cluster.signal("link", node=node, nic="b", port=1, data={"state": state})
+        cluster.run(20)
+    assert [action.target.fault for action in cluster.actions()] == ["nic.down", "link.flapping"]
+    cluster.run(41)
+    assert [action.target.fault for action in cluster.actions()[2:]] == ["nic.down"]
+
+
 @pytest.mark.parametrize("code", [74, 109, 119])
 def test_an_unproven_xid_of_all_nodes_drains_only_the_first(code):
     cluster = Cluster(small_fleet(9), Policy(mode="act", cluster_actions_per_hour=6))
