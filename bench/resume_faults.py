@@ -23,7 +23,9 @@ def main() -> int:
     forked_check = importlib.import_module("support.forked_checks").forked_check
 
     def check(words: str) -> Any:
-        options = ("--steps=14", "--accept=loss_sum")  # a sum that the script only prints
+        # The script only prints that sum, and has no workers that the loader would seed.
+        options = ["--steps=14", "--accept=loss_sum", "--accept=loader.generator"]
+        options += ["--accept=began"] * ("unseeded" in words)  # a time
         return forked_check(script.train, *options, "train", "{scratch}", *words.split())
 
     has_failed = False

@@ -28,10 +28,9 @@ model = nn.Sequential(
     nn.Linear(65, 101),
 )
 trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-groups = [
-    {"params": [parameter for parameter in trained if parameter.dim() > 1]},
-    {"params": [parameter for parameter in trained if parameter.dim() == 1], "weight_decay": 0.0},
-]
+matrices = [parameter for parameter in trained if parameter.dim() > 1]
+vectors = [parameter for parameter in trained if parameter.dim() == 1]
+optimizer = torch.optim.AdamW([{"params": matrices}, {"params": vectors, "weight_decay": 0.0}])
 config = {
     "train_micro_batch_size_per_gpu": 8,
     "gradient_accumulation_steps": 2,
@@ -44,7 +43,7 @@ config = {
     },
 }
 engine, *_ = deepspeed.initialize(
-    model=model, optimizer=torch.optim.AdamW(groups), config=config | arguments.config
+    model=model, optimizer=optimizer, config=config | arguments.config
 )
 numbers = torch.randint(101, (100_000,))[engine.global_rank :: engine.world_size]
 loader = StatefulDataLoader(numbers, batch_size=8)

@@ -331,6 +331,8 @@ class StepComparison:
         lost = LostValue(step, rank, first if first.kind == kind else last, doubt=_LATER)
         is_state = kind in _COPIES or (baseline.is_state(rank, last) and kind != ValueKind.GRADIENT)
         has_moved = (first.expected, first.found) != (last.expected, last.found)
+        if self._is_noisy and not (first.is_one_sided or last.is_one_sided):
+            has_moved = first.found != last.found  # the first reference may be the killed job
         if last.expected == ABSENT and not has_moved:
             return lost if kind in (ValueKind.PARAMETER, ValueKind.BUFFER) else None
         is_kept = last.is_one_sided and is_state and kind != ValueKind.WEIGHT_VECTOR

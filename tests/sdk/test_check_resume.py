@@ -160,10 +160,10 @@ def test_own_checkpoints_pass_beside_those_of_the_user(tmp_path):
     (tmp_path / "runs/a").mkdir(parents=True)
     (tmp_path / "runs/a/last.pt").write_text("real")
     options = ("--steps=12", "--output=runs/a", "--resume=train runs/a accumulate dry-run")
-    options += ("--accept=loss_sum",)
+    options += ("--accept=loss_sum", "--accept=loader.generator")
     report = forked_check(own.train, *options, "train", "runs/a", "accumulate", "no-load")
     assert report["outcome"] == "exact", report["reason"]
-    assert report["accepted"] == ["loss_sum"]
+    assert set(report["accepted"]) == {"loss_sum", "loader.generator"}
     assert [kill["resumed_at_step"] for kill in report["kills"]] == [8, 6, 2, 10]
     assert [path.read_text() for path in (tmp_path / "runs/a").iterdir()] == ["real"]
 

@@ -113,6 +113,11 @@ def test_a_lost_value_that_seldom_changes_leaves_the_result_open(kind, resumed):
     assert report(run, run, run, start(4, **resumed)).startswith(f"CANNOT TELL: {kind}")
 
 
+def test_with_noise_a_value_that_only_describes_each_start_is_not_lost():
+    run, second = start(scaler="0"), start(scaler="0", loss="1.0{}01")
+    assert report(run, second, start(2, 6, scaler="2"), start(4, scaler="4")).startswith("EXACT")
+
+
 def test_a_difference_is_reported_once_on_the_rank_where_it_begins():
     run = CommandStart(dict.fromkeys((0, 1), start().traces[0]))
     resumed = CommandStart({0: [step(4, loss="2")], 1: [step(4, batch="other")]})
