@@ -220,6 +220,7 @@ def test_an_error_analysis_is_no_error_unless_it_fails():
         "2026/01/02 03:04:05 INFO Early stopping due to no improvement",
         "[01/02 03:04:05] early stop since the score hasn't improved in 3 runs",
         "EarlyStopping: patience exhausted (5/5)",
+        "Early stopping: patience of 5 exceeded",
         "Early-stopping criterion met",
         "No improvement in 4 epochs, stopping training.",
         "Validation accuracy has plateaued. Stopping.",
@@ -244,6 +245,7 @@ def test_an_early_stop_with_its_reason_ends_a_run_and_hides_no_error(line):
         "Early stopping: no improvement, the score is nan",
         "Early stopping: no improvement, the training has diverged",
         "Validation loss failed to improve",
+        "Memory threshold reached, stopping",
     ],
 )
 def test_an_early_stop_that_is_pending_or_a_failure_is_no_good_end(line):

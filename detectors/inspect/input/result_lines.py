@@ -43,7 +43,7 @@ _NOT_FINITE: Final = re.compile(r"\bnan\b|^(?!.*(?:best|最[佳优]|from inf|inf
 _IS_MEASURE: Final = re.compile(
     r"\berror ?[:=]? *\d{1,9}\.\d+(?:e[-+]?\d+)?%?(?=$|[,;|)]| [(|±])"
     r"|\b(?:iou|ap[sml]?|dice)\b[\w ]{0,30}[:=] *nan"
-    r"|failed to improve|^\W*error (?:file|path) *[:=]"
+    r"|failed to improve|patience(?: of)?[\W\d]{1,9}exceeded|^\W*error (?:file|path) *[:=]"
 )
 _EPOCH: Final = re.compile(r"\bepoch\W{1,4}(\d{1,9})")
 _OPEN_BAR: Final = re.compile(r"(?<!100)%\|")
@@ -61,7 +61,7 @@ _STOP: Final = re.compile(r"early[ _-]?stop|\bstopp(?:ing|ed)(?: (?:the )?traini
 _CONVERGED: Final = re.compile(
     r"(?:\bno|\bnot|n't|without|failed to|stopped) (?:\w{1,20} ){0,2}(?:improv|decreas|increas)"
     r"|\bplateau|\bconverged|\bbest (?:iteration|epoch) (?:is|was)"
-    r"|(?:patience|criteri|condition|threshold|target).{0,30}\b(?:reached|met|exceeded|exhausted)"
+    r"|(?:patience|stopping (?:criteri|condition)).{0,30}\b(?:reached|met|exceeded|exhausted)"
 )
 #: The same words announce a stop, or count the evaluations up to it: `2/5`, but not `5/5`.
 _NOT_YET: Final = re.compile(
