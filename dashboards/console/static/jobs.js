@@ -38,19 +38,23 @@ const Standing = ({ job }) => (job.standing ? html`<p class="bad standing" role=
   : job.condition && job.state !== "ended" ? html`<p role="status">${text(job.job)}: ${text(job.condition)}</p>` : null);
 
 export function JobsPage() {
+  useTopics("status");
   const [jobs, error] = useAnswer(() => ask("/console/api/jobs"), "jobs", EVERY_MS);
   if (!jobs) return html`<h1>${t("Jobs")}</h1><${Wait} error=${error} />`;
-  return html`<h1>${t("Jobs")}</h1>${error ? html`<p class="bad" role="alert">${error}</p>` : null}<${JobTable} jobs=${jobs} />`;
+  return html`<h1>${t("Jobs")}</h1>${error ? html`<p class="bad" role="alert">${error}</p>` : null}<${JobTable} jobs=${jobs} others=${state.status.other_jobs} />`;
 }
 
+/** A job that only its scheduler knows. It has no page. */
+const listedRow = (job) => [text(job.name), html`<${Chip} state="running" />${t("no ranks found")}`, ...Array(7).fill(t("unknown")), text(job.nodes.length)];
+
 /** Jobs, those that need attention first. */
-function JobTable({ jobs, limit = Infinity, isExplained = () => true }) {
+function JobTable({ jobs, others = [], limit = Infinity, isExplained = () => true }) {
   useTopics("incidents");
   const shown = [...jobs].sort((a, b) => urgency(a) - urgency(b) || text(a.job).localeCompare(text(b.job))).slice(0, limit);
   const rows = shown.map((job) => [
     html`<a href=${link("job", job.job)}>${text(job.job)}</a>`, html`<${JobState} job=${job} />`,
     age(job), percent(job.goodput), job.step === null ? t("unknown") : text(job.step), figure(job.loss), stepTime(job), attemptText(job.attempt), text(job.ranks), text(job.nodes),
-  ]);
+  ]).concat(others.map(listedRow));
   return html`${shown.filter(isExplained).map((job) => html`<${Standing} key=${job.job} job=${job} />`)}
     <${Table} caption=${t("Jobs")} heads=${[t("job"), t("state"), t("age"), t("goodput"), t("step"), t("loss"), t("step time"), t("attempt"), t("ranks"), t("nodes")]} isCompact rows=${rows} empty=${t("No job is seen. A job appears here when it starts on a node with an agent:")} command="outrider run --nproc-per-node 8 train.py" />
     ${jobs.length > limit ? html`<p><a href="#/jobs">${t("{n} more not shown", { n: jobs.length - limit })}</a></p>` : null}`;

@@ -358,7 +358,7 @@ export const zh = {
   "drain": "排空",
   "end": "结束",
   "eval": "评估",
-  "failed": "失败", "standing": "停滞", "restarting": "重启中", "no steps": "没有训练步", "A job is down": "作业停滞", "It is no longer down": "作业不再停滞",
+  "failed": "失败", "standing": "停滞", "restarting": "重启中", "no ranks found": "未找到 rank", "no steps": "没有训练步", "A job is down": "作业停滞", "It is no longer down": "作业不再停滞",
   "false_alarm": "误报",
   "faulty": "有故障",
   "first step": "首步",
