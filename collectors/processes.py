@@ -710,6 +710,8 @@ class Processes(Collector):
             self._exits[rank.job_key, rank.attempt, rank.rank] = ended
             if not uses_sdk:  # else the agent reports its exit
                 signals.append(self._exit_signal(rank, code, now))
+            # The job's next ranks are news, even if they look the same and follow at once.
+            self._changes.retain({other.job_key for other in self._ranks.values()})
         return signals
 
     def _exit_signal(self, rank: RankProcess, code: int | None, now: float) -> Signal:

@@ -346,6 +346,16 @@ def test_ignores_exits_of_ranks_that_use_the_sdk(bench: Bench) -> None:
 
 
 @pytest.mark.real
+def test_describes_a_job_again_whose_next_program_follows_at_once(bench: Bench) -> None:
+    child = bench.rank("odjob5", 0, WORLD_SIZE="1")
+    assert [found.kind for found in bench.read()] == ["job"]
+    child.kill()
+    until(lambda: bench.read(0.0))
+    bench.rank("odjob5", 0, WORLD_SIZE="1")
+    assert [found.kind for found in bench.read()] == ["job"]
+
+
+@pytest.mark.real
 def test_reports_slots_of_a_slurm_job_once(bench: Bench) -> None:
     bench.rank("run", 3, SLURM_JOB_ID="odjob4", LOCAL_WORLD_SIZE="2", WORLD_SIZE="4", **SLURM_JOB)
     (found,) = bench.read()
