@@ -37,6 +37,9 @@ STORAGE_HANGS = "storage"
 DISK_LINK: Final = "pcie_disk"
 #: `JobOutage.reason_code` of a job that its own error has ended: that is its owner's matter.
 PROGRAM_FAILED = "program_failed"
+#: Reason code of a job that its scheduler still runs, after its ranks have ended without a failure.
+BETWEEN_PROGRAMS = "between_programs"
+WITHOUT_RANKS = (PROGRAM_FAILED, BETWEEN_PROGRAMS)
 #: `JobCondition.reason_code` of a job whose steps cannot be seen.
 UNSEEN = "unseen"
 #: `ResultDetail.reason_code` of a restart for which the job's launchers have started no attempt.
@@ -403,6 +406,12 @@ class JobCondition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     needs_person: bool = False
     turn: Turn = Turn.NOBODY
     wanted_attempt: int | None = None
+
+    @property
+    def state_of_ranks(self) -> Lifecycle:
+        """Its state, but `finished` if only its allocation or its pods go on."""
+        has_ended = self.reason_code in ("stopped", BETWEEN_PROGRAMS)
+        return Lifecycle.FINISHED if has_ended and self.state is Lifecycle.RUNNING else self.state
 
 
 class JobOutage(msgspec.Struct, frozen=True, kw_only=True):

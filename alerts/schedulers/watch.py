@@ -33,7 +33,7 @@ from detectors.core.leader.scheduler_view import (
 from detectors.ledger.protocol import JOB_LISTING, SCHEDULER_VIEW, SCHEDULERS, Control, Ledger
 from detectors.ledger.views import CouncilView, read_leader_state
 from outrider.errors import InputError
-from outrider.incidents import PROGRAM_FAILED, JobCondition, Lifecycle
+from outrider.incidents import WITHOUT_RANKS, JobCondition, Lifecycle
 from outrider.job_keys import by_key, by_name, id_of, job_key, name_of
 
 #: Interval of the questions about jobs, seconds.
@@ -256,7 +256,7 @@ class SchedulerWatch:
             key: condition
             for key, condition in council.conditions.items()
             if _needs_scheduler_state(condition, now, is_answered=key in self._answered)
-            and (key in down or condition.reason_code != PROGRAM_FAILED)
+            and (key in down or condition.reason_code not in WITHOUT_RANKS)
         }
         steady = {
             key: record.condition
@@ -341,4 +341,4 @@ def _needs_scheduler_state(condition: JobCondition, now: float, *, is_answered: 
     if condition.state is not Lifecycle.FINISHED:
         return True
     is_recent = now < condition.since + STOPPED_SECONDS
-    return condition.reason_code == "stopped" and (is_recent or not is_answered)
+    return condition.reason_code in ("stopped", "finished") and (is_recent or not is_answered)

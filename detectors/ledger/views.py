@@ -500,7 +500,7 @@ def _with_state(
     elif condition is not None and condition.state is not Lifecycle.TRAINING:
         lifecycle = condition.state
         has_failed = condition.reason_code == PROGRAM_FAILED
-        state = "failed" if has_failed else _PLANNED_STATES.get(condition.state, state)
+        state = "failed" if has_failed else _PLANNED_STATES.get(condition.state_of_ranks, state)
     return msgspec.structs.replace(
         job,
         lifecycle=str(lifecycle),
@@ -644,7 +644,8 @@ class CouncilView(msgspec.Struct):
         return {
             job
             for job, condition in self.conditions.items()
-            if condition.state is Lifecycle.FINISHED or condition.reason_code == PROGRAM_FAILED
+            if condition.state_of_ranks is Lifecycle.FINISHED
+            or condition.reason_code == PROGRAM_FAILED
         }
 
     def awaited(self, now: float) -> set[str]:

@@ -593,6 +593,43 @@ def test_of_a_cancelled_job_only_lost_work_is_still_reported(kind, data, faults)
     assert [incident.fault for incident in cluster.council.open.values()] == faults
 
 
+@pytest.mark.parametrize("code", [0, -15])
+def test_a_job_whose_ranks_have_ended_runs_until_its_scheduler_ends_it(code):
+    def is_kept():
+        return not cluster.council.expired_jobs(lambda *_: False, cluster.now)
+
+    cluster = running()
+    cluster.submit("7")
+    scheduler_says(cluster)
+    stop_all_ranks(cluster, code)
+    assert is_kept()
+    scheduler_says(cluster, "running")
+    assert condition(cluster).state == "running"
+    cluster.run(70)
+    scheduler_says(cluster)  # the list of all jobs is enough by now
+    assert condition(cluster).state == "running" and is_kept()
+    scheduler_says(cluster, "completed")
+    assert condition(cluster).state == "finished" and is_kept() == bool(code)
+    assert cluster.actions() == []
+
+
+def test_the_owner_of_a_plain_job_learns_of_the_eviction_and_of_the_new_pods():
+    cluster = Cluster(msgspec.structs.replace(small_fleet(), jobs=()), Policy(mode="act"))
+    cluster.stepping = False
+    data = cluster.start() | {"slots": [["n1", 0], ["n2", 0]]}
+    cluster.signal("job", job="j1", value=1, source="processes", data=data)
+    cluster.run(10)
+    cluster.kill(1, -15)
+    cluster.kill(0, 1)
+    scheduler_says(cluster, "starting")
+    [incident] = cluster.council.open.values()
+    assert "after rank 1 on n2 was stopped" in incident.explanation
+    assert (condition(cluster).state, condition(cluster).turn) == ("running", "scheduler")
+    cluster.run(60)
+    scheduler_says(cluster, "gone")
+    assert condition(cluster).state == "failed" and not restarts(cluster)
+
+
 def test_a_dead_job_is_given_up_when_another_gets_its_gpus():
     cluster = running()
     cluster.command("pause")
@@ -609,7 +646,7 @@ def test_a_job_whose_ranks_were_stopped_keeps_its_nodes_only_while_launchers_run
     describe(cluster, launcher=has_launchers, slots=[[f"n{number}", 0] for number in range(1, 5)])
     scheduler_says(cluster, "running")
     stop_all_ranks(cluster)
-    assert condition(cluster).state == ("waiting" if has_launchers else "finished")
+    assert condition(cluster).state == ("waiting" if has_launchers else "running")
     assert condition(cluster).since == pytest.approx(12, abs=0.5)
     assert job_state(cluster).is_inactive is not has_launchers
 
@@ -632,7 +669,7 @@ def test_launchers_that_have_left_on_a_signal_do_not_wait(monkeypatch, leaving, 
         data = {key: json.loads(line)["exit"][key] for key in ("reason", "launcher_leaves")}
         cluster.signal("process_exit", job="j1", rank=rank, value=-15, data=data)
     cluster.run(5)
-    assert condition(cluster).state == ("waiting" if is_down else "finished")
+    assert condition(cluster).state == ("waiting" if is_down else "running")
     cluster.restart(*WITNESSES)
     cluster.run(25)
     assert cluster.council.jobs.outages.is_down(job_state(cluster)) is is_down

@@ -51,8 +51,8 @@ def encode_state(state: CouncilState) -> bytes:
 
 def _as_in_version_5(condition: JobCondition) -> JobCondition:
     """Return what witnesses and deliverers up to 0.4 can read during an upgrade."""
-    if condition.state is not Lifecycle.RUNNING:
-        return condition
+    if condition.state_of_ranks is not Lifecycle.RUNNING:
+        return replace(condition, state=condition.state_of_ranks)
     has_failed = condition.reason_code == PROGRAM_FAILED
     return replace(condition, state=Lifecycle.FAILED if has_failed else Lifecycle.TRAINING)
 

@@ -33,10 +33,12 @@ from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
 from outrider.catalogue import FAULTS
 from outrider.incidents import (
+    BETWEEN_PROGRAMS,
     CONFIRMED,
     NO_START,
     OPEN,
     PROGRAM_FAILED,
+    WITHOUT_RANKS,
     ActionResult,
     Decision,
     Incident,
@@ -63,6 +65,8 @@ WARNING_SECONDS: Final = 1800.0
 RUNNING_SECONDS: Final = 60.0
 #: How long the record of a job is kept that a person may still start again, seconds.
 KEPT_SECONDS: Final = 3600.0
+#: The same for one whose ranks have ended well, until its scheduler says whether it goes on.
+ANSWER_SECONDS: Final = 15.0
 
 
 class JobController:
@@ -137,8 +141,11 @@ class JobController:
             return False
         stop = self.outages.agreed_stop(state, now)
         has_ended_well = stop is not None and stop.kind == "finished" and stop.ranks_left == 0
+        is_recent = stop is not None and stop.seconds < ANSWER_SECONDS
+        is_awaited = is_recent and self._nodes.schedulers.is_awaited(state)
+        may_go_on = is_awaited or found.reason_code == BETWEEN_PROGRAMS
         is_old = found.state is Lifecycle.FINISHED and now >= found.since + KEPT_SECONDS
-        return has_ended_well or is_old or is_gone(state.key, KEPT_SECONDS)
+        return (has_ended_well and not may_go_on) or is_old or is_gone(state.key, KEPT_SECONDS)
 
     def _follow_eviction(self, state: JobState, now: float) -> list[Decision]:
         """Close the exits of a job whose ranks its scheduler has ended on purpose."""
@@ -212,8 +219,9 @@ class JobController:
         condition = self._known.trouble_of(state.key)
         if condition and condition.state is Lifecycle.RUNNING and self._has_left_nodes(state):
             return False
-        is_shown = condition is not None and condition.reason_code in ("cancelled", PROGRAM_FAILED)
-        return is_shown and self.outages.is_given_up(state)
+        code = condition.reason_code if condition else ""
+        is_shown = code in ("cancelled", PROGRAM_FAILED) and self.outages.is_given_up(state)
+        return is_shown or code == BETWEEN_PROGRAMS
 
     def _has_told_owner(self, state: JobState, condition: JobCondition, facts: JobFacts) -> bool:
         """Return whether a job has been over by its own error for as long as a notice takes."""
@@ -234,7 +242,7 @@ class JobController:
     def _set_condition(self, state: JobState, condition: JobCondition, facts: JobFacts) -> None:
         if facts.is_given_up or (facts.stop is not None and facts.stop.ranks_left == 0):
             is_wanted = facts.is_down or facts.restart is not None or facts.keeps_launchers
-            is_over = facts.is_given_up or condition.reason_code == PROGRAM_FAILED or not is_wanted
+            is_over = facts.is_given_up or condition.reason_code in WITHOUT_RANKS or not is_wanted
             state.is_inactive = self._known.job(state.key).is_inactive = is_over
         self._known.job(state.key).condition = condition
 

@@ -15,6 +15,7 @@ from detectors.core.leader.council_state import NewestRestart
 from detectors.core.leader.scheduler_view import ScheduledJob
 from outrider.config.policy import Policy
 from outrider.incidents import (
+    BETWEEN_PROGRAMS,
     NO_START,
     OUTAGE_FAULT,
     PROGRAM_FAILED,
@@ -367,6 +368,10 @@ def _program_has_failed(facts: JobFacts) -> JobAssessment | None:
 
 def _left_to_owner(facts: JobFacts) -> JobAssessment:
     """Return the state after a program's own error. A notebook or a script may start another."""
+    if facts.scheduler_state in ("starting", "partial"):
+        why = "A program in it has failed or was killed, and its controller replaces its pods"
+        advice = "wait for them, and see its log or incident if it fails again"
+        return JobAssessment(Lifecycle.RUNNING, PROGRAM_FAILED, why, advice, turn=Turn.SCHEDULER)
     has_ranks = facts.stop is not None and facts.stop.kind != "dead"
     if facts.scheduler_state != "running" or has_ranks:
         return _PROGRAM_FAILED
@@ -579,6 +584,19 @@ def _waits_in_scheduler(facts: JobFacts) -> JobAssessment | None:
     )
 
 
+def _is_between_programs(facts: JobFacts) -> JobAssessment | None:
+    stop = facts.stop
+    if stop is None or stop.ranks_left != 0 or facts.scheduler_state != "running" or facts.is_down:
+        return None
+    is_stopped = stop.kind in ("stopped", "cancelled") and not facts.keeps_launchers
+    if not (is_stopped or stop.kind == "finished"):
+        return None
+    # A scheduler that stops ranks may need a while to show it, and is asked again.
+    code = "stopped" if is_stopped and stop.seconds < SELF_RECOVERY_SECONDS else BETWEEN_PROGRAMS
+    why = "Its ranks have ended, and its scheduler still runs the job"
+    return JobAssessment(Lifecycle.RUNNING, code, why)
+
+
 def _ends(facts: JobFacts) -> JobAssessment | None:
     stop = facts.stop
     if stop is None or stop.kind != "finished":
@@ -702,6 +720,7 @@ RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _no_node_is_free,
     _waits_in_scheduler,
     _order_has_failed,
+    _is_between_programs,
     _ends,
     _is_down,
     _was_stopped,

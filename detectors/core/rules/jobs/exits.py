@@ -272,16 +272,11 @@ class ExitRule(Rule):
     def _first(self, state: JobState, rank: int, code: int, now: float) -> None:
         """Suspect a rank that ended by itself."""
         self._waiting.pop(state.key, None)
-        self._suspect_exit(
-            state,
-            rank,
-            code,
-            now,
-            "job.rank_exit",
-            f"rank {rank} ended with {_exit_text(code)}",
-            "exit",
-            "restart",
-        )
+        text = f"rank {rank} ended with {_exit_text(code)}"
+        first = next(iter(state.exits), rank)
+        if first != rank and first in range(state.size) and state.exits[first][0] in TERMINATED:
+            text += f", after rank {first} on {state.slots[first][0]} was stopped by a signal"
+        self._suspect_exit(state, rank, code, now, "job.rank_exit", text, "exit", "restart")
 
     def new_attempt(self, state: JobState, now: float) -> None:
         """Forget what was reported of the attempt before."""
