@@ -17,6 +17,7 @@ from unittest.mock import patch
 from aiohttp import web
 
 from dashboards.console.routes import StaticFiles, add_console
+from detectors.core.leader.scheduler_view import ListedJob
 from detectors.ledger.incident_record import iso
 from detectors.ledger.protocol import AuditRecord, Commit, Control, IncidentWrite
 from detectors.ledger.sqlite import SqliteLedger
@@ -192,6 +193,7 @@ class ConsoleSite:
         self.mode: Literal["observe", "advise", "act"] = "advise"
         self.health = SiteHealth()
         self._runners: list[web.AppRunner] = []
+        self.other_jobs: list[ListedJob] = []
         self.pages: list[HttpRoutes] = []
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -251,6 +253,7 @@ class ConsoleSite:
                 nodes=len(self.fleet.nodes),
                 spares=list(self.fleet.spares),
                 jobs=jobs,
+                other_jobs=self.other_jobs,
                 training=TrainingTotals.of(jobs.values()),
                 incidents={},
                 paused=any(control.kind == "pause" for control in controls),

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from detectors.core.leader.scheduler_view import ListedJob
 from outrider.fleet import Fleet
 from outrider.signals import Signal
 from outrider.site_health import HealthCheck, HealthProblem, SiteHealth
@@ -556,6 +557,13 @@ def test_shows_markup_in_names_as_text(operator: User, stage: ConsoleSite) -> No
     assert operator.browser.execute_script("return window.hacked") is None
     assert operator.count("main img") == 0 and operator.count("main b > b") == 0
     assert operator.console_errors() == []
+
+
+@pytest.mark.slow
+def test_lists_jobs_without_ranks(operator: User, stage: ConsoleSite) -> None:
+    stage.other_jobs = [ListedJob("notebook", "7", ("n00001",))]
+    operator.go("#/jobs").sees("no ranks found")
+    assert "notebook" in operator.find("main table").text
 
 
 @pytest.mark.slow
