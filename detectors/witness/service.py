@@ -716,6 +716,7 @@ class Witness:
             refused = self.receiver.refused + refused + self.rights.refused
         warnings = [*self.warnings(leader), *_disabled_targets(controls)]
         watched = self.coverage.summary(council)
+        down = {node for node, row in council.nodes.items() if row.is_host_down}
         return SiteStatus(
             site=self.config.get(SiteSection).name,
             mode=self._policy.mode,
@@ -731,7 +732,7 @@ class Witness:
             coverage=watched,
             spares=states.free_spares(),
             jobs={label: self._with_mode(job) for label, job in jobs.items()},
-            other_jobs=self._listed.without(jobs.values()),
+            other_jobs=self._listed.without(jobs.values(), down),
             training=TrainingTotals.of(jobs.values()),
             incidents=dict(Counter(incident.state for incident in incidents)),
             open=[

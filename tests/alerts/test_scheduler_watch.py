@@ -242,6 +242,7 @@ async def test_jobs_without_ranks_are_known_from_the_list_for_as_long_as_they_ru
     assert await read(0.0) == (fleet, set(range(3, 10_000)))
     scheduler.states = dict.fromkeys(["0", "7", "8"], "running")
     assert await read(watch.LIST_SECONDS) == ({"n0"}, {7, 8})
+    assert [job.id for job in listed.without([], down={"n0"})] == ["8"]
     scheduler.states = {}
     assert await read(2 * watch.LIST_SECONDS) == (set(), set())
 

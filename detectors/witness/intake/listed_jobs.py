@@ -1,6 +1,6 @@
 """The schedulers' lists of jobs, which also have those without ranks, such as notebooks."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 
 from detectors.core.leader.scheduler_view import JobListing, ListedJob
 from detectors.ledger.protocol import JOB_LISTING, Control
@@ -30,10 +30,16 @@ class ListedJobs:
             self._shared = shared
             yield Signal(t=now, kind="shared_nodes", source="scheduler", data={"nodes": shared})
 
-    def without(self, found: Iterable[JobStatus]) -> list[ListedJob]:
-        """Return the jobs without ranks, but for those whose ranks were found since."""
-        live = [job for job in found if not job.is_over]
+    def without(self, found: Iterable[JobStatus], down: Set[str] = frozenset()) -> list[ListedJob]:
+        """Return the jobs without ranks, but for those whose ranks were found since.
+
+        Args:
+            down: lost hosts. Kubernetes lists their pods as running for minutes.
+        """
+        live = [job for job in found if not job.is_over or job.lifecycle == "running"]
         ids = {job.id for job in live}
         named = {(job.owner.namespace, job.name) for job in live if job.owner.namespace}
-        listed = (job for part in self._parts.values() for job in part.jobs)
+        listed = (
+            job for part in self._parts.values() for job in part.jobs if set(job.nodes) - down
+        )
         return [job for job in listed if not (job.id in ids or (job.namespace, job.name) in named)]
