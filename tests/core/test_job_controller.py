@@ -630,6 +630,20 @@ def test_the_owner_of_a_plain_job_learns_of_the_eviction_and_of_the_new_pods():
     assert condition(cluster).state == "failed" and not restarts(cluster)
 
 
+@pytest.mark.parametrize("code", [0, 1])
+@pytest.mark.parametrize(("node", "epoch"), [("n1", 0), ("n2", 1)])
+def test_ranks_that_ran_elsewhere_before_an_end_are_the_next_start(code, node, epoch):
+    """The report of a sweep's second trial waits until the first one has ended."""
+    cluster = Cluster(msgspec.structs.replace(small_fleet(), jobs=()))
+    cluster.stepping = False
+    job = {"job": "j1", "value": 1, "source": "processes"}
+    cluster.signal("job", **job, data={"slots": [["n1", 0]]})
+    cluster.run(10)
+    cluster.kill(0, code)
+    late = Signal(t=11.0, kind="job", **job, data={"slots": [[node, 0]], "observed_s": 5.0})
+    assert cluster.engines["w1"].epoch_of(late) == epoch
+
+
 def test_a_dead_job_is_given_up_when_another_gets_its_gpus():
     cluster = running()
     cluster.command("pause")

@@ -479,18 +479,20 @@ class JobState:
 
         So it is with the next step of an allocation, and with a scheduler that counts no attempts.
         """
-        if self.has_ended_well:
-            return t > self.ended_t and not 0 < payload.fence == self.described.fence
+        if self.has_ended_well and t > self.ended_t:
+            return not 0 < payload.fence == self.described.fence
         if report.source not in RANK_SOURCES or self.job.launcher:
             return False
         # With `base`, another node of the same torchrun is about to report the next number.
-        if self.has_no_ranks and self.outcome == "dead" and "base" not in report.data:
-            return t > self.ended_t
+        is_dead = self.has_no_ranks and self.outcome == "dead" and "base" not in report.data
+        if is_dead and t > self.ended_t:
+            return True
         nodes = {node for node, _ in payload.slots or ()}
         if not (nodes and self.size) or report.value != self.attempt:
             return False
+        is_over = is_dead or self.has_ended_well
         # Nodes report one by one. Only the first change finds steps or exits.
-        has_run = (self.stepping or bool(self.exits)) and t > self.began_t
+        has_run = (self.stepping or bool(self.exits)) and t > self.began_t and not is_over
         return nodes.isdisjoint(self.node_ranks) or (has_run and nodes != self.node_ranks.keys())
 
     def recall(self, known: KnownJob, now: float) -> None:
