@@ -326,6 +326,7 @@ class KubernetesScheduler(KubeNodes):
         if read_number(owner.annotations, FENCE, -1) > order.fence:
             yield Done(status="old_fence", note="a later order has restarted all pods")
         left = {item.from_ for item in order.replace}
+        ended = set(nodes_before(order)) if _is_one_trial(order, owner) else left
         up_to = max(pod["metadata"]["creationTimestamp"] for pod in pods)
         if read_number(owner.annotations, REPLACED_FENCE, -1) == order.fence:
             up_to = owner.annotations[REPLACED_UP_TO]  # a new pod may have got the same node
@@ -337,7 +338,8 @@ class KubernetesScheduler(KubeNodes):
         old = [
             pod
             for pod in pods
-            if pod["spec"].get("nodeName") in left and pod["metadata"]["creationTimestamp"] <= up_to
+            if pod["spec"].get("nodeName") in ended
+            and pod["metadata"]["creationTimestamp"] <= up_to
         ]
         note = f"{owner.kind} {owner.name}: {len(old)} of {len(pods)} pods replaced"
         done = Done(status="done", note=note, detail=ResultDetail(kind=owner.kind, pods=len(old)))
@@ -630,8 +632,15 @@ def _keeps_other_pods(order: Data, chain: list[Owner], pods: list[JsonObject]) -
     placement = order.placement
     top = chain[-1]
     is_ending = top.annotations.get(STAGE) == "ending" or is_suspended(top.body)
-    has_launchers = placement is not None and placement.has_launchers and bool(pods)
-    return has_launchers and not is_ending and can_replace_pods(chain, pods)
+    can_go_on = (placement is not None and placement.has_launchers) or _is_one_trial(order, top)
+    return can_go_on and bool(pods) and not is_ending and can_replace_pods(chain, pods)
+
+
+def _is_one_trial(order: Data, owner: Owner) -> bool:
+    """Return whether all ranks are on one node, and their Job runs several pods, as a sweep."""
+    placed = nodes_before(order)
+    pods = (owner.body.get("spec") or {}).get("parallelism") or 1
+    return order.placement is None and len(set(placed)) == 1 < pods
 
 
 def _has_later_order(owner: JsonObject, order: Data) -> bool:

@@ -90,6 +90,16 @@ async def test_reports_answer_that_is_not_an_object(start, monkeypatch, body: st
     assert (caught.value.code, caught.value.again) == ("strange_answer", True)
 
 
+@pytest.mark.parametrize("moves", [(), (Replace(slot=0, from_="n2", to=None),)])
+async def test_the_restart_of_one_trial_of_a_sweep_spares_the_others(start, moves) -> None:
+    kube, scheduler = await start("Job")
+    kube.top["spec"].update(completionMode="Indexed", parallelism=3, completions=9)
+    before = {pod["metadata"]["uid"]: pod["spec"]["nodeName"] for pod in kube.pods.values()}
+    await scheduler.restart(order(job="j1", attempt=1, slots=("n2",), replace=moves))
+    ended = before.keys() - {pod["metadata"]["uid"] for pod in kube.pods.values()}
+    assert [before[uid] for uid in ended] == ["n2"]
+
+
 async def test_stops_reading_endless_list(start, monkeypatch) -> None:
     kube, scheduler = await start()
     monkeypatch.setattr("outrider.system.kubernetes.LIST_CHUNKS_MAX", 5)
