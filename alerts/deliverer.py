@@ -579,7 +579,7 @@ class Deliverer:
         if is_wanted and not (row.type == RESTART and records.has_moved_on(about, attempt)):
             return None
         code = "old_attempt" if row.type == RESTART else "old_fence"
-        reason = f"not carried out: {about} no longer needs this order"
+        reason = f"{about} no longer needs this order"
         return Attempt(
             outcome="accepted", reason=reason, reason_code=code, detail=ResultDetail(result=code)
         )

@@ -122,9 +122,12 @@ def _summary(pod: JsonObject, label: str) -> _Pod:
     """Return what is kept of a pod. One without an owner is a workload by itself."""
     meta, spec = pod["metadata"], pod.get("spec", {})
     job = job_of(meta, label)
+    # A Deployment names its ReplicaSets with this hash.
+    revision = (meta.get("labels") or {}).get("pod-template-hash", "")
+    name = job.name.removesuffix(f"-{revision}") or meta["name"]
     limits = (each.get("resources", {}).get("limits", ()) for each in spec.get("containers", ()))
     return _Pod(
-        ListedJob(job.name or meta["name"], job.launch or meta["uid"], namespace=job.namespace),
+        ListedJob(name, job.launch or meta["uid"], namespace=job.namespace),
         pod_phase(pod) == "Running" and not meta.get("deletionTimestamp"),
         spec.get("nodeName", "") if is_workload(pod) else "",
         "resourceClaims" in spec or any(_GPU.search(name) for names in limits for name in names),

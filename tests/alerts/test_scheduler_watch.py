@@ -269,8 +269,8 @@ async def test_a_workload_without_a_label_runs_for_as_long_as_it_has_pods(
     kube, _, scheduler = await start_kube("Job")
     uid = "0b1e0b1e-0000-4000-8000-000000000001"
     for pod in kube.pods.values():
-        pod["metadata"]["labels"] = {}
-        pod["metadata"]["ownerReferences"][0].update(kind="StatefulSet", name="web", uid=uid)
+        pod["metadata"]["labels"] = {"pod-template-hash": "5d4f"}
+        pod["metadata"]["ownerReferences"][0].update(kind="ReplicaSet", name="web-5d4f", uid=uid)
     keys = {f"web@{uid}", "web@other"}
     pod["spec"]["containers"] = [{"resources": {"limits": {"nvidia.com/gpu": "1"}}}]
     web = ListedJob("web", uid, (pod["spec"]["nodeName"],), "", pod["metadata"]["namespace"])

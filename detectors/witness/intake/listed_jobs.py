@@ -39,7 +39,7 @@ class ListedJobs:
         live = [job for job in found if not job.is_over or job.lifecycle == "running"]
         ids = {job.id for job in live}
         named = {(job.owner.namespace, job.name) for job in live if job.owner.namespace}
-        listed = (
-            job for part in self._parts.values() for job in part.jobs if set(job.nodes) - down
-        )
+        # Parts of an earlier deliverer may not have expired yet.
+        newest = {job.id: job for part in self._parts.values() for job in part.jobs}
+        listed = (job for job in newest.values() if set(job.nodes) - down)
         return [job for job in listed if not (job.id in ids or (job.namespace, job.name) in named)]

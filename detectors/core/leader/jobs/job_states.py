@@ -376,7 +376,9 @@ def _left_to_owner(facts: JobFacts) -> JobAssessment:
     if facts.scheduler_state != "running" or has_ranks:
         return _PROGRAM_FAILED
     why = "A program in it has failed or was killed, and its scheduler still runs the job"
-    advice = "remove the cause that its log or incident shows, and start the program again"
+    advice = (
+        "remove the cause that its log or incident shows, and start the program again if need be"
+    )
     return JobAssessment(Lifecycle.RUNNING, PROGRAM_FAILED, why, advice, turn=Turn.PERSON)
 
 
