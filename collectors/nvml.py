@@ -95,6 +95,10 @@ class NoDriverError(Exception):
     """The library is missing or finds no driver; the text is one line."""
 
 
+class NoLibraryError(NoDriverError):
+    """The agent lacks the library, as in a container of the wrong runtime. The GPUs may work."""
+
+
 @dataclass
 class GpuReading:
     """One GPU at one moment. Units are in the names; None: not supported or not readable."""
@@ -151,7 +155,9 @@ class NvmlReader:
                 pynvml.nvmlLib = ctypes.CDLL(library)
             pynvml.nvmlInit()
         except (pynvml.NVMLError, OSError) as error:
-            raise NoDriverError(f"{library or 'libnvidia-ml.so.1'}: {error}") from None
+            is_absent = isinstance(error, OSError | pynvml.NVMLError_LibraryNotFound)
+            kind = NoLibraryError if is_absent else NoDriverError
+            raise kind(f"{library or 'libnvidia-ml.so.1'}: {error}") from None
         self._handles: dict[int, Any] = {}
         self._by_address: dict[int | None, int] = {}
         self._lost = (
@@ -421,7 +427,7 @@ class Nvml(Collector):
             try:
                 self._open()
             except NoDriverError as error:
-                return self._read_without_driver(str(error), now)
+                return self._read_without_driver(error, now)
         assert self._reader is not None
         self.track_call("nvmlEventSetWait")
         signals = [self._xid_signal(index, code, now) for index, code in self._reader.events()]
@@ -452,11 +458,11 @@ class Nvml(Collector):
     def _expected(self) -> int:
         return self.context.gpus or len(self._inventory.all())
 
-    def _read_without_driver(self, reason: str, now: float) -> Outcome:
-        """Report all GPUs as missing if the node should have some; that is a fact, not an error."""
+    def _read_without_driver(self, error: NoDriverError, now: float) -> Outcome:
+        """Report that no GPU is seen if the node should have some; that is a fact, not an error."""
         expected = self._expected()
         if not expected:
-            raise CollectorError(reason)
+            raise CollectorError(str(error))
         samples = [
             MetricSample("outrider_gpus", 0.0),
             MetricSample("outrider_gpus_expected", float(expected)),
@@ -464,7 +470,9 @@ class Nvml(Collector):
         signals = []
         if self._interval_passed(now):
             self._read_at = now
-            data = {"expected": expected, "reason": reason}
+            data = {"expected": expected, "reason": str(error)}
+            if isinstance(error, NoLibraryError):
+                data["lacks_library"] = True
             signals.append(self.signal(now, "gpu_count", 0, data=data))
         return Readings(signals=signals, samples=samples)
 

@@ -538,9 +538,11 @@ class GpuCountPayload(GpuPayload):
     """`expected` number of GPUs, and those that were there before and are `lost`.
 
     `gpus`, once an hour: index, UUID, bus address, serial number, model and versions of each.
+    `lacks_library`: the agent cannot ask the driver.
     """
 
     expected: Number | None = None
+    lacks_library: Flag = None
     lost: tuple[Any, ...] | Flag = None
     gpus: tuple[Any, ...] | None = None
 

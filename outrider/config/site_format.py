@@ -25,6 +25,7 @@ CHANGES: Final = {
         "little, and after it if they work",
         "a pause that shows work, or that is like an earlier one, is not reported",
         "a job without steps gets a warning if its GPUs show that it hangs",
+        "an agent that lacks the NVML library warns, and no longer drains its node",
         "evidence that drains an idle node also drains a busy one, whose jobs run on",
         "a port that is down warns after 15 s on busy and idle nodes alike, and after 60 s if it "
         "fails again within an hour",

@@ -481,7 +481,13 @@ class GpuHealthRule(Rule):
         if gpu is not None:
             subject, key = self.cluster.gpu_subject(gpu), gpu.key()
         if signal.source == STORE:
-            self._missing_series(subject, key, f"only {count} have series in Prometheus", now)
+            text = f"only {count} have series in Prometheus"
+            advice = "check whether the node has lost a GPU, or the store its series"
+            self._unseen(subject, key, text, advice, now)
+            return
+        if payload.lacks_library and self.policy.format >= 3:
+            advice = "check the driver's installation, and the runtime of the agent's container"
+            self._unseen(subject, key, "the agent lacks NVML, and sees no GPU", advice, now)
             return
         text = f"{count} are there"
         piece = confirmation(now, "gpu_count", subject, text)
@@ -499,8 +505,8 @@ class GpuHealthRule(Rule):
             lasts=LASTS_SECONDS,
         )
 
-    def _missing_series(self, subject: Subject, key: Subject, text: str, now: float) -> None:
-        """Page for GPUs without series. Only a second source can drain their node."""
+    def _unseen(self, subject: Subject, key: Subject, text: str, advice: str, now: float) -> None:
+        """Notify of GPUs that cannot be seen. Only a second source can drain their node."""
         known = self.suspicions.find("gpu.missing", key)
         if known is not None and known.verdict == "faulty" and known.reason_code != NO_SERIES:
             return  # another source has reported it, with its own response
@@ -510,7 +516,7 @@ class GpuHealthRule(Rule):
             key_subject=key,
             now=now,
             evidence=(confirmation(now, "gpu_count", subject, text),),
-            reason=f"{text}: check whether the node has lost a GPU, or the store its series",
+            reason=f"{text}: {advice}",
             reason_code=NO_SERIES,
             response="page",
             repair="investigate",
