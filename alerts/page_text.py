@@ -125,7 +125,8 @@ def _page(
     summary = entry.summary if entry else "unknown fault"
     outages = [] if incident.state in ENDED else list(incident.standstills.values())
     # A phone shows the first words only.
-    job = f"Job {names['job']}, " if names["job"] and not incident.subject.job else ""
+    has_one_job = names["job"] and len(set(incident.details.jobs or ())) <= 1
+    job = f"Job {names['job']}, " if has_one_job and not incident.subject.job else ""
     title = f"{_ending(incident, alert)}{summary} {job}{subject}"
     parts = [
         *(_one_line(full_text(outage)) for outage in outages),
