@@ -593,8 +593,8 @@ def test_of_a_cancelled_job_only_lost_work_is_still_reported(kind, data, faults)
     assert [incident.fault for incident in cluster.council.open.values()] == faults
 
 
-@pytest.mark.parametrize("code", [0, -15])
-def test_a_job_whose_ranks_have_ended_runs_until_its_scheduler_ends_it(code):
+@pytest.mark.parametrize(("code", "end"), [(0, "completed"), (0, "failed"), (-15, "completed")])
+def test_a_job_whose_ranks_have_ended_runs_until_its_scheduler_ends_it(code, end):
     def is_kept():
         return not cluster.council.expired_jobs(lambda *_: False, cluster.now)
 
@@ -608,8 +608,10 @@ def test_a_job_whose_ranks_have_ended_runs_until_its_scheduler_ends_it(code):
     cluster.run(70)
     scheduler_says(cluster)  # the list of all jobs is enough by now
     assert condition(cluster).state == "running" and is_kept()
-    scheduler_says(cluster, "completed")
-    assert condition(cluster).state == "finished" and is_kept() == bool(code)
+    scheduler_says(cluster, end)
+    scheduler_says(cluster)
+    assert condition(cluster).state == ("failed" if end == "failed" else "finished")
+    assert is_kept() == ((code, end) != (0, "completed"))
     assert cluster.actions() == []
 
 
@@ -642,6 +644,15 @@ def test_ranks_that_ran_elsewhere_before_an_end_are_the_next_start(code, node, e
     cluster.kill(0, code)
     late = Signal(t=11.0, kind="job", **job, data={"slots": [[node, 0]], "observed_s": 5.0})
     assert cluster.engines["w1"].epoch_of(late) == epoch
+
+
+def test_the_abort_of_an_only_rank_is_not_blamed_on_a_collective():
+    cluster = Cluster(small_fleet(nodes=2, spares=1))
+    cluster.run(10)
+    cluster.kill(0, -6)
+    cluster.run(15)
+    [incident] = cluster.council.open.values()
+    assert incident.fault == "job.rank_exit" and "collective" not in incident.explanation
 
 
 def test_a_dead_job_is_given_up_when_another_gets_its_gpus():

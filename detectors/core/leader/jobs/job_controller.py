@@ -33,7 +33,6 @@ from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
 from outrider.catalogue import FAULTS
 from outrider.incidents import (
-    BETWEEN_PROGRAMS,
     CONFIRMED,
     NO_START,
     OPEN,
@@ -143,7 +142,7 @@ class JobController:
         has_ended_well = stop is not None and stop.kind == "finished" and stop.ranks_left == 0
         is_recent = stop is not None and stop.seconds < ANSWER_SECONDS
         is_awaited = is_recent and self._nodes.schedulers.is_awaited(state)
-        may_go_on = is_awaited or found.reason_code == BETWEEN_PROGRAMS
+        may_go_on = is_awaited or found.reason_code in WITHOUT_RANKS
         is_old = found.state is Lifecycle.FINISHED and now >= found.since + KEPT_SECONDS
         return (has_ended_well and not may_go_on) or is_old or is_gone(state.key, KEPT_SECONDS)
 
@@ -220,8 +219,9 @@ class JobController:
         if condition and condition.state is Lifecycle.RUNNING and self._has_left_nodes(state):
             return False
         code = condition.reason_code if condition else ""
-        is_shown = code in ("cancelled", PROGRAM_FAILED) and self.outages.is_given_up(state)
-        return is_shown or code == BETWEEN_PROGRAMS
+        if code in WITHOUT_RANKS:
+            return not self.outages.is_down(state)
+        return code == "cancelled" and self.outages.is_given_up(state)
 
     def _has_told_owner(self, state: JobState, condition: JobCondition, facts: JobFacts) -> bool:
         """Return whether a job has been over by its own error for as long as a notice takes."""

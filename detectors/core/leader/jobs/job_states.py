@@ -603,6 +603,8 @@ def _ends(facts: JobFacts) -> JobAssessment | None:
     stop = facts.stop
     if stop is None or stop.kind != "finished":
         return None
+    if not stop.ranks_left and (facts.scheduler_state == "failed" or facts.scheduler_failure):
+        return _PROGRAM_FAILED  # a later part of its script has
     if not stop.ranks_left:
         return JobAssessment(Lifecycle.FINISHED, "finished", "All of its ranks have ended well")
     why = "Its training is over, but not all of its ranks have exited"

@@ -315,7 +315,7 @@ class ExitRule(Rule):
             del self._waiting[name]
             if state is not None and not state.planned and code not in TERMINATED:
                 blamed = self._silence.most_lost_peer(state, PEER_ERROR_SECONDS, now)
-                if early_ends(state, rank):
+                if early_ends(state, rank) or (state.size == 1 and self.thresholds.sees_jobs):
                     self._first(state, rank, code, now)
                 elif blamed is not None:
                     self._suspect_path(state, rank, code, blamed, now)
