@@ -363,7 +363,22 @@ def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
 
 @pytest.mark.slow(quick=["900019"])
 @pytest.mark.parametrize(
-    "seed", [900004, 900017, 900019, 900033, 900129, 900176, 900189, 900231, 910004, 920574, 920615]
+    "seed",
+    [
+        900004,
+        900017,
+        900019,
+        900033,
+        900129,
+        900176,
+        900189,
+        900231,
+        910004,
+        920574,
+        920615,
+        930109,
+        930125,
+    ],
 )
 def test_jobs_without_the_sdk_come_back_and_their_neighbours_are_left_alone(tmp_path, seed):
     assert play_virtual(make_plain_week(seed), tmp_path).violations == []

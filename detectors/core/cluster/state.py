@@ -576,6 +576,8 @@ class ClusterState:
         self.shut_down: set[str] = set()
         #: Nodes on which a scheduler runs several jobs, with or without ranks.
         self.shared_nodes: frozenset[str] = frozenset()
+        #: Node -> when a job was last heard to have moved off it.
+        self.left_t: dict[str, float] = {}
         #: By key; see `outrider.job_keys`.
         self.jobs: dict[str, JobState] = {}
         #: Node, or name -> the keys of its jobs, the one that started last at the end.
@@ -859,8 +861,10 @@ class ClusterState:
         job = self._merged(state.job, attempt, payload)
         state.epoch = epoch
         if attempt > state.attempt or counts_again or state.slots != job.slots:
+            before = state.node_ranks.keys() & self.row.keys()
             self._unlist(state)
             state.set_members(job)
+            self.left_t.update(dict.fromkeys(before - state.node_ranks.keys(), now))
             self._add(state)
             state.begin(attempt, now)
             self._attempt_began(state.key, False)

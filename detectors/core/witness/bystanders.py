@@ -7,6 +7,7 @@ drained node, and is restarted only if it fails.
 from msgspec.structs import replace
 
 from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.window import NEVER
 from outrider.incidents import Vote
 from outrider.signals import Subject
 
@@ -22,10 +23,12 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
         return vote
     listed = cluster.jobs_on(str(gpu.node))
     # One whose ranks have only just ended may be the one that was hit.
-    newest_t = max([vote.t - ENDED_SECONDS, *(state.began_t for state in listed)])
+    fault_t = vote.t if vote.details.since is None else vote.details.since
+    newest_t = max([fault_t - ENDED_SECONDS, *(state.began_t for state in listed)])
     jobs = [state for state in listed if not (state.has_no_ranks and state.ended_t < newest_t)]
     uses = {state.key: _uses(state, gpu, cluster) for state in listed}
-    is_shared = len(jobs) > 1 or gpu.node in cluster.shared_nodes
+    has_had_other = _left_t(str(gpu.node), cluster) >= newest_t
+    is_shared = len(jobs) > 1 or has_had_other or gpu.node in cluster.shared_nodes
     unknown = [state for state in jobs if uses[state.key] is None and is_shared]
     spared = unknown + [state for state in listed if uses[state.key] is False]
     if not spared:
@@ -36,6 +39,12 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
         reason += f"; check whether {names} can still work: it is not known which GPUs they use"
     details = replace(vote.details, bystanders=sorted(state.key for state in spared))
     return replace(vote, reason=reason, details=details)
+
+
+def _left_t(node: str, cluster: ClusterState) -> float:
+    """Return when a job last left a node. After an outage, that may be heard before its cause."""
+    states = map(cluster.jobs.__getitem__, cluster.node_jobs.get(node, ()))
+    return max([cluster.left_t.get(node, NEVER), *(job.ended_t for job in states if job.ended)])
 
 
 def _uses(state: JobState, gpu: Subject, cluster: ClusterState) -> bool | None:

@@ -262,9 +262,7 @@ class Quorum:
         ranks = sorted((RESPONSES.index(vote.response) for vote in certain), reverse=True)
         level = ranks[self.needed - 1]
         agreed = [vote for vote in certain if RESPONSES.index(vote.response) <= level]
-        return max(
-            agreed, key=lambda vote: (RESPONSES.index(vote.response), len(vote.evidence), vote.t)
-        )
+        return max(agreed, key=_fullness)
 
     def _ask_views(
         self,
@@ -293,6 +291,12 @@ class Quorum:
             elif self.is_up(witness, now) and now < ballot.opened + VETO_SECONDS:
                 wait = ballot.opened + VETO_SECONDS
         return wait
+
+
+def _fullness(vote: Vote) -> tuple[int, int, int, float]:
+    """Order votes. A witness that was down at a fault does not know who shared its node then."""
+    spared = len(vote.details.bystanders or ())
+    return RESPONSES.index(vote.response), len(vote.evidence), spared, vote.t
 
 
 def _is_vetoed(silence: Vote, opinions: dict[str, str], live: dict[str, Vote]) -> bool:
