@@ -219,9 +219,10 @@ class JobController:
         if condition and condition.state is Lifecycle.RUNNING and self._has_left_nodes(state):
             return False
         code = condition.reason_code if condition else ""
-        if code in WITHOUT_RANKS:
-            return not self.outages.is_down(state)
-        return code == "cancelled" and self.outages.is_given_up(state)
+        if self.outages.is_given_up(state):
+            return code in ("cancelled", PROGRAM_FAILED)
+        has_news = self.outages.is_down(state) or self._nodes.schedulers.job(state) is not None
+        return code in WITHOUT_RANKS and not has_news
 
     def _has_told_owner(self, state: JobState, condition: JobCondition, facts: JobFacts) -> bool:
         """Return whether a job has been over by its own error for as long as a notice takes."""
