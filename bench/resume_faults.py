@@ -23,10 +23,7 @@ def main() -> int:
     forked_check = importlib.import_module("support.forked_checks").forked_check
 
     def check(words: str) -> Any:
-        # The script only prints that sum, and has no workers that the loader would seed.
-        options = ["--steps=14", "--accept=loss_sum", "--accept=loader.generator"]
-        options += ["--accept=began"] * ("unseeded" in words)  # a time
-        return forked_check(script.train, *options, "train", "{scratch}", *words.split())
+        return forked_check(script.train, "--steps=14", "train", "{scratch}", *words.split())
 
     has_failed = False
     for variant in ("plain", "noise"):

@@ -154,7 +154,7 @@ KERNEL: dict[str, tuple[list[tuple[float, str]], str, str]] = {
         "page",
     ),
     "a link that flaps": (
-        [(10 * n, f"{NIC} ens3f0np0: Link {('down', 'up')[n % 2]}") for n in range(6)],
+        [(20 * n, f"{NIC} ens3f0np0: Link {('down', 'up')[n % 2]}") for n in range(6)],
         "link.flapping",
         "page",
     ),

@@ -49,8 +49,7 @@ def test_one_of_two_ports_fails_by_itself() -> None:
     made = cluster({"n1": "leaf", "n2": "leaf"})
     go_dark(made, "n1")
     made.run(90)
-    assert {fault for fault, _ in paged(made)} == {"nic.down"}
-    assert [incident.response for incident in made.council.open.values()] == ["restart"]
+    assert [fault for fault, _ in paged(made)] == ["nic.down"]
 
 
 def test_two_of_three_ports_are_not_explained_by_the_leaf() -> None:

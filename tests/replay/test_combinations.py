@@ -5,8 +5,6 @@ from typing import Any
 import pytest
 from traces import actions, confirmed, final, header, run
 
-from outrider.config.policy import Format2Policy
-
 SECONDARY_74 = "NVLink: fatal error detected on link 3(0x100000, 0x0, 0x0, 0x0, 0x0, 0x0, 0x0)"
 FATAL_SXID = "nvidia-nvswitch0: SXid (PCI:0000:05:00.0): 20034, Fatal, Link 30 LTSSM Fault Up"
 
@@ -324,7 +322,6 @@ def test_hang_reported_before_its_cause_is_not_paged_twice() -> None:
         header(until=200, nics=4),
         link(60, "n2", "down"),
         pause(60, "n2", heartbeats=False, steps=True),
-        policy=Format2Policy(mode="act"),  # which reports the port after the hang
     )
     assert [(line["fault"], line["response"]) for line in final(lines)] == [("nic.down", "restart")]
     assert actions(lines).count("restart") == 1

@@ -31,6 +31,7 @@ from detectors.core.leader.jobs.successors import Successors
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
+from detectors.core.leader.orders.pages import ANSWER_SECONDS
 from outrider.catalogue import FAULTS
 from outrider.incidents import (
     CONFIRMED,
@@ -64,8 +65,6 @@ WARNING_SECONDS: Final = 1800.0
 RUNNING_SECONDS: Final = 60.0
 #: How long the record of a job is kept that a person may still start again, seconds.
 KEPT_SECONDS: Final = 3600.0
-#: The same for one whose ranks have ended well, until its scheduler says whether it goes on.
-ANSWER_SECONDS: Final = 15.0
 
 
 class JobController:

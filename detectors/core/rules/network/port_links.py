@@ -427,17 +427,11 @@ class PortLinkRule(Rule):
         elif len(layers) > 1 or not (self.thresholds.needs_second_layer or port.hearsay):
             response = "restart" if port.was_up else "drain"
             self.table.suspect(port, "nic.down", now, text, "down_and_job", response=response)
-        elif now >= page_at or not self._warning_waits(port, now):
+        elif now >= page_at or not self.cluster.jobs_on(port.node):
             self.table.suspect(port, "nic.down", now, text, "down", response="page")
         else:
             self.table.suspect(port, "nic.down", now, text, "down_young", response="watch")
             self._check_at(page_at)
-
-    def _warning_waits(self, port: Port, now: float) -> bool:
-        """Whether a port has had its warning lately: a slow flap must not warn at each drop."""
-        if self.policy.format < 3:
-            return bool(self.cluster.jobs_on(port.node))
-        return now - port.outage_end_t <= FLAP_WINDOW
 
     @staticmethod
     def _flap_grace_seconds(ports: list[Port]) -> float:
@@ -468,7 +462,6 @@ class PortLinkRule(Rule):
                     "nic.down", Subject(node=port.node), now, "its ports are up again"
                 )
         elif port.suspected:
-            port.outage_end_t = now
             self.suspicions.retract_subject(
                 port.suspected,
                 port.identity(),

@@ -41,8 +41,6 @@ class Port:
     pci: str | None = None
     down_since: float | None = None
     up_t: float = float("-inf")
-    #: When it last came up after being down for longer than a flap.
-    outage_end_t: float = float("-inf")
     #: It was up before it went down; a job that began without it does not need it.
     was_up: bool = True
     #: Only another program than the kernel reported that it is down.
