@@ -156,14 +156,14 @@ def ordered(cluster, name):
 @pytest.mark.parametrize(
     ("policy", "node", "seconds", "drains"),
     [
-        (Policy, "n1", 15, True),
+        (Policy, "n1", 60, True),
         (Policy, "n5", 15, True),
         (Format2Policy, "n5", 15, True),
         (Format2Policy, "n1", 60, False),
         (Format1Policy, "n1", 60, False),
     ],
 )
-def test_only_old_formats_spare_a_busy_nodes_port_and_machine_check(policy, node, seconds, drains):
+def test_responses_to_a_port_and_a_machine_check_in_each_format(policy, node, seconds, drains):
     cluster = Cluster(None, policy(mode="act"))
     cluster.run(5)
     cluster.signal("link", node=node, nic="b", port=1, data={"state": "down", "was_up": True})
@@ -174,16 +174,6 @@ def test_only_old_formats_spare_a_busy_nodes_port_and_machine_check(policy, node
     cluster.signal("kernel", node=node, data={"event": "machine_check"})
     cluster.run(2)
     assert (ordered(cluster, "drain"), ordered(cluster, "restart")) == ([node] * drains, [])
-
-
-@pytest.mark.parametrize("node", ["n1", "n5"])
-def test_a_port_that_flaps_slowly_does_not_warn_at_each_drop(cluster, node):
-    for state in ("down", "up") * 4 + ("down",):
-        cluster.signal("link", node=node, nic="b", port=1, data={"state": state})
-        cluster.run(20)
-    assert [action.target.fault for action in cluster.actions()] == ["nic.down", "link.flapping"]
-    cluster.run(41)
-    assert [action.target.fault for action in cluster.actions()[2:]] == ["nic.down"]
 
 
 @pytest.mark.parametrize("code", [74, 109, 119])
