@@ -157,7 +157,7 @@ def ordered(cluster, name):
     ("policy", "node", "seconds", "drains"),
     [
         (Policy, "n1", 60, True),
-        (Policy, "n5", 15, True),
+        (Policy, "n5", 60, True),
         (Format2Policy, "n5", 15, True),
         (Format2Policy, "n1", 60, False),
         (Format1Policy, "n1", 60, False),
