@@ -999,8 +999,10 @@ class Coordinator:
         return tuple(name for name in idle if not self.nodes[name].join.is_broken)
 
     def sound_spares(self, now: float) -> set[str]:
-        """Return the spares against which nothing is known."""
-        return set(self._spares(now)) - self._suspects(now)
+        """Return the spares against which nothing is known but an operator's move."""
+        placement = self.layout.placement
+        vacated = set(placement.avoided).intersection(placement.unwanted)
+        return set(self._spares(now)) - (self._suspects(now) - vacated)
 
     def missing_nodes(self, now: float) -> set[str]:
         """Return the nodes for whose slots the job is waiting, because no spare can take them."""

@@ -768,6 +768,14 @@ def test_a_node_that_an_operator_had_the_job_leave_is_its_last_choice(is_drained
     assert len(job.launchers["n1"].starts) == (1 if is_drained else 2)
 
 
+@pytest.mark.parametrize(("listed_as", "spares"), [("avoided", {"n1"}), ("suspects", set())])
+def test_a_vacated_node_needs_no_replacement_and_a_drained_one_does(listed_as, spares):
+    job = SimulatedJob(nodes=2, spares=1)
+    placement = Placement(unwanted=("n1",), **{listed_as: ("n1",)})
+    job.send("n0", RestartOrder(attempt=1, fence=9, without=("n1",), placement=placement))
+    assert (job.running_on, job.coordinator.sound_spares(job.now)) == (("n0", "n2"), spares)
+
+
 def test_an_order_for_an_earlier_start_with_the_same_attempt_is_ignored() -> None:
     job = SimulatedJob(nodes=2)
     job.send("n0", RestartOrder(attempt=1, fence=9, placement=Placement(attempt_fence=6)))
