@@ -254,3 +254,22 @@ def test_a_job_without_ranks_counts_as_a_neighbour(cluster, gpus, ended):
     cluster.signal("shared_nodes", data={"nodes": ["n1"]})
     lose_gpu(cluster, 2)
     assert restarted(cluster) == ended
+
+
+def restart_elsewhere(cluster, *nodes):
+    """Start the second attempt of the job `a`."""
+    data = {"launch": "7", "attempt": 2, "synchronous": False}
+    slots = [[node, 0] for node in nodes]
+    cluster.signal("job", job="a", value=2, source="processes", data=data | {"slots": slots})
+
+
+@pytest.mark.parametrize(("gpu", "ended"), [(2, ["a"]), (3, ["a", "b"])])
+def test_a_neighbour_is_spared_when_the_same_gpu_is_reported_again(cluster, gpu, ended):
+    start(cluster, "a", 2)
+    start(cluster, "b")
+    lose_gpu(cluster, 2)
+    restart_elsewhere(cluster, "n2")
+    cluster.run(700)
+    assert not cluster.council.open
+    lose_gpu(cluster, gpu)
+    assert restarted(cluster) == ended

@@ -114,6 +114,11 @@ class IncidentStore:
         """Return the open incidents about a node."""
         return [self.open[name] for name in self._index.on_node.get(node, ())]
 
+    def _gpu_faults(self, node: str) -> list[Incident]:
+        """Return the incidents about GPUs that keep a node broken, also the closed ones."""
+        faults = filter(None, map(self.incidents.get, self.known.node_faults.get(node, ())))
+        return [fault for fault in faults if fault.culprit == "gpu"]
+
     def moving_to(self, node: str) -> list[JobState]:
         """Return the jobs whose restart under way moves a slot to a node."""
         return [
@@ -244,7 +249,11 @@ class IncidentStore:
         if vote.culprit != "gpu":  # several GPUs have failed, so it is a part that all jobs use
             incident.details.bystanders = None
         # A bystander stays one when the job that was hit has left, and it has the node to itself.
-        bystanders = {*(vote.details.bystanders or ()), *(incident.details.bystanders or ())}
+        # The node's fault outlasts its incident, and witnesses may report it again.
+        faults = self._gpu_faults(str(node)) if vote.culprit == "gpu" else ()
+        same = (fault for fault in faults if _gpu_of(fault.subject) == _gpu_of(vote.subject))
+        known = (vote.details, incident.details, *(fault.details for fault in same))
+        bystanders = {job for details in known for job in details.bystanders or ()}
         if not is_about_job(vote):
             for name in incident.nodes:
                 on_node = (job for job in self.cluster.jobs_on(name) if job.key not in bystanders)
@@ -432,7 +441,9 @@ class IncidentStore:
         ):
             has_all = len(state.node_ranks[node]) >= self.cluster.node[node].gpus
             is_spared = not has_all and node not in self._ordered.quarantined
-            for incident in self.open_on_node(node) if is_spared else ():
+            for incident in (
+                [*self.open_on_node(node), *self._gpu_faults(node)] if is_spared else ()
+            ):
                 if incident.culprit == "gpu":
                     known = self.known.jobs.keys() & (incident.details.bystanders or ())
                     incident.details.bystanders = sorted({*known, state.key})
@@ -565,6 +576,10 @@ class IncidentStore:
         incident.nodes = [subject.node] if subject.node else []
         self.add(incident, now)
         return incident
+
+
+def _gpu_of(subject: Subject) -> str | int | None:
+    return subject.uuid or subject.pci or subject.gpu
 
 
 def _tenant_of(jobs: list[JobState]) -> dict[str, str]:
