@@ -65,6 +65,9 @@ class People:
         is_current = self._cluster.scheduler.launch_of(training.label) == job.launch
         return is_current and not training.spec.has_bug and self._cluster.is_down(training.label)
 
+    def is_stopped(self, job: DownJob) -> bool:
+        return self._cluster.is_stopped_by_people(self._cluster.training_of(job.launch).label)
+
     async def repair(self, node: str) -> None:
         """Repair a node, but not while that could hide that a job ignores the free ones."""
         cluster = self._cluster

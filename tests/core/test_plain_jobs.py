@@ -273,3 +273,17 @@ def test_a_neighbour_is_spared_when_the_same_gpu_is_reported_again(cluster, gpu,
     assert not cluster.council.open
     lose_gpu(cluster, gpu)
     assert restarted(cluster) == ended
+
+
+def test_a_restarted_job_that_loses_one_rank_is_not_back_and_its_owner_is_told(cluster):
+    send(cluster, "job", "a", 1, slots=[["n1", 0], ["n2", 0]], synchronous=False)
+    lose_gpu(cluster, 0)
+    (cause,) = cluster.council.open
+    restart_elsewhere(cluster, "n3", "n2")
+    cluster.run(30)
+    data = {"launch": "7", "attempt": 2}
+    cluster.signal("process_exit", job="a", node="n3", rank=0, value=1, data=data)
+    cluster.run(60)
+    shown = cluster.council.state.outages["a@7"].shown
+    assert (shown.incident, shown.reason_code) == (cause, "program_failed")
+    assert cause in cluster.council.open

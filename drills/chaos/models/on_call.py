@@ -42,6 +42,10 @@ class Tools(Protocol):
         """Return whether that submission is still down, and wanted."""
         ...
 
+    def is_stopped(self, job: DownJob) -> bool:
+        """Return whether its owner does not want it to run for now."""
+        ...
+
     async def repair(self, node: str) -> None:
         """Repair a node, which takes time."""
         ...
@@ -98,6 +102,8 @@ class OnCall:
     async def _help(self, job: DownJob) -> None:
         self._newest[job.launch] = job
         await asyncio.sleep(REACTION_SECONDS)
+        while self._tools.is_stopped(job):
+            await asyncio.sleep(5.0)
         if self._newest[job.launch] != job or not self._tools.needs_help(job):
             return
         advice = job.text.partition(_ADVICE)[2]

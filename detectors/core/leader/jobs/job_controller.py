@@ -432,7 +432,8 @@ class JobController:
         state = self._store.cluster.jobs.get(job)
         if state is None or state.attempt <= attempt or self._known.job(job).is_attached:
             return False
-        return not self._known.trouble_of(job) and now >= state.began_t + RUNNING_SECONDS
+        has_failed = self._known.trouble_of(job) or self.outages.causes_of_attempt(state)
+        return not has_failed and now >= state.began_t + RUNNING_SECONDS
 
     # --- results ---
 

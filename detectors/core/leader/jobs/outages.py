@@ -207,6 +207,8 @@ class Outages:
         """Return whether one failed rank is an outage, although the others may be independent."""
         if state.synchronous or self._known.job(state.key).restart_of(state.attempt):
             return True
+        if self.first_cause(state):  # it has not been back since, and no other alert is sent
+            return True
         rows = self._nodes.among(state.node_ranks.keys()).values()
         return any(row.state is ServiceState.BROKEN for row in rows)
 
