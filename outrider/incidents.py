@@ -410,8 +410,9 @@ class JobCondition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     @property
     def state_of_ranks(self) -> Lifecycle:
         """Its state, but `finished` if only its allocation or its pods go on."""
-        has_ended = self.reason_code in ("stopped", BETWEEN_PROGRAMS)
-        return Lifecycle.FINISHED if has_ended and self.state is Lifecycle.RUNNING else self.state
+        has_ended = self.reason_code in ("stopped", "finished", BETWEEN_PROGRAMS)
+        may_go_on = self.state in (Lifecycle.RUNNING, Lifecycle.FINISHING)
+        return Lifecycle.FINISHED if has_ended and may_go_on else self.state
 
 
 class JobOutage(msgspec.Struct, frozen=True, kw_only=True):

@@ -605,6 +605,10 @@ class CouncilView(msgspec.Struct):
             for found in filter(None, map(self.condition_of, keys))
         )
 
+    def down_hosts(self) -> set[str]:
+        """Return the broken nodes on which nothing runs."""
+        return {node for node, row in self.nodes.items() if row.is_host_down}
+
     def down_jobs(self, now: float, wall: float) -> dict[str, JobOutage]:
         """Return the jobs that are down. `now`: the ledger's clock; `wall`: seconds since 1970."""
         return {

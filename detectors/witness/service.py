@@ -97,6 +97,7 @@ from detectors.witness.status.metrics import (
     health_readings,
     heartbeat_ages,
     job_state,
+    listed_job_states,
     open_incidents,
     undelivered_alerts,
 )
@@ -716,7 +717,6 @@ class Witness:
             refused = self.receiver.refused + refused + self.rights.refused
         warnings = [*self.warnings(leader), *_disabled_targets(controls)]
         watched = self.coverage.summary(council)
-        down = {node for node, row in council.nodes.items() if row.is_host_down}
         return SiteStatus(
             site=self.config.get(SiteSection).name,
             mode=self._policy.mode,
@@ -732,7 +732,7 @@ class Witness:
             coverage=watched,
             spares=states.free_spares(),
             jobs={label: self._with_mode(job) for label, job in jobs.items()},
-            other_jobs=self._listed.without(jobs.values(), down),
+            other_jobs=self._listed.without(jobs.values(), council.down_hosts()),
             training=TrainingTotals.of(jobs.values()),
             incidents=dict(Counter(incident.state for incident in incidents)),
             open=[
@@ -836,6 +836,8 @@ class Witness:
         )
         yield from coverage_readings(watched)
         yield from job_state(jobs, self.recent_state, records)
+        others = self._listed.without(jobs.values(), council.down_hosts())
+        yield from listed_job_states(others, jobs.keys())
         yield from heartbeat_ages(self.recent_state)
 
     def _node_states(self, incidents: Iterable[Incident], council: CouncilView) -> NodeStates:

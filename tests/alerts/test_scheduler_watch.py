@@ -18,6 +18,7 @@ from detectors.ledger.protocol import SCHEDULER_VIEW
 from detectors.ledger.views import CouncilView, JobStatus
 from detectors.witness.intake.listed_jobs import ListedJobs
 from detectors.witness.intake.scheduler_stops import SchedulerStops
+from detectors.witness.status.metrics import listed_job_states
 from drills.chaos.models.slurm_model import SlurmModel
 from outrider.incidents import JobCondition, Lifecycle
 
@@ -243,6 +244,8 @@ async def test_jobs_without_ranks_are_known_from_the_list_for_as_long_as_they_ru
     scheduler.states = dict.fromkeys(["0", "7", "8"], "running")
     assert await read(watch.LIST_SECONDS) == ({"n0"}, {7, 8})
     assert [job.id for job in listed.without([], down={"n0"})] == ["8"]
+    readings = listed_job_states(listed.without([]), {"j@8"})
+    assert list(readings) == [("outrider_training_state", ("j@7", "running"), 1.0)]
     scheduler.states = {}
     assert await read(2 * watch.LIST_SECONDS) == (set(), set())
 

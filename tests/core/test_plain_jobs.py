@@ -287,3 +287,15 @@ def test_a_restarted_job_that_loses_one_rank_is_not_back_and_its_owner_is_told(c
     shown = cluster.council.state.outages["a@7"].shown
     assert (shown.incident, shown.reason_code) == (cause, "program_failed")
     assert cause in cluster.council.open
+
+
+@pytest.mark.parametrize("code", [0, -15])
+@pytest.mark.parametrize(("answer", "state"), [("running", "running"), ("cancelled", "finished")])
+def test_a_job_is_not_finished_before_its_scheduler_has_answered(cluster, code, answer, state):
+    cluster.council.observe(SchedulerViews([SchedulerView()]), cluster.now)
+    start(cluster, "a")
+    send(cluster, "process_exit", "a", code, rank=0)
+    cluster.run(3)
+    assert state_of(cluster) == "finishing"
+    report(cluster, answer)
+    assert state_of(cluster) == state

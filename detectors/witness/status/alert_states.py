@@ -148,7 +148,8 @@ def _job_keys(record: IncidentRecord) -> set[str]:
 def _is_not_back(condition: JobCondition | None) -> bool:
     return (
         condition is not None
-        and condition.state not in (Lifecycle.TRAINING, Lifecycle.RUNNING, Lifecycle.FINISHED)
+        and condition.state_of_ranks
+        not in (Lifecycle.TRAINING, Lifecycle.RUNNING, Lifecycle.FINISHED)
         and condition.reason_code != PROGRAM_FAILED
     )
 

@@ -3,7 +3,7 @@
 import heapq
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 from itertools import accumulate
 from operator import itemgetter
 from typing import Any
@@ -13,6 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import Metric as Family
 
+from detectors.core.leader.scheduler_view import ListedJob
 from detectors.ledger.incident_record import IncidentRecord
 from detectors.ledger.views import CouncilView, JobStatus, TrainingTotals
 from detectors.witness.status.node_states import STATES, NodeStates
@@ -22,7 +23,15 @@ from outrider.config.alerts import AlertsConfig
 from outrider.coverage import KINDS, Coverage
 from outrider.fleet import Fleet, leaf_of
 from outrider.incident_alerts import IncidentAlert
-from outrider.incidents import CONFIRMED, PROGRAM_FAILED, Action, Decision, IncidentChange
+from outrider.incidents import (
+    CONFIRMED,
+    PROGRAM_FAILED,
+    Action,
+    Decision,
+    IncidentChange,
+    Lifecycle,
+)
+from outrider.job_keys import job_key
 from outrider.metrics import ALERT_LABELS, INCIDENT_LABELS, METRICS, TENANT_LABELS
 from outrider.refusals import ActionRefusal
 from outrider.restart_phases import RestartPhases
@@ -303,6 +312,12 @@ def job_state(
         yield "outrider_training_loader_stalls", (name,), float(stalls[name])
         for node, count in recent.jobs[job.key].timeouts.most_common(NODES_MAX):
             yield "outrider_training_collective_timeouts_total", (name, node), float(count)
+
+
+def listed_job_states(jobs: Iterable[ListedJob], shown: Set[str]) -> Iterable[Reading]:
+    """Yield the state of the jobs without ranks, by their keys: many have the same name."""
+    for key in sorted({job_key(job.name, job.id) for job in jobs} - shown):
+        yield "outrider_training_state", (key, Lifecycle.RUNNING.value), 1.0
 
 
 def heartbeat_ages(recent: RecentState) -> Iterable[Reading]:

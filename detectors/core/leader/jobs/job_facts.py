@@ -20,6 +20,7 @@ from detectors.core.leader.jobs.restart_needs import (
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
+from detectors.core.leader.orders.pages import ANSWER_SECONDS
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.incidents import Incident, JobStop, Lifecycle
 from outrider.node_conditions import Removal
@@ -84,6 +85,9 @@ class FactFinder:
             if state.phase in (None, "init", "compile", "train")
             else None,
             scheduled=self._nodes.schedulers.job(state),
+            is_awaited=stop is not None
+            and stop.seconds < ANSWER_SECONDS
+            and self._nodes.schedulers.is_awaited(state),
             restart=restart,
             is_saving=restart is not None and self._is_saving(state, restart),
             effect_due_t=self._effect_due_t(state, restart) if restart else 0.0,

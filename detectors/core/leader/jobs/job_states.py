@@ -108,7 +108,7 @@ class JobFacts:
         lacks_nodes_until: until when the description that names its nodes is waited for.
         phase_seconds: the limit of its present phase.
         start_seconds: its slowest start so far; None: unknown, or it neither starts nor trains.
-        scheduled: what its scheduler reports; None: nothing.
+        scheduled: what its scheduler reports; None: nothing. `is_awaited`: it has yet to answer.
         restart: the last decision on its restart; `is_saving`: that waits for a snapshot.
         effect_due_t: by when an ordered restart must have started the next attempt.
         wanted: None if no open incident asks for a restart.
@@ -140,6 +140,7 @@ class JobFacts:
     phase_seconds: float = 0.0
     start_seconds: float | None = None
     scheduled: ScheduledJob | None = None
+    is_awaited: bool = False
     restart: NewestRestart | None = None
     is_saving: bool = False
     effect_due_t: float = 0.0
@@ -606,12 +607,20 @@ def _ends(facts: JobFacts) -> JobAssessment | None:
     if not stop.ranks_left and (facts.scheduler_state == "failed" or facts.scheduler_failure):
         return _PROGRAM_FAILED  # a later part of its script has
     if not stop.ranks_left:
-        return JobAssessment(Lifecycle.FINISHED, "finished", "All of its ranks have ended well")
+        return _ended(facts, "finished", "All of its ranks have ended well")
     why = "Its training is over, but not all of its ranks have exited"
     advice = "end it in its scheduler, unless its program still works"
     return JobAssessment(
         Lifecycle.FINISHING, "finishing", why, advice, facts.since + facts.phase_seconds
     )
+
+
+def _ended(facts: JobFacts, reason_code: str, why: str) -> JobAssessment:
+    """Return the state of a job without ranks. Its scheduler may still run it, or queue it."""
+    if facts.is_awaited:
+        why += ", and its scheduler has yet to report its end"
+        return JobAssessment(Lifecycle.FINISHING, reason_code, why, turn=Turn.SCHEDULER)
+    return JobAssessment(Lifecycle.FINISHED, reason_code, why)
 
 
 def _is_down(facts: JobFacts) -> JobAssessment | None:
@@ -665,7 +674,7 @@ def _was_stopped(facts: JobFacts) -> JobAssessment | None:
             until=facts.since + PARTIAL_SECONDS,
             turn=Turn.LAUNCHERS,
         )
-    return JobAssessment(Lifecycle.FINISHED, "stopped", "Its scheduler or a person has stopped it")
+    return _ended(facts, "stopped", "Its scheduler or a person has stopped it")
 
 
 def _is_quiet(facts: JobFacts) -> JobAssessment | None:
