@@ -35,7 +35,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
       in each, so an order for another submission must not be carried out.
     - `job_keys`: of a drain or quarantine, the jobs that its incident has hit, as `NAME@ID`.
     - `unstarted`: of a drain or quarantine, the jobs whose pods on `node` have started no rank and
-      are to be replaced, as `NAMESPACE/NAME`.
+      are to be replaced, as `NAMESPACE/NAME`. A drain spares pods that run, but for `idle` jobs.
     - `user`: number of the user that the job runs as, if it is known. Users choose `job` and
       `launch` themselves, so do not restart a job that belongs to someone else.
     - `namespace`: of a job in Kubernetes, if it is known.
@@ -68,6 +68,7 @@ class Data(msgspec.Struct, frozen=True, kw_only=True):
     launch: str | None = None
     job_keys: tuple[str, ...] = ()
     unstarted: tuple[str, ...] = ()
+    idle: tuple[str, ...] = ()
     user: int | None = None
     namespace: str | None = None
     ranks: tuple[int, ...] | None = None

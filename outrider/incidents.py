@@ -561,10 +561,12 @@ class NodeTarget(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         unstarted: jobs that wait to start on the node and must leave it, as `namespace/name`.
+        idle: those of them whose pods there run, with a launcher that starts no rank.
     """
 
     node: str
     unstarted: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    idle: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RepairTarget(NodeTarget, frozen=True, kw_only=True):

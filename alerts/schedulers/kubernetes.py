@@ -261,15 +261,15 @@ class KubernetesScheduler(KubeNodes):
         return await self._replace_unstarted(order, removal, is_quarantine=False)
 
     async def _replace_unstarted(self, order: Data, removal: Done, *, is_quarantine: bool) -> Done:
-        """Replace a node's pods of the jobs that its removal names; a drain spares running ones."""
+        """Replace a node's pods of the jobs that its removal names; a drain spares working ones."""
         if not order.unstarted or removal.status == "old_fence":
             return removal
         node = order_node(order)
         pods = [
             pod
             for pod in await self._pods_on(node)
-            if self._job_pods.qualified_job(pod) in order.unstarted
-            and (is_quarantine or pod_phase(pod) == "Pending")
+            if (job := self._job_pods.qualified_job(pod)) in order.unstarted
+            and (is_quarantine or job in order.idle or pod_phase(pod) == "Pending")
         ]
         await self._job_pods.replace(pods, {node} if is_quarantine else set())
         return replace(removal, note=f"{removal.note}; {len(pods)} pods without ranks replaced")

@@ -378,8 +378,8 @@ def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
         920615,
         930109,
         930125,
+        930130,
         950038,
-        950561,
         950656,
     ],
 )

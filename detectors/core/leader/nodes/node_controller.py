@@ -17,7 +17,7 @@ from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.nodes.node_states import NodeStateKeeper, broken_nodes
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.nodes.repairs import repair_for, wanted_repairs
-from detectors.core.leader.nodes.unstarted_jobs import has_ranks, jobs_called
+from detectors.core.leader.nodes.unstarted_jobs import has_ranks, is_idle_on, jobs_called
 from detectors.core.leader.orders.action_limits import HOUR
 from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
@@ -136,7 +136,8 @@ class NodeController:
         # The explanation of a closed incident ends with "resolved", but the node is still broken.
         cause = incident.explanation if incident.state in OPEN else FAULTS[incident.fault].summary
         reason = cause + again
-        target = NodeTarget(node=node, unstarted=unstarted or UNSET)
+        idle = tuple(name for name in unstarted if is_idle_on(node, name, cluster, self._known))
+        target = NodeTarget(node=node, unstarted=unstarted or UNSET, idle=idle or UNSET)
         return WantedOrder(request, target, reason, times_removed=times)
 
     def _movable_jobs(
@@ -146,7 +147,8 @@ class NodeController:
         found = []
         cluster, policy = self._store.cluster, self._store.policy
         for name, pods_run in sorted(self.table.schedulers.bound.get(node, {}).items()):
-            if pods_run and (action == "drain" or has_ranks(name, cluster)):
+            may_work = pods_run and not is_idle_on(node, name, cluster, self._known)
+            if may_work and (action == "drain" or has_ranks(name, cluster)):
                 continue  # it may finish there, or the job controller moves it
             jobs = jobs_called(name, cluster, policy)
             request = OrderRequest(

@@ -4,8 +4,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.modes import OwnedJob
 from outrider.config.policy import Policy
+from outrider.incidents import Lifecycle
 from outrider.signals import JobOwner
 
 
@@ -24,6 +26,19 @@ def _known(qualified: str, cluster: ClusterState) -> list[JobState]:
 def has_ranks(qualified: str, cluster: ClusterState) -> bool:
     """Return whether a job called `namespace/name` has started ranks, and is not over."""
     return not all(state.is_inactive for state in _known(qualified, cluster))
+
+
+def is_idle_on(node: str, qualified: str, cluster: ClusterState, known: CouncilState) -> bool:
+    """Return whether a job waits for a launcher on a broken node, which no restart would move."""
+    states = [state for state in _known(qualified, cluster) if not state.is_inactive]
+    return bool(states) and all(
+        state.job.launcher
+        and node not in state.node_ranks
+        and known.job(state.key).restart_of(state.attempt) is None
+        and (condition := known.trouble_of(state.key)) is not None
+        and condition.state in (Lifecycle.WAITING, Lifecycle.FAILED)
+        for state in states
+    )
 
 
 def jobs_called(qualified: str, cluster: ClusterState, policy: Policy) -> Sequence[OwnedJob]:
