@@ -88,6 +88,7 @@ def _torch_version() -> tuple[int, ...]:
     from importlib import metadata
 
     try:
-        return tuple(map(int, metadata.version("torch").split(".")[:2]))
+        # The version is None if an interrupted installation has left an empty dist-info folder.
+        return tuple(map(int, (metadata.version("torch") or "").split(".")[:2]))
     except (metadata.PackageNotFoundError, ValueError):
         return ()

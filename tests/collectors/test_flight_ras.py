@@ -450,3 +450,10 @@ def test_the_launcher_leaves_the_users_variables_alone(tmp_path: Path) -> None:
     assert (
         HangSources(tmp_path, dict.fromkeys((*names, "TORCH_FR_BUFFER_SIZE"), "")).variables == {}
     )
+
+
+def test_a_launcher_starts_beside_an_empty_dist_info_folder_of_torch(tmp_path, monkeypatch):
+    (tmp_path / "torch-2.0.dist-info").mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+    sources = HangSources(tmp_path, {"NCCL_RAS_ADDR": ""})
+    assert "TORCH_NCCL_TRACE_BUFFER_SIZE" in sources.variables
