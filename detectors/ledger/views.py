@@ -5,6 +5,7 @@ Fields that are missing or malformed have their default.
 """
 
 from collections.abc import Iterable, Mapping
+from math import inf
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -443,6 +444,7 @@ class _Recovery(msgspec.Struct):
     quarantined: dict[str, str] = {}
     drained: dict[str, str] = {}
     confirmed_t: dict[str, float] = {}
+    released_t: dict[str, float] = {}
     claimed: dict[str, str] = {}
     refilled: dict[str, str] = {}
     restarts: dict[str, _OldRestart] = {}
@@ -589,7 +591,14 @@ class CouncilView(msgspec.Struct):
         record = self.jobs.get(job)
         if record is None or (found := record.condition) is None:
             return False
-        return record.restart is None or (0 < attempt < found.attempt and not found.reason_code)
+        if (restart := record.restart) is None:
+            return True
+        # The release of a node that it was to leave can be what has let its scheduler start it.
+        times = (self.recovery.released_t.get(move.from_, -inf) for move in restart.moves)
+        may_stay = (
+            found.state is Lifecycle.STARTING and max(times, default=-inf) > restart.decided_t
+        )
+        return 0 < attempt < found.attempt and (may_stay or not found.reason_code)
 
     def wants(self, action: str, about: str, attempt: int, decision_id: str) -> bool:
         """Return whether the record of a node or a job still asks for an order."""

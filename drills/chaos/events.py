@@ -317,6 +317,17 @@ class Events:
         if not is_on:  # a person who returns a node to service knows best
             machine.stopped_t = math.inf
             machine.is_vouched_for = cluster.scheduler.is_in_service(machine.name)
+            self._tasks.create_task(self._count_gpus(machine))
+
+    async def _count_gpus(self, machine: Machine) -> None:
+        """Report a GPU that is still missing at each reading, as the collector of NVML does."""
+        is_missing = machine.flaw is Flaw.GPU_LOST
+        while is_missing and machine.is_vouched_for:
+            await asyncio.sleep(PROBE_SECONDS)
+            is_missing = machine.flaw is Flaw.GPU_LOST
+            data = {"expected": machine.gpus}
+            seen = machine.gpus - is_missing
+            machine.report(Signal(t=0.0, kind="gpu_count", value=seen, data=data))
 
     async def _probe_storage(self) -> None:
         """Report the file system as the agents' probes do, until it answers."""

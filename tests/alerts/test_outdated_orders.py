@@ -72,3 +72,17 @@ def test_a_fresh_order_ends_only_if_the_record_shows_why(condition, has_restart,
     restart = {"attempt": 1, "incident": "i1", "decided_t": 0.0} if has_restart else None
     state = council(jobs={"llm": {"condition": condition, "restart": restart}})
     assert state.has_moved_on("llm", 1) is expected
+
+
+@pytest.mark.parametrize(
+    ("attempt", "released_t", "expected"), [(2, 11.0, True), (2, 9.0, False), (1, 11.0, False)]
+)
+def test_an_order_spares_a_new_attempt_on_a_node_that_was_released_since(
+    attempt, released_t, expected
+):
+    moves = [{"slot": 0, "from": "n1", "to": None}]
+    restart = {"attempt": 1, "incident": "i1", "decided_t": 10.0, "moves": moves}
+    condition = {"state": "starting", "attempt": attempt, "reason_code": "starting"}
+    job = {"condition": condition, "restart": restart}
+    state = council(jobs={"llm": job}, recovery={"released_t": {"n1": released_t}})
+    assert state.has_moved_on("llm", 1) is expected

@@ -299,3 +299,11 @@ def test_a_job_is_not_finished_before_its_scheduler_has_answered(cluster, code, 
     assert state_of(cluster) == "finishing"
     report(cluster, answer)
     assert state_of(cluster) == state
+
+
+def test_a_job_that_starts_beside_a_broken_gpu_before_its_quarantine_arrives_is_left_alone(cluster):
+    start(cluster, "a", 0)
+    lose_gpu(cluster, 0)
+    start(cluster, "b", 1)
+    cluster.run(3)
+    assert "quarantine n1" in orders(cluster) and restarted(cluster) == ["a"]

@@ -436,11 +436,12 @@ class IncidentStore:
 
     def note_start(self, state: JobState) -> None:
         """Take a job that starts beside a broken GPU for a bystander: it fails if it has that."""
+        obeys_stops = state.job.launcher or self.known.job(state.key).is_attached
         for node in (
             state.node_ranks.keys() & self.known.node_faults.keys() & self.cluster.row.keys()
         ):
             has_all = len(state.node_ranks[node]) >= self.cluster.node[node].gpus
-            is_spared = not has_all and node not in self._ordered.quarantined
+            is_spared = not has_all and not (obeys_stops and node in self._ordered.quarantined)
             for incident in (
                 [*self.open_on_node(node), *self._gpu_faults(node)] if is_spared else ()
             ):
