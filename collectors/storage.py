@@ -44,6 +44,8 @@ BLOCK = b"outrider\n".ljust(4096, b".")
 #: With less room for users a file system is full, although the block may still be written: into
 #: what a removed file has freed, or into the part that is reserved for root.
 FREE_BYTES_MIN = 1 << 20
+#: A deadline is counted in waits of this length, so a pause of the whole machine uses up only one.
+WAIT_SECONDS = 0.1
 
 
 @dataclass
@@ -68,6 +70,8 @@ class Storage(Collector):
         self.deadline_seconds = max([*deadlines, 4.0]) + 4.0  # type: ignore[misc]
         #: Mount -> its hung probe.
         self._hung: dict[str, _MountProbe] = {}
+        #: How long the probes of this reading have been waited for.
+        self._waited_seconds = 0.0
         self._changes = ChangeFilter()
         #: Mount -> (seconds of the last probe, 1.0 if it succeeded).
         self._last: dict[str, tuple[float, float]] = {}
@@ -88,6 +92,7 @@ class Storage(Collector):
         for probe in list(self._hung.values()):
             found += self._wait(probe)
         running = []
+        self._waited_seconds = 0.0
         for mount in self.context.section.mounts:
             if self._inherited_hangs(mount.path):
                 seconds = mount.deadline_seconds
@@ -138,9 +143,13 @@ class Storage(Collector):
         """Wait for a probe until its deadline; then report the hang and kill the probe."""
         path = probe.mount.path
         known = path in self._hung
-        deadline = probe.started_at + probe.mount.deadline_seconds
-        timeout = 0.0 if known else max(0.0, deadline - time.monotonic())
-        ready, _, _ = select.select([probe.pipe], [], [], timeout)
+        while True:
+            left = 0.0 if known else max(0.0, probe.mount.deadline_seconds - self._waited_seconds)
+            timeout = min(left, WAIT_SECONDS)
+            ready, _, _ = select.select([probe.pipe], [], [], timeout)
+            if ready or not left:
+                break
+            self._waited_seconds += timeout
         now = time.monotonic()
         seconds = now - probe.started_at
         if ready:

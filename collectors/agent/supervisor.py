@@ -57,6 +57,9 @@ AGE_SECONDS_MIN = 60.0
 SAMPLES_MAX = 5_000
 #: Time between checks for hung calls; with a deadline of at most 9 s they are reported within 10.
 CHECK_SECONDS = 0.5
+#: No more of the time between two checks counts towards a call's age. In the rest the agent did not
+#: run, and neither did its workers if their virtual machine or container was paused.
+GAP_SECONDS_MAX = 2.0
 #: A hung call is reported again after the first interval (the rule for hung calls needs an age of
 #: 10 s), then at the second.
 HUNG_REPEAT_SECONDS = (2.5, 30.0)
@@ -184,6 +187,9 @@ class _Worker:
     channel: MessageChannel | None = None
     pid: int = 0
     status: CallStatus | None = None
+    #: The call that was last seen, and for how long the agent was stalled during it.
+    call: ActiveCall | None = None
+    stalled_seconds: float = 0.0
     #: The call that was reported as hung, when, and how often.
     hung_call: ActiveCall | None = None
     reported_at: float | None = None
@@ -257,6 +263,7 @@ class Supervisor:
                 if worker.group == group:
                     worker.inherited = hung
         self._update = RankUpdate()
+        self._checked_t = loop.clock.monotonic()
         self.restarts = 0
         self.fork_server_restarts = 0
         #: Called with each rank that a collector has found, before the signals of that reading.
@@ -306,6 +313,7 @@ class Supervisor:
                     self._on_returned(worker)
                 if call is not None and call.collector in self.states:
                     self._check_deadline(worker, call, now)
+        self._checked_t = now
 
     def families(self) -> Iterable[MetricFamily]:
         """Return the collectors' health and their samples."""
@@ -393,7 +401,11 @@ class Supervisor:
 
     def _check_deadline(self, worker: _Worker, call: ActiveCall, now: float) -> None:
         kind = self.states[call.collector].kind
-        age = now - call.now
+        if call != worker.call:
+            worker.call = call
+            worker.stalled_seconds = 0.0
+        worker.stalled_seconds += max(0.0, now - max(call.now, self._checked_t) - GAP_SECONDS_MAX)
+        age = now - call.now - worker.stalled_seconds
         if kind is None or age < kind.deadline_seconds:
             return
         repeat_seconds = HUNG_REPEAT_SECONDS[0 if worker.reports == 1 else 1]

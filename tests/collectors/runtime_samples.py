@@ -49,7 +49,7 @@ class InPod(Steady):
 
 
 class Moody(Collector):
-    """Behaves as the file `mood` says: stuck, error, bug, crash, none, absent or strange."""
+    """Behaves as the file `mood` says: stuck, waits, error, bug, crash, none, absent or strange."""
 
     name = "moody"
     interval_seconds = 0.05
@@ -66,10 +66,15 @@ class Moody(Collector):
     def read(self, now: float) -> Outcome:
         match self._mood():
             case "stuck":
-                shift_clock(-2 * DEADLINE_SECONDS)  # the agent finds the call overdue
+                shift_clock(-3 * DEADLINE_SECONDS)  # the agent finds the call overdue
                 self.track_call("nvmlDeviceGetTemperature", gpu=3)
                 shift_clock(2 * DEADLINE_SECONDS)  # and so does the worker
                 while self._mood() == "stuck":
+                    time.sleep(0.02)
+            case "waits":
+                self.track_call("nvmlDeviceGetTemperature", gpu=3)
+                Path(self.context.state_dir, "waiting").touch()
+                while self._mood() == "waits":
                     time.sleep(0.02)
             case "error":
                 raise CollectorError("cannot be read: Input/output error")

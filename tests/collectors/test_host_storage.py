@@ -3,6 +3,7 @@
 import os
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -191,6 +192,21 @@ def test_missing_mount_is_an_error_with_its_errno(tmp_path: Path) -> None:
         "open",
     )
     assert ("outrider_storage_probe_seconds", str(tmp_path / "gone")) not in samples(outcome)
+
+
+def test_a_pause_of_the_whole_machine_is_no_hung_mount(tmp_path: Path, monkeypatch) -> None:
+    plain = storage_module.select.select
+    later = SimpleNamespace(monotonic=lambda: time.monotonic() + 86_400)
+
+    def select(*arguments):
+        if storage_module.time is later:
+            return plain(*arguments)
+        monkeypatch.setattr(storage_module, "time", later)
+        return [], [], []
+
+    monkeypatch.setattr(storage_module, "select", SimpleNamespace(select=select))
+    outcome = Storage(make_context(tmp_path, mounts=mounts(tmp_path)), CallTracker()).read(1.0)
+    assert [signal.data["ok"] for signal in outcome.signals] == [True]
 
 
 @pytest.mark.real

@@ -1,5 +1,6 @@
 """Worker processes: collectors that hang, fail or crash do not affect others."""
 
+import contextlib
 import os
 import threading
 import time
@@ -18,6 +19,7 @@ from collectors.runtime.types import Collector, CollectorContext
 from outrider.config.collectors import CollectorsSection
 from outrider.errors import InputError
 from outrider.signals import Signal
+from outrider.system.clock import ManualClock
 
 pytestmark = pytest.mark.real
 
@@ -166,6 +168,24 @@ def test_reports_hung_call_and_keeps_other_collectors_running(
     bench.wait(lambda: bench.calls()[-1].data["returned"])
     bench.wait(lambda: bench.supervisor.states["moody"].success)
     assert bench.supervisor.restarts == 0  # never killed in the middle of a call
+
+
+def test_a_pause_of_the_whole_machine_is_no_hung_call(make_bench, tmp_path: Path) -> None:
+    bench = make_bench(runtime_samples.Moody)
+    bench.set("waits")
+    bench.wait((tmp_path / "waiting").exists)
+    bench.loop.stop()
+    bench._thread.join()
+    clock = bench.loop.clock = ManualClock(time.monotonic())
+    with contextlib.closing(bench.loop), contextlib.closing(bench.supervisor):
+        for seconds in (86_400, 1, 86_400, 1):
+            clock.advance(seconds)
+            bench.supervisor.check()
+        assert bench.calls() == []
+        for _ in range(int(runtime_samples.DEADLINE_SECONDS)):
+            clock.advance(1)
+            bench.supervisor.check()
+        assert bench.calls()[0].value == pytest.approx(runtime_samples.DEADLINE_SECONDS, abs=1)
 
 
 def test_restarted_agent_starts_no_second_worker_beside_a_hung_one(
