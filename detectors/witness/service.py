@@ -137,6 +137,9 @@ log = structlog.get_logger()
 BACKLOG_SECONDS = 0.02
 #: How often a witness renews its presence and checks that of the others, seconds.
 PRESENCE_SECONDS = 1.0
+#: No more of the time between two checks counts against another witness, seconds. In the rest this
+#: one was stalled, and so were those on the same machine.
+PRESENCE_GAP_SECONDS = 2.0
 #: After its own start a witness calls no other down for this long: they start together.
 GRACE_SECONDS = 10.0
 #: A witness that is down for less is being restarted or upgraded, seconds.
@@ -622,22 +625,27 @@ class Witness:
 
     async def _keep_presence(self) -> None:
         """Renew this witness's presence, and report to the engine which witnesses are up."""
-        grace_over = self.clock.monotonic() + GRACE_SECONDS
+        checked_t = self.clock.monotonic()
+        awake_seconds = 0.0
         down_since: dict[str, float] = {}
         while True:
+            now = self.clock.monotonic()
+            awake_seconds += min(now - checked_t, PRESENCE_GAP_SECONDS)
+            checked_t = now
             try:
                 await self.ledger.acquire(f"witness:{self.name}", self.holder)
                 for name in self.names:
                     is_up = (
                         name == self.name or await self.ledger.holder(f"witness:{name}") is not None
                     )
-                    if not is_up and name not in self.peers and self.clock.monotonic() < grace_over:
+                    if not is_up and name not in self.peers and awake_seconds < GRACE_SECONDS:
                         continue  # it may be starting, too
                     self.peers[name] = is_up
-                    now = self.clock.monotonic()
                     if is_up:
                         down_since.pop(name, None)
-                    elif now - down_since.setdefault(name, now) < RESTART_SECONDS:
+                    elif (
+                        awake_seconds - down_since.setdefault(name, awake_seconds) < RESTART_SECONDS
+                    ):
                         continue  # operators need not know of a restart
                     data: SignalData = {"up": is_up}
                     if name == self.name:

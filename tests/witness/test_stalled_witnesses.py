@@ -42,3 +42,29 @@ def test_stalled_witnesses_suspect_no_node_until_one_is_silent(tmp_path, stalled
     with collecting_errors(site.errors):
         loop.run(play())
     assert site.errors == []
+
+
+@pytest.mark.parametrize(("down_seconds", "is_lost"), [(3.0, False), (20.0, True)])
+def test_a_stall_of_the_others_does_not_count_against_a_witness(tmp_path, down_seconds, is_lost):
+    loop = VirtualLoop()
+    site = VirtualSite(read_config(write_config(tmp_path, free_members(3), make_plan(1))), loop, 1)
+
+    def stopped(witnesses):
+        return site.failing(PlannedFailure(0.0, FailureKind.STOPPED, 0.0, witnesses))
+
+    async def play():
+        async with site.running(lambda *_: 200):
+            await asyncio.sleep(20.0)
+            async with stopped(WITNESSES[2:]):
+                await asyncio.sleep(5.0)
+                async with stopped(WITNESSES[:2]):
+                    await asyncio.sleep(60.0)
+                await asyncio.sleep(down_seconds)
+            await asyncio.sleep(5.0)
+            async with site.reading() as ledger:
+                faults = {incident.view().fault for incident in await ledger.incidents(100)}
+            assert ("monitor.witness_lost" in faults) == is_lost
+
+    with collecting_errors(site.errors):
+        loop.run(play())
+    assert site.errors == []
