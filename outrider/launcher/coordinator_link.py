@@ -276,6 +276,11 @@ class CoordinatorLink:
         self.over = False  # the job, or this launcher's part in it
 
     @property
+    def clock(self) -> AwakeClock:
+        """The launcher's clock, which this link reads at every tick."""
+        return self._clock
+
+    @property
     def coordinates(self) -> bool:
         """Whether the coordinator runs in this launcher."""
         return self._coordinator is not None
@@ -776,7 +781,7 @@ class CoordinatorLink:
         while not self.over:
             try:
                 connection = asyncio.open_connection(*target, limit=LINE_BYTES_MAX)
-                reader, writer = await asyncio.wait_for(connection, CONNECT_SECONDS)
+                reader, writer = await self._clock.wait_for(connection, CONNECT_SECONDS)
             except (OSError, TimeoutError) as error:
                 if self._layout.members:
                     return False
@@ -807,7 +812,7 @@ class CoordinatorLink:
         self._upstream = channel
         self._last_received_t = self._clock.now()
         try:
-            await asyncio.wait_for(channel.authenticate(), SILENT_SECONDS)
+            await self._clock.wait_for(channel.authenticate(), SILENT_SECONDS)
             self._last_received_t = self._clock.now()
             self._introduce()
             with contextlib.suppress(AuthenticationError):  # a changed line ends the connection

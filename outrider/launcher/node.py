@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from outrider import timeout_order
 from outrider.launcher import parent_job
 from outrider.launcher.agent_link import AgentLink, exit_line
+from outrider.launcher.awake_clock import AwakeClock
 from outrider.launcher.checkpoint_use import CheckpointEvidence
 from outrider.launcher.code_changes import CodeWatch
 from outrider.launcher.coordinator import SILENCE_LIMIT_SECONDS, WRITING_SECONDS_MAX
@@ -530,15 +531,16 @@ class Launcher:
 
     async def _kill_after(self, grace_seconds: float) -> None:
         """Kill the ranks that outlast their time, and are not writing a snapshot."""
-        deadline = time.monotonic() + grace_seconds
-        while self._is_training() and time.monotonic() < deadline:
+        clock = self._link.clock
+        deadline = clock.now() + grace_seconds
+        while self._is_training() and clock.now() < deadline:
             await asyncio.sleep(TICK_SECONDS)
         if grace_seconds > 0 and self._is_writing():
             self._log(
                 f"a snapshot is still being written after {grace_seconds:g} s: waiting while it "
                 f"makes progress, at most {WRITING_SECONDS_MAX / 60:g} minutes"
             )
-            while self._is_writing() and time.monotonic() < deadline + WRITING_SECONDS_MAX:
+            while self._is_writing() and clock.now() < deadline + WRITING_SECONDS_MAX:
                 await asyncio.sleep(TICK_SECONDS)
             if self._is_training():
                 why = "takes too long" if self._is_writing() else "is finished or stalled"
@@ -548,7 +550,7 @@ class Launcher:
 
     def _is_writing(self) -> bool:
         return any(
-            rank.code is None and self._memory.is_writing(local_rank)
+            rank.code is None and self._memory.is_writing(local_rank, self._link.clock)
             for local_rank, rank in self._ranks.items()
         )
 
@@ -710,8 +712,8 @@ class Launcher:
         start, ranks, root = self._start, self._ranks, self._options.snapshots
         if start is None or not root:
             return
-        frozen_ns = asked_ns + FROZEN_SECONDS * 1e9
-        while self._is_training() and (time.monotonic_ns() < frozen_ns or self._is_writing()):
+        frozen_t = self._link.clock.now() + FROZEN_SECONDS
+        while self._is_training() and (self._link.clock.now() < frozen_t or self._is_writing()):
             await asyncio.sleep(TICK_SECONDS)
         paths = {local_rank: self._memory.copies_path(local_rank) for local_rank in ranks}
         if any(
@@ -728,7 +730,7 @@ class Launcher:
                 "attempt": start.attempt,
                 "fence": start.fence,
             }
-            if result := await _write_copies(arguments):
+            if result := await _write_copies(arguments, self._link.clock):
                 self._log(f"a rank has not saved its state: {result}")
 
 
@@ -760,7 +762,7 @@ async def _inspect(files: tuple[Path, Path]) -> list[str]:
     return found
 
 
-async def _write_copies(arguments: dict[str, object]) -> str:
+async def _write_copies(arguments: dict[str, object], clock: AwakeClock) -> str:
     """Run `outrider.sdk.save.stopped_node` while it makes progress; return its result."""
     words = [sys.executable, "-P", "-m", "outrider.sdk.save.stopped_node", json.dumps(arguments)]
     try:
@@ -775,7 +777,7 @@ async def _write_copies(arguments: dict[str, object]) -> str:
     assert process.stdout is not None
     result = ""
     try:
-        while line := await asyncio.wait_for(process.stdout.readline(), NO_PROGRESS_SECONDS):
+        while line := await clock.wait_for(process.stdout.readline(), NO_PROGRESS_SECONDS):
             result = line.decode(errors="replace").strip()
         await process.wait()
     except TimeoutError:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from outrider.launcher.awake_clock import AwakeClock
 from outrider.launcher.checkpoint_use import CheckpointEvidence, read_evidence
 from outrider.launcher.imports.record import ImportRecord
 from outrider.launcher.messages import Checkpoints, Start
@@ -120,9 +121,11 @@ class RankMemory:
         evidence, subject = max(found, default=(CheckpointEvidence.NONE, ""))
         return Checkpoints(int(evidence), subject)
 
-    def is_writing(self, local_rank: int) -> bool:
+    def is_writing(self, local_rank: int, clock: AwakeClock | None = None) -> bool:
         """Return whether a snapshot of the rank's present attempt has just made progress."""
-        recent_ns = time.monotonic_ns() - int(STALLED_SECONDS * 1e9)
+        now_ns = time.monotonic_ns()
+        seconds = clock.extend(STALLED_SECONDS) if clock else STALLED_SECONDS
+        recent_ns = now_ns - int(seconds * 1e9)
         return self.notes(local_rank).writing_ns > max(recent_ns, self._files[local_rank].began_ns)
 
     def close(self) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from support.launchers import SECONDS, Start, end, read_until
+from support.launchers import SECONDS, Start, end, read_until, until
 
 from outrider.launcher import messages
 from outrider.launcher.coordinator import KILL_SECONDS, WRITING_SECONDS_MAX
@@ -54,6 +54,21 @@ LONG_STALL = """
 import os, time
 real_ns = time.monotonic_ns
 time.monotonic_ns = lambda: real_ns() + 86400 * 10**9 * os.path.exists("stalled")
+"""
+#: The launcher finds that it was suspended for a day, and counts its looks at the writer since.
+SUSPENDED = """
+import os, time, types
+from outrider.launcher import awake_clock, node, rank_memory
+monotonic = lambda: time.monotonic() + 86400 * os.path.exists("suspended")
+shifted = {"monotonic": monotonic, "monotonic_ns": lambda: int(monotonic() * 1e9)}
+node.time = rank_memory.time = types.SimpleNamespace(**vars(time) | shifted)
+awake_clock.AwakeClock.__init__.__defaults__ = (monotonic,)
+def is_writing(*arguments, plain=rank_memory.RankMemory.is_writing):
+    if os.path.exists("suspended"):
+        os.truncate("suspended", os.path.getsize("suspended") + 1)
+    return plain(*arguments)
+rank_memory.RankMemory.is_writing = is_writing
+awake_clock.GAP_SECONDS = 3600
 """
 
 
@@ -184,6 +199,18 @@ def test_signal_waits_for_a_writer_only_while_it_makes_progress(
     read_until(process, "still being written")
     (tmp_path / "written").touch()
     assert end(process)[:2] == (143, "saved\n" if writer == "finishes" else "")
+
+
+@pytest.mark.real
+def test_a_suspension_of_the_whole_node_kills_no_writer(start: Start, tmp_path: Path) -> None:
+    process = start(SLOW_WRITER, "--shutdown-timeout=0.1", startup=SUSPENDED)
+    assert process.stdout.readline() == "ready\n"
+    process.terminate()
+    read_until(process, "still being written")
+    (tmp_path / "suspended").touch()
+    until(lambda: process.poll() or (tmp_path / "suspended").stat().st_size > 4)
+    (tmp_path / "written").touch()
+    assert end(process)[:2] == (143, "saved\n")
 
 
 @pytest.mark.real
