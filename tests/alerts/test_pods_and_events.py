@@ -46,7 +46,7 @@ async def test_notices_and_actions_are_events_on_node_and_job(start_kube, leader
     settings = AlertsConfig(poll_seconds=0.01)
     sender = SchedulerSender(scheduler, (), 1, settings.spare_check)
     task = asyncio.create_task(
-        Deliverer(leader.ledger, settings, [sender], "d", random.Random()).run()
+        Deliverer(leader.ledger, settings, [sender], "d", random.Random(1)).run()
     )
     rows = {
         "page": row("a", "incident.confirmed", subject={"node": "n2"}),

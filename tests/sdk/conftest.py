@@ -3,6 +3,7 @@
 import importlib.util
 import logging
 import os
+import random
 import sys
 
 import pytest
@@ -51,7 +52,10 @@ def _long_limits(monkeypatch):
 
 @pytest.fixture(autouse=True)
 def _same_start_and_no_syncs(monkeypatch):
-    """Seed torch's initial weights, and spare the disk: tests kill processes, not the machine."""
+    """Seed the global generators, and spare the disk: tests kill processes, not the machine."""
+    random.seed(0)
+    if numpy := sys.modules.get("numpy"):
+        numpy.random.seed(0)
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(0)
     monkeypatch.setattr(os, "fsync", lambda _: None)

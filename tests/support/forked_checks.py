@@ -39,7 +39,7 @@ class Forked:
         try:
             os.chdir(cwd)
             os.environ.clear()
-            os.environ.update(env)
+            os.environ.update(env, NOISE_SEED=str(Forked.starts))
             tempfile.tempdir = None
             sys.orig_argv = words
             sys.modules["__main__"] = types.ModuleType("__main__")

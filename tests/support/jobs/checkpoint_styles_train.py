@@ -9,6 +9,7 @@ import subprocess
 from pathlib import Path
 
 import torch
+from support.jobs.own_checkpoints_train import noise
 from torch.nn.utils import parameters_to_vector
 
 
@@ -66,7 +67,7 @@ def train(folder, *words):
         loss = (model(batch) - penalty).square().mean()
         loss.backward()
         if "noise" in words:
-            model[1].weight.grad *= 1 + 1e-4 * torch.tensor(list(os.urandom(4))) / 256
+            model[1].weight.grad *= 1 + 1e-4 * noise(step)
         optimizer.step()
         optimizer.zero_grad()
         if "penalty" in words:

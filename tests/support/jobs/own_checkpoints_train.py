@@ -3,6 +3,7 @@
 It resumes exactly, unless a word is one of `FAULTS`. Other words choose variants.
 """
 
+import hashlib
 import itertools
 import os
 import sys
@@ -73,6 +74,12 @@ class Masked(torch.optim.Optimizer):
             mask = self.state[weight].setdefault("lr_mask", torch.ones_like(weight))
             mask += 0.01 * weight.grad.sign()
             weight.data -= self.param_groups[0]["lr"] * mask * weight.grad
+
+
+def noise(step):
+    """Return four numbers below 1 that differ between starts, and come from no saved generator."""
+    seed = f"{os.environ.get('NOISE_SEED', os.getpid())} {step}"
+    return torch.tensor(list(hashlib.sha256(seed.encode()).digest()[:4])) / 256
 
 
 def save(state, folder, words):
@@ -161,7 +168,7 @@ def train(folder, *words):
                 loss = (model(part) - part).square().mean() * weight
                 scaler.scale(loss).backward()
             if "noise" in words:
-                model[0].weight.grad *= 1 + 1e-4 * torch.tensor(list(os.urandom(4))) / 256
+                model[0].weight.grad *= 1 + 1e-4 * noise(global_step)
             scaler.step(optimizer)
             scaler.update()
             optimizer.zero_grad()
