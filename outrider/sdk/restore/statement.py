@@ -65,6 +65,9 @@ def _not_restored(state: TrainingState, loop: LoopState, resume: RestoredLoop) -
         if state.data is None and not loop.repeats_gap:
             yield "random numbers that the data set and its collator drew for the next batch"
         yield "the script's other variables"
+    elif state.data is None and state.given_data is not None:
+        yield "a position in the data, so a loop that returns to the saved epoch must skip batches"
+        yield "the script's other variables"
     elif state.data is None or resume.position is None:
         yield "a position in the data; the script's other variables"
     else:

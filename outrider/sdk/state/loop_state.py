@@ -10,12 +10,13 @@ epoch). So they are recorded at up to three moments, and set again when the scri
 """
 
 import contextlib
+import functools
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypedDict
 
 from outrider.sdk.log import info, warn_once
-from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions
+from outrider.sdk.state import fabric_loaders, loader_hooks, loader_positions, plain_order
 from outrider.sdk.state.counted_passes import CountedPasses, IteratorPasses
 from outrider.sdk.state.derived_epoch import DerivedEpoch, unknown_epoch
 from outrider.sdk.state.epoch_counters import EpochCounters
@@ -133,7 +134,7 @@ class LoopState:
         framework: the loop is a framework's, which goes to the saved batch by itself.
         repeats_gap: the framework runs again what followed the saved step.
         counted_epoch: what `Run.epochs` has yielded last.
-        orders: of the passes of a framework whose loader is not observed.
+        orders: of the passes of a plain loader, or of a framework's that is not observed.
         first_values: saved with each step for `UnsavedState`.
         own: what the script has set, if its own checkpoint has the restored step.
         own_steps: in the script's own checkpoint, unless a later step was restored.
@@ -175,6 +176,10 @@ class LoopState:
         self._optimizers_with_state = 0
         #: That checkpoint has the restored step, which was the last one of its pass.
         self._ends_pass = False
+        #: It has, and the script has not loaded that step's state of torch's generator.
+        self._replaced_random = False
+        #: From which a plain loader draws until the first step; None: it has begun no pass.
+        self._saved_order: RandomState | None = None
         self._at_start: list[bytes] = []
         self._derived: DerivedEpoch | None = None
         self._enumerated: int | None = None
@@ -420,9 +425,35 @@ class LoopState:
             self._counted = IteratorPasses(self._state.data, self._undo_empty_epochs)
         if (counted := self.passes or self._counted) and not self.framework:
             counted.counters = EpochCounters()
+        if self._state.data is None and not (self.framework or self._generators.reseeds):
+            hook = functools.partial(self._guarded, self._plain_pass_begins)
+            plain_order.before_passes(self._state.given_data, hook)
         now = Moment("step", self._random(), self._state.small.capture())
         self._at_start = list(map(_digest, [*now.random.items(), *now.small.items()]))
         return now
+
+    def _plain_pass_begins(self, is_second: bool) -> None:
+        """Record the order. Before the first step, any pass may be the one that the loop uses."""
+        if self._resume is not None and not self._is_back:
+            if self._saved_order is None:
+                self._saved_order = self._order_of_next_step(self._resume)
+            if self._saved_order:
+                self._generators.apply(self._saved_order)
+        elif self.counted_epoch is None:  # `epochs` records it before the head of the epoch
+            self._record("pass", "pass")
+        self.orders = [] if is_second else [{"loader": {"torch": self._random()["torch"]}}]
+
+    def _order_of_next_step(self, resume: RestoredLoop) -> RandomState:
+        """Return the generator before that step's pass; empty: unknown, or set by the script."""
+        now = self._random()["torch"]
+        # Unless the next step had begun, the loop may have been about to leave its pass.
+        is_known = "next" in resume.moments or self._replaced_random
+        if not (is_known and self.orders) or now != resume.end.get("random", {}).get("torch"):
+            return {}
+        if (moment := resume.moments.get("pass")) is None:
+            is_over = "next" not in resume.moments and self.keeps_own_position(self.own_steps)
+            return {"torch": now} if is_over else self.orders[0].get("loader", {})
+        return {"torch": moment.random.get("torch", now)} if self.counted_epoch is None else {}
 
     def noting_division(self, step: int) -> int:
         """Return a step's number as a `StepCount`, if the passes have a use for that."""
@@ -461,6 +492,7 @@ class LoopState:
             random = {kind: state for kind, state in random.items() if "loader" not in kind}
         self.own = Moment("step", random, loaded(before.small, resume.end.get("small", {})))
         self.own_steps = resume.step + 1
+        self._replaced_random = "torch" in _changed(before.random, resume.end.get("random", {}))
         epoch = resume.end.get("counted_epoch") or resume.end.get("passes", 0)
         observer = self.passes or (None if self.framework else self._batches)
         restored = self._generators.capture()  # a stream may draw when it is asked for a batch

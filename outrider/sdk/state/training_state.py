@@ -117,8 +117,8 @@ class BufferCopies:
 #: What DeepSpeed's engines count.
 _ENGINE_COUNTERS: Final = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
 _POSITION_LOST: Final = (
-    "its position is not saved: after a restore it starts from the beginning, and the resumed job "
-    "sees other data than one that was never stopped; torchdata's StatefulDataLoader has a "
+    "its position is not saved: after a restore it starts from the beginning, and batches are "
+    "trained twice unless the loop skips them; torchdata's StatefulDataLoader has a "
     "position (Accelerate: use_stateful_dataloader=True). Beside checkpoints of the script's own, "
     "run.continue_from() repeats no batch"
 )
@@ -179,7 +179,7 @@ class TrainingState:
         #: Their values at the end of the last step.
         self._counts: StateDict = {}
         data = unwrapped_loader(data)
-        self._data = self._given_data = data
+        self._data = self.given_data = data
         self._sampler = _sampler_of(data) if sampler is None else sampler
         self.small = SmallObjects(self.others, self.optimizers)
         if data is not None and not hasattr(data, "state_dict"):
@@ -219,7 +219,7 @@ class TrainingState:
 
     def data_length(self) -> int:
         """Return the batches in a pass over the data, also without a position; 0: unknown."""
-        return length_of(self._given_data) or 0
+        return length_of(self.given_data) or 0
 
     def optimizers_with_state(self) -> int:
         """Return how many optimizers have moments or other state."""
