@@ -208,6 +208,10 @@ class Baseline:
         """Return whether the training changes a value. Options and the first step's number stay."""
         return (rank, value.name) in self._changing
 
+    def appears(self, rank: int, value: ValuePair) -> bool:
+        """Return whether the training creates a value, unlike the script's start."""
+        return value.name not in self.run.events("step", rank)[0].values
+
     def changes_in_most_steps(self, rank: int, value: ValuePair) -> bool:
         """Return whether most steps within an epoch change a value."""
         return self._change_margin[rank, value.name] > 0

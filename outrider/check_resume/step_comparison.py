@@ -336,7 +336,8 @@ class StepComparison:
         if last.expected == ABSENT and not has_moved:
             return lost if kind in (ValueKind.PARAMETER, ValueKind.BUFFER) else None
         is_kept = last.is_one_sided and is_state and kind != ValueKind.WEIGHT_VECTOR
-        if not (is_kept or has_moved or self._is_listed(rank, last)):
+        is_missing = last.found == ABSENT and kind in VARIABLES and baseline.appears(rank, last)
+        if not (is_kept or has_moved or is_missing or self._is_listed(rank, last)):
             return None
         if self.has_diverged:
             is_batch = kind == ValueKind.GENERATOR

@@ -4,12 +4,14 @@ Most tests fork the script from this process, which has torch loaded. Two run a 
 """
 
 import copy
+import itertools
 import json
 import os
 import random
 import shutil
 import subprocess
 import sys
+from fractions import Fraction
 from pathlib import Path
 
 import pytest
@@ -259,6 +261,38 @@ def test_a_lost_value_leaves_the_result_open_until_it_is_accepted():
 def test_a_change_late_in_the_run_has_to_survive_a_resume_too():
     report = forked_check(train_with_variables, "train", "{scratch}", "freezes")
     assert report["difference"]["detail"].startswith("model.bias")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loads", [False, True])
+def test_other_values_than_plain_numbers_are_compared(loads):
+    def train_with_values(folder):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        path, first = Path(folder, "last.pt"), 0
+        if path.exists():
+            weights, first = torch.load(path)
+            model.load_state_dict(weights)
+        seen, count, share, flags = set(), itertools.count(), Fraction(), bytearray()
+        labels, scores = ["old"] * 100, {}
+        for step in range(0 if loads else first, 10):
+            if step >= first:
+                model(torch.ones(1)).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                torch.save((model.state_dict(), step + 1), path)
+                assert torch.are_deterministic_algorithms_enabled() == loads
+            seen.add(step)
+            flags.append(next(count))
+            share += Fraction(1, 3)
+            labels[step] = scores[step] = "new"
+
+    options = ["--deterministic"] * loads
+    report = forked_check(train_with_values, *options, "train", "{scratch}", place=WITHIN)
+    lost = {name.partition("[")[0] for name in report["not_compared"]}
+    assert lost == (set() if loads else {"seen", "count", "share", "flags", "labels", "scores"})
+    assert report["passed"] == loads
 
 
 NEWEST = "--resume={command} {checkpoint}"

@@ -180,6 +180,12 @@ def test_a_name_that_only_one_run_has_is_a_difference(kind):
         assert report(run, run, run, resumed).startswith(f"DIFFERS: {kind}")
 
 
+@pytest.mark.parametrize("kind", ["variable", "tensor", "attribute"])
+def test_a_value_that_one_step_sets_for_good_is_missed_after_a_resume(kind):
+    run = CommandStart({0: [*start(0, 2).traces[0], *start(2, **{kind: "7"}).traces[0]]})
+    assert report(run, run, run, start(4)).startswith(f"CANNOT TELL: {kind}")
+
+
 def test_what_could_not_be_read_or_reproduced_leaves_the_result_open():
     run = start(unread="too many")
     assert report(run, run, run, start(4, unread="too many")).startswith("CANNOT TELL: unread")

@@ -3,13 +3,16 @@
 A tensor also gets a sketch, from which its distance to another one can be estimated.
 """
 
+import array
 import enum
 import functools
 import hashlib
+import itertools
 import math
 import pickle
 import sys
 from collections.abc import Iterator
+from numbers import Number
 from typing import Any, Final
 
 import torch
@@ -29,9 +32,9 @@ _sketches: dict[str, list[float]] = {}
 
 def record(kind: ValueKind, owner: str, value: Any) -> RecordedValue | None:
     """Return the record of a number, tensor, array or variable with text; None for other types."""
-    if kind == ValueKind.VARIABLE and (type(value) is str or issubclass(type(value), enum.Enum)):
+    if kind == ValueKind.VARIABLE and (contents := _contents(value)) is not None:
         # Not the text itself, which may be a credential.
-        return RecordedValue(kind, owner, f"text #{_digest(ascii(value).encode())}")
+        return RecordedValue(kind, owner, f"text #{_digest(contents)}")
     value = as_tensor(value)
     text = describe(value)
     if not issubclass(type(value), torch.Tensor):
@@ -48,14 +51,33 @@ def record(kind: ValueKind, owner: str, value: Any) -> RecordedValue | None:
     return _with_sketch(kind, owner, text, plain_tensors(value))
 
 
+def _contents(value: Any) -> bytes | None:
+    """Return a value of the standard library that has no distance to others; None: it is none."""
+    kind = type(value)
+    if kind in (bytes, bytearray, array.array):
+        return bytes(value)
+    if kind in (set, frozenset):  # their order differs between runs
+        items = (item for item in list(value) if type(item) in (str, int, float))
+        return ascii((len(value), sorted(map(ascii, items)))).encode()
+    is_number = issubclass(kind, Number) and kind.__module__ in ("decimal", "fractions")
+    if is_number or kind in (str, complex, itertools.count) or issubclass(kind, enum.Enum):
+        return ascii(value).encode()
+    return None
+
+
 def record_together(kind: ValueKind, owner: str, values: list[Any]) -> RecordedValue:
-    """Return one record for many numbers and tensors."""
+    """Return one record for many numbers, texts and tensors."""
     numbers = [value for value in values if type(value) in (int, float, bool)]
     tensors = (value for value in map(as_tensor, values) if issubclass(type(value), torch.Tensor))
     parts = [part for tensor in tensors for part in plain_tensors(tensor)]
     is_numbers = kind == ValueKind.VARIABLE and all(part.numel() == 1 for part in parts)
     parts.append(torch.tensor(numbers, dtype=torch.float64, device="cpu"))
-    recorded = _with_sketch(kind, owner, f"items #{digest_of_tensors(parts)[:12]}", parts)
+    text = f"items #{digest_of_tensors(parts)[:12]}"
+    if kind == ValueKind.VARIABLE and len(numbers) < len(values):
+        text += _digest(b"\0".join(filter(None, map(_contents, values))))
+    recorded = _with_sketch(kind, owner, text, parts)
+    if len(parts) == 1 and not numbers:  # or other texts would pass for rounding errors
+        recorded = recorded._replace(sketch=())
     return recorded._replace(kind=kind) if is_numbers else recorded
 
 
