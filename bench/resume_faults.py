@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any
 
 CORRECT = ("plain", "dry-run accumulate", "noise", "noise dry-run accumulate", "unseeded")
+#: Unlike those, these lose no value at all.
+COMPLETE = ("complete", "noise complete")
 
 
 def main() -> int:
@@ -37,13 +39,12 @@ def main() -> int:
             print(f"{fault} ({source}): {detail or report['reason'] or 'exact'}", flush=True)
         print(f"{variant}: found {found} of {len(script.FAULTS)}, named {named}, passed {passed}")
         has_failed |= found < 18 or named < 16 or passed > 0
-    alarms = {
-        words: (report["outcome"], report["reason"] or report["difference"]["detail"])
-        for words in CORRECT
-        if not (report := check(words))["passed"]
-    }
-    print(f"correct variants that do not pass: {alarms or 'none'}")
-    return int(has_failed or bool(alarms))
+    for words in (*CORRECT, *COMPLETE):
+        report = check(words)
+        why = report.get("difference") or ", ".join(report.get("not_compared", ()))
+        print(f"correct, {words}: {report['outcome']} {why or report['reason']}", flush=True)
+        has_failed |= not report["passed"]
+    return int(has_failed)
 
 
 if __name__ == "__main__":

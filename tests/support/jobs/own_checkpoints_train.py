@@ -1,6 +1,7 @@
 """A training without the SDK: `own_checkpoints_train.py FOLDER [WORD..]`.
 
-It resumes exactly, unless a word is one of `FAULTS`. Other words choose variants.
+It resumes exactly, unless a word is one of `FAULTS`. Other words choose variants. Only
+`complete` also keeps the printed sum and the loader's unused generator.
 """
 
 import hashlib
@@ -156,10 +157,12 @@ def train(folder, *words):
         if "no-own-generator" not in words:
             config.rng.bit_generator.state = saved["config"]
 
-    loss_sum = 0.0
+    loss_sum = saved["loss_sum"] if saved and "complete" in words else 0.0
     for epoch in range(first_epoch, 100):
         if not (skip and "no-sampler-epoch" in words):
             sampler.set_epoch(epoch)
+        if "complete" in words:
+            loader.generator.manual_seed(epoch)
         position = 0 if "stale-position" in words else skip
         for batch in itertools.islice(loader, skip, None):
             began = time.monotonic()
@@ -184,7 +187,7 @@ def train(folder, *words):
                 state |= {"step": step, "global_step": global_step, "epoch": epoch}
                 state |= {"position": position, "ema": ema.shadow, "updates": ema.updates}
                 state |= {"rng": torch.get_rng_state(), "config": config.rng.bit_generator.state}
-                save(state, folder, words)
+                save(state | {"loss_sum": loss_sum}, folder, words)
         skip = 0
 
 
