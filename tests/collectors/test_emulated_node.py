@@ -62,7 +62,7 @@ def test_faults_reach_the_witness(site: Site) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("limits", [{"collectors.runtime.types:Collector.deadline_seconds": 8}])
+@pytest.mark.parametrize("limits", [{"collectors.nvml:Nvml.deadline_seconds": 8}])
 def test_reports_hung_driver_call_without_blocking_heartbeats(site: Site) -> None:
     assert site.node is not None
     witness = site.witnesses[0]

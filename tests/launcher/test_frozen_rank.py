@@ -9,7 +9,6 @@ from support import forked_attempts
 from support.launchers import Start, end
 
 import outrider
-from outrider.launcher.rank_memory import STALLED_SECONDS
 from outrider.snapshots import raise_fence
 from outrider.snapshots.restore import newest_step
 
@@ -20,7 +19,9 @@ SCRIPT = """
     import torch
     import torch.distributed as dist
     import outrider
+    from outrider.protocol.launcher_notes import note_writing
     from outrider.sdk.save.step_copier import StepCopier
+    from outrider.sdk.save.writer import WriteProgress
     from outrider.sdk.settings import Limits, RunOptions
 
     StepCopier.wanted_interval = lambda self: 1
@@ -50,8 +51,20 @@ SCRIPT = """
         threads = pathlib.Path(f"/proc/{peer.item()}/task")
         while any(") T " not in path.read_text() for path in threads.glob("*/stat")):
             time.sleep(0.01)
+        def written(progress, plain=WriteProgress.written):
+            plain(progress)
+            pathlib.Path("written").touch()
+        WriteProgress.written = written
+        note_writing()  # so it is not killed before it has seen its signal
         print("frozen", flush=True)
     time.sleep(3600)
+"""
+#: The limit on a write without progress expires when the healthy rank has written its shard.
+EXPIRES_WHEN_WRITTEN = """
+import os, time, types
+from outrider.launcher import rank_memory
+later_ns = lambda: time.monotonic_ns() + 86400 * 10**9 * os.path.exists("written")
+rank_memory.time = types.SimpleNamespace(monotonic_ns=later_ns)
 """
 
 
@@ -60,8 +73,7 @@ def test_its_newest_copy_becomes_a_snapshot(start: Start, tmp_path: Path, last_c
     root = tmp_path / "snapshots"
     options = ("--nproc-per-node", "2", "--shutdown-timeout", "1", "--preload=torch")
     given = {"arguments": (str(last_copy),), "agent": None, "snapshots": root}
-    limits = {"outrider.launcher.rank_memory:STALLED_SECONDS": STALLED_SECONDS}
-    process = start(SCRIPT, *options, **given, limits=limits)
+    process = start(SCRIPT, *options, **given, startup=EXPIRES_WHEN_WRITTEN)
     assert "frozen" in process.stdout.readline()
     process.terminate()
     status, _, errors = end(process)

@@ -23,7 +23,6 @@ from support.time_limits import NEVER_SECONDS, patient
 
 from drills.harness.ports import free_port
 from outrider.cli.shell import main
-from outrider.launcher.coordinator_link import SILENT_SECONDS
 
 pytestmark = pytest.mark.real
 
@@ -258,6 +257,20 @@ def test_spare_that_comes_after_the_end_of_its_job_ends_well(start: Start) -> No
     assert "has ended" in errors
 
 
+#: The limit on silence applies to the first coordinator alone, from when the test has stopped it.
+SILENT_ONLY_IF_STOPPED = """
+import asyncio, contextlib, os
+from outrider.launcher.coordinator_link import CoordinatorLink
+async def next_line(link, channel, plain=CoordinatorLink._next_line):
+    while not (os.path.exists("stopped") and link._layout.coordinator == "n0"):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0.1):
+                return await channel.receive()
+    return await plain(link, channel)
+CoordinatorLink._next_line = next_line
+"""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("spares", [0, 1])
 def test_stalled_coordinator_costs_no_restart(start: Start, tmp_path: Path, spares: int) -> None:
@@ -270,18 +283,21 @@ def test_stalled_coordinator_costs_no_restart(start: Start, tmp_path: Path, spar
     port = free_port()
     common = (f"--nnodes={2 + spares}", f"--spares={spares}", "--master-addr=127.0.0.1")
     stalled = {"outrider.launcher.coordinator:RECONNECT_SECONDS": NEVER_SECONDS}
-    followers = {"outrider.launcher.coordinator_link:SILENT_SECONDS": SILENT_SECONDS}
+    followers = {"outrider.launcher.coordinator_link:SILENT_SECONDS": 2.0}
     launchers = []
     for number in range(2 + spares):
         own = (f"--master-port={port}", f"--node=n{number}", f"--node-rank={number}")
         limits = followers if number else stalled
-        launchers.append(start(script, *common, *own, limits=limits))
+        launchers.append(
+            start(script, *common, *own, limits=limits, startup=SILENT_ONLY_IF_STOPPED)
+        )
         until(lambda: is_open(port))
         if number == 1:  # before the spare, which could overtake it
             until(lambda: len(list(tmp_path.glob("started-*"))) == 2)
     if spares:
         assert any("waits as a spare" in line for line in launchers[2].stderr)
     launchers[0].send_signal(signal.SIGSTOP)
+    (tmp_path / "stopped").touch()
     assert any("coordinates the job now" in line for line in launchers[1].stderr)
     time.sleep(2.0)  # longer than a launcher with a closed connection is waited for
     launchers[0].send_signal(signal.SIGCONT)

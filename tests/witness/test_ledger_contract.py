@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from support.etcd_leases import short_leases_expire_at_end
 from support.votes import make_vote
 from witness_doubles import CaughtUp
 
@@ -180,8 +181,9 @@ async def test_reads_votes_from_a_position_and_keeps_the_newest_of_a_witness(
 
 async def test_a_vote_that_has_expired_is_not_read(pair: tuple[Ledger, Ledger]) -> None:
     ledger, _ = pair
-    await ledger.put_votes([a_vote("w1", expires=-1.0)])
-    assert (await ledger.read_votes(0))[1] == []
+    async with short_leases_expire_at_end():
+        await ledger.put_votes([a_vote("w1", expires=-1.0)])
+        assert (await ledger.read_votes(0))[1] == []
 
 
 async def test_a_vote_that_is_read_late_expires_at_the_same_time(
@@ -471,7 +473,8 @@ async def test_only_nodes_with_new_orders_are_woken(pair: tuple[Ledger, Ledger])
 @pytest.mark.parametrize("lease_seconds", [0.5])
 async def test_a_leader_whose_lease_has_expired_cannot_commit(pair: tuple[Ledger, Ledger]) -> None:
     first, second = pair
-    lease = await first.acquire("leader", "w1")
+    async with short_leases_expire_at_end():
+        lease = await first.acquire("leader", "w1")
     assert lease is not None
     while await second.holder("leader") is not None:
         await asyncio.sleep(0.1)

@@ -12,6 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
+from support.etcd_leases import short_leases_expire_at_end
 from test_ledger_contract import a_row, a_vote
 
 from detectors.ledger import etcd as etcd_ledger
@@ -109,11 +110,13 @@ async def test_another_witness_can_lead_after_the_lease_of_a_dead_leader(
     dead = EtcdLedger(replace(section, lease_seconds=2.0))
     await dead.open()
     asked_t = time.monotonic()
-    lease = await dead.acquire("leader", "w1")
-    assert lease is not None
+    async with short_leases_expire_at_end():
+        lease = await dead.acquire("leader", "w1")
+        assert lease is not None
+        await ledger._follower.reach(dead._follower.replica.revision)
+        assert await ledger.acquire("leader", "w2") is None
     dead._leases.clear()  # it is gone and gives nothing back
     await dead.close()
-    await ledger._follower.reach(dead._follower.replica.revision)
     async with asyncio.timeout(60):
         while (new := await ledger.acquire("leader", "w2")) is None:
             await ledger.changed(1.0)
@@ -122,8 +125,9 @@ async def test_another_witness_can_lead_after_the_lease_of_a_dead_leader(
 
 
 async def test_a_vote_expires_in_etcd(ledger: EtcdLedger) -> None:
-    await ledger.put_votes([a_vote(expires=1.0)])
-    await ledger.put_votes([a_vote("w2")])
+    async with short_leases_expire_at_end():
+        await ledger.put_votes([a_vote(expires=1.0)])
+        await ledger.put_votes([a_vote("w2")])
     async with asyncio.timeout(60):
         while len((await ledger._etcd.read(ledger._key("vote", "")))[0]) != 1:
             await ledger.changed(1.0)
@@ -442,7 +446,8 @@ async def test_writes_only_what_changes_in_a_large_state(
 
 async def test_many_votes_share_a_key_and_none_outlasts_a_later_one(ledger: EtcdLedger) -> None:
     await ledger.put_votes([a_vote(key=f"k{index}", expires=100.0) for index in range(500)])
-    await ledger.put_votes([a_vote(key="k7", expires=0.5), a_vote(key="short", expires=0.5)])
+    async with short_leases_expire_at_end():
+        await ledger.put_votes([a_vote(key="k7", expires=0.5), a_vote(key="short", expires=0.5)])
     async with asyncio.timeout(60):
         while len(ledger._follower.replica._new_votes) > 2:
             await ledger.changed(1.0)
