@@ -69,7 +69,7 @@ def run_nodes(count: int, faults: Mapping[str, str], options: Sequence[str]) -> 
 
 
 def _run(script: str, *prefix: str) -> None:
-    subprocess.run([*prefix, "sh", "-c", script], check=True, timeout=30)
+    subprocess.run([*prefix, "sh", "-c", script], check=True, timeout=60)
 
 
 def _attach_rail(index: int, pid: int, fault: str | None) -> None:

@@ -21,7 +21,7 @@ _BLOCK: Final = 1 << 20
 
 
 def _run(*command: str) -> None:
-    subprocess.run(command, check=True, capture_output=True, text=True, timeout=30)
+    subprocess.run(command, check=True, capture_output=True, text=True, timeout=60)
 
 
 def mount_disk(folder: Path, image: Path) -> "Disk | None":

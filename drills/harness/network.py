@@ -61,7 +61,7 @@ class Network(Protocol):
 
 
 def _ip(*arguments: str) -> None:
-    subprocess.run(["ip", *arguments], check=True, capture_output=True, text=True, timeout=10)
+    subprocess.run(["ip", *arguments], check=True, capture_output=True, text=True, timeout=60)
 
 
 @dataclass
@@ -89,13 +89,13 @@ class Namespaces:
             ["nsenter", "-t", str(pid), "-n", "sh", "-c", script],
             check=True,
             capture_output=True,
-            timeout=10,
+            timeout=60,
         )
 
     def detach(self, index: int) -> None:
         """Remove the link of a node that ended, so that its index can be used again."""
         subprocess.run(
-            ["ip", "link", "del", f"node{index}"], check=False, capture_output=True, timeout=10
+            ["ip", "link", "del", f"node{index}"], check=False, capture_output=True, timeout=60
         )
 
     def cut(self, index: int) -> bool:

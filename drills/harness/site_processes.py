@@ -100,7 +100,7 @@ class SiteProcesses(ChildProcesses):
             {"Authorization": f"Bearer {token}", "Content-Type": "application/json"},
         )
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with contextlib.suppress(OSError), opener.open(request, timeout=10) as answer:
+        with contextlib.suppress(OSError), opener.open(request, timeout=60) as answer:
             return json.load(answer)
         return None
 

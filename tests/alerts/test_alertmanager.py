@@ -7,6 +7,7 @@ import subprocess
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -269,6 +270,8 @@ async def test_posts_updates_and_resolves_incident_with_one_notification_each(
 
 async def test_an_alert_that_is_over_at_once_lasts_a_moment_and_ends(cluster, leader, monkeypatch):
     monkeypatch.setattr("alerts.targets.alertmanager.SHORTEST_SECONDS", 2.0)
+    instant_reads = SimpleNamespace(time=time.time, monotonic=lambda: 0.0)
+    monkeypatch.setattr("alerts.targets.alertmanager.time", instant_reads)
     target = AlertmanagerTarget(
         name="am", urls=tuple(cluster.urls), repeat_seconds=600.0, timeout_seconds=60.0
     )

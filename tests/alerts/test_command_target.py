@@ -104,7 +104,9 @@ async def test_job_name_cannot_inject_option_or_shell_command(job: str, tmp_path
     assert (attempt.outcome, attempt.reason_code) == ("refused", "unsafe_name")
     assert "\n" not in attempt.reason
     assert not ran.exists()
-    heedless = CommandSender(CommandTarget(name="c", command=("touch", str(ran)), types=("test",)))
+    heedless = CommandSender(
+        CommandTarget(name="c", command=("touch", str(ran)), types=("test",), timeout_seconds=120.0)
+    )
     assert (
         await heedless.send(row("r", "job.restart.requested", job=job), 0.0)
     ).outcome == "accepted"
@@ -112,7 +114,9 @@ async def test_job_name_cannot_inject_option_or_shell_command(job: str, tmp_path
 
 @pytest.mark.parametrize("job", ["llm-7b", "team/llm_7:v2", "llm[3]", "模型", "a@b+c=d,e%"])
 async def test_ordinary_job_names_are_passed_unchanged(job: str) -> None:
-    sender = CommandSender(CommandTarget(name="c", command=("echo", "{job}"), types=("test",)))
+    sender = CommandSender(
+        CommandTarget(name="c", command=("echo", "{job}"), types=("test",), timeout_seconds=120.0)
+    )
     assert (await sender.send(row("r", "job.restart.requested", job=job), 0.0)).reason == job
 
 

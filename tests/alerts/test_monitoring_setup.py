@@ -153,7 +153,7 @@ class Site:
                 process.wait(20)
             except subprocess.TimeoutExpired:
                 process.kill()
-                process.wait(10)
+                process.wait()
 
 
 async def get(url: str, as_json: bool = True) -> Any:

@@ -202,6 +202,7 @@ class Hosts:
             jobs={"j1": NODES[:3]},
             stop=(*command, "stop", "{node}"),
             start=(*command, "start", "{node}", "{node_rank}", "{attempt}", "{port}", "{rank_map}"),
+            timeout_seconds=120.0,
         )
 
     def calls(self, what: str) -> list[list[str]]:

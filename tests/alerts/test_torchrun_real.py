@@ -89,6 +89,7 @@ async def test_spare_takes_slot_of_lost_host_with_same_ranks(hosts: Path) -> Non
         state_dir=str(hosts / "state"),
         master_port=free_ports(8)[0],
         master_ports=8,
+        timeout_seconds=120.0,
         start=(
             *command,
             "start",

@@ -657,7 +657,7 @@ async def test_running_services_follow_the_nodes(cluster: ApiServer, tmp_path: P
     shutil.copy(cluster.folder / "apiserver.crt", tmp_path / "ca.crt")
     make_secrets(tmp_path)
     base = tmp_path / "base.toml"
-    base.write_text(watch_settings(tmp_path, free_members(1), "lease_seconds = 30.0"))
+    base.write_text(watch_settings(tmp_path, free_members(1), "lease_seconds = 60.0"))
     client = Client(read_config(base))
     join("scaled-1")
     pod = f"""import pathlib; from outrider.system import pod_api

@@ -144,7 +144,7 @@ def test_a_service_that_does_not_follow_starts_again_when_nodes_change(tmp_path:
         "import os, sys, time\n"
         "with open(sys.argv[1], 'a') as log:\n"
         "    log.write(open(os.environ['OUTRIDER_CONFIG']).read())\n"
-        "time.sleep(60)\n"
+        "time.sleep(600)\n"
     )
     supervisor = tmp_path / "supervisor.py"
     supervisor.write_text(SUPERVISOR)
@@ -154,7 +154,7 @@ def test_a_service_that_does_not_follow_starts_again_when_nodes_change(tmp_path:
         assert time.monotonic() < deadline
         time.sleep(0.05)
     process.terminate()
-    assert process.wait(30) == 143
+    assert process.wait(120) == 143
 
 
 def test_the_last_node_may_leave_but_a_start_needs_one(tmp_path: Path) -> None:

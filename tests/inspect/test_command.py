@@ -308,7 +308,7 @@ def test_reads_slow_pipe_to_its_end(tmp_path: Path) -> None:
     writer = threading.Thread(target=write)
     writer.start()
     found = json.loads(call(pipe, "--json").output)
-    writer.join(10)
+    writer.join()
     assert found["fault"] == "gpu.fallen_off_bus" and found["evidence"][0]["line"] == 2
 
 

@@ -18,7 +18,13 @@ import pytest
 
 from detectors.ledger.views import IncidentView, StatusView, read_view
 from drills.harness.ports import free_port
-from drills.harness.processes import DrillError, child_pids, command_line, send_signal
+from drills.harness.processes import (
+    DrillError,
+    child_pids,
+    command_line,
+    read_process_file,
+    send_signal,
+)
 from drills.harness.settings import free_members, make_secrets, node_settings, watch_settings
 from drills.harness.site_processes import SiteProcesses
 from drills.harness.slurm import SlurmCluster
@@ -34,8 +40,8 @@ start = f"{os.environ['SLURM_JOB_ID']}.{attempt}"
 node = os.environ["SLURMD_NODENAME"]
 (out / f"{job}.{start}.{rank}.pid").write_text(f"{os.getpid()} {node}")
 if (out / f"die-at-start.{rank}").exists():
-    (out / f"die-at-start.{rank}").unlink()
-    time.sleep(3.0)
+    while (out / f"die-at-start.{rank}").exists():
+        time.sleep(0.05)
     sys.exit(7)
 sys.modules["torch"] = None  # its import takes seconds
 import outrider
@@ -253,6 +259,18 @@ timeout_seconds = 60
             if len(words) == 2:
                 found[int(path.name.split(".")[-2])] = (int(words[0]), words[1])
         return found
+
+    def is_watched(self, pid: int, node: str) -> bool:
+        """Return whether a node's agent or one of its workers holds a pidfd of a process."""
+        tree = [self.processes.pid(f"agent-{node}")]
+        for member in tree:
+            tree += child_pids(member)
+        return any(
+            f"\nPid:\t{pid}\n" in read_process_file(member, f"fdinfo/{name}")
+            for member in tree
+            for _, _, names in os.walk(f"/proc/{member}/fdinfo")
+            for name in names
+        )
 
     def steps(self, number: int, attempt: int = 1) -> int:
         """Return the newest step that a start of a job has begun; -1: none."""

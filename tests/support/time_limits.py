@@ -33,9 +33,11 @@ SERVICE_LIMITS = {
 #: A drill also judges how long a recovery takes. That is for `make drill`, on an idle machine.
 DRILL_LIMITS = {
     "drills.drill.campaign.command": "NEXT_STEPS_SECONDS",
-    "drills.drill.command": "HUNG_AFTER_SECONDS",
+    "drills.drill.command": "HUNG_AFTER_SECONDS SETTLE_SECONDS",
     "drills.drill.report": "LENIENCY",
     "drills.faults.storage": "REPORT_SECONDS",
+    "drills.harness.training.campaign_cluster": "ELECTION_SECONDS",
+    "drills.harness.training.monitoring": "READY_SECONDS",
 }
 SDK_LIMITS = {
     "outrider.sdk.agent_connection": "_FIRST_ANSWER_SECONDS",

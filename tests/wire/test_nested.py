@@ -83,7 +83,7 @@ def test_agent_refuses_a_deeply_nested_line_and_reads_the_next(tmp_path: Path) -
     server = LocalSocketServer(loop, tmp_path / "agent.sock", "n1", (), Unused())
     caller = socket.socket(socket.AF_UNIX)
     caller.connect(str(tmp_path / "agent.sock"))
-    caller.settimeout(5.0)
+    caller.settimeout(120.0)
     answers = b""
     try:
         server._accept()

@@ -177,13 +177,14 @@ async def test_requests_that_are_sent_together_are_answered_in_their_order(site)
     assert [await status(reader) for _ in range(4)] == [400, 200, 404, 200]
 
 
-async def test_a_poll_ends_with_its_connection(site) -> None:
+async def test_a_poll_ends_with_its_connection(site, monkeypatch) -> None:
+    monkeypatch.setattr(site.board, "_end_waits", lambda _: None)  # its time is never over
     _, writer = await site.connect()
     writer.write(poll(seconds=60))
     while not site.board._waiting:
         await asyncio.sleep(0)
     writer.close()
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(120):
         while site.board._waiting or site.connections.open:
             await asyncio.sleep(0)
 

@@ -35,6 +35,8 @@ STEPS_MAX: Final = 10_000_000
 STEP_SECONDS: Final = 0.3
 #: The same on the simulated device, whose kernels cost Python's time.
 SIMULATED_STEP_SECONDS: Final = 1.0
+#: How long the site may be without a leader, seconds.
+ELECTION_SECONDS: Final = 10.0
 #: The job is smaller than the drill's, for the same reason.
 MODEL: Final = {"DRILL_BATCH": "2", "DRILL_LAYERS": "1"}
 
@@ -168,7 +170,7 @@ class CampaignCluster(DrillCluster):
 
     async def leader(self) -> str:
         """Return the name of the leading witness."""
-        deadline = time.monotonic() + 10.0
+        deadline = time.monotonic() + ELECTION_SECONDS
         while time.monotonic() < deadline:
             status = await self.status()
             if status is not None and status.leader:
