@@ -276,6 +276,8 @@ def test_other_values_than_plain_numbers_are_compared(loads):
             model.load_state_dict(weights)
         seen, count, share, flags = set(), itertools.count(), Fraction(), bytearray()
         labels, scores = ["old"] * 100, {}
+        shards, rates = iter(range(99)), (1 / number for number in range(1, 99))
+        stopper = type("Stopper", (), {"__module__": "click"})()
         for step in range(0 if loads else first, 10):
             if step >= first:
                 model(torch.ones(1)).backward()
@@ -287,11 +289,13 @@ def test_other_values_than_plain_numbers_are_compared(loads):
             flags.append(next(count))
             share += Fraction(1, 3)
             labels[step] = scores[step] = "new"
+            stopper.waited = next(shards) + next(rates)
 
     options = ["--deterministic"] * loads
     report = forked_check(train_with_values, *options, "train", "{scratch}", place=WITHIN)
     lost = {name.partition("[")[0] for name in report["not_compared"]}
-    assert lost == (set() if loads else {"seen", "count", "share", "flags", "labels", "scores"})
+    names = "seen count share flags labels scores shards rates.number stopper.waited"
+    assert lost == (set() if loads else set(names.split()))
     assert report["passed"] == loads
 
 

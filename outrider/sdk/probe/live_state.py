@@ -171,17 +171,23 @@ def _is_own_module(name: str) -> bool:
 def _is_own(value: Any) -> bool:
     """Return whether an object is of the script's own code, or a plain record."""
     kind = type(value)
+    if kind is types.GeneratorType:
+        return bool(value.gi_frame) and _is_own_module(
+            str(value.gi_frame.f_globals.get("__name__"))
+        )
     is_record = issubclass(kind, argparse.Namespace | types.SimpleNamespace)
     return is_record or _is_own_module(str((value if kind in _DEFINITIONS else kind).__module__))
 
 
 def _members(value: Any) -> dict[str, Any]:
-    """Return the attributes; of the script's own objects also slots and closures."""
+    """Return the attributes; of the script's own objects also slots, closures and locals."""
     members = attributes_of(value)
     if type(value) is types.FunctionType:
         for key, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
             with contextlib.suppress(ValueError):  # it has no value yet
                 members[key] = cell.cell_contents
+    elif type(value) is types.GeneratorType and _is_own(value):
+        members |= {key: item for key, item in value.gi_frame.f_locals.items() if key[0] != "."}
     elif hasattr(type(value), "__slots__") and _is_own(value):
         for key, slot in (item for base in type(value).__mro__ for item in vars(base).items()):
             if type(slot) is types.MemberDescriptorType:
@@ -198,7 +204,7 @@ def _children(module: Any) -> dict[str, Any]:
 def _search(groups: Iterable[list[_Found]], state: "_State") -> list[_Found]:
     """Return each object once, under the name with the fewest attributes in its first group."""
     found: dict[int, _Found] = {}
-    for roots in groups:
+    for number, roots in enumerate(groups):
         # A loaded checkpoint may hold an object that also has a variable of its own.
         ordered = sorted(roots, key=lambda root: issubclass(type(root.value), _CONTAINERS))
         queue = collections.deque((root, 0) for root in ordered)
@@ -216,6 +222,8 @@ def _search(groups: Iterable[list[_Found]], state: "_State") -> list[_Found]:
                         state.add_unread(name.partition(".")[0].partition("[")[0])
                     break
                 found[id(value)] = _Found(name, value)
+                if not (number or depth) and _may_hold_state(value):
+                    state.held.add(id(value))
                 members = _members(value) if is_own or depth < _DEPTH_MAX else {}
                 if issubclass(type(value), torch.nn.Module):
                     members = _children(value) | {
@@ -238,6 +246,15 @@ def _is_searched(value: Any) -> bool:
         return False
     is_data = kind in SCALARS or kind.__module__ == "numpy"
     return not is_data and not issubclass(kind, (*NOT_FOLLOWED, *_CONTAINERS, torch.Tensor))
+
+
+def _may_hold_state(value: Any) -> bool:
+    """Return whether all attributes count of a library's object that the script itself holds.
+
+    Torch's objects are read by their kind, and a progress bar follows the clock.
+    """
+    package = str(type(value).__module__).partition(".")[0]
+    return package not in ("torch", "torchdata", "tqdm") and package not in sys.stdlib_module_names
 
 
 def _kind_of_attributes(value: Any) -> ValueKind | None:
@@ -270,6 +287,8 @@ class _State:
     def __init__(self, loaded: Mapping[tuple[int, str], RecordedValue | None]) -> None:
         self._loaded = loaded
         self.values: dict[str, RecordedValue] = {}
+        #: The `id` of each object of a library whose attributes count as the script's variables.
+        self.held: set[int] = set()
         self._addresses: set[int] = set()
         self._modules: set[int] = set()
         self._parameter_names: dict[int, str] = {}
@@ -351,7 +370,9 @@ class _State:
         if is_generator(value):
             self.values[name] = RecordedValue(ValueKind.GENERATOR, name, describe(value) or "")
             return
-        kind = _kind_of_attributes(value)
+        kind = _kind_of_attributes(value) or (
+            ValueKind.VARIABLE if id(value) in self.held else None
+        )
         is_module = issubclass(type(value), torch.nn.Module)
         for key, member in _members(value).items():
             if key in _MODULE_ATTRIBUTES or (key in _BOOKKEEPING and kind != ValueKind.VARIABLE):

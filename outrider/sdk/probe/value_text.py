@@ -59,6 +59,8 @@ def _contents(value: Any) -> bytes | None:
     if kind in (set, frozenset):  # their order differs between runs
         items = (item for item in list(value) if type(item) in (str, int, float))
         return ascii((len(value), sorted(map(ascii, items)))).encode()
+    if kind.__module__ == "builtins" and hasattr(kind, "__length_hint__"):  # an iterator
+        return b"%d" % value.__length_hint__()
     is_number = issubclass(kind, Number) and kind.__module__ in ("decimal", "fractions")
     if is_number or kind in (str, complex, itertools.count) or issubclass(kind, enum.Enum):
         return ascii(value).encode()
