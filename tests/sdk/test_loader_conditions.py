@@ -203,13 +203,22 @@ def in_pairs(loader):
     return map(torch.cat, zip(batches, batches, strict=True))
 
 
+def in_a_loader(loader):
+    class Batches(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            yield from loader
+
+    return torch.utils.data.DataLoader(Batches(), None, generator=torch.Generator())
+
+
 def one_ahead(loader):
     return (batch for batch, _ in itertools.pairwise(itertools.chain(loader, [None])))
 
 
 @pytest.mark.slow(quick=["passed_on-6"])
 @pytest.mark.parametrize(
-    ("wrap", "step"), [(passed_on, 6), (passed_on, 8), (in_pairs, 3), (one_ahead, 6)]
+    ("wrap", "step"),
+    [(passed_on, 6), (passed_on, 8), (in_pairs, 3), (one_ahead, 6), (in_a_loader, 6)],
 )
 def test_the_index_continues_whatever_wraps_the_loader(tmp_path, wrap, step):
     def loop(s):

@@ -1,5 +1,7 @@
 """What `run.resume` can and cannot do for a loop over a loader without a position."""
 
+import random
+
 import pytest
 import torch
 from support.forked_attempts import attempt, kill_after_copy
@@ -95,3 +97,34 @@ def test_only_the_script_knows_whether_its_loop_can_begin_within_an_epoch(tmp_pa
     assert [step for step, _ in records] == [*range(6), *range(4, 12)]
     assert "restored step 5" in log and "runs 2 steps twice (`run.continue_from`" in log
     assert "saved epoch must skip batches" in run_job(tmp_path / "early", "", 2)[1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("replays", "call"), [(False, "resume"), (True, "continue_from")])
+def test_a_loop_that_replays_its_draws_needs_the_generator_that_another_needs_restored(
+    tmp_path, replays, call
+):
+    def train(record):
+        random.seed(0)
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        run = outrider.attach(model=model, optimizer=optimizer)
+        getattr(run, call)(done)
+        for step in range(0 if replays else done, 4):
+            sample = random.random()  # noqa: TID251 - the generator that the SDK restores
+            if step >= done:
+                with run.step():
+                    if (step, done) == (2, 0):
+                        kill_after_copy(run)
+                    optimizer.step()
+                record(sample)
+        run.close()
+
+    (copies := tmp_path / "copies").touch()
+    samples = []
+    for number in (1, 2):
+        done = len(samples)
+        samples += attempt(tmp_path, train, number, str(copies))[1]
+    expected = random.Random(0)
+    assert samples == [expected.random() for _ in range(4)]

@@ -102,7 +102,7 @@ def report_start(
     elif not earlier.is_exact:
         info(
             f"the job continues with step {next_step}; later steps are lost if it had finished any "
-            f"in its last {RECORD_SECONDS:g} s, of which there is no record",
+            f"in its last {RECORD_SECONDS:g} s or while storage hung, of which there is no record",
             always=True,
         )
     return earlier

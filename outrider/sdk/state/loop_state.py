@@ -558,10 +558,12 @@ class LoopState:
     def enumerate(self, loader: Iterable[Any]) -> Iterator[tuple[int, Any]]:
         """Yield each batch of a pass with its number in the whole pass."""
         outer = self._enumerated
+        unbegun = self._batches if self._batches and not self._batches.begun_at else None
         batches = iter(loader)
         index = getattr(batches, "_num_yielded", None)
         for batch in batches:
-            if index is None:  # only now has a wrapper begun the loader's pass
+            # Only now has a wrapper begun the loader's pass. It may be a loader itself.
+            if index is None or (not index and unbegun and unbegun.begun_at):
                 index = self._first_index()
             self._enumerated = index + 1
             yield index, batch
