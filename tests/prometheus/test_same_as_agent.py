@@ -137,8 +137,11 @@ def fail_probes(patch: pytest.MonkeyPatch, error: str) -> None:
 
 def incidents(node: Node, signals: Iterator[Signal]) -> list[tuple[str, ...]]:
     replay = Replay(Fleet(nodes=(node,), witnesses=("w1",)), Policy())
-    decisions = [decision for signal in signals for decision in replay.feed(signal)]
-    decisions += replay.finish(after_seconds=20)
+    history = list(signals)
+    decisions = [decision for signal in history for decision in replay.feed(signal)]
+    # The exporter's signals end with the last change, and the agent's with its last reading.
+    last_t = max((signal.t for signal in history), default=TIMES[-1])
+    decisions += replay.finish(after_seconds=TIMES[-1] - last_t + 20)
     return [
         (change.event, change.fault, change.subject.nic or change.subject.mount, change.response)
         for change in decisions
