@@ -186,7 +186,7 @@ def _members(value: Any) -> dict[str, Any]:
         for key, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
             with contextlib.suppress(ValueError):  # it has no value yet
                 members[key] = cell.cell_contents
-    elif type(value) is types.GeneratorType and _is_own(value):
+    elif type(value) is types.GeneratorType and value.gi_frame and _is_own(value):
         members |= {key: item for key, item in value.gi_frame.f_locals.items() if key[0] != "."}
     elif hasattr(type(value), "__slots__") and _is_own(value):
         for key, slot in (item for base in type(value).__mro__ for item in vars(base).items()):
