@@ -196,7 +196,6 @@ PUT_BACK = [
     (requeue_a_suspended_job, "no decision of a person undone", 64),
     (count_evictions_as_failures, "every page is true", 124),
     (start_ranks_on_a_quarantined_node, "no start on a bad node", 86),
-    (page_no_one_about_a_broken_node, "trains again", 14),
 ]
 
 
@@ -328,6 +327,7 @@ def take_a_preempted_job_for_running(patch):
 
 
 PUT_BACK_AMONG_OTHERS = [
+    (page_no_one_about_a_broken_node, "a broken node is never offered", 184),
     (ignore_an_approval_once_the_job_trains, "a broken node is never offered", 3521),
     (requeue_a_job_whose_batch_host_lost_a_gpu, "a job keeps what it holds", 112),
     (restart_every_program_after_its_own_error, "nothing healthy touched", 100),
