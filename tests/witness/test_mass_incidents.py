@@ -95,6 +95,20 @@ def test_lost_nodes_hold_back_the_restart_of_a_killed_rank_but_drains_do_not(
     assert council.advance(100.0) and not council.advance(100.0)
 
 
+def test_a_job_does_not_wait_for_the_turn_of_its_incident(monkeypatch):
+    monkeypatch.setattr("detectors.core.leader.reconciler.INCIDENTS_AT_ONCE", 10)
+    nodes = tuple(Node(node=f"n{index}", gpus=1) for index in range(400))
+    fleet = Fleet(nodes=nodes, jobs=(Job(job="j", slots=(("n0", 0),)),))
+    council = Council(fleet, Policy(mode="act"), WITNESSES)
+    for node in nodes[1:120]:
+        confirm(council, "gpu.row_remap_failed", Subject(node=node.node), "restart")
+    *_, held = confirm(council, "job.rank_exit", Subject(job="j", rank=0), "restart")
+    assert not held.is_carried_out
+    decisions = council.advance(100.0) + council.advance(100.0)
+    orders = [one.action for one in decisions if isinstance(one, Action) and one.is_carried_out]
+    assert orders.count("restart") == 1
+
+
 async def test_a_restart_is_delivered_before_older_notices(tmp_path: Any) -> None:
     ledger = SqliteLedger(LedgerSection(path=str(tmp_path / "ledger.db"), lease_seconds=60.0))
     await ledger.open()

@@ -5,8 +5,9 @@
                                           v
                                         gate ──> actions
 
-Orders name the incident that they serve, so the controllers are asked incident by incident: at once
-when one is confirmed or gets an answer, and for all of them in every pass.
+Each job's next step is derived job by job. The orders for one incident pass the gate together,
+because a node's quarantine must wait for the snapshots of all its jobs. That happens when a job
+needs its restart, when the incident is confirmed or gets an answer, and for all incidents in turn.
 """
 
 from collections import deque
@@ -59,7 +60,9 @@ class Reconciler:
             self._queue += sorted(
                 names, key=lambda name: not calls_for_restart(store.incidents[name])
             )
-        due = [self._queue.popleft() for _ in range(min(INCIDENTS_AT_ONCE, len(self._queue)))]
+        due = dict.fromkeys(self._jobs.restart_causes[: INCIDENTS_AT_ONCE // 2])
+        while self._queue and len(due) < INCIDENTS_AT_ONCE:
+            due[self._queue.popleft()] = None
         decisions += self.settle(now, filter(None, map(store.incidents.get, due)))
         for repair in self._nodes.wanted_repairs(now):
             decisions += self._submit([repair], now)

@@ -79,6 +79,8 @@ class JobController:
         self.suspects = NodeSuspects(store, nodes, self.needs, self.progress)
         self._finder = FactFinder(store, gate, nodes, self.outages, self.needs, self.progress)
         self.orders = JobOrders(store, gate, nodes, self.needs, self._finder, self.progress)
+        #: The incident of each job whose next step was a restart at the end of the last pass.
+        self.restart_causes: list[str] = []
         self._known = store.known
         self._nodes = nodes
         self._policy = store.policy
@@ -106,6 +108,7 @@ class JobController:
     def publish(self, now: float) -> list[Decision]:
         """Derive the state of each job, and give up those that no one wants back."""
         decisions: list[Decision] = []
+        self.restart_causes = []
         for state in self._in_trouble():
             incident = self.needs.asking_incident(state, now)
             wanted = self.needs.wanted(incident, state, now)[0] if incident else None
@@ -122,6 +125,8 @@ class JobController:
             elif step is ControllerStep.GIVE_UP:
                 how = "has ended" if facts.has_ended_in_scheduler else "was cancelled"
                 decisions += self.give_up(state.key, f"{state.name} {how}", now)
+            elif incident and step is ControllerStep.RESTART:
+                self.restart_causes.append(incident.id)
             self._set_condition(state, condition, facts)
             decisions += self.outages.show(state, condition, now)
         return decisions
