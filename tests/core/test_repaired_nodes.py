@@ -1,5 +1,6 @@
 """A node that was repaired and released is judged like a new one."""
 
+import pytest
 from msgspec.structs import replace
 
 from detectors.replay.runner import Replay
@@ -114,6 +115,26 @@ def test_an_xid_just_before_the_witnesses_learn_of_a_release_is_a_new_incident()
     cluster.signal("xid", node="n5", gpu=0, value=79)
     cluster.run(0.2)
     cluster.signal("maintenance", node="n5", value="off", source="operator")
+    cluster.run(20)
+    assert cluster.confirmed() == ["gpu.fallen_off_bus"] * 2
+    assert cluster.council.state.nodes["n5"].is_removed
+
+
+@pytest.mark.parametrize(("age_seconds", "is_removed"), [(0.0, True), (75.0, False)])
+def test_an_xid_that_arrives_just_before_a_release_hides_no_later_one(age_seconds, is_removed):
+    """A witness that has started again reads its old lines once more."""
+    cluster = Cluster(small_fleet())
+    cluster.run(80)
+    cluster.signal(
+        "xid", node="n5", gpu=0, value=79, data={"observed_s": cluster.now - age_seconds}
+    )
+    cluster.run(0.4)
+    cluster.release("n5")
+    cluster.run(0.2)
+    cluster.signal("maintenance", node="n5", value="off", source="operator")
+    cluster.run(12)
+    assert ("n5" in cluster.council.state.nodes) == is_removed
+    cluster.signal("xid", node="n5", gpu=0, value=79)
     cluster.run(20)
     assert cluster.confirmed() == ["gpu.fallen_off_bus"] * 2
     assert cluster.council.state.nodes["n5"].is_removed

@@ -93,6 +93,8 @@ class CodeCase:
     waited: bool = False
     #: When an unchanged suspicion must be renewed.
     renew_at: float = float("-inf")
+    #: When its newest line was written; `last` is when one arrived.
+    written_t: float = float("-inf")
     #: The line was reported long after it was written.
     old: bool = False
     #: The driver reported that the GPU has recovered; what follows is still a consequence.

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from detectors.core.cluster.state import Gpu, GpuIndex, JobState
+from detectors.core.cluster.state import Gpu, GpuIndex, JobState, observed_t
 from detectors.core.rules.analysis.ended_ranks import EndedRanks
 from detectors.core.rules.base import ExitCause, ExitLead, Handler, Rule, RuleContext
 from detectors.core.rules.gpus.gpu_job_errors import JobErrors
@@ -178,17 +178,17 @@ class GpuXidRule(Rule):
 
     def node_booted(self, node: str, boot: str | int | None, again: bool, now: float) -> None:
         """Read the lines that waited for the boot to be known; retract errors of the one before."""
-        self._begin_boot(node, boot, again, now, "has booted")
+        self._begin_boot(node, boot, again, now, is_repair=False)
 
     def node_repaired(self, node: str, now: float) -> None:
         """Forget earlier errors of the node's GPUs.
 
         They would explain the next rank that ends there, and no new incident would be opened.
         """
-        self._begin_boot(node, self.boots.get(node), True, now, "was maintained or released")
+        self._begin_boot(node, self.boots.get(node), True, now, is_repair=True)
 
     def _begin_boot(
-        self, node: str, boot: str | int | None, again: bool, now: float, why: str
+        self, node: str, boot: str | int | None, again: bool, now: float, *, is_repair: bool
     ) -> None:
         self.boots[node] = boot
         if again:
@@ -202,14 +202,16 @@ class GpuXidRule(Rule):
             else:
                 self.cluster.count("line of an older boot")
         if again:
-            self._healed_by_boot(node, now, why)
+            self._healed_by_boot(node, now, is_repair=is_repair)
 
-    def _healed_by_boot(self, node: str, now: float, why: str) -> None:
+    def _healed_by_boot(self, node: str, now: float, *, is_repair: bool) -> None:
+        why = "was maintained or released" if is_repair else "has booted"
         lasting = self.thresholds.outlive_a_boot
         kept = []
         for case in self.cases.get(node, ()):
-            is_recent = case.last >= now - 1.0
-            if is_recent and case.key is not None and case.opened < now - 1.0:
+            # The lines of a new boot are older than the heartbeat that reports it.
+            is_recent = (case.written_t if is_repair else case.last) >= now - 1.0
+            if is_recent and case.key is not None and case.opened < now:
                 self.suspicions.reset_start_time(vote_key(*case.key, ""), max(now, case.last))
             if is_recent or (case.key is not None and case.key[0] in lasting):
                 kept.append(case)
@@ -383,6 +385,7 @@ class GpuXidRule(Rule):
         if domain is not None and signal.link is None and not case.lines:
             self._linkless.setdefault(domain, {})[gpu.node] = (now, case)
         line = case.add(gpu, reading, role, now, pid)
+        case.written_t = max(case.written_t, observed_t(signal, payload, now))
         if role == "cause" and line is not None:
             self._absorb_early(case, gpu.node, now)
         if reading.recovered:
