@@ -4,7 +4,7 @@ import asyncio
 import itertools
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -94,8 +94,12 @@ class ChaosCluster:
         )
         spare = JobSpec(label=f"{job.label}-spare", name=f"{job.name}-spare", nodes=1)
 
-        def request(program: Program) -> None:
-            self.scheduler.submit(Submission(spare, program, spare_of=job.label))
+        def request(program: Program) -> Callable[[], None]:
+            withdrawn = asyncio.Event()
+            self.scheduler.submit(
+                Submission(spare, program, spare_of=job.label, is_withdrawn=withdrawn.is_set)
+            )
+            return withdrawn.set
 
         self.launchers[job.label] = Launchers(training, request, site_acts=story.mode == "act")
 

@@ -40,12 +40,16 @@ class Launchers:
 
     Attributes:
         site_acts: their agents report that the site restarts jobs by itself.
-        request: asks the scheduler for a node that runs a program.
+        request: asks the scheduler for a node that runs a program, and returns what withdraws that.
         fence: the number in its folder of snapshots.
     """
 
     def __init__(
-        self, training: TrainingModel, request: Callable[[Program], None], *, site_acts: bool
+        self,
+        training: TrainingModel,
+        request: Callable[[Program], Callable[[], None]],
+        *,
+        site_acts: bool,
     ) -> None:
         self.request = request
         self.site_acts = site_acts
@@ -88,7 +92,7 @@ class LauncherGroup:
         self._now = 0.0  # does not count suspensions, as the launchers' own clock
         self._host_seen_t = 0.0
         self._slots: tuple[str, ...] = ()
-        self._requested: set[str] = set()  # since the last attempt began
+        self._requested: dict[str, Callable[[], None]] = {}  # since the last attempt began
 
     def advance(self, seconds: float) -> None:
         """Let `seconds` pass, and deliver all messages."""
@@ -137,9 +141,10 @@ class LauncherGroup:
         self._request(coordinator.missing_nodes(self._now))
         if coordinator.phase is Phase.PREPARING:
             layout = coordinator.layout
-            self._request(
-                set(self._slots).difference(layout.slots, coordinator.sound_spares(self._now))
-            )
+            lost = set(self._slots).difference(layout.slots, coordinator.sound_spares(self._now))
+            self._request(lost)
+            for node in self._requested.keys() - lost:
+                self._requested[node]()
             self._requested.clear()
             self._slots = layout.slots
             self.job.fence = max(layout.fence, layout.order_fence, self.job.fence + 1)
@@ -151,9 +156,9 @@ class LauncherGroup:
     def _request(self, lost: set[str]) -> None:
         assert self._host is not None
         if self.job.training.spec.requests_nodes:
-            for _ in lost - self._requested:
-                self.job.request(partial(self._start_requested, self._host.environment))
-            self._requested |= lost
+            program = partial(self._start_requested, self._host.environment)
+            for node in sorted(lost - self._requested.keys()):
+                self._requested[node] = self.job.request(program)
 
     def _start_requested(
         self, environment: TaskEnvironment, machine: Machine, _: TaskEnvironment

@@ -24,13 +24,14 @@ class Submission:
     """A job, and what runs on each of its nodes.
 
     Attributes:
-        spare_of: the job that has requested it.
+        spare_of: the job that has requested it; `is_withdrawn`: that no longer waits for it.
         on_host_lost: called before the scheduler ends it for a node without power.
     """
 
     spec: JobSpec
     program: Program
     spare_of: str = ""
+    is_withdrawn: Callable[[], bool] = lambda: False
     on_host_lost: Callable[[], None] = lambda: None
 
 

@@ -122,6 +122,8 @@ class SlurmModel:
                 self._complete(job, now)
             elif job.state == "RUNNING" and all(t.code is not None for t in job.tasks.values()):
                 self._end_script(job)
+            elif job.state == "PENDING" and job.submission.is_withdrawn() and not self.is_down:
+                self._end(job, "CANCELLED")
             elif job.state == "PENDING" and not self._why_pending(job) and not self.is_down:
                 self._start(job)
 
