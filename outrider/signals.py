@@ -64,6 +64,8 @@ KINDS: Final[dict[str, Layer]] = {
     "drained_nodes": "operator",
     # All nodes on which a scheduler runs several jobs.
     "shared_nodes": "operator",
+    # All jobs that are over by the leader's records, and whose exits this witness lacks.
+    "ended_jobs": "operator",
     # An operator has accepted a part as it is; the value is that of its `inventory`.
     "part_accepted": "operator",
     "witness": "operator",
@@ -635,6 +637,12 @@ class InventoryPayload(Payload):
     parts: dict[str, Number] = {}
 
 
+class JobListPayload(Payload):
+    """The keys of some jobs."""
+
+    jobs: tuple[str, ...] = ()
+
+
 class NodeListPayload(Payload):
     """The whole list, which replaces the one before."""
 
@@ -1012,6 +1020,7 @@ PAYLOADS: Final[dict[str, type[Payload]]] = {
     "snapshot": SnapshotPayload,
     "drained_nodes": NodeListPayload,
     "shared_nodes": NodeListPayload,
+    "ended_jobs": JobListPayload,
     "inventory": InventoryPayload,
     "part_accepted": Payload,
     "suspension": SuspensionPayload,

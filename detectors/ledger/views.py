@@ -465,6 +465,9 @@ class _Incident(msgspec.Struct):
 
 class _JobRecord(msgspec.Struct):
     condition: JobCondition | None = None
+    epoch: int = 0
+    attempt: int = 0
+    is_inactive: bool = False
     is_attached: bool = False
     continues: str = ""
     namespace: str = ""

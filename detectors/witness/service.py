@@ -537,6 +537,7 @@ class Witness:
             self.history.finished_jobs = council.finished_jobs()
             self.recent_state.pass_on_names(self.history.finished_jobs)
             self.history.follow(council.predecessors())
+            self._follow_ends(council, now)
             self._down_jobs_due = now + OUTAGE_REFRESH_SECONDS
             self.history.coverage.add(self.coverage.summary(council), self.clock.wall())
         self._end_expired_jobs()
@@ -603,6 +604,19 @@ class Witness:
                 node=None if is_job else control.key,
             )
         )
+
+    def _follow_ends(self, council: CouncilView, now: float) -> None:
+        """Pass on the ends that the rules have missed: exits get lost, as in this one's restart."""
+        jobs = self._cluster.jobs
+        ended = {
+            key
+            for key, record in council.jobs.items()
+            if record.is_inactive and (seen := jobs.get(key)) and not seen.has_no_ranks
+            if (seen.epoch, seen.attempt) == (record.epoch, record.attempt)
+        }
+        if ended != {key for key, seen in jobs.items() if seen.is_inactive}:
+            data = {"jobs": sorted(ended)}
+            self.engine.observe(Signal(t=now, kind="ended_jobs", source="witness", data=data))
 
     def _end_expired_jobs(self) -> None:
         recent = self.recent_state

@@ -307,3 +307,12 @@ def test_a_job_that_starts_beside_a_broken_gpu_before_its_quarantine_arrives_is_
     start(cluster, "b", 1)
     cluster.run(3)
     assert "quarantine n1" in orders(cluster) and restarted(cluster) == ["a"]
+
+
+def test_the_alert_of_a_hung_gpu_names_the_jobs_that_may_use_it(cluster):
+    start(cluster, "a")
+    start(cluster, "b", 1)
+    cluster.signal("xid", node="n1", gpu=0, value=119)
+    cluster.run(3)
+    (incident,) = cluster.council.open.values()
+    assert "check whether a of ada can still work" in incident.explanation

@@ -14,8 +14,9 @@ from witness_doubles import FLEET, FakeEngine, RecentWithEngine
 from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.leader.council import Council
 from detectors.core.leader.jobs.job_controller import KEPT_SECONDS
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
 from detectors.core.witness.engine import Engine
-from detectors.ledger.protocol import Control, encode_body
+from detectors.ledger.protocol import SCHEDULER_VIEW, Control, encode_body
 from detectors.ledger.sqlite import SqliteLedger
 from detectors.ledger.views import StatusView, read_leader_state, read_view
 from detectors.operators.terminal_output import print_status
@@ -96,6 +97,31 @@ async def test_any_other_record_goes_after_an_hour_unless_the_job_is_down(witnes
     assert await after(witness, KEPT_SECONDS - 60, job(), *map(ended, (0, 1), codes)) == ["j"]
     assert await after(witness, 60) == ["j"] * is_kept
     assert len(shown(witness.recent_state)) == len(witness.engine.jobs) == is_kept
+
+
+@pytest.mark.parametrize(
+    ("state", "seconds", "restarted"),
+    [("cancelled", 120, ["b@7"]), ("cancelled", 30, []), ("running", 120, [])],
+)
+async def test_a_job_whose_exits_are_unknown_shares_its_node_until_its_record_says_otherwise(
+    tmp_path, state, seconds, restarted
+):
+    """A job whose GPUs are unknown is restarted only if it has had the node to itself."""
+    settings = f'[site]\nformat = 3\nmode = "act"\n{node_settings("n1", gpus=4)}'
+    witness = SteppedWitness(tmp_path, settings, SteppedClock(), 1000)
+    data = {"launch": "7", "attempt": 1, "slots": [["n1", 0]], "synchronous": False}
+    jobs = [msgspec.structs.replace(job(1, "processes"), job=name, data=data) for name in "ab"]
+    view = SchedulerView(jobs={"a": ScheduledJob(state=state, launch="7", attempt=1)})
+    async with witness.leading():
+        await after(witness, 0, *jobs)
+        await witness.ledger.put_control(
+            Control(kind=SCHEDULER_VIEW, key="slurm", body=encode_body(view), seconds_left=300.0)
+        )
+        await after(witness, 20)
+        await after(witness, seconds - 20)
+        await after(witness, 0, Signal(t=0.0, kind="xid", node="n1", gpu=2, value=79))
+        records = read_leader_state((await witness.ledger.leader_state()).council).jobs
+    assert [key for key, record in records.items() if record.restart] == restarted
 
 
 @pytest.mark.parametrize("sources", list(itertools.product(["launcher", "agent"], repeat=2)))

@@ -381,7 +381,7 @@ class JobState:
         self.ended_t = NEVER
         #: When the first rank that was stopped on purpose was observed to end.
         self.planned_t = NEVER
-        #: In the council: whether it was ended on purpose, so that no fault of a node concerns it.
+        #: Whether its record says that it is over, so that no fault of a node concerns it.
         self.is_inactive = False
         #: Whether it hung when the witness was restarted, and has not moved since.
         self.recalled_hang = False

@@ -34,7 +34,7 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     if not spared:
         return vote
     reason = vote.reason
-    if unknown and vote.response == "restart":
+    if unknown and (vote.response == "restart" or vote.details.may_stop_jobs):
         names = ", ".join(map(_with_owner, unknown))
         reason += f"; check whether {names} can still work: it is not known which GPUs they use"
     details = replace(vote.details, bystanders=sorted(state.key for state in spared))

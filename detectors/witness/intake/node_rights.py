@@ -33,7 +33,7 @@ from outrider.signals import Signal, reported_key
 #: Kinds that witnesses and operators produce, never agents.
 NOT_FROM_AGENTS: Final = frozenset(
     {"heartbeat", "power", "maintenance", "witness", "node_report", "metrics_store", "suspension"}
-    | {"drained_nodes", "shared_nodes", "part_accepted"}
+    | {"drained_nodes", "shared_nodes", "ended_jobs", "part_accepted"}
 )
 #: Sources that only witnesses, operators and the configuration have.
 RESERVED_SOURCES: Final = frozenset({"operator", "witness", "site"})

@@ -6,6 +6,7 @@ from detectors.core.cluster.state import JobState
 from detectors.core.rules.base import Handler, Rule, RuleContext
 from outrider.protocol.step_summaries import NodeSteps
 from outrider.signals import (
+    JobListPayload,
     JobPayload,
     NodeListPayload,
     Payload,
@@ -37,6 +38,7 @@ class JobProgressRule(Rule):
             "phase": self._phase,
             "job": self._job,
             "shared_nodes": self._shared_nodes,
+            "ended_jobs": self._ended_jobs,
             "rank_gpus": self._rank_gpus,
             "process_exit": self._process_exit,
         }
@@ -69,6 +71,14 @@ class JobProgressRule(Rule):
 
     def _shared_nodes(self, signal: Signal, payload: NodeListPayload, now: float) -> None:
         self.cluster.shared_nodes = frozenset(payload.nodes)
+
+    def _ended_jobs(self, signal: Signal, payload: JobListPayload, now: float) -> None:
+        ended = set(payload.jobs)
+        for state in self.cluster.jobs.values():
+            if state.key in ended and not state.is_inactive:
+                nodes = state.node_ranks.keys() & self.cluster.row.keys()
+                self.cluster.left_t.update(dict.fromkeys(nodes, now))
+            state.is_inactive = state.key in ended
 
     def _job(self, signal: Signal, payload: JobPayload, now: float) -> None:
         state = self.cluster.update_job(signal, payload, now)
