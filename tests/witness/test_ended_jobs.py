@@ -453,3 +453,18 @@ def test_new_processes_are_a_new_start_whatever_their_number(
     report(nodes, **more)
     state = engine.cluster.jobs["j"]
     assert (state.epoch, tuple(state.node_ranks), runner.errors) == (epoch, nodes, 0)
+
+
+@pytest.mark.parametrize("code", [0, 1, -15])
+@pytest.mark.parametrize(
+    ("over", "made_t", "epoch"), [(["j"], 600.0, 1), (["j"], 1.0, 0), ([], 600.0, 0)]
+)
+def test_a_restarted_witness_sees_the_next_program_of_a_job(code, over, made_t, epoch):
+    before, engine = (Engine(FLEET, Policy(), "w1", ("w1",)) for _ in range(2))
+    for signal in (job(1, "processes"), ended(0, code), ended(1, code)):
+        before.observe(signal, signal.t)
+    before.advance(60.0)
+    engine.observe(job(1, "processes"), 500.0)
+    engine.recall(before.memory(), 500.0)
+    engine.observe(Signal(t=520.0, kind="ended_jobs", data={"jobs": over}), 520.0)
+    assert engine.epoch_of(msgspec.structs.replace(job(1, "processes"), t=made_t)) == epoch

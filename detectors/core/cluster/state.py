@@ -479,7 +479,8 @@ class JobState:
 
         So it is with the next step of an allocation, and with a scheduler that counts no attempts.
         """
-        if self.has_ended_well and t > self.ended_t:
+        is_recalled_end = self.is_inactive and self.outcome is not None and not self.knows_exits
+        if (self.has_ended_well or is_recalled_end) and t > self.ended_t:
             return not 0 < payload.fence == self.described.fence
         if report.source not in RANK_SOURCES or self.job.launcher:
             return False
