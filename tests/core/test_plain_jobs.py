@@ -91,6 +91,20 @@ def test_jobs_with_unknown_gpus_are_named_and_the_one_that_fails_is_restarted(cl
     assert restarted(cluster) == ["b"]
 
 
+def test_the_restart_of_a_neighbour_that_fails_is_offered_for_approval(cluster):
+    cluster.policy = Policy(mode="advise")
+    cluster.change_leader()
+    start(cluster, "a")
+    start(cluster, "b")
+    lose_gpu(cluster, 2)
+    (incident,) = cluster.council.open
+    send(cluster, "process_exit", "a", 1, rank=0)
+    cluster.run(15)
+    assert f"approve {incident[:8]}" in cluster.council.state.jobs["a@7"].condition.advice
+    cluster.command("approve", incident)
+    assert restarted(cluster) == ["a"]
+
+
 def test_a_neighbour_stays_when_it_has_the_node_to_itself_until_its_own_gpu_fails(cluster):
     start(cluster, "a", 2)
     start(cluster, "b")

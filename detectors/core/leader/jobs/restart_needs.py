@@ -57,8 +57,8 @@ class RestartNeeds:
         held = state.node_ranks.keys() & still_faulty(incident)
         if not held or state.job.attempt != state.attempt:  # or else its nodes are not known yet
             return False
-        is_out = not self._quarantined.keys().isdisjoint(held)
-        return is_out or self.refusal(self.request(incident, state), now) is None
+        is_hit = is_bystander(incident, state.key) or not self._quarantined.keys().isdisjoint(held)
+        return is_hit or self.refusal(self.request(incident, state), now) is None
 
     def has_hit(self, incident: Incident, state: JobState) -> bool:
         """Return whether an incident, or the restart for it, ends a job's present attempt."""
