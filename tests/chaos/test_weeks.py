@@ -384,6 +384,8 @@ def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
         950656,
         960024,
         960133,
+        981263,
+        981280,
         981543,
         981581,
     ],

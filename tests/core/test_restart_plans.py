@@ -10,9 +10,10 @@ from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
-from outrider.incidents import Replace, State, open_incident
+from outrider.incidents import JobCondition, Lifecycle, Replace, State, open_incident
 from outrider.protocol.wire import Placement, RerunPlan
 from outrider.recovery.failure_record import FailureRecord, NodeFailure
+from outrider.refusals import OBSERVED
 from outrider.signals import Subject
 
 NOW = 100.0
@@ -266,6 +267,25 @@ def test_a_move_by_an_operator_is_graceful_and_avoids_its_node_until_a_release()
     assert site.moves(incident(members=["n2"])) == {}
     site.scheduler_reports(drained={"n2": "firmware"})
     assert site.plan(command).placement.unwanted == (), "a drained node is not even the last choice"
+
+
+@pytest.mark.parametrize(
+    ("fault", "state", "seconds", "is_graceful"),
+    [
+        ("node.reboot", Lifecycle.TRAINING, 90.0, True),
+        ("node.reboot", Lifecycle.TRAINING, 1.0, False),
+        ("node.reboot", Lifecycle.WAITING, 90.0, False),
+        ("job.loss_nan", Lifecycle.TRAINING, 90.0, False),
+    ],
+)
+def test_a_job_that_has_trained_on_since_a_refusal_saves_at_its_stop(
+    fault, state, seconds, is_graceful
+):
+    site = Site(launcher=True)
+    site.restart().refusal = OBSERVED
+    site.restart().decided_t = NOW - seconds
+    site.known.job("j1").condition = JobCondition(state=state, attempt=2)
+    assert site.plan(incident(fault)).placement.graceful == is_graceful
 
 
 def test_launchers_get_what_they_cannot_learn_from_the_agents_of_quarantined_nodes():

@@ -7,13 +7,14 @@ controller can compare it with the last order at any time.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from detectors.core.cluster.job_stops import QUIET_SECONDS
 from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import NewestRestart
 from detectors.core.leader.incidents.causality import is_commanded, is_exit, is_planned
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.nodes.node_table import NodeTable
 from outrider.catalogue import FAULTS
-from outrider.incidents import Incident, Replace, not_released, still_faulty
+from outrider.incidents import Incident, Lifecycle, Replace, not_released, still_faulty
 from outrider.node_conditions import ServiceState
 from outrider.protocol.wire import Placement, RerunPlan
 from outrider.recovery.placement import place
@@ -193,15 +194,22 @@ class RestartPlanner:
                 can_stay=not in_allocation
                 and (may_shrink or (is_planned(incident) and can_go_on) or only_suspects),
                 failures=self.failure_count(state.key),
-                # The order of a snapshot misses the nodes that have not been reported yet.
                 graceful=is_planned(incident)
-                or (state.job.attempt != state.attempt and rule == "newest"),
+                or (rule == "newest" and self._snapshot_misses_steps(state, now)),
                 attempt_fence=state.described.fence
                 if state.described.attempt == state.attempt
                 else 0,
             )
         checked = tuple(sorted(spare for spare in moves.values() if spare in self._nodes.checks))
         return RestartPlan(replace, rule, rerun, placement, checked)
+
+    def _snapshot_misses_steps(self, state: JobState, now: float) -> bool:
+        """Return whether a job's nodes are not all known, or it has trained on since a refusal."""
+        condition = self._known.job(state.key).condition
+        last = self.newest_restart(state)
+        trains = condition and condition.state is Lifecycle.TRAINING and not condition.reason_code
+        has_waited = last and last.refusal and now > last.decided_t + QUIET_SECONDS
+        return state.job.attempt != state.attempt or bool(trains and has_waited)
 
     def _lacks_pods(self, state: JobState) -> bool:
         """Return whether its launchers cannot have started, because some do not run yet."""
