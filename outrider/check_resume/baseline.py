@@ -11,6 +11,7 @@ from outrider.protocol.resume_trace import LOSS, MODEL, RecordedValue, TraceEven
 
 ABSENT: Final = "absent"
 VARIABLES: Final = frozenset({ValueKind.ATTRIBUTE, ValueKind.TENSOR, ValueKind.VARIABLE})
+SCHEDULES: Final = frozenset({ValueKind.SCHEDULER, ValueKind.ATTRIBUTE})
 #: So many runs of a script that is not deterministic show its spread.
 NOISY_RUNS: Final = 4
 #: `unclear`: beyond the spread, but not by so much that noise is ruled out.
@@ -211,6 +212,12 @@ class Baseline:
     def appears(self, rank: int, value: ValuePair) -> bool:
         """Return whether the training creates a value, unlike the script's start."""
         return value.name not in self.run.events("step", rank)[0].values
+
+    def is_constant(self, rank: int, value: ValuePair) -> bool:
+        """Return whether all runs have the same value from their start to their end."""
+        return self.is_stable(rank, value) and not (
+            self.changes(rank, value) or self.appears(rank, value)
+        )
 
     def changes_in_most_steps(self, rank: int, value: ValuePair) -> bool:
         """Return whether most steps within an epoch change a value."""

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
 from outrider.check_resume.accepted import Accepted
-from outrider.check_resume.baseline import ABSENT, Baseline, pair_events
+from outrider.check_resume.baseline import ABSENT, SCHEDULES, Baseline, pair_events
 from outrider.check_resume.kills import SECOND, Kill
 from outrider.check_resume.step_comparison import Difference, LostValue, StepComparison
 from outrider.check_resume.traces import CommandStart
@@ -101,8 +101,11 @@ def _with_earlier_names(
         before, first = earlier[-1].steps(rank).get(step), resumed.steps(rank).get(step)
         values = pair_events(rank, before, first).values if before and first else ()
         missing: defaultdict[tuple[ValueKind, str], list[str]] = defaultdict(list)
+        owners = {value.owner for value in values if not value.is_one_sided}
         for value in values:
-            if value.found == ABSENT and value.kind != ValueKind.VARIABLE:
+            # In a schedule that has kept its name, another key is another milestone.
+            is_key = value.kind in SCHEDULES and value.owner in owners
+            if value.found == ABSENT and value.kind != ValueKind.VARIABLE and not is_key:
                 missing[value.kind, value.expected].append(value.name)
         names = {
             value.name: missing[value.kind, value.found].pop(0)

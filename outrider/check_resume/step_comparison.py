@@ -7,6 +7,7 @@ from typing import Final, Literal, NamedTuple
 from outrider.check_resume.accepted import Accepted
 from outrider.check_resume.baseline import (
     ABSENT,
+    SCHEDULES,
     VARIABLES,
     Baseline,
     Grade,
@@ -270,7 +271,7 @@ class StepComparison:
         if not self.has_diverged or kind in (ValueKind.BATCH, ValueKind.UNREAD):
             return True
         if kind == ValueKind.HYPERPARAMETER:
-            has_schedule = self._causes.isdisjoint({ValueKind.SCHEDULER, ValueKind.ATTRIBUTE})
+            has_schedule = self._causes.isdisjoint(SCHEDULES)
             return has_schedule and (step == self._first or not self._had_diverged)
         if step > self._first:
             return False
@@ -286,8 +287,15 @@ class StepComparison:
         return value.kind not in _INDIRECT and self._baseline.is_state(rank, value)
 
     def _is_cause(self, rank: int, value: ValuePair) -> bool:
-        is_schedule = value.kind in (ValueKind.SCHEDULER, ValueKind.ATTRIBUTE)
-        return is_schedule or self._is_direct(rank, value)
+        return value.kind in SCHEDULES or self._is_direct(rank, value)
+
+    def _is_setting(self, rank: int, value: ValuePair) -> bool:
+        """Return whether a value is a schedule's constant.
+
+        Other constants may describe the start, as its first step and its remaining batches do.
+        """
+        is_set = value.kind in SCHEDULES and value.expected != "None"
+        return is_set and self._baseline.is_constant(rank, value)
 
     def _describe_doubt(self, step: int, rank: int, value: ValuePair) -> str:
         if self._is_wide and value.name not in self._repeated.get((step, rank), {}):
@@ -338,7 +346,7 @@ class StepComparison:
         is_kept = last.is_one_sided and is_state and kind != ValueKind.WEIGHT_VECTOR
         is_missing = last.found == ABSENT and kind in VARIABLES and baseline.appears(rank, last)
         if not (is_kept or has_moved or is_missing or self._is_listed(rank, last)):
-            return None
+            return lost if self._is_setting(rank, last) else None
         if self.has_diverged:
             is_batch = kind == ValueKind.GENERATOR
             return lost._replace(doubt="" if is_batch else _HIDDEN)

@@ -4,6 +4,7 @@ Most tests fork the script from this process, which has torch loaded. Two run a 
 """
 
 import copy
+import functools
 import itertools
 import json
 import os
@@ -205,6 +206,37 @@ def test_an_optimizers_lost_history_is_found_before_it_has_an_effect(container):
     report = forked_check(train_with_history, "train", "{scratch}", place=WITHIN)
     assert report["outcome"] == "differs"
     assert report["difference"]["detail"].startswith("len(optimizer.history")
+
+
+@pytest.mark.parametrize("is_shortened", [False, True])
+def test_a_schedule_that_a_resume_shortens_is_found_before_it_has_an_effect(is_shortened):
+    def train_with_schedules(folder):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        path, first = Path(folder, "last.pt"), 0
+        if path.exists():
+            weights, first = torch.load(path)
+            model.load_state_dict(weights)
+        end = 100 - first * is_shortened
+        optimizer.param_groups[0]["initial_lr"] = optimizer.defaults["lr"]
+        factor = functools.partial(lambda step, end: step < end, end=end)
+        partial = torch.optim.lr_scheduler.LambdaLR(optimizer, factor, first - 1)
+        closure = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: step < end, first - 1)
+        table = torch.optim.lr_scheduler.MultiStepLR(optimizer, [end], last_epoch=first - 1)
+        for step in range(first, 8):
+            model(torch.ones(1)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            partial.step()
+            closure.step()
+            table.step()
+            torch.save((model.state_dict(), step + 1), path)
+
+    report = forked_check(train_with_schedules, "train", "{scratch}", place=WITHIN)
+    named = {name.partition(".")[0] for name in report["not_compared"]}
+    assert named == ({"partial", "closure", "table"} if is_shortened else set())
+    assert report["passed"] != is_shortened
 
 
 def test_a_probe_that_fails_to_load_in_a_resume_is_no_fault_of_the_script(monkeypatch):

@@ -45,6 +45,9 @@ def report(first, second, killed, resumed, kills=1):
         ("variable", "{}", "CANNOT TELL: variable"),
         ("variable", "constant", "EXACT:"),
         ("attribute", "{}", "CANNOT TELL: attribute"),
+        ("attribute", "constant", "CANNOT TELL: attribute"),
+        ("scheduler", "constant", "CANNOT TELL: scheduler"),
+        ("attribute", "None", "EXACT:"),
         ("weight_vector", "{}", "DIFFERS: weight_vector"),
     ],
 )

@@ -196,6 +196,20 @@ def _members(value: Any) -> dict[str, Any]:
     return {key: member for key, member in members.items() if not str(key).startswith("__")}
 
 
+def _bound_arguments(name: str, functions: Any) -> Iterator[_Found]:
+    """Yield the numbers that partial functions and closures hold, such as a schedule's length."""
+    for label, function in itertools.islice(leaves(name, functions), _ITEMS_MAX):
+        if type(function) is functools.partial:
+            bound = {"args": function.args, "keywords": function.keywords}
+        elif type(function) is types.FunctionType:
+            bound = {**_members(function), "__defaults__": function.__defaults__}
+        else:
+            continue
+        for key, argument in bound.items():
+            found = itertools.islice(leaves(f"{label}.{key}", argument), _ITEMS_MAX)
+            yield from (leaf for leaf in found if type(leaf.value) in (int, float))
+
+
 def _children(module: Any) -> dict[str, Any]:
     children = attributes_of(module).get("_modules", {})
     return {key: child for key, child in children.items() if child is not None}
@@ -386,6 +400,9 @@ class _State:
                 self._add(
                     f"{name}.{key}", ValueKind.SCHEDULER if is_position else kind, name, member
                 )
+                if kind in (ValueKind.SCHEDULER, ValueKind.ATTRIBUTE):
+                    for label, argument in _bound_arguments(f"{name}.{key}", member):
+                        self._add(label, ValueKind.ATTRIBUTE, name, argument)
 
     def add_variable(self, name: str, owner: str, value: Any) -> None:
         if not self._add_weight_copies(name, owner, value):
