@@ -219,6 +219,13 @@ class Baseline:
             self.changes(rank, value) or self.appears(rank, value)
         )
 
+    def is_counter(self, rank: int, value: ValuePair) -> bool:
+        """Return whether a number changes, and always by the same amount."""
+        recorded = (event.values.get(value.name) for event in self.run.events("step", rank))
+        numbers = (_number(item.text) for item in recorded if item)
+        increments = {after - before for before, after in itertools.pairwise(numbers)}
+        return self.is_stable(rank, value) and len(increments - {0}) == 1
+
     def changes_in_most_steps(self, rank: int, value: ValuePair) -> bool:
         """Return whether most steps within an epoch change a value."""
         return self._change_margin[rank, value.name] > 0

@@ -1,6 +1,7 @@
 """Compare the steps of a resumed job with those of the undisturbed and the killed one. No I/O."""
 
 import itertools
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
@@ -18,7 +19,7 @@ from outrider.check_resume.baseline import (
     pair_steps,
 )
 from outrider.check_resume.traces import CommandStart
-from outrider.protocol.resume_trace import ValueKind
+from outrider.protocol.resume_trace import TraceEvent, ValueKind
 
 #: What a resumed job has not computed before its first update.
 _LOADED: Final = frozenset(kind for kind in ValueKind if kind < ValueKind.BATCH)
@@ -30,6 +31,9 @@ _ADVICE: Final = "seed the script's random generators, and try --deterministic"
 _UNSTABLE: Final = f"it differs even between undisturbed runs: {_ADVICE}"
 _LATER: Final = "it is not restored, and may have an effect after these steps"
 _HIDDEN: Final = "it is not restored, and other differences would hide its effect"
+_FROZEN: Final = "the training changes it in only one of the undisturbed and the resumed run"
+#: Fewer changes of a tensor may depend on the data, as those of the best weights do.
+_UPDATES_MIN: Final = 3
 
 
 class Difference(NamedTuple):
@@ -122,12 +126,36 @@ class StepComparison:
             ]
             if direct:
                 return difference if direct[0].kind in _DRAWN else first
+        if self.has_diverged:
+            self.not_compared |= dict.fromkeys(self._frozen_in_one_run(), _FROZEN)
         return first
 
     def lost(self) -> list[LostValue]:
         """Return what has differed up to the last step."""
         judged = (self._judge_lost(rank, *item) for (rank, _), item in self._lost.items())
         return sorted(filter(None, judged), key=lambda lost: (lost.step, lost.value.kind))
+
+    def _frozen_in_one_run(self) -> Iterator[str]:
+        """Yield the tensors that one run changes in half of its steps, and the other never."""
+        for rank in self._resumed.traces:
+            runs = (self._baseline.run.steps(rank), self._resumed.steps(rank))
+            steps = sorted(runs[0].keys() & runs[1].keys())
+            expected, found = (
+                self._count_updates(rank, [run[step] for step in steps]) for run in runs
+            )
+            for name in filter(found.__contains__, expected):
+                fewer, more = sorted((expected[name], found[name]))
+                if not fewer and more >= max(_UPDATES_MIN, (len(steps) - 1) // 2):
+                    yield name
+
+    def _count_updates(self, rank: int, events: Sequence[TraceEvent]) -> Counter[str]:
+        kinds = (ValueKind.PARAMETER, ValueKind.BUFFER, *_COPIES)
+        updates: Counter[str] = Counter()
+        for before, after in itertools.pairwise(events):
+            for value in pair_events(rank, before, after).values:
+                if value.kind in kinds and not self._accepts(value):
+                    updates[value.name] += value.differs
+        return updates
 
     def _differing_parts(self) -> Difference | None:
         """Compare what the SDK has restored with what the killed job had."""
@@ -277,8 +305,18 @@ class StepComparison:
             return False
         if kind in VARIABLES:  # the batch itself is in some of them
             is_local = kind == ValueKind.TENSOR and value.name.partition("[")[0] == value.owner
-            return not is_local and self._baseline.is_initial(rank, value)
+            if is_local:
+                return False
+            return self._baseline.is_initial(rank, value) or self._ignores_data(rank, value)
         return kind in _LOADED or kind in (ValueKind.GENERATOR, ValueKind.OPTIMIZER_ATTRIBUTE)
+
+    def _ignores_data(self, rank: int, value: ValuePair) -> bool:
+        """Return whether a variable is a module's mode, a setting or a count of steps or epochs."""
+        return (
+            (value.name.endswith(".training") and not value.is_one_sided)
+            or self._is_setting(rank, value)
+            or (value.is_count and self._baseline.is_counter(rank, value))
+        )
 
     def _is_direct(self, rank: int, value: ValuePair) -> bool:
         """Return whether the next update is computed from a value."""

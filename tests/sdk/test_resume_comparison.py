@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from outrider.check_resume.accepted import Accepted
 from outrider.check_resume.baseline import Baseline
 from outrider.check_resume.comparison import KillOutcome, align, conclude, judge, settle
 from outrider.check_resume.kills import Kill, choose_kills
@@ -204,6 +205,37 @@ def test_a_schedule_that_starts_over_is_named_before_the_loss(resumed, named):
     run = start(variable="0.{}5")
     text = report(run, run, run, start(4, variable=resumed, loss="2"))
     assert text.startswith(f"DIFFERS: {named}, at step 4")
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "undisturbed", "resumed", "passes"),
+    [
+        ("trained", ValueKind.PARAMETER, "abcdefgh", "exyz", True),
+        ("frozen", ValueKind.PARAMETER, "abcdefgh", "eeee", False),
+        ("unfrozen", ValueKind.PARAMETER, "aaaaaaaa", "axyz", False),
+        ("running_mean", ValueKind.BUFFER, "abcdefgh", "dddd", False),
+        ("average", ValueKind.WEIGHT_COPY, "abcdefgh", "eeee", False),
+        ("best_weights", ValueKind.WEIGHT_COPY, "aabbccdd", "cccc", True),
+        ("model.training", ValueKind.VARIABLE, "TTTTTTTT", "FFFF", False),
+        ("schedule.length", ValueKind.ATTRIBUTE, "99999999", "5555", False),
+        ("epoch", ValueKind.VARIABLE, "00112233", "1122", False),
+        ("first_epoch", ValueKind.VARIABLE, "00000000", "2222", True),
+        ("tokens", ValueKind.VARIABLE, "01346789", "5689", True),
+    ],
+)
+def test_an_accepted_order_of_data_excuses_only_what_follows_from_it(
+    name, kind, undisturbed, resumed, passes
+):
+    def with_value(job, texts):
+        for event, text in zip(job.traces[0], texts, strict=True):
+            event.values[name] = RecordedValue(kind, name, text)
+        return job
+
+    run = with_value(start(), undisturbed)
+    starts = [run, with_value(start(4, batch="other", loss="2"), resumed)]
+    (outcome,) = settle([judge(Baseline(run), KILL, starts, Accepted(["batches"]))])
+    assert (outcome.has_passed, list(outcome.not_compared)) == (passes, [] if passes else [name])
+    assert settle([judge(Baseline(run), KILL, starts, Accepted(["batches", name]))])[0].has_passed
 
 
 def test_a_resume_that_times_out_has_no_verdict():
