@@ -67,7 +67,7 @@ def as_text(baseline: Baseline, outcomes: Sequence[KillOutcome], verdict: Resume
         lines.append("That changes the training, so computed state was compared only as restored.")
     doubts = _not_compared(outcomes)
     for why in dict.fromkeys(doubts.values()):
-        names = [name for name in doubts if doubts[name] == why]
+        names = _without_list_items([name for name in doubts if doubts[name] == why])
         lines.append(f"Not settled (see --accept): {_some(names, _UNSETTLED_MAX)}: {why}.")
     if first:
         notes = dict.fromkeys(note for item in outcomes if item.difference for note in item.notes)
@@ -207,6 +207,14 @@ def _not_compared(outcomes: Sequence[KillOutcome]) -> dict[str, str]:
 def _checkpoint(baseline: Baseline) -> list[str]:
     files = next(reversed(baseline.run.checkpoints().values()), [])
     return list(dict.fromkeys(file.path for file in files))
+
+
+def _without_list_items(names: Sequence[str]) -> list[str]:
+    """Name a list of another length once, as `--accept` takes it."""
+    lists = {name: name[4:-1] for name in names if name.startswith("len(")}
+    items = tuple(f"{name}[" for name in lists.values())
+    shortened = (lists.get(name, name) for name in names)
+    return [name for name in shortened if not name.startswith(items)]
 
 
 def _some(names: Sequence[str], count: int = _OTHERS_MAX) -> str:

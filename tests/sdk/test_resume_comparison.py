@@ -238,6 +238,14 @@ def test_an_accepted_order_of_data_excuses_only_what_follows_from_it(
     assert settle([judge(Baseline(run), KILL, starts, Accepted(["batches", name]))])[0].has_passed
 
 
+def test_the_items_of_a_lost_list_do_not_crowd_out_other_names():
+    run = start()
+    names = ["len(history)", *(f"history[{index}]" for index in range(30)), "patience"]
+    for event in run.traces[0][2:]:
+        event.values.update(dict.fromkeys(names, RecordedValue(ValueKind.VARIABLE, "", "1")))
+    assert "(see --accept): history, patience:" in report(run, run, run, start(4))
+
+
 def test_a_resume_that_times_out_has_no_verdict():
     text = report(start(), start(), start(), CommandStart({}, has_timed_out=True))
     assert text.startswith("CANNOT TELL: the resumed command finished no step")
