@@ -200,7 +200,7 @@ def _bound_arguments(name: str, functions: Any) -> Iterator[_Found]:
     """Yield the numbers that partial functions and closures hold, such as a schedule's length."""
     for label, function in itertools.islice(leaves(name, functions), _ITEMS_MAX):
         if type(function) is functools.partial:
-            bound = {"args": function.args, "keywords": function.keywords}
+            bound: dict[str, Any] = {"args": function.args, "keywords": function.keywords}
         elif type(function) is types.FunctionType:
             bound = {**_members(function), "__defaults__": function.__defaults__}
         else:
