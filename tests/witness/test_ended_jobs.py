@@ -455,6 +455,26 @@ def test_new_processes_are_a_new_start_whatever_their_number(
     assert (state.epoch, tuple(state.node_ranks), runner.errors) == (epoch, nodes, 0)
 
 
+@pytest.mark.parametrize(
+    ("booted", "exits", "made_t", "epoch"),
+    [
+        (("n1", "n2"), (), 60.0, 1),
+        (("n1",), (1,), 60.0, 1),
+        pytest.param(("n1",), (), 60.0, 0, id="its peer may still wait for it"),
+        pytest.param(("n1", "n2"), (), 0.0, 0, id="from before the boot"),
+    ],
+)
+def test_ranks_after_a_boot_are_new_processes(booted, exits, made_t, epoch):
+    engine = Engine(FLEET, Policy(), "w1", ("w1",))
+    engine.observe(job(1, "processes"), 1.0)
+    for t, boot in ((2.0, "first"), (50.0, "second")):
+        for node in booted:
+            engine.observe(Signal(t=t, kind="heartbeat", node=node, data={"boot": boot}), t)
+    for rank in exits:
+        engine.observe(ended(rank, 1), 55.0)
+    assert engine.epoch_of(msgspec.structs.replace(job(1, "processes"), t=made_t)) == epoch
+
+
 @pytest.mark.parametrize("code", [0, 1, -15])
 @pytest.mark.parametrize(
     ("over", "made_t", "epoch"), [(["j"], 600.0, 1), (["j"], 1.0, 0), ([], 600.0, 0)]

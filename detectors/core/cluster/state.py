@@ -367,6 +367,8 @@ class JobState:
         self.rank_phase_t: dict[int, float] = {}
         #: rank -> (exit code, when).
         self.exits: dict[int, tuple[int, float]] = {}
+        #: Ranks whose nodes have booted since: they have ended, and no exit is reported.
+        self.lost_at_boot: set[int] = set()
         #: Ranks whose launchers have left on a signal.
         self.without_launcher: set[int] = set()
         #: False if some may have been reported before the witness was restarted.
@@ -488,6 +490,8 @@ class JobState:
         is_dead = self.has_no_ranks and self.outcome == "dead" and "base" not in report.data
         if is_dead and t > self.ended_t:
             return True
+        if self.lost_at_boot and len(self.lost_at_boot.union(self.exits)) == self.size:
+            return t > self.began_t
         nodes = {node for node, _ in payload.slots or ()}
         if not (nodes and self.size) or report.value != self.attempt:
             return False

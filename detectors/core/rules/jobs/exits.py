@@ -278,6 +278,11 @@ class ExitRule(Rule):
             text += f", after rank {first} on {state.slots[first][0]} was stopped by a signal"
         self._suspect_exit(state, rank, code, now, "job.rank_exit", text, "exit", "restart")
 
+    def node_booted(self, node: str, boot: str | int | None, again: bool, now: float) -> None:
+        """Note the ranks that a boot has ended. The hosts' rule reports that fault."""
+        for state in self.cluster.jobs_on(node) if again else ():
+            state.lost_at_boot.update(state.node_ranks[node])
+
     def new_attempt(self, state: JobState, now: float) -> None:
         """Forget what was reported of the attempt before."""
         self._waiting.pop(state.key, None)
