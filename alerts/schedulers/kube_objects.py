@@ -130,7 +130,7 @@ class Owners:
         return await self.chain_from(item["metadata"]["namespace"], _controller_of(item))
 
     async def chain_from(self, namespace: str, reference: JsonObject | None) -> list[Owner]:
-        """Return the object that has a reference's kind and name, and then its owners."""
+        """Return the object that a reference names, and then its owners."""
         owners: list[Owner] = []
         while reference is not None and len(owners) < OWNERS_MAX:
             api_version = reference["apiVersion"]
@@ -152,6 +152,8 @@ class Owners:
                     f" read them (see the chart's `jobs.otherKinds`): {error.reason}"
                 )
                 raise SchedulerError(reason, "not_supported", again=False) from None
+            if item["metadata"]["uid"] != reference.get("uid"):
+                break  # it was deleted, and a later one has its name
             owners.append(Owner(group, version, reference["kind"], path, item))
             reference = _controller_of(item)
         return owners
@@ -159,8 +161,8 @@ class Owners:
     async def read(self, found: JobObject) -> Owner | None:
         """Return the topmost owner of an object that was found before; None: that was deleted."""
         reference = {"apiVersion": found.api_version, "kind": found.kind, "name": found.name}
-        chain = await self.chain_from(found.namespace, reference)
-        return chain[-1] if chain and chain[0].uid == found.uid else None
+        chain = await self.chain_from(found.namespace, reference | {"uid": found.uid})
+        return chain[-1] if chain else None
 
     async def preferred(self, group: str) -> str | None:
         """Return `group/version` as the server prefers it; None if it does not serve the group."""

@@ -389,12 +389,17 @@ async def test_the_next_deliverer_reads_a_job_of_another_name_that_has_no_pods(s
     assert (await second.job("llm", OLD_UID)).state == "cancelled"
 
 
-async def test_a_pod_that_outlives_its_job_shows_that_it_was_deleted(start) -> None:
+@pytest.mark.parametrize("is_applied_again", [False, True])
+async def test_a_pod_that_outlives_its_job_shows_that_it_was_deleted(start, is_applied_again):
     kube, scheduler = await start("Job")
     for pod in kube.pods.values():
         pod["metadata"]["ownerReferences"][0]["uid"] = OLD_UID
-    kube.owners.clear()
+    if not is_applied_again:
+        kube.owners.clear()
     assert (await scheduler.job("j1", OLD_UID)).state == "cancelled"
+    done = await scheduler.restart(msgspec.structs.replace(RESTART, launch=OLD_UID))
+    assert done.status == "job_over"
+    assert {method for method, _, _ in kube.requests} == {"GET"}
 
 
 async def test_a_name_that_no_job_has_is_read_at_intervals(start, monkeypatch) -> None:
