@@ -156,6 +156,19 @@ def test_a_failed_program_does_not_end_a_job_that_its_scheduler_still_runs(clust
     assert state_of(cluster) == "failed"
 
 
+@pytest.mark.parametrize(("has_fault", "state"), [(True, "failed"), (False, "running")])
+def test_an_order_without_effect_fails_only_a_job_that_a_fault_has_hit(cluster, has_fault, state):
+    start(cluster, "a", 2)
+    if has_fault:
+        lose_gpu(cluster, 2)
+    else:
+        cluster.command("restart", "a")
+    (order,) = (action for action in cluster.actions() if action.action == "restart")
+    cluster.result(order, "timed_out")
+    cluster.run(5)
+    assert state_of(cluster) == state
+
+
 def test_a_receivers_report_is_not_about_an_attempt_that_began_later(cluster):
     reported_t = cluster.now
     cluster.run(1)

@@ -78,6 +78,7 @@ class WantedRestart:
     Attributes:
         refusal: why it would be refused; None: it is allowed.
         is_new: its incident, or one of that incident's nodes, has not had this answer yet.
+        is_planned: no fault has hit the job.
         differs: its nodes, or who carries it out, are not those of the last order.
         has_lost_spare: that order names a spare that is unfit by now.
         lacking: nodes that the job must leave, and for which no spare is known.
@@ -87,6 +88,7 @@ class WantedRestart:
     refusal: ActionRefusal | None
     differs: bool
     is_new: bool = False
+    is_planned: bool = False
     has_lost_spare: bool = False
     lacking: tuple[str, ...] = ()
     repairable: str = ""
@@ -190,7 +192,7 @@ class JobFacts:
     def may_be_down(self) -> bool:
         """Whether nothing shows that it has survived a fault, nor that it has not."""
         is_unseen = self.stop is None and not (self.has_steps or self.has_ended_in_scheduler)
-        return self.wanted is not None and is_unseen
+        return self.wanted is not None and not self.wanted.is_planned and is_unseen
 
     @property
     def order(self) -> NewestRestart | None:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from detectors.core.cluster.state import JobState
-from detectors.core.leader.incidents.causality import is_commanded, is_exit
+from detectors.core.leader.incidents.causality import is_commanded, is_exit, is_planned
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.jobs.attempt_progress import AttemptProgress
 from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, WantedRestart
@@ -147,6 +147,7 @@ class RestartNeeds:
         wanted = WantedRestart(
             refusal=self.refusal(request, now),
             is_new=self.is_new(incident, request, now),
+            is_planned=is_planned(incident),
             differs=set(plan.replace) != set(ordered)
             or bool(restart and restart.is_handed_over)
             or plan.shrinks != bool(restart and restart.shrinks),
