@@ -239,6 +239,33 @@ def test_a_schedule_that_a_resume_shortens_is_found_before_it_has_an_effect(is_s
     assert report["passed"] != is_shortened
 
 
+@pytest.mark.slow(quick=["dropout"])
+@pytest.mark.parametrize("lost", ["", "training", "dropout"])
+def test_an_accepted_order_of_data_hides_no_lost_setting_of_a_layer(lost):
+    def train_with_dropout(folder):
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.MultiheadAttention(1, 1))
+        optimizer = torch.optim.SGD(model.parameters())
+        path, first = Path(folder, "last.pt"), 0
+        if path.exists():
+            weights, first = torch.load(path)
+            model.load_state_dict(weights)
+            model[0].training = lost != "training"
+            model[0].dropout = 0.0 if lost == "dropout" else first / 64
+        for step in range(first, 8):
+            torch.manual_seed(step)
+            model[0](*[torch.full((1, 1), 1.0 + step - first)] * 3)[0].backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            model[0].dropout += 1 / 64
+            torch.save((model.state_dict(), step + 1), path)
+
+    arguments = ("--accept=batches", "--accept=torch.get_rng_state()", "train", "{scratch}")
+    report = forked_check(train_with_dropout, *arguments, place=WITHIN)
+    assert list(report["not_compared"]) == ([f"model[0].{lost}"] if lost else [])
+    assert report["passed"] == (not lost)
+
+
 def test_a_probe_that_fails_to_load_in_a_resume_is_no_fault_of_the_script(monkeypatch):
     def load(trace, plain=step_recorder.step_recorder):
         if trace.plan.name == "trial":

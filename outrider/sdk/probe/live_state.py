@@ -325,8 +325,9 @@ class _State:
             self._add(f"{name}.{key}", kind, owner, buffer)
             if is_saved and (loaded := self._loaded.get((id(module), key))):
                 self.values[f"{name}.{key} before the step"] = loaded._replace(owner=owner)
-        if name == owner:
-            self._add(f"{name}.training", ValueKind.VARIABLE, owner, members.get("training"))
+        for key, member in members.items():  # no tensor shows a layer's mode or rate of dropout
+            if key == "training" or type(member) is float:
+                self._add(f"{name}.{key}", ValueKind.VARIABLE, owner, member)
         for key, child in _children(module).items():
             self.add_module(f"{name}[{key}]" if key.isdigit() else f"{name}.{key}", owner, child)
 
