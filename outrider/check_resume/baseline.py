@@ -240,6 +240,13 @@ class Baseline:
         """Return whether a parameter gets gradients, unlike that of an average."""
         return (rank, f"{value.name}.grad") in self._changing
 
+    def trained_modules(self, rank: int) -> set[str]:
+        """Return the names of the objects whose parameters get gradients."""
+        values = (
+            value for event in self.run.events("step", rank) for value in event.values.values()
+        )
+        return {value.owner for value in values if value.kind == ValueKind.GRADIENT}
+
     def is_initial(self, rank: int, value: ValuePair) -> bool:
         """Return whether a value is that of a new job's first step, and of no later one."""
         recorded = (event.values.get(value.name) for event in self.run.events("step", rank))

@@ -313,7 +313,7 @@ class StepComparison:
     def _ignores_data(self, rank: int, value: ValuePair) -> bool:
         """Return whether a variable is a module's mode, a setting or a count of steps or epochs."""
         return (
-            (value.name.endswith(".training") and not value.is_one_sided)
+            (_is_mode(value) and not value.is_one_sided)
             or self._is_setting(rank, value)
             or (value.is_count and self._baseline.is_counter(rank, value))
         )
@@ -363,10 +363,14 @@ class StepComparison:
         direct = next((value for value in values if self._is_direct(rank, value)), None)
         if direct and direct.kind in (*_DRAWN, ValueKind.OPTIMIZER):
             values = list(dict.fromkeys([direct, *values]))
+        if direct and direct.kind > ValueKind.BATCH:  # the forward pass may depend on these
+            trained = baseline.trained_modules(rank)
+            modes = [value for value in others if _is_mode(value) and value.owner in trained]
+            values = list(dict.fromkeys([*modes, *values]))
         return Difference(step, rank, values)
 
     def _is_listed(self, rank: int, value: ValuePair) -> bool:
-        return self._baseline.changes(rank, value) or value.name.endswith(".training")
+        return self._baseline.changes(rank, value) or _is_mode(value)
 
     def _judge_lost(
         self, rank: int, step: int, first: ValuePair, last: ValuePair
@@ -392,6 +396,10 @@ class StepComparison:
             return lost
         is_gone = last.is_one_sided and "[" not in last.name and baseline.is_stable(rank, last)
         return lost._replace(is_state=is_state or (is_gone and kind == ValueKind.TENSOR))
+
+
+def _is_mode(value: ValuePair) -> bool:
+    return value.name.endswith(".training")
 
 
 def in_order(

@@ -266,6 +266,27 @@ def test_an_accepted_order_of_data_hides_no_lost_setting_of_a_layer(lost):
     assert report["passed"] == (not lost)
 
 
+@pytest.mark.slow
+def test_a_model_that_a_resume_leaves_in_evaluation_mode_is_named_before_its_effects():
+    def train_after_evaluation(folder):
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(8, 1))
+        optimizer = torch.optim.SGD(model.parameters())
+        path, first = Path(folder, "last.pt"), 0
+        if path.exists():
+            weights, first = torch.load(path)
+            model.eval().load_state_dict(weights)
+        for step in range(first, 8):
+            torch.manual_seed(step)
+            model(torch.ones(8)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            torch.save((model.state_dict(), step + 1), path)
+
+    report = forked_check(train_after_evaluation, "train", "{scratch}", place=WITHIN)
+    assert report["difference"]["detail"] == "model.training is False in place of True"
+
+
 def test_a_probe_that_fails_to_load_in_a_resume_is_no_fault_of_the_script(monkeypatch):
     def load(trace, plain=step_recorder.step_recorder):
         if trace.plan.name == "trial":
