@@ -10,7 +10,7 @@ from typing import Any, Final, NoReturn
 
 from outrider.protocol import resume_trace
 from outrider.protocol.resume_trace import Moment, RecordedValue, TraceEvent, ValueKind
-from outrider.sdk.probe.rank_trace import rank_trace
+from outrider.sdk.probe.rank_trace import OWN_CHECKPOINT, rank_trace
 from outrider.sdk.run import Run
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state.part_digests import attached_parts, unattached_parts
@@ -51,6 +51,7 @@ class CheckedRun(Run):
             self._stop(self.not_saved)
         self._epoch_before: int | None = None
         self._evaluated_after = -1
+        self._has_called_restore = False
         models = state.given_models.values()
         self._modules = {id(module) for model in models for module in model.modules()}
         self._recorder = step_recorder(self._trace)
@@ -66,10 +67,17 @@ class CheckedRun(Run):
             self._reach("evaluation")
 
     def _restore(self, steps: range, **options: Any) -> int | None:
+        self._has_called_restore = True
         step = super()._restore(steps, **options)
         if step is not None:
             self._record(TraceEvent("restored", step, _as_values(attached_parts(self._state))))
         return step
+
+    def continue_from(self, step: int) -> None:
+        """Record a script that takes its own checkpoint without asking for a snapshot."""
+        super().continue_from(step)
+        if not (self._has_called_restore or self.loop.framework):
+            self._record(TraceEvent("restored", step - 1, text=OWN_CHECKPOINT))
 
     def _begin_step(self) -> None:
         is_first = not self._steps.steps_begun

@@ -287,6 +287,42 @@ def test_a_model_that_a_resume_leaves_in_evaluation_mode_is_named_before_its_eff
     assert report["difference"]["detail"] == "model.training is False in place of True"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "part"), [("", None), ("optimizer", "optimizer"), ("oldest", "older checkpoint")]
+)
+def test_a_script_that_asks_the_sdk_for_no_snapshot_is_held_to_its_own_checkpoints(fault, part):
+    def train_beside_sdk(folder):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(2, 1)
+        optimizer = torch.optim.Adam(model.parameters())
+        loader = torch.utils.data.DataLoader(torch.rand(6, 2), 2, shuffle=True)
+        run = outrider.attach(model=model, optimizer=optimizer)
+        first = 0
+        if paths := sorted(Path(folder).glob("*.pt"), reverse=fault == "oldest"):
+            weights, moments, random_state, first = torch.load(paths[-1])
+            model.load_state_dict(weights)
+            if fault != "optimizer":
+                optimizer.load_state_dict(moments)
+            torch.set_rng_state(random_state)
+            run.continue_from(first * len(loader))
+        for epoch in range(first, 4):
+            for batch in loader:
+                with run.step():
+                    model(batch).square().mean().backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+            state = (model.state_dict(), optimizer.state_dict(), torch.get_rng_state(), epoch + 1)
+            torch.save(state, f"{folder}/new")
+            os.replace(f"{folder}/new", f"{folder}/{epoch}.pt")
+        run.close()
+
+    report = forked_check(train_beside_sdk, "train", "{scratch}")
+    assert report["outcome"] == ("differs" if fault else "exact"), report
+    assert not fault or report["difference"]["parts"][0] == part
+    assert report["checkpoint"] == ["{scratch}/3.pt"]
+
+
 def test_a_probe_that_fails_to_load_in_a_resume_is_no_fault_of_the_script(monkeypatch):
     def load(trace, plain=step_recorder.step_recorder):
         if trace.plan.name == "trial":
