@@ -34,7 +34,6 @@ from outrider.cli.options import reject_nan
 from outrider.cli.terminal import progress_bar
 from outrider.errors import InputError
 from outrider.protocol.resume_trace import Plan
-from outrider.sdk.probe.rank_trace import OWN_CHECKPOINT
 from outrider.system.linux import landlock_version
 
 _STATUS: Final = {"exact": 0, "differs": 1, "cannot tell": 2}
@@ -211,7 +210,6 @@ class _Check:
         self._bar = bar
         self._task = bar.add_task("")
         self._writes_in_background = False
-        self._ignores_sdk = False
         #: The steps of an undisturbed run.
         self._length = plan.steps
 
@@ -222,8 +220,7 @@ class _Check:
         try:
             return self._run_starts()
         except _SnapshotsUnusedError:  # other kills and other references apply to such a script
-            self._ignores_sdk = True
-            self._plan = self._plan._replace(own_checkpoints=True)
+            self._plan = self._plan._replace(own_checkpoints=True, ignores_sdk=True)
             return self._run_starts()
 
     def _run_starts(self) -> tuple[Baseline, list[KillOutcome]]:
@@ -369,7 +366,7 @@ class _Check:
         )
         command = self._resume_after(kill, starts)
         resumed = self._start(f"resume after a kill {kill.description}", command, plan)
-        if OWN_CHECKPOINT in resumed.texts("restored"):
+        if resumed.texts("continued"):
             raise _SnapshotsUnusedError
         starts.append(align(starts, self._rule.select(resumed)))
         return judge(baseline, kill, starts, self._accepted, has_diverged=has_diverged)
@@ -388,8 +385,6 @@ class _Check:
     def _start(self, title: str, command: Sequence[str], plan: Plan) -> CommandStart:
         self._bar.update(self._task, description=title, completed=0, total=plan.steps)
         is_resumed_later = plan.kill_after is not None or bool(plan.interrupt or plan.signal_in)
-        if self._ignores_sdk:
-            (self._scratch.folder / OWN_CHECKPOINT).touch()
         return run_start(
             command,
             self._scratch,

@@ -29,6 +29,7 @@ Moment = Literal["step end", "evaluation", "next step"]
 EventKind = Literal[
     "attached",  # the script uses the SDK
     "restored",
+    "continued",  # from its own checkpoint, without asking the SDK for a snapshot
     "begin",  # of the first step after a restore, or of the one in which the rank is killed
     "step",
     "evaluation",
@@ -106,6 +107,7 @@ class Plan(NamedTuple):
         interrupt: a rank, and `site` and `number` of the write in which it stops.
         signal_in: the step in which the ranks get SIGTERM, counted as `steps` is.
         own_checkpoints: the user has said where or how the script saves its own checkpoints.
+        ignores_sdk: the script is tested as if it had not attached the SDK.
         allowed: paths outside the check's folder to which the script may write.
         caches: paths to which it may write anything but tensors during the training.
         began_t: when the check began, in seconds since 1970. Older files are the user's.
@@ -120,6 +122,7 @@ class Plan(NamedTuple):
     interrupt: Sequence[int] = ()
     signal_in: int | None = None
     own_checkpoints: bool = False
+    ignores_sdk: bool = False
     allowed: Sequence[str] = ()
     caches: Sequence[str] = ()
     began_t: float = 0.0

@@ -187,9 +187,9 @@ def _run_class(identity: RankIdentity) -> Callable[..., Run]:
     if (folder := resume_trace.check_folder()) is None or identity.run > 1:
         return Run
     from outrider.sdk.checked_run import CheckedRun
-    from outrider.sdk.probe.rank_trace import OWN_CHECKPOINT
 
-    return Run if (folder / OWN_CHECKPOINT).exists() else functools.partial(CheckedRun, folder)
+    ignores_sdk = resume_trace.read_plan(folder).ignores_sdk
+    return Run if ignores_sdk else functools.partial(CheckedRun, folder)
 
 
 def _watch_uncaught(run: Run) -> None:

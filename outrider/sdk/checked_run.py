@@ -10,7 +10,7 @@ from typing import Any, Final, NoReturn
 
 from outrider.protocol import resume_trace
 from outrider.protocol.resume_trace import Moment, RecordedValue, TraceEvent, ValueKind
-from outrider.sdk.probe.rank_trace import OWN_CHECKPOINT, rank_trace
+from outrider.sdk.probe.rank_trace import rank_trace
 from outrider.sdk.run import Run
 from outrider.sdk.settings import RankIdentity, RunOptions
 from outrider.sdk.state.part_digests import attached_parts, unattached_parts
@@ -77,7 +77,7 @@ class CheckedRun(Run):
         """Record a script that takes its own checkpoint without asking for a snapshot."""
         super().continue_from(step)
         if not (self._has_called_restore or self.loop.framework):
-            self._record(TraceEvent("restored", step - 1, text=OWN_CHECKPOINT))
+            self._record(TraceEvent("continued", step - 1))
 
     def _begin_step(self) -> None:
         is_first = not self._steps.steps_begun

@@ -12,14 +12,10 @@ import signal
 import sys
 import time
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import NoReturn
 
 from outrider.protocol import resume_trace
 from outrider.protocol.resume_trace import EventKind, TraceEvent
-
-#: The text of a `restored` event if the script has asked for no snapshot. While the check's folder
-#: has a file of this name, a script is tested as if it had not attached the SDK.
-OWN_CHECKPOINT: Final = "own checkpoint"
 
 
 class RankTrace:
