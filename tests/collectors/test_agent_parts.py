@@ -113,6 +113,15 @@ def test_reports_changes_of_phase_and_situation() -> None:
     assert (stalled.data["situation"], stalled.data["copies"]) == ("stalled", [5])
 
 
+def test_a_side_cell_that_is_being_written_does_not_end_a_stall() -> None:
+    progress = reporter()
+    stalled = SideCell(situation="stalled")
+    progress.update(cell(5), stalled, 10.0)
+    assert progress.update(cell(5), None, 11.0) == []
+    assert progress.update(cell(5), stalled, 12.0) == []
+    assert kinds(progress.update(cell(5), SideCell(), 13.0)) == [("phase", "train")]
+
+
 def test_reports_progress_within_a_phase_every_second() -> None:
     progress = reporter()
     progress.update(cell(5, phase="eval"), SideCell(), 10.0)

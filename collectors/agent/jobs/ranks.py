@@ -99,7 +99,7 @@ class ProgressReporter:
         self._end_ns = 0
         self._step_due = -math.inf
         self._phase_sent_at = -math.inf
-        self._phase: tuple[str, str] = ("", "")
+        self._phase: tuple[str, str] = ("", "running")
         self._progress = -1
         #: A report is delayed by the rate limit: call `update` again even if the progress page is
         #: unchanged.
@@ -111,7 +111,7 @@ class ProgressReporter:
         """Return the signals for changes since the last call.
 
         Args:
-            trainer, side: the progress page's cells.
+            trainer, side: the progress page's cells; None for one that is being written.
             now: monotonic seconds.
         """
         if trainer is None:
@@ -139,7 +139,7 @@ class ProgressReporter:
             self._end_ns = trainer.end_ns
             self._step_due = max(self._step_due, now) + self._step_seconds
             signals.append(self._signal("step", trainer.step, data, now))
-        phase = (trainer.phase, side.situation if side else "running")
+        phase = (trainer.phase, side.situation if side else self._phase[1])
         progressed = trainer.progress != self._progress and trainer.phase != "train"
         progress_due = progressed and now - self._phase_sent_at >= PROGRESS_SECONDS and not signals
         started = trainer.phase_ns > 0 or trainer.progress > 0 or phase[1] != "running"
