@@ -97,6 +97,26 @@ def test_a_card_that_only_the_peers_ever_had_is_missing_until_accepted(
     assert faults_after(cluster) == []
 
 
+def test_a_rate_that_was_accepted_while_the_agent_ran_is_expected_after_a_reboot(cluster):
+    start_agent(cluster, boot="first")
+    data = {"state": "up", "rate_gbps": 200, "rate_max_gbps": 400}
+    cluster.signal("link", node="n5", nic="b", port="1", data=data)
+    cluster.signal("part_accepted", node="n5", nic="b", port="1", value="ports")
+    cluster.signal("link", node="n5", nic="b", port="1", data=data | {"rate_max_gbps": 200})
+    start_agent(cluster, b=200)
+    assert faults_after(cluster) == []
+    start_agent(cluster, boot="third", b=100)
+    assert faults_after(cluster) == ["nic.degraded"]
+
+
+def test_accepting_that_a_node_has_fewer_gpus_does_not_accept_a_narrow_one(cluster):
+    start_agent(cluster, boot="first")
+    start_agent(cluster, widths=[8])
+    assert faults_after(cluster) == ["gpu.slow", "gpu.missing"]
+    cluster.signal("part_accepted", node="n5", value="gpus")
+    assert faults_after(cluster) == ["gpu.slow"]
+
+
 def test_several_nodes_with_fewer_cards_are_another_model():
     cluster = Cluster(small_fleet(12), step_s=5.0)
     for index in range(12):

@@ -8,6 +8,7 @@ that have all its parts, and more.
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final, NamedTuple
 
 from detectors.core.cluster.engine_memory import EngineMemory, KnownParts
@@ -119,19 +120,21 @@ class InventoryRule(Rule):
         return min(larger, key=lambda group: (len(group.parts), sorted(group.parts)), default=own)
 
     def _accept(self, signal: Signal, payload: Payload, now: float) -> None:
-        """Expect no more of a part than it shows, or of all of its kind if none is named."""
+        """Expect no more of a part than it shows; if none is named, of those that do not work."""
         node, kind = key = str(signal.node), str(signal.value)
         if (report := self._reports.get(key)) is None:
             return
         known = self._known[node][kind]
         named = signal.pci if kind == "gpus" else signal.nic and f"{signal.nic}/{signal.port or 1}"
-        expected = self._peers(report.group).parts.union(known.levels)
-        for part in [part for part in expected if named in (None, part)]:
+        for part in self._peers(report.group).parts.union(known.levels):
+            # A report has the best since the agent's start.
+            level = min(report.parts.get(part, 0.0), self._port_level(node, part))
+            if part != named and (named or level):
+                continue
             known.accepted.add(part)
-            if part in report.parts:
-                known.levels[part] = 0.0 if self._is_down(node, part) else report.parts[part]
-            else:
-                known.levels.pop(part, None)
+            known.levels[part] = level
+            if part not in report.parts:
+                del known.levels[part]
         self._compare(node, kind, now, is_settled=False)
 
     def advance(self, now: float) -> None:
@@ -192,13 +195,16 @@ class InventoryRule(Rule):
             return ""
         return f"is {_level_text(kind, level)}, and {_level_text(kind, usual)} on {peers} peers"
 
-    def _is_down(self, node: str, part: str) -> bool:
-        ports = (port for port in self._ports_of(node) if f"{port.nic}/{port.port}" == part)
-        return any(port.down_since is not None for port in ports)
+    def _port_level(self, node: str, part: str) -> float:
+        """Return a port's present rate; 0 if it is down, infinity if it is not known."""
+        for port in self._ports_of(node):
+            if f"{port.nic}/{port.port}" == part:
+                return 0.0 if port.down_since is not None else port.rate_gbps or inf
+        return inf
 
     def _is_reported(self, fault: str, node: str, part: str) -> bool:
         """Return whether another rule has the same finding."""
-        return self._is_down(node, part) or any(
+        return not self._port_level(node, part) or any(
             other.fault == fault and other.verdict is Verdict.FAULTY and other.response != "watch"
             for other in self.suspicions.of_node(node)
             if (other.subject.nic or other.subject.pci) in (None, part.partition("/")[0])

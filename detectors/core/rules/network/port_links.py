@@ -159,6 +159,7 @@ class PortLinkRule(Rule):
         elif port.up_t < self._booted.get(port.node, float("-inf")):
             port.up_t = now  # the first time since the boot
         rate, most = payload.rate_gbps, payload.rate_max_gbps
+        port.rate_gbps = rate or port.rate_gbps
         if rate is not None and most is not None and 0 < rate < most:
             text = f"{port.nic} of {port.node} runs at {rate} of {most} Gb/s"
             self.table.note(port, signal, now, text)

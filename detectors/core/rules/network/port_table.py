@@ -41,6 +41,7 @@ class Port:
     pci: str | None = None
     down_since: float | None = None
     up_t: float = float("-inf")
+    rate_gbps: float | None = None
     #: It was up before it went down; a job that began without it does not need it.
     was_up: bool = True
     #: Only another program than the kernel reported that it is down.
