@@ -106,11 +106,11 @@ class DetectionSection(ReadingLimits, frozen=True, kw_only=True, forbid_unknown_
     #: node-days at 25 s, 0.007 at 35 s, if pauses of hosts are as in
     #: `decisions/0009-how-faults-are-confirmed.md`.
     hard_limit_seconds: float = 35.0
-    #: Seconds after which a node counts as hung (`node.hung`) if its kernel answers probes but its
-    #: processes and its job make no progress.
+    #: Seconds after which a node is replaced as hung (`node.hung`) if its kernel answers probes but
+    #: its processes and its job make no progress. From format 3, it warns at `hard_limit_seconds`.
     hung_after_seconds: float = 60.0
-    #: Minimum time before `node.hung`, in median steps of the node's job. It prevents false alarms
-    #: for jobs with slow steps.
+    #: Minimum time before that, in median steps of the node's job. It prevents false restarts
+    #: of jobs with slow steps.
     hung_after_steps: float = 10.0
     #: Number of other nodes that probe a suspected node.
     probers: int = 3

@@ -28,6 +28,7 @@ CHANGES: Final = {
         "an agent that lacks the NVML library warns, and no longer drains its node",
         "evidence that drains an idle node also drains a busy one, whose jobs run on",
         "an idle node's port that is down warns after 60 s, as a busy node's does",
+        "a busy node that is frozen warns after `hard_limit_seconds`, as an idle one does",
         "an NVLink error without further evidence drains its node after 20 s",
         "the PCIe errors of a disk have their own incident, and the reason code `pcie_disk_*`",
         "`drain_needs_spare` is false unless it is set",

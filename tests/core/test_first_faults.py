@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from drills.harness.core_cluster import Cluster, small_fleet
-from outrider.config.policy import Policy
+from outrider.config.policy import Format2Policy, Policy
 from outrider.incidents import Replace
 from outrider.parsers.kernel.kernel_log import KernelLog
 
@@ -79,6 +79,22 @@ def test_frozen_node_is_reported_as_hung_only_after_the_limit() -> None:
     confirmed = cluster.changes("confirmed")[0]
     assert 12.0 <= confirmed.t - start + 1.0 <= 14.5
     assert [action.action for action in cluster.actions()] == ["snapshot", "quarantine", "restart"]
+
+
+@pytest.mark.parametrize(("policy", "warnings"), [(Policy, ["page"]), (Format2Policy, [])])
+def test_frozen_node_of_a_slow_job_warns_long_before_it_is_replaced(policy, warnings) -> None:
+    cluster = Cluster(policy=policy(mode="act"), step_s=10.0)
+    cluster.run(61)
+    cluster.silence("n3")
+    cluster.answers["n3"] = "mute"
+    cluster.stepping = False
+    cluster.run(37)
+    assert [action.action for action in cluster.actions()] == warnings
+    cluster.run(70)
+    orders = [one.action for one in cluster.actions() if one.action not in ("page", "snapshot")]
+    assert orders == ["quarantine", "restart"]
+    changes = cluster.changes("confirmed")
+    assert len({change.incident for change in changes if change.fault == "node.hung"}) == 1
 
 
 def test_killed_agent_causes_a_page_and_no_restart() -> None:

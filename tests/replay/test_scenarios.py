@@ -71,7 +71,9 @@ def test_dead_kernel_and_peer_errors_confirm_within_seconds() -> None:
 def test_stopped_node_with_live_kernel_is_hung_after_its_limit() -> None:
     lines = run(header(until=150), pause(40.5, "n1", data={"kernel": True}))
     assert [line["fault"] for line in final(lines)] == ["node.hung"]
-    assert next(line["t"] for line in lines if line["event"] == "confirmed") >= 100.0
+    warned, replaced = (line for line in lines if line["event"] == "confirmed")
+    assert (warned["response"], replaced["response"]) == ("page", "restart")
+    assert warned["t"] >= 75.0 and replaced["t"] >= 100.0
 
 
 @pytest.mark.parametrize("to", [["w1"], ["w1", "w2"], ["w1", "w2", "w3"]])
