@@ -264,6 +264,19 @@ def test_a_narrow_link_outlasts_another_gpus_fault_and_the_release(cluster, widt
     assert faults_after(cluster, 20) == faults
 
 
+@pytest.mark.parametrize(("kind", "is_disk_attached"), [("CRYPT-LUKS2", True), ("LVM", False)])
+def test_a_pods_volume_is_found_behind_the_device_mapper(tmp_path, kind, is_disk_attached):
+    block = tmp_path / "class/block"
+    for folder in (block / "sdc/holders/dm-2", block / "dm-2/dm", tmp_path / "1"):
+        folder.mkdir(parents=True)
+    (block / "dm-2/dm/name").write_text("pvc-7\n")
+    (block / "dm-2/dm/uuid").write_text(f"{kind}-1234\n")
+    mount = "/var/lib/kubelet/pods/1/volumes/kubernetes.io~csi/pvc-7/mount"
+    (tmp_path / "1/mounts").write_text(f"/dev/mapper/pvc-7 {mount} ext4\n")
+    assert is_attached("dm-2", str(tmp_path), str(tmp_path))
+    assert is_attached("sdc", str(tmp_path), str(tmp_path)) is is_disk_attached
+
+
 @pytest.mark.parametrize("device", ["sda", "dm-0", "pxd!pxd812", "rbd0", "sdb", "dm-1", "nvme3n1"])
 def test_only_its_own_disk_drains_a_node(cluster, tmp_path, device):
     block = tmp_path / "class/block"
