@@ -167,7 +167,9 @@ STATES = {
     ),
     "ended for good, not down": (scheduler("gone", "BackoffLimit"), "training", "", None),
     "storage hangs, down": (STORAGE | DOWN, "waiting", "storage", WAIT_END),
-    "storage hangs, restart wanted": (STORAGE | wanted(), "waiting", "storage", WAIT_END),
+    "storage hangs, stops": (STORAGE | wanted() | stop("quiet"), "waiting", "storage", WAIT_END),
+    "storage hangs, restart wanted": (STORAGE | wanted(), "training", "storage", None),
+    "storage hangs, no steps": (STORAGE | wanted() | NO_STEPS, "running", "storage", None),
     "storage hangs, trains": (STORAGE, "training", "", None),
     "limit": (DOWN | refused("limit: j1") | wanted("limit: j1"), "waiting", "limit", WAIT_END),
     "awaits approval": (

@@ -450,8 +450,12 @@ def _storage_hangs(facts: JobFacts) -> JobAssessment | None:
     keeps_nodes = facts.is_down and not facts.has_ended_in_scheduler
     if not facts.storage or not (facts.wanted or keeps_nodes):
         return None
-    why = f"It keeps its nodes and waits for storage that hangs ({facts.storage})"
     advice = "repair the storage, and the job continues by itself"
+    if facts.stop is None and not facts.is_down and not facts.is_starting:
+        state = Lifecycle.TRAINING if facts.has_steps else Lifecycle.RUNNING
+        why = f"Its storage hangs ({facts.storage}), and it is not known to have stopped"
+        return JobAssessment(state, STORAGE_HANGS, why, advice, turn=Turn.PERSON)
+    why = f"It keeps its nodes and waits for storage that hangs ({facts.storage})"
     return JobAssessment(Lifecycle.WAITING, STORAGE_HANGS, why, advice, _wait_limit(facts))
 
 
