@@ -169,6 +169,18 @@ def test_an_order_without_effect_fails_only_a_job_that_a_fault_has_hit(cluster, 
     assert state_of(cluster) == state
 
 
+def test_a_job_that_fails_on_a_broken_gpu_is_restarted_after_that_incident_has_closed(cluster):
+    start(cluster, "a", 2)
+    lose_gpu(cluster, 2)
+    report(cluster, "cancelled")
+    assert cluster.council.open == {}
+    start(cluster, "b", 2)
+    send(cluster, "process_exit", "b", 1, rank=0)
+    cluster.run(15)
+    *_, order = (action for action in cluster.actions() if action.action == "restart")
+    assert (order.job_key, [move.from_ for move in order.target.replace]) == ("b@7", ["n1"])
+
+
 def test_a_receivers_report_is_not_about_an_attempt_that_began_later(cluster):
     reported_t = cluster.now
     cluster.run(1)

@@ -114,7 +114,7 @@ class IncidentStore:
         """Return the open incidents about a node."""
         return [self.open[name] for name in self._index.on_node.get(node, ())]
 
-    def _gpu_faults(self, node: str) -> list[Incident]:
+    def gpu_faults(self, node: str) -> list[Incident]:
         """Return the incidents about GPUs that keep a node broken, also the closed ones."""
         faults = filter(None, map(self.incidents.get, self.known.node_faults.get(node, ())))
         return [fault for fault in faults if fault.culprit == "gpu"]
@@ -250,7 +250,7 @@ class IncidentStore:
             incident.details.bystanders = None
         # A bystander stays one when the job that was hit has left, and it has the node to itself.
         # The node's fault outlasts its incident, and witnesses may report it again.
-        faults = self._gpu_faults(str(node)) if vote.culprit == "gpu" else ()
+        faults = self.gpu_faults(str(node)) if vote.culprit == "gpu" else ()
         same = (fault for fault in faults if _gpu_of(fault.subject) == _gpu_of(vote.subject))
         known = (vote.details, incident.details, *(fault.details for fault in same))
         bystanders = {job for details in known for job in details.bystanders or ()}
@@ -442,9 +442,7 @@ class IncidentStore:
         ):
             has_all = len(state.node_ranks[node]) >= self.cluster.node[node].gpus
             is_spared = not has_all and not (obeys_stops and node in self._ordered.quarantined)
-            for incident in (
-                [*self.open_on_node(node), *self._gpu_faults(node)] if is_spared else ()
-            ):
+            for incident in [*self.open_on_node(node), *self.gpu_faults(node)] if is_spared else ():
                 if incident.culprit == "gpu":
                     known = self.known.jobs.keys() & (incident.details.bystanders or ())
                     incident.details.bystanders = sorted({*known, state.key})

@@ -329,11 +329,13 @@ class JobController:
         ]
 
     def _asks_for_restarts(self, state: JobState, incident: Incident) -> bool:
-        """Return whether a job or the policy wants a restart after the program's own error."""
+        """Return whether a restart is wanted after an error that may be the program's own."""
         policy = self._policy
         rule = policy.faults.get(incident.fault)
+        broken_gpus = self._store.gpu_faults(incident.subject.node or "")
         return (
             policy.format < 2
+            or any(fault.response == "restart" for fault in broken_gpus)
             or not state.is_adopted
             or self._known.job(state.key).is_attached
             or self.outages.keeps_restart(state)
