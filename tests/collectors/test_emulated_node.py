@@ -27,7 +27,7 @@ def limits():
 def site(make_site: Callable[..., Site], tmp_path: Path, limits) -> Site:
     made = make_site(1, node=EmulatedNode(tmp_path / "node", gpus=4, ports=2, exporter=True))
     made.start(limits=limits)
-    made.witnesses[0].first("gpu_state", gpu=3)
+    made.witnesses[0].first("gpu_state", gpu=3, source="nvml")
     made.witnesses[0].first("link", nic="mlx5_1")
     return made
 
