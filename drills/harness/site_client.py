@@ -21,13 +21,16 @@ from outrider.protocol.wire import (
     pack_heartbeat,
 )
 
+#: A command waits for the ledger's disk, and is not repeated as a question is.
+_COMMAND_TIMEOUT = aiohttp.ClientTimeout(total=60.0)
+
 
 class SiteClient:
     """A client of all witnesses of a site. Use `async with`, or call `close`.
 
     Args:
         token: for questions and commands.
-        timeout_seconds: of each request.
+        timeout_seconds: of each request but a command.
     """
 
     def __init__(
@@ -87,7 +90,9 @@ class SiteClient:
         for member in self.members.values():
             url = f"{member.url}/v1/{command}"
             with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-                async with self._session.post(url, json=body, headers=self._headers) as answer:
+                async with self._session.post(
+                    url, json=body, headers=self._headers, timeout=_COMMAND_TIMEOUT
+                ) as answer:
                     if answer.status == 200:
                         return
                     problem = (await answer.text())[:200]
