@@ -225,7 +225,9 @@ def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
     assert first.returncode == 130 and len(running) > 2 * len(NODES)
     assert_all_end(str(programs))
 
-    done = subprocess.run([*command, "--resume"], env=env, capture_output=True, text=True)
+    done = subprocess.run(
+        [*command, "--resume"], env=env, capture_output=True, text=True, start_new_session=True
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert f"{count - 1} faults are to come" in done.stderr
     result = json.loads(done.stdout)

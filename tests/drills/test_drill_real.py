@@ -19,7 +19,10 @@ DRILL = [*OUTRIDER, "drill"]
 
 def drill(*arguments: str, **variables: str) -> "subprocess.CompletedProcess[str]":
     env = os.environ | patient_drill() | variables
-    return subprocess.run([*DRILL, *arguments], env=env, capture_output=True, text=True)
+    # Linux can share the processors out by session, and each of a drill's programs has its own.
+    return subprocess.run(
+        [*DRILL, *arguments], env=env, capture_output=True, text=True, start_new_session=True
+    )
 
 
 def processes_in(folder: Path) -> list[str]:
