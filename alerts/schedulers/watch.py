@@ -6,7 +6,6 @@ together at intervals. Only one that is in trouble, or that does not run, is rea
 
 from collections import Counter
 from collections.abc import Collection, Set
-from itertools import zip_longest
 from math import inf
 from typing import Final
 
@@ -24,13 +23,12 @@ from alerts.schedulers.base import (
     UnstartedWork,
 )
 from detectors.core.leader.scheduler_view import (
-    JobListing,
     JobObject,
     ListedJob,
     ScheduledJob,
     SchedulerView,
 )
-from detectors.ledger.protocol import JOB_LISTING, SCHEDULER_VIEW, SCHEDULERS, Control, Ledger
+from detectors.ledger.protocol import SCHEDULER_VIEW, SCHEDULERS, Control, Ledger
 from detectors.ledger.views import CouncilView, read_leader_state
 from outrider.errors import InputError
 from outrider.incidents import WITHOUT_RANKS, JobCondition, Lifecycle
@@ -48,8 +46,8 @@ SILENT_SECONDS: Final = 10.0
 KEPT_SECONDS: Final = 300.0
 #: Jobs that are read by themselves in one turn.
 JOBS_MAX: Final = 32
-#: Listed jobs in one entry of the ledger, which may have 1 MiB.
-PART_JOBS: Final = 1500
+#: New jobs in one view, which may have 1 MiB in the ledger.
+NEW_JOBS_MAX: Final = 1000
 #: Drained nodes asked for their jobs in one turn, and the interval while they have some.
 NODES_MAX: Final = 32
 BOUND_SECONDS: Final = 60.0
@@ -76,7 +74,6 @@ class SchedulerWatch:
         fleet: Collection[str] = (),
     ) -> None:
         self._fleet = fleet
-        self._parts = 0
         self._ledger = ledger
         self._scheduler = scheduler
         self._nodes_seconds = nodes_seconds
@@ -95,6 +92,9 @@ class SchedulerWatch:
         self._listed: set[str] = set()
         self._missing: set[str] = set()
         self._listed_t = -inf
+        #: Of the last list: the jobs whose records do not have it yet, and nodes with several jobs.
+        self._new: list[ListedJob] = []
+        self._shared: tuple[str, ...] = ()
         #: The jobs that were looked for, until the leader has their objects; None: not found.
         self._located: dict[str, JobObject | None] = {}
         #: The last view in the ledger, and when it was written. One of another deliverer may be.
@@ -124,6 +124,7 @@ class SchedulerWatch:
         nodes = self._nodes
         objects = await self._locate_jobs(council)
         view = SchedulerView(
+            name=self._scheduler.name,
             drained={
                 name: node.reason for name, node in nodes.items() if node.drained and not node.ours
             },
@@ -141,12 +142,13 @@ class SchedulerWatch:
             bound=await self._read_bound(council.recovery.confirmed_t, now),
             jobs=await self._read_jobs(council, now),
             objects=objects,
+            new_jobs=tuple(self._new[:NEW_JOBS_MAX]),
+            shared=self._shared,
         )
         if view != self._written[0] or now - self._written[1] >= KEPT_SECONDS / 3:
             body = msgspec.Raw(msgspec.json.encode(view))
-            name = self._scheduler.name
             await self._ledger.put_control(
-                Control(kind=SCHEDULER_VIEW, key=name, body=body, seconds_left=KEPT_SECONDS)
+                Control(kind=SCHEDULER_VIEW, key=view.name, body=body, seconds_left=KEPT_SECONDS)
             )
             self._written = (view, now)
         return council
@@ -224,26 +226,14 @@ class SchedulerWatch:
                 return
             self._listed |= running.keys() & steady
             self._missing = set(steady - running.keys())
-            await self._store_listing(running, known)
-
-    async def _store_listing(self, running: dict[str, ListedJob], known: Set[str]) -> None:
-        counts = Counter(node for job in set(running.values()) for node in job.nodes)
-        shared = sorted(node for node, count in counts.items() if count > 1 and node in self._fleet)
-        others = [
-            job
-            for key, job in running.items()
-            if key not in known and any(node in self._fleet for node in job.nodes)
-        ]
-        parts = [JobListing(others[at : at + PART_JOBS]) for at in range(0, len(others), PART_JOBS)]
-        parts = [JobListing(shared=shared), *parts] if shared else parts
-        for number, part in zip_longest(range(max(self._parts, len(parts))), parts):
-            body = msgspec.Raw(msgspec.json.encode(part or JobListing()))
-            seconds = 3 * LIST_SECONDS if part else 0.0
-            key = f"{self._scheduler.name}/{number}"
-            await self._ledger.put_control(
-                Control(kind=JOB_LISTING, key=key, body=body, seconds_left=seconds)
-            )
-        self._parts = len(parts)
+            counts = Counter(node for job in set(running.values()) for node in job.nodes)
+            self._shared = tuple(sorted(node for node in self._fleet if counts[node] > 1))
+            self._new = [
+                msgspec.structs.replace(job, scheduler=self._scheduler.name)
+                for key, job in running.items()
+                if key not in known or key == job.key
+                if any(node in self._fleet for node in job.nodes)
+            ]
 
     async def _read_jobs(self, council: CouncilView, now: float) -> dict[str, ScheduledJob]:
         scheduler = self._scheduler
@@ -264,6 +254,7 @@ class SchedulerWatch:
             if record.condition and record.condition.state in _STEADY and key not in troubled
         }
         await self._list_jobs(council.jobs.keys(), steady.keys(), now)
+        self._new = self._new and council.without_record(self._new)
         # Steps outweigh a scheduler that has never listed their job: the id may mean another.
         asked = troubled | {
             key: steady[key]
@@ -295,8 +286,13 @@ class SchedulerWatch:
             job = None
             problem = outage
             self._asked_t[key] = now
+            listed = council.jobs[key].listed if key in council.jobs else None
             try:
-                job = None if outage else await scheduler.job(name_of(key), id_of(key))
+                job = (
+                    None
+                    if outage
+                    else await _read_job(scheduler, self._scheduler.name, key, listed)
+                )
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
                 problem = str(error)
@@ -329,6 +325,19 @@ class SchedulerWatch:
             return True
         is_foreign = job.state == "gone" and not (job.reason or key in self._listed)
         return not is_foreign and job.state not in ("running", "unknown")
+
+
+async def _read_job(
+    scheduler: JobReader, name: str, key: str, listed: ListedJob | None
+) -> ScheduledJob | None:
+    """Return the state of a job. One that only the list has shown ends when it leaves that."""
+    if listed is None:
+        return await scheduler.job(name_of(key), id_of(key))
+    if listed.scheduler != name:
+        return None
+    job = await scheduler.job(listed.name, listed.id)
+    is_open = job is None or job.state in ("unknown", "gone", "starting")
+    return ScheduledJob(state="gone", reason="it is no longer listed") if is_open else job
 
 
 def _concerns_all_jobs(error: SchedulerError | InputError) -> bool:

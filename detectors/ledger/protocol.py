@@ -30,8 +30,6 @@ SNAPSHOT_TYPE = "job.snapshot.requested"
 SCHEDULERS = "/schedulers"
 #: Kind of the control with a scheduler's newest answer; its body is a `SchedulerView`.
 SCHEDULER_VIEW = "scheduler"
-#: The same for a part of its list of jobs, a `JobListing`.
-JOB_LISTING = "listing"
 
 
 class LedgerError(OutriderError):

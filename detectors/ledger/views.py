@@ -29,7 +29,7 @@ from outrider.incidents import (
     ResultDetail,
     shifted,
 )
-from outrider.job_keys import by_key, job_key, may_be_same, name_of
+from outrider.job_keys import by_key, id_of, job_key, may_be_same, name_of
 from outrider.node_conditions import NodeCondition, Removal, ServiceState, node_advice
 from outrider.protocol.wire import UNREADABLE
 from outrider.refusals import ActionRefusal, parse_refusal
@@ -369,7 +369,7 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
         leader: name of the leading witness, `term` its term.
         warnings: the sentences of `warning_details`.
         spares: those that are free.
-        other_jobs: those that a scheduler runs, and of which no ranks are known.
+        other_jobs: those that a scheduler has listed, and of which no ranks are known.
         node_states: the node controller's table; `out_of_service`: those that were taken out.
         incidents: state -> number of incidents.
         open: JSON of the open incidents; the console has its own list.
@@ -465,6 +465,7 @@ class _Incident(msgspec.Struct):
 
 class _JobRecord(msgspec.Struct):
     condition: JobCondition | None = None
+    listed: ListedJob | None = None
     epoch: int = 0
     attempt: int = 0
     is_inactive: bool = False
@@ -620,6 +621,23 @@ class CouncilView(msgspec.Struct):
     def down_hosts(self) -> set[str]:
         """Return the broken nodes on which nothing runs."""
         return {node for node, row in self.nodes.items() if row.is_host_down}
+
+    def without_record(self, jobs: Iterable[ListedJob]) -> list[ListedJob]:
+        """Return those of a scheduler's running jobs that no record shows as they are."""
+        ids = {id_of(key) for key, record in self.jobs.items() if record.listed is None}
+        shown = {record.listed for record in self.jobs.values() if not record.is_inactive}
+        return [job for job in jobs if job.id not in ids and job not in shown]
+
+    def jobs_without_ranks(self) -> list[ListedJob]:
+        """Return them with their states. Kubernetes lists a lost host's pods as running."""
+        down = self.down_hosts()
+        jobs = []
+        for record in self.jobs.values():
+            if (job := record.listed) is not None and (found := record.condition) is not None:
+                is_unseen = found.state is Lifecycle.RUNNING and down.issuperset(job.nodes)
+                lifecycle = "unknown" if is_unseen else str(found.state)
+                jobs.append(msgspec.structs.replace(job, lifecycle=lifecycle))
+        return jobs
 
     def down_jobs(self, now: float, wall: float) -> dict[str, JobOutage]:
         """Return the jobs that are down. `now`: the ledger's clock; `wall`: seconds since 1970."""

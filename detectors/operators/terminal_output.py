@@ -120,7 +120,12 @@ def print_status(status: StatusView) -> None:
             _print_whole(Text(f"    {plain(condition_text(line.condition))}"))
     for other in status.other_jobs:
         whose_id = f"id {other.id}, {other.namespace or other.user}"
-        text = f"job {other.name}: running on {compress(other.nodes)}, no ranks found ({whose_id})"
+        state = (
+            f"{other.lifecycle} on"
+            if other.lifecycle == "running"
+            else f"{other.lifecycle}, ran on"
+        )
+        text = f"job {other.name}: {state} {compress(other.nodes)}, no ranks found ({whose_id})"
         _print_whole(Text(plain(text)))
     if status.maintenance:
         console.print(Text(plain(f"maintenance: {windows_text(status.maintenance)}")))

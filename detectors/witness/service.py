@@ -61,7 +61,6 @@ from detectors.witness.fleet_follower import FleetFollower
 from detectors.witness.history.leader_history import HEALTH_PATH
 from detectors.witness.history.recorder import HistoryRecorder
 from detectors.witness.intake.heartbeat_receiver import DATAGRAMS_PER_ITERATION, HeartbeatReceiver
-from detectors.witness.intake.listed_jobs import ListedJobs
 from detectors.witness.intake.node_rights import NodeRights
 from detectors.witness.intake.routine_queue import RoutineQueue
 from detectors.witness.intake.scheduler_stops import SchedulerStops
@@ -232,7 +231,6 @@ class Witness:
         )
         self.recent_state = RecentState(fleet, self.clock, engine.cluster)
         self._cluster = engine.cluster
-        self._listed = ListedJobs()
         self._scheduler_stops = SchedulerStops()
         self.engine.on_dropped = self._drop_job
         self.history = HistoryRecorder(
@@ -569,8 +567,6 @@ class Witness:
                 # A witness that has just started reads it late, and must keep what came since.
                 age_seconds = RELEASED_SECONDS - (control.seconds_left or 0.0)
                 self._observe_maintenance(control, "off", age_seconds if is_first else 0.0)
-        for signal in self._listed.signals(controls, now):
-            self._on_signal(signal)
         for signal in self._scheduler_stops.signals(controls, now, self.clock.wall()):
             self._on_signal(signal)
         self.coverage.maintained = self._scheduler_stops.maintained
@@ -754,7 +750,7 @@ class Witness:
             coverage=watched,
             spares=states.free_spares(),
             jobs={label: self._with_mode(job) for label, job in jobs.items()},
-            other_jobs=self._listed.without(jobs.values(), council.down_hosts()),
+            other_jobs=council.jobs_without_ranks(),
             training=TrainingTotals.of(jobs.values()),
             incidents=dict(Counter(incident.state for incident in incidents)),
             open=[
@@ -858,8 +854,7 @@ class Witness:
         )
         yield from coverage_readings(watched)
         yield from job_state(jobs, self.recent_state, records)
-        others = self._listed.without(jobs.values(), council.down_hosts())
-        yield from listed_job_states(others, jobs.keys())
+        yield from listed_job_states(council.jobs_without_ranks(), jobs.keys())
         yield from heartbeat_ages(self.recent_state)
 
     def _node_states(self, incidents: Iterable[Incident], council: CouncilView) -> NodeStates:

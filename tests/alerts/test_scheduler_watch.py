@@ -15,10 +15,8 @@ from alerts.schedulers.slurm_api import parse_node
 from alerts.webhook_schema import Data
 from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob, SchedulerView
 from detectors.ledger.protocol import SCHEDULER_VIEW
-from detectors.ledger.views import CouncilView, JobStatus
-from detectors.witness.intake.listed_jobs import ListedJobs
+from detectors.ledger.views import CouncilView
 from detectors.witness.intake.scheduler_stops import SchedulerStops
-from detectors.witness.status.metrics import listed_job_states
 from drills.chaos.models.slurm_model import SlurmModel
 from outrider.incidents import JobCondition, Lifecycle
 
@@ -226,28 +224,6 @@ async def test_an_error_about_one_job_stays_with_that_job(code, state):
     council = records(2, state="stalled", reason_code="quiet")
     found = await watch.SchedulerWatch(None, scheduler, 0.0)._read_jobs(council, 0.0)
     assert (found["j@0"].problem, found["j@1"].state) == ("no", state)
-
-
-async def test_jobs_without_ranks_are_known_from_the_list_for_as_long_as_they_run(leader):
-    scheduler = ListingScheduler({str(number): "running" for number in range(12_000)})
-    fleet = {f"n{number}" for number in range(1250)}
-    reader, listed = watch.SchedulerWatch(leader.ledger, scheduler, 0.0, fleet), ListedJobs()
-
-    async def read(now):
-        await reader._read_jobs(records(2, state="running"), now)
-        (signal,) = listed.signals(await leader.ledger.controls(), now)
-        return set(signal.data["nodes"]), {
-            int(job.id) for job in listed.without([JobStatus(id="2")])
-        }
-
-    assert await read(0.0) == (fleet, set(range(3, 10_000)))
-    scheduler.states = dict.fromkeys(["0", "7", "8"], "running")
-    assert await read(watch.LIST_SECONDS) == ({"n0"}, {7, 8})
-    assert [job.id for job in listed.without([], down={"n0"})] == ["8"]
-    readings = listed_job_states(listed.without([]), {"j@8"})
-    assert list(readings) == [("outrider_training_state", ("j@7", "running"), 1.0)]
-    scheduler.states = {}
-    assert await read(2 * watch.LIST_SECONDS) == (set(), set())
 
 
 async def test_a_job_that_trains_is_not_ended_for_another_with_its_id():

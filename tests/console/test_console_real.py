@@ -561,7 +561,7 @@ def test_shows_markup_in_names_as_text(operator: User, stage: ConsoleSite) -> No
 
 @pytest.mark.slow
 def test_lists_jobs_without_ranks(operator: User, stage: ConsoleSite) -> None:
-    stage.other_jobs = [ListedJob("notebook", "7", ("n00001",))]
+    stage.other_jobs = [ListedJob("notebook", "7", ("n00001",), lifecycle="running")]
     operator.go("#/jobs").sees("no ranks found")
     assert "notebook" in operator.find("main table").text
 

@@ -494,3 +494,11 @@ def test_killed_ranks_that_no_scheduler_can_restart_are_left_to_their_owner(fact
     killed = DOWN | stop("dead") | {"is_program_error": True} | wanted() | at(SINCE + 100)
     refusal = scheduler("running") | order("failed", "not_supported")
     assert condition_of(killed | refusal | facts).needs_person is needs_person
+
+
+@pytest.mark.parametrize(
+    ("awaits_verdict", "step"), [(False, ControllerStep.RESTART), (True, ControllerStep.NOTHING)]
+)
+def test_a_job_keeps_its_allocation_until_a_silent_node_is_judged(awaits_verdict, step):
+    facts = DOWN | LAUNCHERS | order("failed", "no_start") | wanted(differs=True)
+    assert derive(replace(BASE, awaits_verdict=awaits_verdict, **facts))[1] is step

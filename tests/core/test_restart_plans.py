@@ -10,7 +10,7 @@ from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from outrider.config.policy import Policy
 from outrider.fleet import Fleet, Job, Node
-from outrider.incidents import JobCondition, Lifecycle, Replace, State, open_incident
+from outrider.incidents import JobCondition, Lifecycle, Replace, open_incident
 from outrider.protocol.wire import Placement, RerunPlan
 from outrider.recovery.failure_record import FailureRecord, NodeFailure
 from outrider.refusals import OBSERVED
@@ -210,6 +210,7 @@ def after_launchers_started_nothing():
     site = Site(own_spares=("own1", "own2"), launcher=True)
     site.restart().moves = site.plan(lost("n2")).replace
     site.restart().error_code = "no_start"
+    site.restart().causes = (lost("n2").id,)
     return site
 
 
@@ -217,7 +218,6 @@ def after_launchers_started_nothing():
 def test_the_scheduler_gets_the_plan_that_launchers_did_not_carry_out(scheduled, keeps_launchers):
     site = after_launchers_started_nothing()
     site.scheduler_reports(jobs={"j1": ScheduledJob(state=scheduled, attempt=2)})
-    site.council.jobs.publish(NOW)
     plan = site.plan(lost("n2"))
     assert plan.replace == site.restart().moves
     assert (plan.placement.in_allocation, plan.placement.has_launchers) == (False, keeps_launchers)
@@ -231,14 +231,7 @@ def test_launchers_get_no_order_once_the_scheduler_has_ended_their_job():
 
 def test_launchers_that_started_nothing_get_the_order_for_a_node_that_was_lost_meanwhile():
     site = after_launchers_started_nothing()
-    silent = site.council.store.open_suspected("node.lost", Subject(node="n3"), "restart", "", NOW)
-    site.council.store.add_job(silent, "j1", 2)
-    site.council.jobs.publish(NOW)
-    assert site.plan(lost("n2")).placement.in_allocation
-    silent.state = State.CONFIRMED
-    assert site.plan(lost("n2"), lost("n3")).placement.in_allocation
-    site.council.jobs.publish(NOW)
-    assert not site.plan(lost("n2")).placement.in_allocation
+    assert site.plan(lost("n3"), lost("n2")).placement.in_allocation
 
 
 @pytest.mark.parametrize(("attempt", "moves"), [(1, {"n2": None}), (2, {})])

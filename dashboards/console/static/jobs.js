@@ -45,7 +45,7 @@ export function JobsPage() {
 }
 
 /** A job that only its scheduler knows. It has no page. */
-const listedRow = (job) => [text(job.name), html`<${Chip} state="running" />${t("no ranks found")}`, ...Array(7).fill(t("unknown")), text(job.nodes.length)];
+const listedRow = (job) => [text(job.name), html`<${Chip} state=${job.lifecycle} />${t("no ranks found")}`, ...Array(7).fill(t("unknown")), text(job.nodes.length)];
 
 /** Jobs, those that need attention first. */
 function JobTable({ jobs, others = [], limit = Infinity, isExplained = () => true }) {

@@ -915,6 +915,18 @@ class ClusterState:
             for name, groups in reported.items()
         }
 
+    def add_without_ranks(self, launch: str, now: float) -> JobState | None:
+        """Add a job that only its scheduler knows. It has no name, so no signal can mean it.
+
+        Returns:
+            None if there is no room: it displaces no other job.
+        """
+        if len(self.jobs) >= max(JOBS_MAX, self._capacity):
+            return None
+        state = JobState(Job(job="", launch=launch), now)
+        self.jobs[state.key] = state
+        return state
+
     def _make_room(self) -> None:
         while len(self.replaced) > JOBS_MAX:
             del self.replaced[next(iter(self.replaced))]

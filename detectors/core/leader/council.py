@@ -118,8 +118,8 @@ class Council:
                 return self._command(event, now)
             case SchedulerViews():
                 self.nodes.table.schedulers = event
-                self._arrivals.note_objects(event.objects)
-                decisions = self.nodes.states.refresh(event.drained, now)
+                decisions = self._arrivals.note_views(event, now)
+                decisions += self.nodes.states.refresh(event.drained, now)
                 return decisions + self.nodes.follow_schedulers(now) + self._reconciler.settle(now)
 
     def observe_votes(self, votes: list[Vote | WitnessView], now: float) -> list[Decision]:

@@ -13,15 +13,23 @@ from typing import Any, Final, Literal
 from msgspec import Struct, field
 
 from detectors.core.leader.crash_loops import FailureCount
-from detectors.core.leader.scheduler_view import JobObject
-from outrider.incidents import ActionName, Incident, JobCondition, JobOutage, RepairTarget, Replace
+from detectors.core.leader.scheduler_view import JobObject, ListedJob
+from outrider.incidents import (
+    NO_START,
+    ActionName,
+    Incident,
+    JobCondition,
+    JobOutage,
+    RepairTarget,
+    Replace,
+)
 from outrider.node_conditions import NodeCondition
 from outrider.recovery.failure_record import FailureRecord
 from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.signals import CheckOccasion
 
 #: `stored_state` reads the earlier versions.
-STATE_VERSION: Final = 7
+STATE_VERSION: Final = 8
 
 
 # --- orders ---
@@ -189,7 +197,6 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         attempt: the one that it ends; `wanted`: it also ends all later ones below this number.
-        is_handed_over: the launchers have not used their turn for it, and the scheduler has it.
         decided_t, outcome_t: when it was decided, and when its `outcome` came.
         error: why it failed; `error_code`: the same as one word.
         causes: the incidents for which a restart of this attempt was ordered, now or before.
@@ -202,7 +209,6 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
     incident: str
     decided_t: float
     wanted: int = 0
-    is_handed_over: bool = False
     outcome_t: float = 0.0
     decision_id: str = ""
     refusal: ActionRefusal | None = None
@@ -216,6 +222,10 @@ class NewestRestart(Struct, kw_only=True, omit_defaults=True):
     can_stay: bool = False
     lacks_nodes: bool = False
     repeats: int = 0
+
+    def is_handed_over(self, incident: str) -> bool:
+        """Return whether the launchers have let their turn pass. Each fault gives them one."""
+        return self.error_code == NO_START and incident in self.causes
 
 
 class Outage(Struct, kw_only=True):
@@ -246,6 +256,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         condition: what runs, what is wanted, and whose turn it is; None: it was not derived yet.
+        listed: as its scheduler has listed it; None: its ranks have described it.
         described, epoch: the attempt of its last description, and its epoch; -1: unknown.
         attempt, began_t: its newest attempt, and when that was first heard of.
         is_starting, is_inactive: of that attempt, at the controller's last look.
@@ -261,6 +272,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
     """
 
     condition: JobCondition | None = None
+    listed: ListedJob | None = None
     described: int = 0
     epoch: int = 0
     attempt: int = 0

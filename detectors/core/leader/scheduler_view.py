@@ -1,4 +1,4 @@
-"""The schedulers' latest reports on nodes, and on jobs that are not training.
+"""The schedulers' latest reports on nodes, on new jobs, and on jobs that are not training.
 
 The deliverer polls each scheduler and stores its newest report in the ledger. A report is a
 complete state, not a delta, so one that is lost or repeated does no harm.
@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 
 from detectors.core.cluster.state import JobState
-from outrider.job_keys import from_short_form
+from outrider.job_keys import from_short_form, job_key
 
 #: `partial`: some of its pods run, and hold their GPUs while the others wait. `cancelled`: by a
 #: person, a time limit or a deletion. `gone`: the scheduler has forgotten it, or cannot start it
@@ -89,20 +89,26 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A job that its scheduler runs. `nodes`: those on which it may use GPUs."""
+    """A job in its scheduler's list.
+
+    Attributes:
+        nodes: those on which it may use GPUs.
+        scheduler: the name of the target that has listed it.
+        lifecycle: the state in its record; only answers to operators have it.
+    """
 
     name: str
     id: str
     nodes: tuple[str, ...] = ()
     user: str = ""
     namespace: str = ""
+    scheduler: str = ""
+    lifecycle: str = ""
 
-
-class JobListing(msgspec.Struct, frozen=True):
-    """Running `jobs` whose ranks no agent has found, and the nodes that any jobs have `shared`."""
-
-    jobs: list[ListedJob] = []
-    shared: list[str] = []
+    @property
+    def key(self) -> str:
+        """That of its record until its ranks are found, which may give it another name."""
+        return job_key("", self.id)
 
 
 class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,8 +123,11 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
         bound: node that Outrider has drained -> the jobs that still have pods there, as
             `namespace/name` -> whether those run.
         objects: key of a job whose object the leader has not stored yet -> that object.
+        new_jobs: those that run, and whose record is missing or does not say so.
+        shared: the nodes that have several jobs.
     """
 
+    name: str = ""
     drained: dict[str, str] = {}
     maintained: tuple[str, ...] | None = None
     returned: dict[str, float] = {}
@@ -126,6 +135,8 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
     bound: dict[str, dict[str, bool]] = {}
     jobs: dict[str, ScheduledJob] = {}
     objects: dict[str, JobObject] = {}
+    new_jobs: tuple[ListedJob, ...] = ()
+    shared: tuple[str, ...] = ()
 
 
 class SchedulerViews:
@@ -137,6 +148,8 @@ class SchedulerViews:
         self.down: set[str] = set()
         self.bound: dict[str, dict[str, bool]] = {}
         self.objects: dict[str, JobObject] = {}
+        self.new_jobs: list[ListedJob] = []
+        self.names: set[str] = set()
         self.has_scheduler = False
         self._jobs: dict[str, ScheduledJob] = {}
         for view in views:
@@ -145,6 +158,8 @@ class SchedulerViews:
             self.down.update(view.down)
             self.bound |= view.bound
             self.objects |= view.objects
+            self.new_jobs += view.new_jobs
+            self.names.add(view.name)
             self.has_scheduler |= all(job.reported_t is None for job in view.jobs.values())
             for form, job in view.jobs.items():
                 key = from_short_form(form, job.launch)

@@ -1,4 +1,4 @@
-"""Tell a witness's rules which jobs and nodes a scheduler has stopped."""
+"""Tell a witness's rules which jobs and nodes a scheduler has stopped, and which are shared."""
 
 from collections.abc import Iterable, Iterator
 
@@ -20,16 +20,20 @@ class SchedulerStops:
         self.maintained: set[str] = set()
         self._read = 0
         self._by_scheduler: dict[str, tuple[str, ...]] = {}
+        self._shared: dict[str, tuple[str, ...]] = {}
 
     def signals(self, controls: Iterable[Control], now: float, wall: float) -> Iterator[Signal]:
-        """Yield the new answers to the witnesses' questions, and the nodes in maintenance."""
+        """Yield the new answers to the witnesses' questions, and changed lists of nodes."""
         reports = {control.key: control for control in controls if control.kind == SCHEDULER_VIEW}
         current = {name: nodes for name, nodes in self._by_scheduler.items() if name in reports}
+        shared = {name: nodes for name, nodes in self._shared.items() if name in reports}
         for control in [control for control in reports.values() if control.number > self._read]:
             self._read = max(self._read, control.number)
             view = read_view(SchedulerView, control.body)
             if view.maintained is not None:
                 current[control.key] = view.maintained
+            if view.shared or control.key in shared:
+                shared[control.key] = view.shared
             for form, job in view.jobs.items():
                 name = name_of(from_short_form(form, job.launch))
                 if job.question and (signal := suspension_signal(name, job, now, wall)):
@@ -39,6 +43,10 @@ class SchedulerStops:
             self.maintained = {node for nodes in current.values() for node in nodes}
             data = {"nodes": sorted(self.maintained)}
             yield Signal(t=now, kind="drained_nodes", source="scheduler", data=data)
+        if shared != self._shared:
+            self._shared = shared
+            data = {"nodes": sorted({node for nodes in shared.values() for node in nodes})}
+            yield Signal(t=now, kind="shared_nodes", source="scheduler", data=data)
 
 
 def suspension_signal(name: str, job: ScheduledJob, now: float, wall: float) -> Signal | None:

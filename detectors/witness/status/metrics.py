@@ -29,7 +29,6 @@ from outrider.incidents import (
     Action,
     Decision,
     IncidentChange,
-    Lifecycle,
 )
 from outrider.job_keys import job_key
 from outrider.metrics import ALERT_LABELS, INCIDENT_LABELS, METRICS, TENANT_LABELS
@@ -316,8 +315,9 @@ def job_state(
 
 def listed_job_states(jobs: Iterable[ListedJob], shown: Set[str]) -> Iterable[Reading]:
     """Yield the state of the jobs without ranks, by their keys: many have the same name."""
-    for key in sorted({job_key(job.name, job.id) for job in jobs} - shown):
-        yield "outrider_training_state", (key, Lifecycle.RUNNING.value), 1.0
+    for job in jobs:
+        if (key := job_key(job.name, job.id)) not in shown:
+            yield "outrider_training_state", (key, job.lifecycle), 1.0
 
 
 def heartbeat_ages(recent: RecentState) -> Iterable[Reading]:

@@ -1,6 +1,6 @@
-"""Follow the jobs that start, start again and end, by their descriptions and phases."""
+"""Follow the jobs that start, start again and end, by their scheduler's list and their ranks."""
 
-from collections.abc import Mapping
+from typing import Final
 
 from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import JobRecord
@@ -8,10 +8,13 @@ from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.nodes.node_controller import NodeController
-from detectors.core.leader.scheduler_view import JobObject
+from detectors.core.leader.scheduler_view import ListedJob, SchedulerViews
 from outrider.incidents import Decision, State
-from outrider.job_keys import name_of
-from outrider.signals import JobPayload, PhasePayload, Signal, SnapshotPayload
+from outrider.job_keys import job_key, name_of
+from outrider.signals import JobOwner, JobPayload, PhasePayload, Signal, SnapshotPayload
+
+#: How long a job without ranks keeps its record after it has left its nodes, seconds.
+LISTED_SECONDS: Final = 600.0
 
 
 class JobArrivals:
@@ -23,12 +26,17 @@ class JobArrivals:
         self._cluster = store.cluster
         self._jobs = jobs
         self._nodes = nodes
+        #: Namespace and name of a job without ranks -> its key.
+        self._places: dict[tuple[str, str], str] = {}
         self._forgotten: list[JobState] = []
         self._cluster.on_forget.append(self._forgotten.append)
         for state in self._cluster.jobs.values():
             record = self._known.job(state.key)
             record.described = record.described or state.attempt
             self._note_attempt(state)
+        for record in self._known.jobs.values():
+            if record.listed is not None:
+                self._add_listed(record.listed, record)
 
     def described(self, signal: Signal, payload: JobPayload, now: float) -> list[Decision]:
         """Note where a job's ranks are, or that it is over."""
@@ -46,6 +54,7 @@ class JobArrivals:
             return decisions
         record = self._known.job(state.key)
         if not record.described:
+            decisions += self._replace_listed(state, now)
             decisions += self._jobs.succeed(state, now)
         elif state.epoch > record.epoch >= 0 or (state.epoch and state.attempt < record.described):
             decisions += self._forget(state.key, now, state)
@@ -69,10 +78,40 @@ class JobArrivals:
         self._store.note_start(state)
         return decisions + self._nodes.follow_start(state, now)
 
-    def note_objects(self, objects: Mapping[str, JobObject]) -> None:
-        """Keep where jobs are in their scheduler: only their pods show that, and those can end."""
-        for key in objects.keys() & self._known.jobs.keys():
-            self._known.jobs[key].object = objects[key]
+    def note_views(self, views: SchedulerViews, now: float) -> list[Decision]:
+        """Give each job that runs a record, and keep its object: the pods that show it can end."""
+        for key in views.objects.keys() & self._known.jobs.keys():
+            self._known.jobs[key].object = views.objects[key]
+        if not views.new_jobs:
+            return []
+        described = [state for state in self._cluster.jobs.values() if state.name]
+        ids = set(map(_scheduler_id, described))
+        names = {
+            (state.owner.namespace, state.name) for state in described if not state.is_inactive
+        }
+        decisions: list[Decision] = []
+        for job in views.new_jobs:
+            record = self._known.jobs.get(job.key)
+            is_known = record is not None and record.listed == job and not record.is_inactive
+            if not (is_known or job.id in ids or (job.namespace and _place(job) in names)):
+                decisions += self._forget(job.key, now) if record else []
+                self._add_listed(job, JobRecord(listed=job, began_t=now))
+        return decisions
+
+    def _add_listed(self, job: ListedJob, record: JobRecord) -> None:
+        if (state := self._cluster.add_without_ranks(job.id, record.began_t)) is not None:
+            state.owner = JobOwner(user=job.user, namespace=job.namespace)
+            state.is_inactive = record.is_inactive
+            self._known.jobs[job.key] = record
+            if job.namespace:
+                self._places[_place(job)] = job.key
+
+    def _replace_listed(self, state: JobState, now: float) -> list[Decision]:
+        """End the record that a job had before its ranks were found. They may have another id."""
+        key = job_key("", _scheduler_id(state))
+        if key not in self._known.jobs:
+            key = self._places.get((state.owner.namespace, state.name), "")
+        return self._forget(key, now) if key else []
 
     def note_phase(self, signal: Signal, payload: PhasePayload, now: float) -> None:
         """Note a rank's phase. It may be the first word of an attempt."""
@@ -93,9 +132,16 @@ class JobArrivals:
             self._known.job(state.key).failures.note_snapshot(state.committed_step)
 
     def forget_unknown(self, now: float) -> list[Decision]:
-        """Forget the jobs that have ended while no witness led."""
-        keys = sorted(self._known.jobs.keys() - self._cluster.jobs.keys())
-        return [decision for key in keys for decision in self._forget(key, now)]
+        """Forget the jobs that have ended while no witness led, and outdated ones without ranks."""
+        keys = self._known.jobs.keys() - self._cluster.jobs.keys()
+        schedulers = self._nodes.table.schedulers.names
+        for key, record in self._known.jobs.items():
+            if record.listed is not None:
+                left = self._known.trouble_of(key)
+                is_old = left is not None and now >= left.since + LISTED_SECONDS
+                if is_old or record.listed.scheduler not in schedulers:
+                    keys.add(key)
+        return [decision for key in sorted(keys) for decision in self._forget(key, now)]
 
     def _note_attempt(self, state: JobState) -> None:
         """Record when an attempt began, or take that from the leader before."""
@@ -121,5 +167,16 @@ class JobArrivals:
         reason = f"{name_of(job)} {how}"
         decisions = self._jobs.outages.job_over(job, reason, now)
         decisions += self._store.leave_job(job, reason, now, successor)
-        self._known.jobs.pop(job, None)
+        if (record := self._known.jobs.pop(job, None)) and record.listed:
+            self._cluster.jobs.pop(job, None)
+            self._places.pop(_place(record.listed), None)
         return decisions
+
+
+def _scheduler_id(state: JobState) -> str:
+    """Return a job's id without the suffix that tells the tasks of an array apart."""
+    return state.launch.partition(".")[0]
+
+
+def _place(job: ListedJob) -> tuple[str, str]:
+    return job.namespace, job.name

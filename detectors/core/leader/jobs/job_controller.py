@@ -114,7 +114,6 @@ class JobController:
             wanted = self.needs.wanted(incident, state, now)[0] if incident else None
             facts = self._finder.facts(state, now, incident, wanted)
             condition, step = derive(facts)
-            self._end_launchers_turn(state)
             record = self._known.job(state.key)
             if self.progress.is_moving(state):
                 record.stopped_by = ""
@@ -167,15 +166,6 @@ class JobController:
             for found in exits
             for decision in self._store.close(found, State.RESOLVED, reason, now)
         ]
-
-    def _end_launchers_turn(self, state: JobState) -> None:
-        """Give an unused turn to the scheduler. The order for a node's loss would be a new one."""
-        restart = self.needs.planner.newest_restart(state)
-        if restart is not None and restart.error_code == NO_START:
-            restart.is_handed_over = not any(
-                incident.state is State.SUSPECTED and FAULTS[incident.fault].loses_host
-                for incident in self._store.open_on_job(state.key)
-            )
 
     def _is_over(self, state: JobState, facts: JobFacts) -> bool:
         """Return whether a job without ranks cannot come back, and people have had their turn."""

@@ -22,7 +22,8 @@ from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.pages import ANSWER_SECONDS
 from detectors.core.leader.orders.requests import OrderRequest
-from outrider.incidents import Incident, JobStop, Lifecycle
+from outrider.catalogue import FAULTS
+from outrider.incidents import Incident, JobStop, Lifecycle, State
 from outrider.node_conditions import Removal
 from outrider.refusals import OBSERVED, ActionRefusal
 
@@ -94,6 +95,11 @@ class FactFinder:
             wanted=wanted,
             storage=self._needs.hanging_storage(state.key, now) if waits_for_storage else "",
             fault=causes[0].fault if causes else "",
+            awaits_verdict=restart is not None
+            and any(
+                found.state is State.SUSPECTED and FAULTS[found.fault].loses_host
+                for found in self._store.open_on_job(state.key)
+            ),
             holds=self._holds(state, now),
             is_program_error=bool(causes) and all(map(is_program_error, causes)),
             is_left_to_owner=outage.left_to_owner_t is not None

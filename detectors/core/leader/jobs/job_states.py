@@ -116,6 +116,7 @@ class JobFacts:
         wanted: None if no open incident asks for a restart.
         storage: the file system that hangs under it; empty: none does.
         fault: the class of the confirmed cause of its stop; empty: there is none.
+        awaits_verdict: the witnesses have yet to decide whether one of its nodes is lost.
         holds: the refusal that an operator's restart would get.
         is_program_error: every confirmed cause of its stop is an error of its own.
         is_left_to_owner: it has not asked to be restarted after that, or was given up for it.
@@ -149,6 +150,7 @@ class JobFacts:
     wanted: WantedRestart | None = None
     storage: str = ""
     fault: str = ""
+    awaits_verdict: bool = False
     holds: ActionRefusal | None = None
     is_program_error: bool = False
     is_left_to_owner: bool = False
@@ -436,7 +438,7 @@ def _restart_under_way(facts: JobFacts) -> JobAssessment | None:
 def _supersedes(wanted: WantedRestart, facts: JobFacts) -> bool:
     """Return whether the last order can no longer bring the job back as it is wanted now."""
     is_open = facts.order is not None and facts.order.outcome in (None, "done")
-    return wanted.has_lost_spare if is_open else wanted.differs
+    return wanted.has_lost_spare if is_open else wanted.differs and not facts.awaits_verdict
 
 
 def _cannot_be_started(facts: JobFacts) -> JobAssessment | None:

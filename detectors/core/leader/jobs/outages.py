@@ -191,7 +191,7 @@ class Outages:
         ]
         job = self._nodes.schedulers.job(state)
         is_silent = all(stop.kind == "quiet" for stop in stops) if stops else not state.reported
-        if job is None or not is_silent:
+        if job is None or not is_silent or not state.name:
             return stops
         record = self._known.job(state.key)
         restart = record.restart_of(state.attempt)

@@ -149,7 +149,7 @@ class RestartNeeds:
             is_new=self.is_new(incident, request, now),
             is_planned=is_planned(incident),
             differs=set(plan.replace) != set(ordered)
-            or bool(restart and restart.is_handed_over)
+            or bool(restart and restart.is_handed_over(incident.id))
             or plan.shrinks != bool(restart and restart.shrinks),
             has_lost_spare=any(move.to in unfit for move in ordered),
             lacking=lacking,

@@ -172,7 +172,7 @@ class RestartPlanner:
             for node, spare in moves.items()
             for slot in state.node_ranks[node]
         )
-        is_handed_over = restart is not None and restart.is_handed_over
+        is_handed_over = restart is not None and restart.is_handed_over(incident.id)
         placement = None
         if state.job.launcher or suspects or not moves.keys() <= faulty | rerun_nodes:
             allocation = {*state.node_ranks, *state.job.spares}

@@ -1,0 +1,150 @@
+"""A job gets its record from its scheduler's list, whether or not its ranks are ever found."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from alerts.schedulers import watch
+from alerts.schedulers.base import by_known_keys
+from detectors.core.leader.jobs.job_arrivals import LISTED_SECONDS
+from detectors.core.leader.scheduler_view import (
+    ListedJob,
+    ScheduledJob,
+    SchedulerView,
+    SchedulerViews,
+)
+from detectors.core.leader.stored_state import encode_state
+from detectors.ledger.views import read_leader_state, read_view
+from detectors.witness.intake.scheduler_stops import SchedulerStops
+from detectors.witness.status.metrics import listed_job_states
+from drills.harness.core_cluster import Cluster, small_fleet
+
+NOTEBOOK = ListedJob("notebook", "7", ("n5",), "ann")
+
+
+class Scheduler:
+    """Lists `jobs`, and has an answer for each other id."""
+
+    def __init__(self, name, *jobs):
+        self.name, self.jobs, self.answers, self.asked = name, list(jobs), {}, []
+
+    async def running(self, keys):
+        ids = {key: key.partition("@")[2].partition(".")[0] for key in keys}
+        return by_known_keys({job.id: job for job in self.jobs}, ids)
+
+    async def job(self, name, launch):
+        self.asked.append((name, launch))
+        if any(job.id == launch for job in self.jobs):
+            return ScheduledJob(state="running")
+        return (state := self.answers.get(launch)) and ScheduledJob(state=state)
+
+
+class Site(Cluster):
+    """A council that is also the ledger of its schedulers' readers."""
+
+    def __init__(self, *schedulers, fleet=None):
+        super().__init__(fleet)
+        self.clock = SimpleNamespace(monotonic=lambda: self.now)
+        self.controls = {}
+        nodes = set(self.council.cluster.row)
+        self.readers = [watch.SchedulerWatch(self, each, 0.0, nodes) for each in schedulers]
+
+    async def leader_state(self):
+        return SimpleNamespace(council=encode_state(self.council.state))
+
+    async def put_control(self, control):
+        self.controls[control.key] = control
+        views = (read_view(SchedulerView, each.body) for each in self.controls.values())
+        self._deliver(self.council.observe(SchedulerViews(views), self.now))
+
+    async def follow(self, seconds):
+        for _ in range(int(seconds / watch.POLL_SECONDS)):
+            for reader in self.readers:
+                await reader.once()
+            self.run(watch.POLL_SECONDS)
+
+    def listed(self):
+        return read_leader_state(encode_state(self.council.state)).jobs_without_ranks()
+
+    def states(self):
+        return {job.id: job.lifecycle for job in self.listed()}
+
+
+@pytest.mark.parametrize(
+    ("answer", "state"),
+    [
+        ("completed", "finished"),
+        ("cancelled", "finished"),
+        ("failed", "failed"),
+        ("pending", "queued"),
+        ("suspended", "suspended"),
+        ("starting", "finished"),
+        (None, "finished"),
+    ],
+)
+async def test_its_state_is_its_schedulers_and_no_one_is_paged(answer, state):
+    scheduler = Scheduler("s", NOTEBOOK, ListedJob("elsewhere", "8", ("cpu1",)))
+    site = Site(scheduler)
+    await site.follow(40)
+    assert (site.states(), scheduler.asked) == ({"7": "running"}, [])
+    scheduler.jobs, scheduler.answers = [], {"7": answer}
+    await site.follow(40)
+    site.change_leader()
+    await site.follow(40)
+    readings = list(listed_job_states(site.listed(), set()))
+    assert readings == [("outrider_training_state", ("notebook@7", state), 1.0)]
+    scheduler.jobs = [NOTEBOOK]
+    await site.follow(40)
+    assert site.states() == {"7": "running"}
+    assert not site.council.incidents
+
+
+async def test_its_record_ends_after_it_and_with_its_schedulers_reports():
+    first, second = Scheduler("a", NOTEBOOK), Scheduler("b", ListedJob("web", "9", ("n4",)))
+    site = Site(first, second)
+    await site.follow(40)
+    first.jobs, first.answers = [], {"7": "failed"}
+    await site.follow(LISTED_SECONDS + 60)
+    assert site.states() == {"9": "running"}
+    assert not second.asked
+    site.council.observe(SchedulerViews(), site.now)
+    site.run(2)
+    assert site.council.state.jobs.keys() == site.council.cluster.jobs.keys() == {"j1"}
+
+
+@pytest.mark.parametrize("is_listed_first", [True, False])
+@pytest.mark.parametrize(
+    ("name", "launch", "namespace"),
+    [("slurm-7", "7", ""), ("notebook", "7.task2", ""), ("notebook", "own", "team")],
+)
+async def test_a_job_whose_ranks_are_found_has_one_record(is_listed_first, name, launch, namespace):
+    site = Site(Scheduler("s", ListedJob("notebook", "7", ("n5",), namespace=namespace)))
+    await site.follow(10 * is_listed_first)
+    data = {"launch": launch, "slots": [["n5", 0]], "owner": {"namespace": namespace}}
+    site.signal("job", job=name, node="n5", value=1, source="processes", data=data)
+    for _ in range(2):
+        assert site.council.state.jobs.keys() - {"j1"} == {f"{name}@{launch}"}
+        await site.follow(40)
+
+
+async def test_it_is_not_restarted_for_its_lost_node_and_is_not_shown_as_running():
+    site = Site(Scheduler("s", NOTEBOOK))
+    await site.follow(10)
+    site.beat_to["n5"] = set()
+    site.answers["n5"] = "timeout"
+    await site.follow(60)
+    assert site.states() == {"7": "unknown"}
+    assert not [action for action in site.actions() if action.job_key]
+
+
+async def test_many_jobs_get_their_records_in_views_of_a_bounded_size(monkeypatch):
+    monkeypatch.setattr(watch, "NEW_JOBS_MAX", 4)
+    jobs = [ListedJob("trial", str(number), (f"n{1 + number // 8}",)) for number in range(9)]
+    site, stops = Site(Scheduler("s", *jobs), fleet=small_fleet(gpus=8)), SchedulerStops()
+    for count in (4, 8, 9, 9):
+        await site.follow(5)
+        assert len(site.states()) == count
+    assert not read_view(SchedulerView, site.controls["s"].body).new_jobs
+    (signal,) = stops.signals([replace(site.controls["s"], number=1)], 0.0, 0.0)
+    assert (signal.kind, signal.data) == ("shared_nodes", {"nodes": ["n1"]})
