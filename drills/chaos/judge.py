@@ -226,7 +226,8 @@ class Judge:
         limit = 3 * LAG_SECONDS + REACTION_SECONDS * (mode == "advise")
         since = max(self._hindered_t, self._unreachable_t + RETRY_SECONDS)
         for name, machine in cluster.machines.items():
-            if not cluster.lasting[Kind.DRAIN, name]:
+            # Slurm's model drops the drain of a node that Outrider has drained already.
+            if not cluster.lasting[Kind.DRAIN, name] or cluster.scheduler.is_in_service(name):
                 self._undrained_t[name] = now
             is_broken = machine.flaw is Flaw.GPU_LOST and not machine.is_vouched_for
             if not is_broken:
