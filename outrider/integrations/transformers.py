@@ -294,7 +294,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc]
             ),
             **with_seed(self._options, args.seed),
         )
-        self._run.loop.framework = True
+        self._run.loop.framework = self._run.has_sought_snapshot = True
         self._run.unsaved.covered += evaluations.callbacks()
         steps = _steps_per_epoch(args, train_dataloader)
         if state.global_step >= state.max_steps > 0:

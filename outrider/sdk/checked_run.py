@@ -51,7 +51,6 @@ class CheckedRun(Run):
             self._stop(self.not_saved)
         self._epoch_before: int | None = None
         self._evaluated_after = -1
-        self._has_called_restore = False
         models = state.given_models.values()
         self._modules = {id(module) for model in models for module in model.modules()}
         self._recorder = step_recorder(self._trace)
@@ -67,7 +66,6 @@ class CheckedRun(Run):
             self._reach("evaluation")
 
     def _restore(self, steps: range, **options: Any) -> int | None:
-        self._has_called_restore = True
         step = super()._restore(steps, **options)
         if step is not None:
             self._record(TraceEvent("restored", step, _as_values(attached_parts(self._state))))
@@ -76,7 +74,7 @@ class CheckedRun(Run):
     def continue_from(self, step: int) -> None:
         """Record a script that takes its own checkpoint without asking for a snapshot."""
         super().continue_from(step)
-        if not (self._has_called_restore or self.loop.framework):
+        if not self.has_sought_snapshot:
             self._record(TraceEvent("continued", step - 1))
 
     def _begin_step(self) -> None:

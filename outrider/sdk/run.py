@@ -68,6 +68,8 @@ class Run:
         self.loop = parts.training.loop
         self.unsaved = parts.training.unsaved
         self.changes = self._steps.changes
+        #: Also set by an integration that has looked for one before it attached.
+        self.has_sought_snapshot = False
         self._state = state
         self._progress = parts.training.progress
         self._saving = parts.saving
@@ -217,6 +219,7 @@ class Run:
         return self._start.open_previous_copies()
 
     def _restore(self, steps: range, **options: Any) -> int | None:
+        self.has_sought_snapshot = True
         with marked_restore():
             return self._start.restore(steps, **options)
 
