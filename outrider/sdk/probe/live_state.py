@@ -145,7 +145,7 @@ def _roots() -> tuple[list[_Found], list[_Found]]:
             if not is_own:
                 if name == "self":
                     frameworks.append(_Found(type(value).__name__, value))
-            elif variables.setdefault(name, value) is not value:
+            elif not name.startswith("__") and variables.setdefault(name, value) is not value:
                 variables[f"{code.co_name}:{name}"] = value
     for value in list(variables.values()):  # the script's other modules, of which it uses a part
         if type(value) in (types.ModuleType, types.FunctionType):
