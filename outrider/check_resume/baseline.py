@@ -66,6 +66,14 @@ class ValuePair(NamedTuple):
         """Whether both are whole numbers, which rounding errors do not change."""
         return self.expected.isdigit() and self.found.isdigit()
 
+    def with_values(self) -> str:
+        """Return the name and both values."""
+        return f"{self.name} is {self.found} in place of {self.expected}"
+
+    def briefly(self) -> str:
+        """Return the name, and both values unless one is a digest."""
+        return self.name if "#" in self.found + self.expected else self.with_values()
+
 
 class StepPair(NamedTuple):
     """The values of two runs at one step of one rank."""

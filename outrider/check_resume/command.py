@@ -291,6 +291,9 @@ class _Check:
     def _resume_after(self, kill: Kill, starts: Sequence[CommandStart]) -> Sequence[str]:
         if not any(NEWEST in word for word in self._resume):
             return self._resume
+        if starts[-1].uses_sdk:
+            reason = f"{NEWEST} is not known for a script with the SDK: give the checkpoint's path"
+            raise InputError(reason, key="--resume")
         newest = self._rule.newest(starts, kill.after_step if kill.in_file else None)
         if newest is None:
             raise InputError(f"the killed job has left nothing for {NEWEST}", key="--resume")

@@ -216,7 +216,8 @@ def settle(outcomes: Sequence[KillOutcome]) -> list[KillOutcome]:
         outcome = outcome._replace(not_compared=doubts)
         if doubts and outcome.has_passed:
             name, why = next(iter(doubts.items()))
-            return outcome._replace(result="cannot tell", reason=f"{name}: {why}")
+            subject = next((item.value.briefly() for item in lost if item.value.name == name), name)
+            return outcome._replace(result="cannot tell", reason=f"{subject}: {why}")
         return outcome
 
     return list(map(settled, outcomes))

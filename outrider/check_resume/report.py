@@ -129,7 +129,7 @@ def _headline(difference: Difference, ranks: int) -> list[str]:
         f"DIFFERS: {first.name}, at step {difference.step}{rank}",
         f"    undisturbed: {first.expected}",
         f"    resumed:     {first.found}",
-        *(f"  also {_briefly(value)}" for value in others[:_OTHERS_MAX]),
+        *(f"  also {value.briefly()}" for value in others[:_OTHERS_MAX]),
     ]
 
 
@@ -141,20 +141,12 @@ def _one_of_each(difference: Difference) -> list[ValuePair]:
     return list(firsts.values())
 
 
-def _briefly(value: ValuePair) -> str:
-    return value.name if "#" in value.found + value.expected else _with_values(value)
-
-
-def _with_values(value: ValuePair) -> str:
-    return f"{value.name} is {value.found} in place of {value.expected}"
-
-
 def _subject(difference: Difference) -> str:
     return difference.failure or difference.values[0].name
 
 
 def _detail(difference: Difference) -> str:
-    return difference.detail or _with_values(difference.values[0])
+    return difference.detail or difference.values[0].with_values()
 
 
 def _fields(difference: Difference | None) -> dict[str, object] | None:
