@@ -25,7 +25,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import outrider
 from outrider.cli.shell import main
-from outrider.sdk.probe import step_recorder
+from outrider.sdk.probe import live_state, startup, step_recorder
 from outrider.sdk.state.part_digests import without_paths
 from outrider.system.linux import landlock_version
 
@@ -85,6 +85,21 @@ def command(capsys):
 @pytest.fixture(autouse=True)
 def working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(autouse=True)
+def _hidden_tests(monkeypatch):
+    """Keep the probe in each fork from reading the tests and their helpers in every step."""
+
+    def install(plain=startup.install):
+        for name in ("forked_checks", "forked_attempts", "time_limits"):
+            sys.modules[f"support.{name}"].__file__ = None
+        for name in list(globals()):
+            if name.startswith(("test_", "pytestmark")):
+                del globals()[name]
+        plain()
+
+    monkeypatch.setattr(startup, "install", install)
 
 
 def check(*faults, place=None):
@@ -323,6 +338,18 @@ def test_a_script_that_asks_the_sdk_for_no_snapshot_is_held_to_its_own_checkpoin
     assert report["checkpoint"] == ["{scratch}/3.pt"]
 
 
+def test_a_script_with_the_sdk_is_asked_for_the_path_of_its_checkpoint():
+    report = forked_check(train, "--steps=3", NEWEST, "train")
+    assert "give the checkpoint's path" in report["reason"]
+
+
+def test_pythons_own_variables_of_a_module_are_not_the_scripts_state(monkeypatch):
+    frames = [sys._getframe()]
+    monkeypatch.setattr(live_state, "script_frames", lambda: frames)
+    names = live_state.read_state([], [], {})
+    assert "WITHIN" in names and not [name for name in names if ":__" in name]
+
+
 def test_a_probe_that_fails_to_load_in_a_resume_is_no_fault_of_the_script(monkeypatch):
     def load(trace, plain=step_recorder.step_recorder):
         if trace.plan.name == "trial":
@@ -371,6 +398,7 @@ def test_a_lost_value_leaves_the_result_open_until_it_is_accepted():
     assert lost <= set(report["not_compared"]) & set(report["without_effect"])
     report = forked_check(train_with_variables, *options, *words, place=WITHIN)
     assert (report["outcome"], list(report["not_compared"])) == ("cannot tell", ["seen"])
+    assert report["reason"].startswith("seen is 0 in place of 40: ")
 
 
 @pytest.mark.slow
