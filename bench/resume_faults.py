@@ -3,48 +3,84 @@
     python bench/resume_faults.py
 
 The script is `tests/support/jobs/own_checkpoints_train.py`; its starts are forks of this process.
-Each case runs without and with noisy gradients. Exit status 1 if a fault passes, fewer than 18 are
-found or 16 named first, or a correct variant does not pass.
+Unless it is `complete`, it loses the harmless values in `LOST`. Each fault runs without and with
+noisy gradients, and without and with `--accept` for those values.
+
+Exit status 1 if a fault passes, or fewer than 18 are found or 16 named first. Also if a correct
+variant does not list exactly what it loses as "cannot tell", or fails once that is accepted.
 """
 
 import importlib
+import itertools
 import re
 import sys
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-CORRECT = ("plain", "dry-run accumulate", "noise", "noise dry-run accumulate", "unseeded")
-#: Unlike those, these lose no value at all.
-COMPLETE = ("complete", "noise complete")
+#: A sum that is only printed, and a generator from which the loader draws an unused seed.
+LOST = ("loss_sum", "loader.generator")
+#: Each correct variant, and what it loses.
+CORRECT = {
+    "plain": LOST,
+    "dry-run accumulate": LOST,
+    "noise": LOST,
+    "noise dry-run accumulate": LOST,
+    "unseeded": LOST,
+    "complete": (),
+    "noise complete": (),
+}
+
+#: Takes the script's words and the accepted names, and returns the JSON report.
+Check = Callable[[str, Sequence[str]], Any]
+
+
+def finds_faults(
+    check: Check, faults: Mapping[str, tuple[str, str]], variant: str, accepted: Sequence[str]
+) -> bool:
+    """Return whether no fault passes, and enough of them are found and named."""
+    found = named = passed = 0
+    for fault, (source, pattern) in faults.items():
+        report = check(f"{variant} {fault}", accepted)
+        detail = report["difference"]["detail"] if report["outcome"] == "differs" else ""
+        found += bool(detail)
+        named += bool(re.search(pattern, detail))
+        passed += report["passed"]
+        print(f"{fault} ({source}): {detail or report['reason'] or 'exact'}", flush=True)
+    title = f"{variant}, accepting {', '.join(accepted) or 'nothing'}"
+    print(f"{title}: found {found} of {len(faults)}, named {named}, passed {passed}")
+    return found >= 18 and named >= 16 and not passed
+
+
+def passes_correct(check: Check, words: str, lost: Sequence[str]) -> bool:
+    """Return whether the check names just what a variant loses, and passes if that is accepted."""
+    report = check(words, ())
+    listed = report.get("not_compared", {})
+    why = report.get("difference") or ", ".join(listed) or report["reason"]
+    print(f"correct, {words}: {report['outcome']} {why}", flush=True)
+    if not lost:
+        return bool(report["passed"])
+    is_named = report["outcome"] == "cannot tell" and set(listed) == set(lost)
+    report = check(words, lost)
+    why = report.get("difference") or report["reason"]
+    print(f"correct, {words}, accepting {', '.join(lost)}: {report['outcome']} {why}", flush=True)
+    return is_named and bool(report["passed"])
 
 
 def main() -> int:
-    """Run the check on each fault and on each correct variant."""
+    """Run the check on each correct variant and on each fault."""
     sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
     script = importlib.import_module("support.jobs.own_checkpoints_train")
     forked_check = importlib.import_module("support.forked_checks").forked_check
 
-    def check(words: str) -> Any:
-        return forked_check(script.train, "--steps=14", "train", "{scratch}", *words.split())
+    def check(words: str, accepted: Sequence[str]) -> Any:
+        options = ["--steps=14", *(f"--accept={name}" for name in accepted)]
+        return forked_check(script.train, *options, "train", "{scratch}", *words.split())
 
-    has_failed = False
-    for variant in ("plain", "noise"):
-        found = named = passed = 0
-        for fault, (source, pattern) in script.FAULTS.items():
-            report = check(f"{variant} {fault}")
-            detail = report["difference"]["detail"] if report["outcome"] == "differs" else ""
-            found += bool(detail)
-            named += bool(re.search(pattern, detail))
-            passed += report["passed"]
-            print(f"{fault} ({source}): {detail or report['reason'] or 'exact'}", flush=True)
-        print(f"{variant}: found {found} of {len(script.FAULTS)}, named {named}, passed {passed}")
-        has_failed |= found < 18 or named < 16 or passed > 0
-    for words in (*CORRECT, *COMPLETE):
-        report = check(words)
-        why = report.get("difference") or ", ".join(report.get("not_compared", ()))
-        print(f"correct, {words}: {report['outcome']} {why or report['reason']}", flush=True)
-        has_failed |= not report["passed"]
-    return int(has_failed)
+    results = [passes_correct(check, words, lost) for words, lost in CORRECT.items()]
+    for accepted, variant in itertools.product((LOST, ()), ("plain", "noise")):
+        results.append(finds_faults(check, script.FAULTS, variant, accepted))
+    return int(not all(results))
 
 
 if __name__ == "__main__":
