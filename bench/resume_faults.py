@@ -26,7 +26,8 @@ CORRECT = {
     "dry-run accumulate": LOST,
     "noise": LOST,
     "noise dry-run accumulate": LOST,
-    "unseeded": LOST,
+    # Without a seed, later steps are no reference for a time, or for the last checkpoint's dict.
+    "unseeded": (*LOST, "began", "state[..]"),
     "complete": (),
     "noise complete": (),
 }
