@@ -7,7 +7,7 @@ import sys
 
 import pytest
 from job_stage import WORLD
-from support.launchers import until
+from support.launchers import FORKED_RANKS, until
 from support.time_limits import patient
 
 from drills.job.control import ScriptFault, order
@@ -130,7 +130,7 @@ def test_the_launcher_resumes_the_documented_loop_at_the_step_before_a_kill(tmp_
     done = subprocess.run(
         [sys.executable, "-m", "outrider.cli.shell", *words, "train.py"],
         env=os.environ
-        | patient()
+        | patient(startup=FORKED_RANKS)
         | given
         | {"OUTRIDER_AGENT": "", "OUTRIDER_LOCAL_DIR": str(tmp_path)},
         cwd=tmp_path,

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 from support import forked_attempts
-from support.launchers import Start, end
+from support.launchers import FORKED_RANKS, Start, end
 
 import outrider
 from outrider.snapshots import raise_fence
@@ -73,7 +73,7 @@ def test_its_newest_copy_becomes_a_snapshot(start: Start, tmp_path: Path, last_c
     root = tmp_path / "snapshots"
     options = ("--nproc-per-node", "2", "--shutdown-timeout", "1", "--preload=torch")
     given = {"arguments": (str(last_copy),), "agent": None, "snapshots": root}
-    process = start(SCRIPT, *options, **given, startup=EXPIRES_WHEN_WRITTEN)
+    process = start(SCRIPT, *options, **given, startup=FORKED_RANKS + EXPIRES_WHEN_WRITTEN)
     assert "frozen" in process.stdout.readline()
     process.terminate()
     status, _, errors = end(process)

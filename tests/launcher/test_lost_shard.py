@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from support.launchers import Start, end
+from support.launchers import FORKED_RANKS, Start, end
 
 from outrider.launcher.messages import RankExit, Stop
 from outrider.launcher.rank_memory import RankMemory
@@ -85,7 +85,9 @@ OPTIONS = ("--nproc-per-node=3", "--preload=torch")
 def test_a_job_restarts_from_memory(start: Start, tmp_path: Path, survivors: str) -> None:
     states = "000" if survivors in ("write", "handle") else "012"
     given = {"arguments": (states, survivors), "agent": None, "snapshots": tmp_path / "snapshots"}
-    status, output, errors = end(start(SCRIPT, *OPTIONS, "--max-restarts=1", **given))
+    status, output, errors = end(
+        start(SCRIPT, *OPTIONS, "--max-restarts=1", startup=FORKED_RANKS, **given)
+    )
     assert status == 0, errors
     for rank, state in enumerate(map(int, states)):
         assert f"rank {rank} has {10.0 * state + 3} after step 3 from memory" in output, errors
@@ -99,7 +101,9 @@ def test_a_job_that_ends_is_saved_if_a_replica_has_the_state(
 ) -> None:
     root = tmp_path / "snapshots"
     given = {"arguments": (states, "hang"), "agent": None, "snapshots": root}
-    status, _, errors = end(start(SCRIPT, *OPTIONS, "--max-restarts=0", **given))
+    status, _, errors = end(
+        start(SCRIPT, *OPTIONS, "--max-restarts=0", startup=FORKED_RANKS, **given)
+    )
     (job,) = root.iterdir()
     assert (status, newest_step(root, job.name)) == (137, saved), errors
     assert ("step 3 failed: rank 1 has exited" in errors) == (saved is None), errors

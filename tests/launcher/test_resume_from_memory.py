@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from support.launchers import Start, end
+from support.launchers import FORKED_RANKS, Start, end
 from support.time_limits import NEVER_SECONDS
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
@@ -54,10 +54,8 @@ def test_each_state_has_one_writer(start: Start, tmp_path: Path, states: str, cl
     root = tmp_path / "snapshots"
     options = ("--nproc-per-node", "2", "--max-restarts", "1", "--preload=torch")
     limits = {"outrider.snapshots.work_lease:STALE_SECONDS": NEVER_SECONDS}
-    process = start(
-        SCRIPT, *options, arguments=(states,), agent=None, snapshots=root, limits=limits
-    )
-    status, output, errors = end(process)
+    given = {"arguments": (states,), "agent": None, "snapshots": root, "limits": limits}
+    status, output, errors = end(start(SCRIPT, *options, startup=FORKED_RANKS, **given))
     assert status == 0, errors
     step, source = output.partition("restored ")[2].split()[:2]
     assert source == "memory", errors

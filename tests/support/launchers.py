@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from support.time_limits import path_with_startup
@@ -15,6 +16,8 @@ from outrider.system.linux import die_with_parent
 
 SECONDS = 300.0
 RUN = (sys.executable, "-m", "outrider.cli.shell", "run")
+#: As `startup` of a launcher, it spares each rank the import of torch.
+FORKED_RANKS = Path(__file__).with_name("forked_ranks.py").read_text()
 
 Start = Callable[..., subprocess.Popen[str]]
 
