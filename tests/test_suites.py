@@ -69,6 +69,12 @@ def test_a_sample_has_each_value_of_each_parameter_and_changes_with_the_commit(r
         assert (len(cases), len(sample)) == (3, 5)
 
 
+def test_a_sample_may_have_each_value_of_one_parameter_only(run):
+    source = MATRIX.replace("sampled\n", "sampled(each='fault')\n")
+    sample = names(run(source, "--suite=slow", "-k", "test_matrix").listoutcomes()[0])
+    assert sorted(name[-2] for name in sample) == ["2", "3"]
+
+
 def test_cases_that_are_chosen_by_their_ids_all_run(run):
     cases = {"test_matrix[b-2]", "test_seeds[1]", "test_seeds[2]", "test_seeds[3]"}
     done = run(MATRIX, "--suite=slow", *(f"test_sample.py::{case}" for case in cases))

@@ -106,7 +106,10 @@ def _skip_outside_sample(cases, seed):
 
 
 def _values(case):
-    return {(name, repr(value)) for name, value in case.callspec.params.items()}
+    marker = case.get_closest_marker("sampled")
+    each = marker and marker.kwargs.get("each")
+    parameters = case.callspec.params
+    return {(name, repr(parameters[name])) for name in ([each] if each else parameters)}
 
 
 @pytest.hookimpl(wrapper=True)
