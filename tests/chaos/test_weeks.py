@@ -27,7 +27,7 @@ from outrider.launcher.coordinator import Coordinator, JobPlan
 from outrider.node_conditions import NodeCondition, Removal, ServiceState
 from outrider.recovery.failure_record import FailureRecord
 
-#: Seed -> the bug that it has found.
+#: Seed -> the bug that it has found. Many have no other test, so the seeds are not sampled.
 FOUND = {
     16: "a spare with a missing library made the job fail for good",
     40: "storage counted as hanging while one of its clients had no power",
@@ -199,16 +199,6 @@ PUT_BACK = [
 ]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("plant", "invariant", "seed"), PUT_BACK)
-def test_a_fault_that_is_put_back_is_found(tmp_path, monkeypatch, plant, invariant, seed):
-    assert not play_virtual(make_own_week(seed), tmp_path).violations
-    plant(monkeypatch)
-    assert invariant in {
-        violation.invariant for violation in play_virtual(make_own_week(seed), tmp_path).violations
-    }
-
-
 def ignore_an_approval_once_the_job_trains(patch):
     approve = OperatorCommands._approve
     patch.setattr(
@@ -347,11 +337,18 @@ PUT_BACK_AMONG_OTHERS = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("plant", "invariant", "seed"), PUT_BACK_AMONG_OTHERS)
-def test_a_fault_on_a_shared_cluster_is_found(tmp_path, monkeypatch, plant, invariant, seed):
-    assert not play_virtual(make_week(seed), tmp_path).violations
+@pytest.mark.sampled(each="invariant")
+@pytest.mark.parametrize(
+    ("plant", "invariant", "seed", "make"),
+    [
+        *((*case, make_own_week) for case in PUT_BACK),
+        *((*case, make_week) for case in PUT_BACK_AMONG_OTHERS),
+    ],
+)
+def test_a_fault_that_is_put_back_is_found(tmp_path, monkeypatch, plant, invariant, seed, make):
+    assert not play_virtual(make(seed), tmp_path).violations
     plant(monkeypatch)
-    found = play_virtual(make_week(seed), tmp_path).violations
+    found = play_virtual(make(seed), tmp_path).violations
     assert invariant in {violation.invariant for violation in found}
 
 
@@ -361,7 +358,7 @@ def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
     assert set(shrink(story, lambda shorter: needed <= set(shorter.events)).events) == needed
 
 
-@pytest.mark.slow(quick=["900019"])
+@pytest.mark.slow(quick=["910004"])
 @pytest.mark.parametrize(
     "seed",
     [
