@@ -60,7 +60,7 @@ def test_help_fits_one_screen() -> None:
 
 
 def test_tree_contains_no_path_of_a_developers_machine() -> None:
-    pattern = re.compile(r"(^|[\s\"'(=:])/(work|home/[a-z]+|root)/")
+    pattern = re.compile(r"/(?<![^\s\"'(=:]/)(work|home/[a-z]+|root)/")
     found = [
         f"{path.relative_to(ROOT)}:{number}"
         for path in tracked_files({".json", ".md", ".py", ".sh", ".toml", ".txt", ".yaml", ".yml"})
