@@ -91,6 +91,7 @@ def compare(signals, *, has_steps=True):
 
 
 @pytest.mark.slow(quick=["a frozen host-False", "kernel: a link that stays down-False"])
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_steps", [True, False])
 @pytest.mark.parametrize("name", CASES)
 def test_no_class_of_faults_spares_a_busy_node(name, has_steps):

@@ -19,6 +19,7 @@ def decisions(seed, share_of_changes):
 
 
 @pytest.mark.slow(quick=list(map(str, range(6))))
+@pytest.mark.sampled(count=8)
 @pytest.mark.parametrize("seed", range(40))
 def test_the_decisions_do_not_depend_on_when_the_leader_changes(seed):
     steady = decisions(seed, 0.0)

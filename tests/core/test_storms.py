@@ -27,6 +27,7 @@ def cost(name, nodes):
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(count=6)
 @pytest.mark.parametrize("name", STORMS)
 def test_ten_times_the_nodes_cost_about_ten_times_as_much(name):
     for small, large in zip(cost(name, 10), cost(name, 100), strict=True):

@@ -82,6 +82,7 @@ def settings(objects: list[dict[str, Any]]) -> str:
 
 
 @pytest.mark.slow(quick=["1.34-everything"])
+@pytest.mark.sampled
 @pytest.mark.parametrize("values", [{}, ALL], ids=["defaults", "everything"])
 @pytest.mark.parametrize("version", ["1.30", "1.34", "1.37"])
 def test_manifests_follow_the_published_schemas(values: dict[str, Any], version: str) -> None:

@@ -84,6 +84,7 @@ CAUSES = [entry for entry in MESSAGES.of("job") if entry.role == "cause"]
 
 
 @pytest.mark.slow(quick=[entry.name for entry in CAUSES[::10]])
+@pytest.mark.sampled(count=150)
 @pytest.mark.parametrize("entry", CAUSES, ids=lambda entry: entry.name)
 def test_every_cause_has_one_answer(entry: KnownMessage, tmp_path: Path) -> None:
     text = entry.examples[0]

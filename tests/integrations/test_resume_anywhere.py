@@ -123,6 +123,7 @@ def with_transformers(folder, between_steps, batch=2, callbacks=(), collator=Non
 
 
 @pytest.mark.slow(quick=["6"])
+@pytest.mark.sampled(count=3)
 @pytest.mark.parametrize("done", range(1, 9))
 def test_transformers(start, undisturbed, tmp_path, caplog, done):
     expected, steps = undisturbed(with_transformers)

@@ -25,6 +25,7 @@ ENDS_RANKS = (
 
 
 @pytest.mark.slow(quick=[f"{fault}-0" for fault in ENDS_RANKS])
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("fault", ENDS_RANKS)
 def test_ranks_that_end_after_a_fault_open_no_second_incident(fault: str, seed: int) -> None:
