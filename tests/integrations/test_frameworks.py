@@ -74,6 +74,7 @@ def test_example_of_a_sharding_framework_resumes_on_one_rank(tmp_path, name, arg
             rank = group_of(1) | {"RANK": "0", "LOCAL_RANK": "0"}
             record(attempt(tmp_path / job, script, number, copies, shlex.split(arguments), **rank))
 
+    importlib.import_module("torch._inductor.compile_fx")  # or each framework would, in its fork
     status, attempts, lines = attempt(tmp_path, three_attempts)
     assert status == 0, lines
     statuses, (whole, before, after), lines = zip(*attempts, strict=True)
