@@ -5,10 +5,13 @@ import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import pytest
 from aiohttp import web
 from support.fake_redfish import CHASSIS, LOGIN, FakeBmc, chassis_resources
+from support.time_limits import NEVER_SECONDS
 
+from detectors.witness.sources import bmc_parts
 from detectors.witness.sources.bmc_parts import SEARCH_SECONDS
 from detectors.witness.sources.bmc_sensors import BmcSensors
 from detectors.witness.sources.power import PowerProbes
@@ -29,8 +32,11 @@ async def bmc() -> AsyncIterator[tuple[FakeBmc, int]]:
     await runner.cleanup()
 
 
-async def ask(section: PowerSection) -> list[tuple[str | None, object, str | None]]:
-    """Ask about the node n1, and return what the engine receives."""
+async def ask(
+    section: PowerSection, seconds: float = NEVER_SECONDS
+) -> list[tuple[str | None, object, str | None]]:
+    """Ask about the node n1, and return what the engine receives within `seconds`."""
+    msgspec.structs.force_setattr(section, "timeout_seconds", seconds)  # a site may set at most 30
     found: list[Signal] = []
     probes = PowerProbes(section, ManualClock(), found.append)
     probes.ask("n1")
@@ -61,12 +67,9 @@ async def test_asks_a_bmc(
     fake.state, fake.mode = state, mode
     login = tmp_path / "login"
     login.write_bytes(LOGIN + b"\n")
-    section = PowerSection(
-        redfish=f"http://127.0.0.1:{port}/{{node}}",
-        login_file=str(login),
-        timeout_seconds=0.2 if mode == "slow" else 30.0,
-    )
-    assert await ask(section) == ([("n1", reported, "redfish")] if reported else [])
+    section = PowerSection(redfish=f"http://127.0.0.1:{port}/{{node}}", login_file=str(login))
+    found = await ask(section, 0.2 if mode == "slow" else NEVER_SECONDS)
+    assert found == ([("n1", reported, "redfish")] if reported else [])
     assert fake.requests <= 2
 
 
@@ -90,7 +93,7 @@ async def test_a_wrong_login_or_no_bmc_proves_nothing(bmc: tuple[FakeBmc, int]) 
 async def test_asks_a_command_of_the_site(code: str, reported: str | None) -> None:
     command = (sys.executable, "-c", f"import sys; {code}", "{node}")
     expected = [("n1", reported, "command")] if reported else []
-    assert await ask(PowerSection(command=command, timeout_seconds=30.0)) == expected
+    assert await ask(PowerSection(command=command)) == expected
 
 
 @pytest.mark.parametrize(
@@ -108,8 +111,9 @@ def clock() -> ManualClock:
 
 @pytest.fixture
 async def sensors(
-    bmc: tuple[FakeBmc, int], clock: ManualClock, tmp_path: Path
+    bmc: tuple[FakeBmc, int], clock: ManualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[FakeBmc, BmcSensors, list[Signal]]]:
+    monkeypatch.setattr(bmc_parts, "ANSWER_SECONDS", NEVER_SECONDS)
     fake, port = bmc
     (tmp_path / "login").write_bytes(LOGIN)
     section = PowerSection(
