@@ -19,7 +19,7 @@ from drills.harness.processes import ChildProcesses, DrillError, read_process_fi
 
 PROGRAMS: Final = ("munged", "slurmctld", "slurmd", "sbatch", "srun", "scontrol", "scancel")
 #: Longest time of one command, seconds.
-CALL_SECONDS: Final = 30.0
+CALL_SECONDS: Final = 120.0
 
 _LOOPBACK: Final = """
 SlurmctldPort={controller}
@@ -29,6 +29,9 @@ AuthAltTypes=auth/jwt
 AuthAltParameters=jwt_key={folder}/jwt.key
 SlurmdLogFile={folder}/log/slurmd-%n.log
 KillWait=2
+# A daemon that gets no processor is waited for. Slurm advises against more than 100 s.
+MessageTimeout=100
+BatchStartTimeout=100
 NodeName=gpu[0-{last_node}] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{first}-{last}] \
     CPUs=2 CoresPerSocket=2 RealMemory=1000 State=UNKNOWN
 """
