@@ -27,6 +27,7 @@ from drills.drill.campaign.command import (
     run_campaign,
 )
 from drills.drill.report import (
+    COMPARED_MIN,
     MEASUREMENTS,
     CommittedSnapshot,
     DrillResult,
@@ -52,6 +53,7 @@ from drills.harness.training.cluster import SHORT_STEPS, DrillCluster
 from drills.harness.training.records import RunRecords, newest_step, read_run
 from drills.harness.training.scheduler import SchedulerEvent
 from drills.harness.training.site import JOB, NODES, WORLD, Site
+from drills.job.control import holding
 from drills.job.options import DEVICES, READS, JobOptions
 from outrider.config.site_format import FORMAT
 from outrider.errors import InputError, OutriderError
@@ -560,14 +562,19 @@ def _site(settings: DrillSettings, name: str) -> Site:
 async def _play(
     cluster: DrillCluster, expected: Expectation, rng: random.Random, settings: DrillSettings
 ) -> Observations:
-    await cluster.submit()
-    await wait_for_step(cluster, FAULT_STEP + rng.randrange(10))
     name = SHORT_NAMES.get(expected.fault.removesuffix("-all"), expected.fault)
-    settings.log(f"{name}: {expected.description}")
     commits = CommitWatcher(cluster.site.snapshots() / JOB)
     watch = asyncio.create_task(commits.watch())
     try:
-        fault_t = await expected.inject(cluster, rng)
+        with contextlib.ExitStack() as held:
+            # However late the fault comes, enough steps follow it for the comparison.
+            held.enter_context(holding(cluster.site.control(), cluster.steps - COMPARED_MIN))
+            await cluster.submit()
+            await wait_for_step(cluster, FAULT_STEP + rng.randrange(10))
+            settings.log(f"{name}: {expected.description}")
+            if expected.uses_relay:  # the job's steps must show that the node lives
+                held.close()
+            fault_t = await expected.inject(cluster, rng)
         notes = await resume_frozen_node(cluster, settings.log) if expected.wakes else []
         await _wait_for_end(cluster, settings.log, name)
         await _wait_for_incident(cluster, expected)

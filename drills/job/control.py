@@ -1,11 +1,14 @@
 """Orders to the drill's training script: when to end, and faults of the script itself.
 
-A campaign writes files into a folder that all ranks read before each step: `last-step` has the
+A drill writes files into a folder that all ranks read before each step: `last-step` has the
 number of the job's last step, `rank-R` one `ScriptFault` for rank R, which takes it once.
-`spoiled-step` has one `CorruptedStep`, which holds for every attempt.
+`spoiled-step` has one `CorruptedStep`, which holds for every attempt. While `held-step` exists, no
+rank begins the step that it names, or a later one.
 """
 
+import contextlib
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Literal
 
@@ -15,6 +18,8 @@ from outrider.system.atomic_files import replace_file
 
 #: File with the number of the job's last step.
 LAST_STEP: Final = "last-step"
+#: File with the number of the first step that has to wait.
+HELD_STEP: Final = "held-step"
 #: File with the `CorruptedStep`.
 CORRUPTED_STEP: Final = "spoiled-step"
 #: File among the records with one `StartedRank` a line.
@@ -80,10 +85,17 @@ class ScriptControl:
         self._last_step = Path(folder) / LAST_STEP if folder else None
         self._fault_file = Path(folder) / f"rank-{rank}" if folder else None
         self._spoiled_file = Path(folder) / CORRUPTED_STEP if folder else None
+        self._held_file = Path(folder) / HELD_STEP if folder else None
         self._attempt = attempt
         self._steps = steps
         self._slow: ScriptFault | None = None
         self._slow_left = 0
+
+    def wait_for_release(self, next_step: int) -> None:
+        """Wait while the next step is held back."""
+        with contextlib.suppress(FileNotFoundError):
+            while self._held_file is not None and next_step >= int(self._held_file.read_text()):
+                time.sleep(0.02)
 
     def has_ended(self, next_step: int) -> bool:
         """Return whether the job's last step is done.
@@ -136,6 +148,16 @@ def order(folder: Path, rank: int, fault: ScriptFault) -> None:
 def corrupt(folder: Path, spoiled: CorruptedStep) -> None:
     """Corrupt a step that no rank has reached yet, replacing the previous order."""
     replace_file(folder / CORRUPTED_STEP, msgspec.json.encode(spoiled))
+
+
+@contextlib.contextmanager
+def holding(folder: Path, step: int) -> Iterator[None]:
+    """Let the ranks wait before a step, so that the job cannot outrun a drill that is late."""
+    replace_file(folder / HELD_STEP, str(step).encode())
+    try:
+        yield
+    finally:
+        (folder / HELD_STEP).unlink()
 
 
 def end_after(folder: Path, step: int) -> None:

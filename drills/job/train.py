@@ -15,7 +15,7 @@ Environment: `RANK WORLD_SIZE MASTER_ADDR MASTER_PORT OUTRIDER_*` as usual, and
 | `DRILL_DEVICE` | `cpu`, `simulated` (`drills.accelerator`) or `cuda` (`cpu`) |
 | `DRILL_READ` | when loss and norm are read (`before`; see `drills.job.options`) |
 | `DRILL_SUBMISSION` | how often the job was submitted before; if set, each start is recorded |
-| `DRILL_CONTROL` | folder with orders of a campaign (`drills.job.control`; default: none) |
+| `DRILL_CONTROL` | folder with orders of a drill (`drills.job.control`; default: none) |
 | `DRILL_SKIP` | steps that are skipped, with commas, besides those that a rerun found bad |
 | `DRILL_PG_TIMEOUT` | time-out of collectives, seconds (120) |
 
@@ -469,6 +469,7 @@ def _train(
     skipped = {int(step) for step in env.get("DRILL_SKIP", "").split(",") if step}
     job.module.train()
     while not control.has_ended(run.next_step):
+        control.wait_for_release(run.next_step)
         begin = time.monotonic()
         fault = control.before_data(run.next_step)
         ids, inputs, targets = batches.read()

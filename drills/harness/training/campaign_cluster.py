@@ -24,7 +24,7 @@ from drills.harness.training.records import StepRecord
 from drills.harness.training.scheduler import LocalScheduler
 from drills.harness.training.site import JOB, WITNESSES, WORLD
 from drills.harness.training.slurm_scheduler import SlurmDaemons
-from drills.job.control import LAST_STEP, end_after
+from drills.job.control import LAST_STEP, end_after, holding
 from drills.job.options import JobOptions
 
 #: Steps between two periodic snapshots, from which the job resumes where the newest state is bad.
@@ -105,16 +105,16 @@ class CampaignCluster(DrillCluster):
             "DRILL_STEPS": str(STEPS_MAX),
             **model_environment(self.job),
             "DRILL_SAVE_EVERY": str(SAVE_EVERY_STEPS),
-            "DRILL_CONTROL": str(self.site.control()),
         }
 
     async def finish(self, steps: int) -> None:
         """Let the job end after some more steps, unless that was ordered before."""
         if not (self.site.control() / LAST_STEP).exists():
-            last = self.last_step(self.attempt)
-            if last is None:
-                raise DrillError("the job makes no steps")
-            end_after(self.site.control(), last.step + steps)
+            with holding(self.site.control(), 0):
+                last = self.last_step(self.attempt)
+                if last is None:
+                    raise DrillError("the job makes no steps")
+                end_after(self.site.control(), last.step + steps)
         await until(lambda: self.exit_status() == 0, "the job did not end", 60.0 + steps)
 
     def attempts_after(self, attempt: int) -> list[int]:

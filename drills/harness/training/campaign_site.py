@@ -44,7 +44,6 @@ class CampaignSite(Site):
             folder.mkdir(parents=True, exist_ok=True)
             self.kernel_log(name).touch()
             self.set_power(name, on=True)
-        self.control().mkdir(exist_ok=True)
         super().prepare()
 
     def clock(self, node: str | None = None) -> WallClock:
@@ -53,10 +52,6 @@ class CampaignSite(Site):
 
     def environment(self, node: str | None = None) -> dict[str, str]:
         return self.clock(node).environment()
-
-    def control(self) -> Path:
-        """Return the folder through which the campaign controls the training script."""
-        return self.folder / "control"
 
     def last_step(self) -> int:
         """Return the last step of the job, which was set before it got there."""

@@ -28,6 +28,8 @@ SPLIT_STEPS = 90
 #: Where all faults are over at once: the job need not outlast them.
 SHORT_STEPS = 70
 STEP_SECONDS = 0.1
+#: How long a witness may take to answer before the next one is asked, seconds.
+ANSWER_SECONDS = 2.0
 
 
 class DrillCluster:
@@ -113,9 +115,9 @@ class DrillCluster:
         for node in self.nodes.values():
             await until(node.has_agent, f"the agent of {node.name} is not up")
 
-    def _open_session(self, timeout_seconds: float = 2.0) -> None:
+    def _open_session(self, timeout_seconds: float | None = None) -> None:
         token = self.site.secret("operator").read_text().strip()
-        self._client = SiteClient(self.site.members({}), token, timeout_seconds)
+        self._client = SiteClient(self.site.members({}), token, timeout_seconds or ANSWER_SECONDS)
 
     @property
     def client(self) -> SiteClient:
@@ -149,6 +151,7 @@ class DrillCluster:
             "DRILL_STEPS": str(self.steps),
             "DRILL_SEED": str(self.seed),
             "DRILL_OUT": str(self.site.records()),
+            "DRILL_CONTROL": str(self.site.control()),
             "DRILL_BATCH": "2",
             "DRILL_PACE": str(self.step_seconds),
             **self.job.environment(),

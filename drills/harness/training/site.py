@@ -53,7 +53,7 @@ class Site:
             raise
 
     def _prepare(self) -> None:
-        for name in ("logs", "records", "snapshots", "secrets"):
+        for name in ("control", "logs", "records", "snapshots", "secrets"):
             (self.folder / name).mkdir(parents=True, exist_ok=True)
         memory = Path("/dev/shm")  # noqa: S108 - the agents' memory files belong on a memory file system
         remove_stale_folders(memory)
@@ -102,6 +102,10 @@ class Site:
     def status_file(self) -> Path:
         """Return the file that gets the job's exit status."""
         return self.folder / "status"
+
+    def control(self) -> Path:
+        """Return the folder through which the drill controls the training script."""
+        return self.folder / "control"
 
     def records(self) -> Path:
         """Return the folder of the ranks' records."""
