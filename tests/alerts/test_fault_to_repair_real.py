@@ -15,7 +15,6 @@ import pytest
 from google.protobuf.json_format import ParseDict
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from support.slurm_site import SlurmSite
-from support.time_limits import PATIENT_DETECTION
 
 from alerts.schedulers.witness_client import SignalSender
 from outrider.config.security import SecuritySection
@@ -65,7 +64,7 @@ def site(traces: list[bytes]) -> Iterator[SlurmSite]:
             [alerts]
             node_reports_seconds = 1
         """
-        made = SlurmSite(folder, 3, settings + PATIENT_DETECTION, 'repairs = ["reboot_node"]')
+        made = SlurmSite(folder, 3, settings, 'repairs = ["reboot_node"]')
         try:
             made.start()
             yield made

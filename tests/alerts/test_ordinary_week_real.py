@@ -25,12 +25,13 @@ lemon_count = 0
 node_failure_seconds = 0
 brake_nodes = 100
 [policy.jobs.impatient]
-hang_seconds = 30
+hang_seconds = 10
 """
-#: No job compiles, and a hang may come in its first steps.
+#: No job compiles, and a hang may come in its first steps. Only real faults reach these limits.
 SETTINGS = """
 [detection]
-compile_seconds = 30
+compile_seconds = 10
+hard_limit_seconds = 15
 [alerts]
 node_reports_seconds = 2
 """
@@ -193,7 +194,8 @@ def test_a_hang_names_its_rank_and_its_restart_is_no_new_fault(site: SlurmSite, 
         os.kill(site.ranks(number)[2][0], signal.SIGSTOP)
     else:
         (site.out / "load-hangs.2").touch()
-    site.wait_for_steps(number, 2)
+    with site.hanging(1):
+        site.wait_for_steps(number, 2)
     assert [(incident.fault, incident.subject.rank) for incident in site.confirmed()] == [
         (fault, 2)
     ]

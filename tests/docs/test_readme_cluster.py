@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.launchers import plain_environment
+from support.time_limits import LONG_LEASES, patient_site
 
 pytestmark = [pytest.mark.real, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -42,7 +43,7 @@ def test_each_command_succeeds(tmp_path: Path) -> None:
     done = subprocess.run(
         ["unshare", *namespaces, "bash", "-e", "-o", "pipefail", "-c", script],
         cwd=tmp_path,
-        env=plain_environment() | {"PATH": path},
+        env=plain_environment() | patient_site(tmp_path / "faults", LONG_LEASES) | {"PATH": path},
         capture_output=True,
         text=True,
         timeout=300,

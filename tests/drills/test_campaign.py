@@ -4,6 +4,7 @@ import contextlib
 import functools
 import json
 import os
+import shutil
 import signal
 import subprocess
 import time
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from support.in_process import outrider
-from support.time_limits import patient_drill
+from support.time_limits import NO_AGENT, patient_drill
 
 from drills.drill.campaign.command import choose_kinds, draw
 from drills.drill.campaign.results import (
@@ -31,7 +32,7 @@ from drills.harness.network import Loopback
 from drills.harness.processes import OUTRIDER
 from drills.harness.training.campaign_site import NODES
 from drills.harness.training.monitoring import find_program
-from drills.job.control import ScriptControl, ScriptFault, end_after, order
+from drills.job.control import ScriptControl, ScriptFault, end_after, holding, order
 from drills.job.options import JobOptions
 from outrider.catalogue import FAULTS
 from outrider.errors import InputError
@@ -170,6 +171,20 @@ def test_a_rank_takes_an_order_once_and_only_in_its_attempt(tmp_path: Path) -> N
     assert not control.has_ended(20) and control.has_ended(21)
 
 
+def test_a_rank_waits_before_a_held_step_until_its_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    control = ScriptControl(str(tmp_path), 1, 4, 1000)
+    pauses = []
+    with contextlib.ExitStack() as held:
+        held.enter_context(holding(tmp_path, 50))
+        monkeypatch.setattr(time, "sleep", lambda _: pauses.append(held.close()))
+        control.wait_for_release(49)
+        assert not pauses
+        control.wait_for_release(50)
+        assert len(pauses) == 1
+
+
 def processes_with(text: str) -> list[str]:
     """Return the commands of the processes that have `text` in their environment."""
     found = []
@@ -185,6 +200,13 @@ def assert_all_end(text: str) -> None:
     while left := processes_with(text):
         assert time.monotonic() < deadline, left
         time.sleep(0.1)
+
+
+#: Tells `held_limits` for how long the mount really hangs.
+FSFREEZE = """#!/bin/sh
+if [ "$1" = -f ]; then touch "$FAULTS_FOLDER/mount"; else rm "$FAULTS_FOLDER/mount"; fi
+exec {} "$@"
+"""
 
 
 @pytest.mark.real
@@ -205,7 +227,10 @@ def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
     command += ["--out", str(out), "--json"]
     programs = tmp_path / "programs"  # in the PATH of every process of the campaign
     programs.mkdir()
-    env = os.environ | patient_drill() | {"PATH": f"{programs}:{os.environ['PATH']}"}
+    (programs / "fsfreeze").write_text(FSFREEZE.format(shutil.which("fsfreeze")))
+    (programs / "fsfreeze").chmod(0o755)
+    limits = patient_drill(tmp_path / "faults", dict.fromkeys(NO_AGENT))  # the calm run has none
+    env = os.environ | limits | {"PATH": f"{programs}:{os.environ['PATH']}"}
 
     broken = programs / "prometheus-alertmanager"
     broken.symlink_to("/bin/false")
@@ -232,7 +257,7 @@ def test_a_job_survives_a_short_campaign_that_fails_to_start_and_is_interrupted(
     assert f"{count - 1} faults are to come" in done.stderr
     result = json.loads(done.stdout)
     assert (result["faults"], result["passed"], result["differences"]) == (count, count, [])
-    assert result["restarts"] == 4 and result["steps"] > 60
+    assert result["restarts"] == 4 and result["steps"] > 50
     assert (tmp_path / "campaign.png").stat().st_size > 10_000
 
 

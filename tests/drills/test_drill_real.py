@@ -18,7 +18,7 @@ DRILL = [*OUTRIDER, "drill"]
 
 
 def drill(*arguments: str, **variables: str) -> "subprocess.CompletedProcess[str]":
-    env = os.environ | patient_drill() | variables
+    env = os.environ | variables
     # Linux can share the processors out by session, and each of a drill's programs has its own.
     return subprocess.run(
         [*DRILL, *arguments], env=env, capture_output=True, text=True, start_new_session=True
@@ -51,7 +51,8 @@ def credentials_in(folder: Path) -> list[Path]:
 @pytest.mark.slow
 def test_recovers_from_a_killed_rank_with_identical_training(tmp_path: Path) -> None:
     pytest.importorskip("torch")
-    done = drill("--fault", "kill", "--json", "--out", str(tmp_path / "drill"))
+    limits = patient_drill(tmp_path / "faults")
+    done = drill("--fault", "kill", "--json", "--out", str(tmp_path / "drill"), **limits)
     (line,) = done.stdout.splitlines()
     result = json.loads(line)
     assert result["failures"] == [] and result["ok"], done.stderr
@@ -80,7 +81,7 @@ def test_an_interrupted_drill_leaves_no_process(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     child = subprocess.Popen(
         [*DRILL, "--fault", "kill", "--out", str(tmp_path / "drill")],
-        env=os.environ | patient_drill(),
+        env=os.environ | patient_drill(tmp_path / "faults"),
         stderr=subprocess.PIPE,
         text=True,
     )

@@ -6,16 +6,20 @@ from pathlib import Path
 
 import pytest
 from support.launchers import RUN, Start, end, read_until, until
+from support.time_limits import held_limits, site_limits
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 HANGS = """
-import time, torch
+import os, time, torch
 torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
 optimizer = torch.optim.SGD(model.parameters())
 for step in range(160):
-    time.sleep(3600 if step == 150 and torch.distributed.get_rank() == 1 else 0.05)
+    if step == 150 and torch.distributed.get_rank() == 1:
+        open(os.environ["FAULTS_FOLDER"] + "/hang-1", "w").close()
+        time.sleep(3600)
+    time.sleep(0.05)
     model(torch.ones(2)).sum().backward()
     optimizer.step()
 """
@@ -36,11 +40,19 @@ print(input())
 """
 
 
+def patient_watch(faults: Path) -> dict[str, object]:
+    """Return the arguments of `start` for a site that waits for all that is healthy."""
+    limits = site_limits({"[detection]:hang_seconds_min": 10})
+    return {"variables": held_limits(faults), "limits": limits}
+
+
 def test_one_site_restarts_its_job_and_the_other_names_a_hung_rank(start: Start, tmp_path: Path):
     options = ("--watch", "--preload=torch")
     (tmp_path / "hangs.py").write_text(HANGS)
-    hung = start("", *options, "--nproc-per-node=2", "--log-dir=logs", "hangs.py")
-    killed = start(IS_KILLED, *options, agent=__file__)  # as the socket file of a killed agent
+    two_ranks = ("--nproc-per-node=2", "--log-dir=logs", "hangs.py")
+    hung = start("", *options, *two_ranks, **patient_watch(tmp_path / "hung"))
+    # This file is as the socket file of a killed agent.
+    killed = start(IS_KILLED, *options, agent=__file__, **patient_watch(tmp_path / "killed"))
 
     order = "restart ordered by the site: rank 0 ended with signal 9"
     read_until(killed, order, "the restart took")
@@ -90,7 +102,8 @@ def test_job_states_its_protection_and_restores_before_it_has_new_memory(start, 
         print(run.next_step, os.path.exists("reserved-2"), type(run.copier.area).__name__)
     """
     startup = HELD_ALLOCATION.format(folder=tmp_path)
-    process = start(script, "--watch", snapshots=tmp_path / "snapshots", startup=startup)
+    watch = patient_watch(tmp_path / "faults")
+    process = start(script, "--watch", snapshots=tmp_path / "snapshots", startup=startup, **watch)
     log = read_until(process, "this job is saved", "a lost rank costs up to 1 step")
     status = [*RUN[:-1], "status", "--config", re.search(r"/\S+outrider.toml", log)[0]]
     until(lambda: b"saved; its copies need" in subprocess.run(status, capture_output=True).stdout)

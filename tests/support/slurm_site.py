@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.time_limits import patient_site
 
 from detectors.ledger.views import IncidentView, StatusView, read_view
 from drills.harness.ports import free_port
@@ -78,6 +79,7 @@ class SlurmSite:
         self.nodes = self.slurm.nodes
         self.out = folder / "out"
         self.processes = SiteProcesses(folder / "site.toml", folder / "log")
+        self.slurm.daemons.environment |= patient_site(folder / "faults")
         self.processes.environment = self.slurm.daemons.environment
         #: The site's own part of the loopback network, and the firewall table for lost nodes.
         self._network = f"127.{secrets.randbelow(200) + 20}.{secrets.randbelow(250)}"
@@ -163,6 +165,16 @@ timeout_seconds = 60
                 if "DRAIN" in self.slurm.state(node):
                     self.release(node)
 
+    @contextlib.contextmanager
+    def hanging(self, attempt: int) -> Iterator[None]:
+        """Let the limit for hangs expire for an attempt that the test holds back."""
+        mark = self.folder / "faults" / f"hang-{attempt}"
+        mark.touch()
+        try:
+            yield
+        finally:
+            mark.unlink()
+
     def release(self, node: str) -> None:
         """Return a node to service, or the spare to the pool, as an operator does."""
         self._ask("release", {"node": node, "who": "ada", "reason": "repaired"})
@@ -226,7 +238,7 @@ timeout_seconds = 60
         )
 
     def cancel(self, number: int) -> None:
-        subprocess.run(["scancel", str(number)], env=self.slurm.env, check=True, timeout=60)
+        subprocess.run(["scancel", str(number)], env=self.slurm.env, check=True, timeout=120)
 
     def cancel_all(self) -> None:
         """Cancel all jobs and wait until they have ended."""

@@ -4,17 +4,23 @@ A test that exercises a limit sets it itself, and holds back what the limit wait
 
 - As a plug-in of pytest, this file lengthens the services' limits in the tests' own process.
 - `lengthen_sdk_limits` does that for the SDK; forked ranks inherit it.
-- `patient` does it for the processes that a test starts, and `patient_drill` for a drill.
+- `patient` does it for the processes that a test starts.
+- `patient_site` does it for a whole site, which still detects real faults in their usual time
+  (`startup/held_limits.py`); `patient_drill` for a drill and its site.
 """
 
 import importlib
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
 from support.startup.sitecustomize import set_limit
 
 from outrider.sdk.settings import Limits
 
+TimeLimits = Mapping[str, float | None]
+
+STARTUP = Path(__file__).with_name("startup")
 LONG_SECONDS = 120.0
 #: Longer than a test may take, so one that needs such a limit to expire fails on every machine.
 NEVER_SECONDS = 3600
@@ -37,6 +43,7 @@ DRILL_LIMITS = {
     "drills.drill.report": "LENIENCY",
     "drills.faults.storage": "REPORT_SECONDS",
     "drills.harness.training.campaign_cluster": "ELECTION_SECONDS",
+    "drills.harness.training.cluster": "ANSWER_SECONDS",
     "drills.harness.training.monitoring": "READY_SECONDS",
 }
 SDK_LIMITS = {
@@ -80,6 +87,30 @@ NODE_LIMITS = SDK_LIMITS | {
     "outrider.sdk.overhead": "FIRST_SECONDS",
     "outrider.system.site_commands": "SCONTROL_SECONDS",
 }
+#: What a whole site has besides. No test with one expects a lost witness, or a slow job.
+SITE_LIMITS = {
+    "[detection]": "slow_steps_seconds_min",
+    "alerts.schedulers.launcher": "START_SECONDS LauncherRestarts.start_seconds",
+    "detectors.core.leader.incidents.quorum": "WITNESS_SECONDS",
+    "detectors.core.rules.hosts.storage": "STORAGE_SECONDS",
+    "detectors.operators.doctor": "AGENT_START_SECONDS ARRIVAL_SECONDS",
+    "detectors.witness.service": "GRACE_SECONDS RESTART_SECONDS",
+    "detectors.witness.status.node_states": "SILENT_SECONDS",
+}
+#: A recovery needs these to expire. `held_limits` holds back each `SILENT_SECONDS`. After the rest,
+#: a process only tries again, or takes another way to the same snapshot.
+RECOVERY_LIMITS = {
+    "outrider.launcher.coordinator": "SILENT_SECONDS",
+    "outrider.launcher.coordinator_link": "SILENT_SECONDS ANSWER_SECONDS CONNECT_SECONDS",
+    "outrider.sdk.settings": "Limits.patience_seconds",
+}
+#: For a site whose jobs are saved before each restart. Any other job would wait for this long.
+AWAITS_SNAPSHOTS = {
+    "[policy]:snapshot_deadline_seconds": LONG_SECONDS,
+    "[policy]:action_deadline_seconds": 2 * LONG_SECONDS,
+}
+#: For a site whose services are never killed, and must all be up when asked: the setting's maximum.
+LONG_LEASES = {"[ledger]:lease_seconds": 60}
 #: For a launcher whose `OUTRIDER_AGENT` names a socket at which nothing listens.
 NO_AGENT = {"outrider.launcher.agent_link:ANSWER_SECONDS": 0}
 #: For a site that is to take no stall of the machine for a lost node, a hang or a slow job.
@@ -126,26 +157,46 @@ def lengthen_sdk_limits(replace=setattr):
     _set_here(_each(SDK_LIMITS, LONG_SECONDS) | _each(stalls, NEVER_SECONDS), replace)
 
 
-def patient(limits: dict[str, float] | None = None, startup: str = "") -> dict[str, str]:
+def patient(limits: TimeLimits | None = None, startup: str = "") -> dict[str, str]:
     """Return variables with which the limits do not expire in a process or its children.
 
     Args:
-        limits: `MODULE:NAME` -> seconds, for those that the test exercises.
+        limits: `MODULE:NAME` -> seconds, for those that the test exercises; None: the product's.
         startup: code that each Python runs first.
     """
     seconds = _each(SERVICE_LIMITS | NODE_LIMITS, NEVER_SECONDS) | (limits or {})
-    return _variables(seconds) | {
+    return _variables({name: value for name, value in seconds.items() if value is not None}) | {
         "STARTUP_CODE": startup,
         "PET_SHUTDOWN_TIMEOUT": str(NEVER_SECONDS),
     }
 
 
-def patient_drill() -> dict[str, str]:
-    """Return variables that lift a drill's bounds on time. Its site keeps the product's limits."""
-    campaign = {"drills.drill.campaign.command:LENIENCY": 20}
-    return _variables(_each(DRILL_LIMITS, LONG_SECONDS) | campaign)
+def held_limits(faults: Path) -> dict[str, str]:
+    """Return variables with which a site's limits on silence expire only for real faults.
+
+    Args:
+        faults: the folder of `startup/held_limits.py`, which is created.
+    """
+    faults.mkdir(parents=True, exist_ok=True)
+    return {"PYTHONPATH": path_with_startup(), "FAULTS_FOLDER": str(faults)}
+
+
+def site_limits(limits: TimeLimits | None = None) -> TimeLimits:
+    """Return the limits of `patient_site`. `limits` may also have keys `[SECTION]:KEY`."""
+    return _each(SITE_LIMITS, NEVER_SECONDS) | _each(RECOVERY_LIMITS, None) | dict(limits or {})
+
+
+def patient_site(faults: Path, limits: TimeLimits | None = None) -> dict[str, str]:
+    """Return the variables of `patient` and `held_limits`, for all processes of a site."""
+    return patient(site_limits(limits)) | held_limits(faults)
+
+
+def patient_drill(faults: Path, limits: TimeLimits | None = None) -> dict[str, str]:
+    """Return the variables of `patient_site`, with those that lift a drill's bounds on time."""
+    drill = _each(DRILL_LIMITS, LONG_SECONDS) | {"drills.drill.campaign.command:LENIENCY": 40}
+    return patient_site(faults, drill | AWAITS_SNAPSHOTS | dict(limits or {}))
 
 
 def path_with_startup() -> str:
-    folders = [str(Path(__file__).with_name("startup")), os.environ.get("PYTHONPATH")]
+    folders = [str(STARTUP), os.environ.get("PYTHONPATH")]
     return os.pathsep.join(filter(None, folders))

@@ -30,31 +30,55 @@ def set_limit(module, name, seconds, replace=setattr):
     elif hasattr(owner, name):
         replace(owner, name, seconds)
     else:
-        is_last_argument = kind and name == init.__code__.co_varnames[init.__code__.co_argcount - 1]
-        assert is_last_argument, f"{module.__name__} has no limit {name}"
-        replace(init, "__defaults__", (*init.__defaults__[:-1], seconds))
+        defaults = list(getattr(init, "__defaults__", None) or ())
+        names = init.__code__.co_varnames[: init.__code__.co_argcount] if defaults else ()
+        assert name in names[-len(defaults) :], f"{module.__name__} has no limit {name}"
+        defaults[names.index(name) - len(names)] = seconds
+        replace(init, "__defaults__", tuple(defaults))
+
+
+def set_default(loader, section, key, seconds):
+    """Give a key a value in each site file that has none for it."""
+    read = loader.read_toml
+
+    def read_with_default(path):
+        table, text = read(path)
+        if "witness" in table:
+            table.setdefault(section, {}).setdefault(key, seconds)
+        return table, text
+
+    loader.read_toml = read_with_default
 
 
 class LimitSetter:
-    """Sets a module's limits when it is loaded, before another module can import them."""
+    """Sets a module's limits when it is loaded, before another module can import them.
 
-    def __init__(self, text):
-        self._limits = {}
-        for module, name, seconds in (word.split(":") for word in text.split()):
-            self._limits.setdefault(module, {})[name] = float(seconds)
+    Args:
+        text: words `MODULE:NAME:SECONDS`, and `[SECTION]:KEY:SECONDS` for site files.
+        changes: module -> a function that changes it besides.
+    """
+
+    def __init__(self, text, changes):
+        self._changes = {module: [(change,)] for module, change in changes.items()}
+        for owner, name, seconds in (word.split(":") for word in text.split()):
+            change = (set_limit, name, float(seconds))
+            if owner.startswith("["):
+                change = (set_default, owner.strip("[]"), name, float(seconds))
+                owner = "outrider.config.loader"
+            self._changes.setdefault(owner, []).append(change)
 
     def find_spec(self, name, path=None, target=None):
         if name == "torch":
             gc.set_threshold(100_000)  # collections slow its import, and free little
-        if name not in self._limits:
+        if name not in self._changes:
             return None
         spec = PathFinder.find_spec(name, path)
         load = spec.loader.exec_module
 
         def load_with_limits(module):
             load(module)
-            for limit, seconds in self._limits[name].items():
-                set_limit(module, limit, seconds)
+            for change, *arguments in self._changes[name]:
+                change(module, *arguments)
 
         spec.loader.exec_module = load_with_limits
         return spec
@@ -63,5 +87,6 @@ class LimitSetter:
 if __name__ == "sitecustomize":
     if hidden := os.environ.get("HIDDEN_PACKAGES"):
         hide(hidden.split())
-    sys.meta_path.insert(0, LimitSetter(os.environ.get("TIME_LIMITS", "")))
+    held = __import__("held_limits").CHANGES if os.environ.get("FAULTS_FOLDER") else {}
+    sys.meta_path.insert(0, LimitSetter(os.environ.get("TIME_LIMITS", ""), held))
     exec(os.environ.get("STARTUP_CODE", ""), {})
