@@ -2,12 +2,14 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
-from support.time_limits import patient_drill
+from support.time_limits import NO_AGENT, STARTUP, patient_drill
 
 from drills.harness.processes import OUTRIDER
 from testbed.pods.needs import missing_on_machine
@@ -26,6 +28,33 @@ EXPECTED = {
     "xid-79": "gpu.fallen_off_bus",
 }
 SECONDS = 900
+#: A stand-in for runc, which gives each container of the cluster the test's limits.
+RUNC = """#!/bin/sh
+case " $* " in *" create "*) {python} -IS {programs}/add_limits.py "$@" || exit; esac
+exec {runc} "$@"
+"""
+ADD_LIMITS = """
+import json, pathlib, sys
+path = pathlib.Path(sys.argv[sys.argv.index("--bundle") + 1], "config.json")
+spec = json.loads(path.read_text())
+own = dict(variable.split("=", 1) for variable in spec["process"]["env"])
+folders = ":".join(filter(None, ["/limits", own.get("PYTHONPATH")]))
+variables = own | {limits!r} | dict(PYTHONPATH=folders, FAULTS_FOLDER="/limits/faults")
+spec["process"]["env"] = list(map("=".join, variables.items()))
+spec["mounts"].append(dict(destination="/limits", source={folder!r}, options=["rbind"]))
+path.write_text(json.dumps(spec))
+"""
+
+
+def patient_pods(folder: Path) -> dict[str, str]:
+    """Return the variables of `patient_drill`, and a path on which containers get them too."""
+    shutil.copytree(STARTUP, folder)
+    limits = patient_drill(folder / "faults", dict.fromkeys(NO_AGENT))  # the calm run has none
+    runc = RUNC.format(python=sys.executable, programs=folder, runc=shutil.which("runc"))
+    (folder / "add_limits.py").write_text(ADD_LIMITS.format(limits=limits, folder=str(folder)))
+    (folder / "runc").write_text(runc)
+    subprocess.run(["chmod", "-R", "a+rx", folder], check=True)  # witnesses have their own user
+    return limits | {"PATH": f"{folder}:{os.environ['PATH']}"}
 
 
 @pytest.mark.timeout(SECONDS + 300)
@@ -33,10 +62,11 @@ def test_a_job_with_default_settings_recovers_with_equal_losses(
     images: Path, tmp_path: Path
 ) -> None:
     command = [*OUTRIDER, "drill", "--scheduler=kubernetes", f"--campaign={len(EXPECTED)}"]
-    command += [f"--fault={','.join(EXPECTED)}", "--hang-limit=60", f"--out={tmp_path}", "--json"]
-    command.append(f"--images={images}")
+    command += [f"--fault={','.join(EXPECTED)}", "--hang-limit=120", f"--out={tmp_path / 'out'}"]
+    command += [f"--images={images}", "--json"]
+    env = os.environ | patient_pods(tmp_path / "limits")
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    with subprocess.Popen(command, env=os.environ | patient_drill(), text=True, **pipes) as drill:
+    with subprocess.Popen(command, env=env, text=True, **pipes) as drill:
         try:
             output, errors = drill.communicate(timeout=SECONDS)
         finally:
