@@ -6,6 +6,7 @@ Each host has its own network, host name, `/etc`, `/opt`, `/run`, `/var/lib` and
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from support.launchers import plain_environment
+from support.time_limits import LONG_LEASES, STARTUP, patient_site
 
 pytestmark = [
     pytest.mark.real,
@@ -30,7 +32,8 @@ STAND_INS = {
     "ssh": f"""
         host=$(cat "$WORK/$1/pid"); shift
         # A node imports few of the modules that pip would compile.
-        exec nsenter -t "$host" -n -m -u env -i PATH={PATH} WORK="$WORK" PIP_COMPILE=0 sh -c "$*"
+        exec nsenter -t "$host" -n -m -u env -i PATH={PATH} WORK="$WORK" PIP_COMPILE=0 \\
+            sh -c ". /opt/limits/variables; $*"
     """,
     "systemctl": r"""
         [ "$1" != stop ] || exec pkill --pidfile "/run/$2.pid"
@@ -42,7 +45,8 @@ STAND_INS = {
             user=$(sed -n 's/^User=//p' "$unit")
             # Named here: in the redirection, `hostname` would be the first child that pgrep finds.
             log=$WORK/$name-$(hostname).log
-            (cd /; exec env -i /usr/sbin/runuser -u "${user:-root}" -- $command) \
+            (cd /; exec env -i /bin/sh -c '. /opt/limits/variables; exec "$@"' sh \
+                /usr/sbin/runuser -u "${user:-root}" -- $command) \
                 < /dev/null > "$log" 2>&1 &
             until pgrep --parent $! > "/run/$name.pid"; do kill -0 $!; sleep 0.1; done
         done
@@ -53,6 +57,7 @@ STAND_INS = {
         ip link set lo up
         mkdir -p "$own/opt/python" && cp -r "$WORK/stand-ins" "$own/opt/"
         mount --bind "$PYTHON_HOME" "$own/opt/python"
+        mkdir "$own/opt/limits" && mount --bind "$WORK/limits" "$own/opt/limits"
         mount --rbind "$own/opt" /opt
         for folder in /run /dev/shm /var/cache /var/lib /var/log; do
             mount -t tmpfs none $folder
@@ -90,6 +95,7 @@ prometheus-alertmanager --config.file="$WORK/alertmanager.yml" --storage.path="$
     --cluster.listen-address= > "$WORK/alertmanager.log" 2>&1 &
 "$WORK/stand-ins/become-host" head
 export PATH={PATH}
+. /opt/limits/variables
 python3 "$WORK/pager.py" "$WORK/page.json" &
 until (: < /dev/tcp/alerts/9093) 2> /dev/null; do sleep 0.1; done
 """
@@ -120,6 +126,16 @@ def build_wheels(commands: str, clone: Path) -> None:
     subprocess.run(["bash", "-ec", commands], cwd=clone, env=environment, check=True)
 
 
+def write_limits(folder: Path) -> None:
+    """Write what each host has as `/opt/limits`, where the services' user can read it."""
+    shutil.copytree(STARTUP, folder)
+    # Only the agent that the guide stops reaches this limit.
+    limits = patient_site(folder / "faults", LONG_LEASES | {"[detection]:hard_limit_seconds": 6})
+    limits |= {"PYTHONPATH": "/opt/limits", "FAULTS_FOLDER": "/opt/limits/faults"}
+    (folder / "variables").write_text(shlex.join(["export", *map("=".join, limits.items())]))
+    subprocess.run(["chmod", "-R", "a+rX", folder], check=True)
+
+
 @pytest.mark.timeout(1200)
 def test_the_guide_leads_from_a_wheel_to_a_delivered_page(tmp_path: Path) -> None:
     overlay = (
@@ -135,6 +151,7 @@ def test_the_guide_leads_from_a_wheel_to_a_delivered_page(tmp_path: Path) -> Non
     assert text.count("```") == sum(4 if shown else 2 for _, shown in blocks), "a block is not run"
     (variables, _), (build, _), *steps = blocks
     build_wheels(build, tmp_path / "clone")
+    write_limits(tmp_path / "limits")
     (tmp_path / "stand-ins").mkdir()
     for name, body in STAND_INS.items():
         (tmp_path / "stand-ins" / name).write_text(f"#!/bin/bash -e\n{body}")

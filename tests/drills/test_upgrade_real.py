@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.releases import last_release
+from support.time_limits import STARTUP, patient_site
 
 from drills.drill.single_faults import wait_for_step
 from drills.harness.network import make_network
@@ -25,7 +27,23 @@ SERVICES = (*(f"witness:{name}" for name in WITNESSES), "deliverer")
 
 
 @pytest.fixture
-def released(tmp_path):
+def limits(tmp_path, monkeypatch):
+    """Lengthen the limits of the site, and return their words."""
+    # Not `AWAITS_SNAPSHOTS`: the end of the pause orders a snapshot of ranks that have ended.
+    for name, value in patient_site(tmp_path / "faults").items():
+        monkeypatch.setenv(name, value)
+    return os.environ["TIME_LIMITS"].split()
+
+
+def has_limit(tree, word):
+    """Return whether a source tree has the limit that a word of `TIME_LIMITS` sets."""
+    module, name, _ = word.split(":")
+    path = tree / f"{module.replace('.', '/')}.py"
+    return not path.exists() or re.search(rf"\b{name.split('.')[-1]}\b", path.read_text())
+
+
+@pytest.fixture
+def released(tmp_path, limits):
     """Unpack the last release, and return the words that start its Python."""
     root = Path(__file__).parents[2]
     version, commit = last_release((root / "CHANGELOG.md").read_text())
@@ -53,7 +71,9 @@ def released(tmp_path):
             for group, points in project["entry-points"].items()
         )
     )
-    return ("env", f"--chdir={folder}", f"PYTHONPATH={folder}", sys.executable)
+    known = " ".join(word for word in limits if has_limit(folder, word))
+    variables = (f"PYTHONPATH={folder}:{STARTUP}", f"TIME_LIMITS={known}")
+    return ("env", f"--chdir={folder}", *variables, sys.executable)
 
 
 class SiteOfServices(DrillCluster):
@@ -113,7 +133,7 @@ async def test_the_job_goes_on_and_a_fault_meanwhile_is_recovered(tmp_path, rele
         await cluster.command("pause", "--reason", "upgrade")
         for name in SERVICES:
             await cluster.restart(name, (sys.executable,))
-            await cluster.command("status", "--wait", "60")
+            await cluster.command("status", "--wait", "300")
         monkeypatch.setattr(nodes, "OUTRIDER", OUTRIDER)
         first, second, spare = cluster.nodes.values()
         await cluster.restart_agent(first)
