@@ -14,6 +14,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.time_limits import NO_AGENT, patient, patient_drill
 
 from drills.harness.network import make_network
 from drills.harness.processes import OUTRIDER, until
@@ -111,9 +112,13 @@ def test_a_killed_rank_and_a_lost_node_change_no_bit_and_cost_no_step(tmp_path, 
     undisturbed.mkdir()
     variables = {"DRILL_OUT": str(undisturbed), "DRILL_STEPS": str(STEPS), "OMP_NUM_THREADS": "1"}
     command = [*OUTRIDER, "run", PRELOAD, f"--nproc-per-node={world}", str(SCRIPT)]
-    subprocess.run(command, env=os.environ | variables | {"GLOO_SOCKET_IFNAME": "lo"}, check=True)
+    variables |= patient(NO_AGENT) | {"GLOO_SOCKET_IFNAME": "lo"}
+    subprocess.run(command, env=os.environ | variables, check=True)
 
-    subprocess.run([sys.executable, __file__, tmp_path / "site", str(world)], check=True)
+    limits = patient_drill(tmp_path / "faults")
+    limits["PYTHONPATH"] += f":{Path(__file__).parents[1]}"  # this file imports from `support`
+    command = [sys.executable, __file__, tmp_path / "site", str(world)]
+    subprocess.run(command, env=os.environ | limits, check=True)
     status, faults = json.loads((tmp_path / "site/outcome.json").read_text())
     records = tmp_path / "site/records"
     assert status == 0 and len(attempts(records)) == 3
