@@ -55,7 +55,9 @@ STAND_INS = {
         own=$WORK/$1
         hostname "$1"
         ip link set lo up
-        mkdir -p "$own/opt/python" && cp -r "$WORK/stand-ins" "$own/opt/"
+        # On a disk, an installation takes long to write and to remove.
+        mkdir -p "$own/opt" && mount -t tmpfs -o mode=755 none "$own/opt"
+        mkdir "$own/opt/python" && cp -r "$WORK/stand-ins" "$own/opt/"
         mount --bind "$PYTHON_HOME" "$own/opt/python"
         mkdir "$own/opt/limits" && mount --bind "$WORK/limits" "$own/opt/limits"
         mount --rbind "$own/opt" /opt
@@ -183,5 +185,3 @@ def test_the_guide_leads_from_a_wheel_to_a_delivered_page(tmp_path: Path) -> Non
     pages = map(json.loads, (tmp_path / "page.json").read_text().splitlines())
     firing = {page["commonLabels"]["alertname"] for page in pages if page["status"] == "firing"}
     assert firing >= {"OutriderTest", "OutriderAgentLost"}
-    for host in ("head", "gpu01", "gpu02"):
-        shutil.rmtree(tmp_path / host)  # each installation takes over 100 MB
