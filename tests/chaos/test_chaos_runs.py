@@ -1,6 +1,7 @@
 """Chaos runs: seeds that once failed hold, runs repeat exactly, and planted bugs are caught."""
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.time_limits import held_limits
 
 from alerts.deliverer import Deliverer
 from alerts.sender import Attempt
@@ -44,9 +46,10 @@ FOUND = {
 }
 
 
-def simulate(*options: str) -> "subprocess.CompletedProcess[str]":
+def simulate(*options: str, **variables: str) -> "subprocess.CompletedProcess[str]":
     command = [sys.executable, "-m", "outrider.cli.shell", "simulate", "--chaos", *options]
-    return subprocess.run(command, capture_output=True, text=True, timeout=500)
+    env = os.environ | variables
+    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=500)
 
 
 @pytest.mark.slow(quick=["8", "16", "71", "271"])
@@ -201,10 +204,13 @@ def test_each_invariant_catches_a_planted_bug(
 @pytest.mark.site
 @pytest.mark.real
 @pytest.mark.parametrize("ledger", ["sqlite", "etcd"])
-def test_real_processes_recover_from_kills_and_a_deleted_ledger(ledger: str) -> None:
+def test_real_processes_recover_from_kills_and_a_deleted_ledger(
+    ledger: str, tmp_path: Path
+) -> None:
     if ledger == "etcd" and shutil.which("etcd") is None:
         pytest.skip("needs etcd")
-    done = simulate("--real", ledger, "--runs", "1", "--seed", "71", "--json")
+    limits = held_limits(tmp_path)  # this seed loses no node, and no job hangs
+    done = simulate("--real", ledger, "--runs", "1", "--seed", "71", "--json", **limits)
     assert done.returncode == 0, done.stderr
     totals = json.loads(done.stdout)
     assert totals["failures"]["ledger_deleted"] and totals["restarts"] >= 2
