@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.time_limits import AWAITS_SNAPSHOTS, LONG_LEASES, patient_site
 
 pytestmark = [pytest.mark.real, pytest.mark.site, pytest.mark.slow]
 DOCS = Path(__file__).parents[2] / "docs"
@@ -27,6 +28,10 @@ mount --bind hosts /etc/hosts
 mount -t tmpfs tmpfs /dev/shm
 mkdir -p /run/outrider
 mount -t tmpfs tmpfs /run/outrider
+slurmctld() {
+    printf '%s\\n' MessageTimeout=100 BatchStartTimeout=100 >> "$SLURM_CONF"
+    command slurmctld "$@"
+}
 interrupt() {
     "$@" > foreground.log 2>&1 &
     until grep -qs console: foreground.log; do kill -0 $!; sleep 0.2; done
@@ -53,10 +58,13 @@ def test_tutorial(page: Path, tmp_path: Path) -> None:
     assert text.count("```") == sum(4 if shown else 2 for _, shown in blocks), "a block is not run"
     (tmp_path / "docs").symlink_to(DOCS)
     script = PREPARATION + f"echo {NEXT_BLOCK}\n".join(as_script(block) for block, _ in blocks)
+    # The other pages run no job and no `doctor`, and one starts its site twice.
+    own = AWAITS_SNAPSHOTS | LONG_LEASES if page.stem == "slurm" else {}
+    limits = patient_site(tmp_path / "faults", own)
     done = subprocess.run(
         ["timeout", "--signal=KILL", "400", *ISOLATED, "bash", "-ec", script],
         cwd=tmp_path,
-        env=os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
+        env=os.environ | limits | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
