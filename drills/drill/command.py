@@ -411,15 +411,12 @@ async def _run_drill(
         )
         log("a run without faults, for comparison")
         baseline, baseline_failures = await run_baseline(settings)
-        results = await _run_faults(settings, chosen, repeat, baseline, as_json)
+        results = await _run_faults(settings, chosen, repeat, baseline, baseline_failures, as_json)
     except DrillError as error:
         if checked:  # they may show why the job does not run
             report_path = write_report(folder, [], about | {"error": str(error)})
             raise OutriderError(f"{error}; the assumptions are in {report_path}") from None
         raise OutriderError(str(error)) from None
-    for result in results:
-        result.failures += baseline_failures
-        result.ok = result.ok and not baseline_failures
     about["took_s"] = round(time.monotonic() - begin, 1)
     about["undisturbed_median_step_ms"] = round(baseline.median_step_s() * 1e3, 1)
     return results, checked, about
@@ -430,6 +427,7 @@ async def _run_faults(
     chosen: list[str],
     repeat: int,
     baseline: RunRecords,
+    baseline_failures: list[str],
     as_json: bool,
 ) -> list[DrillResult]:
     results = []
@@ -442,6 +440,8 @@ async def _run_faults(
             result = parts[0]
             for other in parts[1:]:
                 result.merge(other)
+            result.failures += baseline_failures
+            result.ok = result.ok and not baseline_failures
             verdict = "passed" if result.ok else "FAILED: " + "; ".join(result.failures)
             settings.log(f"{result.kind}: {verdict}")
             results.append(result)
