@@ -1,6 +1,7 @@
 """What a stalled rank and its children do, by the kernel's counters."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -47,6 +48,8 @@ while os.read(0, 1):
 @pytest.mark.parametrize("in_pod", [False, True])
 def test_a_download_is_work_and_serving_others_is_not(in_pod):
     isolated = ["unshare", "-n", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    if in_pod and shutil.which("ip") is None:
+        pytest.skip("ip is not installed")
     if in_pod and subprocess.run(["unshare", "-n", "true"], check=False).returncode:
         pytest.skip("no right to make a namespace")
     command = [*isolated * in_pod, sys.executable, "-c", DOWNLOAD]
