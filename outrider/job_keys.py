@@ -30,6 +30,11 @@ def id_of(key: str) -> str:
     return key.rpartition("@")[2].replace("%40", "@").replace("%25", "%") if "@" in key else ""
 
 
+def job_id_of(launch: str) -> str:
+    """Return the id that a scheduler lists. The example scripts add `.taskN` within an array."""
+    return launch.partition(".task")[0]
+
+
 def may_be_same(key: str, other: str) -> bool:
     """Return whether two keys can mean one job: without an id, any of that name is meant."""
     return key == other or (name_of(key) == name_of(other) and not (id_of(key) and id_of(other)))

@@ -48,14 +48,7 @@ from alerts.schedulers.ranks import (
     with_named_nodes,
     write_map,
 )
-from alerts.schedulers.slurm_api import (
-    SlurmApi,
-    SlurmJob,
-    SlurmNode,
-    choose_job,
-    job_id_of,
-    make_api,
-)
+from alerts.schedulers.slurm_api import SlurmApi, SlurmJob, SlurmNode, choose_job, make_api
 from alerts.schedulers.slurm_states import (
     BLOCKING_REASONS,
     ENDED,
@@ -72,7 +65,7 @@ from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob
 from outrider.catalogue import FAULTS
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import ResultDetail
-from outrider.job_keys import id_of, name_of
+from outrider.job_keys import id_of, job_id_of, name_of
 
 #: How long steps on healthy nodes may take to end, seconds. After that, silent nodes are set
 #: DOWN, so that the job can leave them.

@@ -163,11 +163,6 @@ def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
     ]
 
 
-def job_id_of(launch: str) -> str:
-    """Return Slurm's job ID of a submission. The example scripts add `.taskN` within an array."""
-    return launch.partition(".task")[0]
-
-
 class SlurmApi(Protocol):
     """Reads and changes nodes and jobs. All methods raise SchedulerError."""
 

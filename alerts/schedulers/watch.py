@@ -27,6 +27,7 @@ from detectors.core.leader.scheduler_view import (
     ListedJob,
     ScheduledJob,
     SchedulerView,
+    without_record,
 )
 from detectors.ledger.protocol import SCHEDULER_VIEW, SCHEDULERS, Control, Ledger
 from detectors.ledger.views import CouncilView, read_leader_state
@@ -254,7 +255,7 @@ class SchedulerWatch:
             if record.condition and record.condition.state in _STEADY and key not in troubled
         }
         await self._list_jobs(council.jobs.keys(), steady.keys(), now)
-        self._new = self._new and council.without_record(self._new)
+        self._new = self._new and without_record(self._new, council.jobs)
         # Steps outweigh a scheduler that has never listed their job: the id may mean another.
         asked = troubled | {
             key: steady[key]

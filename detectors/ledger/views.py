@@ -29,7 +29,7 @@ from outrider.incidents import (
     ResultDetail,
     shifted,
 )
-from outrider.job_keys import by_key, id_of, job_key, may_be_same, name_of
+from outrider.job_keys import by_key, job_key, may_be_same, name_of
 from outrider.node_conditions import NodeCondition, Removal, ServiceState, node_advice
 from outrider.protocol.wire import UNREADABLE
 from outrider.refusals import ActionRefusal, parse_refusal
@@ -621,12 +621,6 @@ class CouncilView(msgspec.Struct):
     def down_hosts(self) -> set[str]:
         """Return the broken nodes on which nothing runs."""
         return {node for node, row in self.nodes.items() if row.is_host_down}
-
-    def without_record(self, jobs: Iterable[ListedJob]) -> list[ListedJob]:
-        """Return those of a scheduler's running jobs that no record shows as they are."""
-        ids = {id_of(key) for key, record in self.jobs.items() if record.listed is None}
-        shown = {record.listed for record in self.jobs.values() if not record.is_inactive}
-        return [job for job in jobs if job.id not in ids and job not in shown]
 
     def jobs_without_ranks(self) -> list[ListedJob]:
         """Return them with their states. Kubernetes lists a lost host's pods as running."""

@@ -15,6 +15,7 @@ from detectors.core.leader.scheduler_view import (
     SchedulerViews,
 )
 from detectors.core.leader.stored_state import encode_state
+from detectors.ledger.etcd_client import VALUE_BYTES_MAX
 from detectors.ledger.views import read_leader_state, read_view
 from detectors.witness.intake.scheduler_stops import SchedulerStops
 from detectors.witness.status.metrics import listed_job_states
@@ -126,6 +127,7 @@ async def test_a_job_whose_ranks_are_found_has_one_record(is_listed_first, name,
     for _ in range(2):
         assert site.council.state.jobs.keys() - {"j1"} == {f"{name}@{launch}"}
         await site.follow(40)
+        assert not read_view(SchedulerView, site.controls["s"].body).new_jobs
 
 
 async def test_it_is_not_restarted_for_its_lost_node_and_is_not_shown_as_running():
@@ -148,3 +150,17 @@ async def test_many_jobs_get_their_records_in_views_of_a_bounded_size(monkeypatc
     assert not read_view(SchedulerView, site.controls["s"].body).new_jobs
     (signal,) = stops.signals([replace(site.controls["s"], number=1)], 0.0, 0.0)
     assert (signal.kind, signal.data) == ("shared_nodes", {"nodes": ["n1"]})
+
+
+async def test_each_of_ten_thousand_gpus_may_have_a_job():
+    names = [f"{'a-long-name-' * 4}{number}" for number in range(10_000)]
+    jobs = [
+        ListedJob(name, f"{number:036}", (f"n{2 + number // 8}",), namespace="team")
+        for number, name in enumerate(names)
+    ]
+    site = Site(Scheduler("s", *jobs), fleet=small_fleet(nodes=1251, spares=1250, gpus=8))
+    for _ in range(len(jobs) // watch.NEW_JOBS_MAX):
+        await site.readers[0].once()
+        assert len(site.controls["s"].body) < VALUE_BYTES_MAX
+    site.council.advance(site.now)
+    assert site.states() == {job.id: "running" for job in jobs}

@@ -662,6 +662,9 @@ def test_a_dead_job_is_given_up_when_another_gets_its_gpus():
     assert not job_state(cluster).is_inactive
     describe(cluster, "j2", slots=[["n1", 0]])
     cluster.run(2)
+    cluster.command("resume")
+    cluster.run(5)
+    assert not restarts(cluster)  # on plain hosts, it would start beside the other's ranks
     assert condition(cluster).reason_code == "cancelled" and job_state(cluster).is_inactive
 
 

@@ -4,13 +4,13 @@ The deliverer polls each scheduler and stores its newest report in the ledger. A
 complete state, not a delta, so one that is lost or repeated does no harm.
 """
 
-from collections.abc import Iterable
-from typing import Literal
+from collections.abc import Iterable, Mapping
+from typing import Literal, Protocol
 
 import msgspec
 
 from detectors.core.cluster.state import JobState
-from outrider.job_keys import from_short_form, job_key
+from outrider.job_keys import from_short_form, id_of, job_id_of, job_key, name_of
 
 #: `partial`: some of its pods run, and hold their GPUs while the others wait. `cancelled`: by a
 #: person, a time limit or a deletion. `gone`: the scheduler has forgotten it, or cannot start it
@@ -109,6 +109,26 @@ class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
     def key(self) -> str:
         """That of its record until its ranks are found, which may give it another name."""
         return job_key("", self.id)
+
+    @property
+    def place(self) -> tuple[str, str]:
+        """Namespace and name. In Kubernetes, ranks may report these with an id of their own."""
+        return self.namespace, self.name
+
+
+class _Record(Protocol):
+    listed: ListedJob | None
+    namespace: str
+    is_inactive: bool
+
+
+def without_record(jobs: Iterable[ListedJob], records: Mapping[str, _Record]) -> list[ListedJob]:
+    """Return those of a scheduler's running jobs that no record shows as they are."""
+    ids = {job_id_of(id_of(key)) for key, record in records.items() if record.listed is None}
+    active = {key: record for key, record in records.items() if not record.is_inactive}
+    shown = {record.listed for record in active.values()}
+    places = {(found.namespace, name_of(key)) for key, found in active.items() if found.namespace}
+    return [job for job in jobs if not (job.id in ids or job in shown or job.place in places)]
 
 
 class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,9 +8,9 @@ from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.nodes.node_controller import NodeController
-from detectors.core.leader.scheduler_view import ListedJob, SchedulerViews
+from detectors.core.leader.scheduler_view import ListedJob, SchedulerViews, without_record
 from outrider.incidents import Decision, State
-from outrider.job_keys import job_key, name_of
+from outrider.job_keys import job_id_of, job_key, name_of
 from outrider.signals import JobOwner, JobPayload, PhasePayload, Signal, SnapshotPayload
 
 #: How long a job without ranks keeps its record after it has left its nodes, seconds.
@@ -82,20 +82,10 @@ class JobArrivals:
         """Give each job that runs a record, and keep its object: the pods that show it can end."""
         for key in views.objects.keys() & self._known.jobs.keys():
             self._known.jobs[key].object = views.objects[key]
-        if not views.new_jobs:
-            return []
-        described = [state for state in self._cluster.jobs.values() if state.name]
-        ids = set(map(_scheduler_id, described))
-        names = {
-            (state.owner.namespace, state.name) for state in described if not state.is_inactive
-        }
         decisions: list[Decision] = []
-        for job in views.new_jobs:
-            record = self._known.jobs.get(job.key)
-            is_known = record is not None and record.listed == job and not record.is_inactive
-            if not (is_known or job.id in ids or (job.namespace and _place(job) in names)):
-                decisions += self._forget(job.key, now) if record else []
-                self._add_listed(job, JobRecord(listed=job, began_t=now))
+        for job in views.new_jobs and without_record(views.new_jobs, self._known.jobs):
+            decisions += self._forget(job.key, now) if job.key in self._known.jobs else []
+            self._add_listed(job, JobRecord(listed=job, began_t=now))
         return decisions
 
     def _add_listed(self, job: ListedJob, record: JobRecord) -> None:
@@ -104,11 +94,11 @@ class JobArrivals:
             state.is_inactive = record.is_inactive
             self._known.jobs[job.key] = record
             if job.namespace:
-                self._places[_place(job)] = job.key
+                self._places[job.place] = job.key
 
     def _replace_listed(self, state: JobState, now: float) -> list[Decision]:
         """End the record that a job had before its ranks were found. They may have another id."""
-        key = job_key("", _scheduler_id(state))
+        key = job_key("", job_id_of(state.launch))
         if key not in self._known.jobs:
             key = self._places.get((state.owner.namespace, state.name), "")
         return self._forget(key, now) if key else []
@@ -169,14 +159,5 @@ class JobArrivals:
         decisions += self._store.leave_job(job, reason, now, successor)
         if (record := self._known.jobs.pop(job, None)) and record.listed:
             self._cluster.jobs.pop(job, None)
-            self._places.pop(_place(record.listed), None)
+            self._places.pop(record.listed.place, None)
         return decisions
-
-
-def _scheduler_id(state: JobState) -> str:
-    """Return a job's id without the suffix that tells the tasks of an array apart."""
-    return state.launch.partition(".")[0]
-
-
-def _place(job: ListedJob) -> tuple[str, str]:
-    return job.namespace, job.name

@@ -191,9 +191,8 @@ class Outages:
         ]
         job = self._nodes.schedulers.job(state)
         is_silent = all(stop.kind == "quiet" for stop in stops) if stops else not state.reported
-        if job is None or not is_silent or not state.name:
+        if job is None or not is_silent or (record := self._known.job(state.key)).listed:
             return stops
-        record = self._known.job(state.key)
         restart = record.restart_of(state.attempt)
         is_lost = restart is not None and job.state in ("pending", "held", "failed", "gone")
         if not (is_lost or job.is_by_scheduler or (job.state == "failed" and record.is_attached)):
