@@ -264,6 +264,8 @@ def slurm_nodes(environment: Mapping[str, str]) -> list[tuple[str, int]]:
     if environment.get("SLURM_DISTRIBUTION", "").startswith(("arbitrary", "plane")):
         return []
     nodes = expand_nodes(environment.get("SLURM_JOB_NODELIST", ""))
+    if len(nodes) == 1 and environment.keys().isdisjoint(("RANK", "SLURM_NTASKS")):
+        return [(nodes[0], 1)]  # without `--ntasks`, a script's SLURM_TASKS_PER_NODE counts CPUs
     local_world = environment.get("LOCAL_WORLD_SIZE", "")
     if "RANK" in environment and local_world.isdecimal() and len(local_world) < 10:
         tasks = [int(local_world)] * len(nodes)

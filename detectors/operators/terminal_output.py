@@ -120,11 +120,8 @@ def print_status(status: StatusView) -> None:
             _print_whole(Text(f"    {plain(condition_text(line.condition))}"))
     for other in status.other_jobs:
         whose_id = f"id {other.id}, {other.namespace or other.user}"
-        state = (
-            f"{other.lifecycle} on"
-            if other.lifecycle == "running"
-            else f"{other.lifecycle}, ran on"
-        )
+        has_left = other.lifecycle not in ("running", "suspended", "unknown")
+        state = f"{other.lifecycle}, ran on" if has_left else f"{other.lifecycle} on"
         text = f"job {other.name}: {state} {compress(other.nodes)}, no ranks found ({whose_id})"
         _print_whole(Text(plain(text)))
     if status.maintenance:

@@ -186,9 +186,11 @@ SLURM_JOB = {"SLURM_JOB_NODELIST": "gpu[0-1]", "SLURM_TASKS_PER_NODE": "2(x2)", 
             },
             [("gpu0", 0), ("gpu0", 1), ("gpu1", 0), ("gpu1", 1)],
         ),
+        ({"SLURM_JOB_NODELIST": "gpu0", "SLURM_TASKS_PER_NODE": "12"}, [("gpu0", 0)]),
+        ({"SLURM_JOB_NODELIST": "gpu[0-1]", "SLURM_TASKS_PER_NODE": "1(x2)"}, []),
         ({}, []),
     ],
-    ids=["srun", "inconsistent sum", "torchrun", "nothing"],
+    ids=["srun", "inconsistent sum", "torchrun", "script", "script of two nodes", "nothing"],
 )
 def test_derives_slots_from_slurm_variables(
     environment: dict[str, str], slots: list[tuple[str, int]]
