@@ -67,6 +67,8 @@ def scheduled_job(job: JsonObject, pods: list[JsonObject]) -> ScheduledJob:
     phase = ((job.get("status") or {}).get("state") or {}).get("phase", "Running")
     if phase not in JOB_STATES:
         return ScheduledJob(state="unknown", reason=str(phase))
+    if not pods and job.get("apiVersion") in ("v1", "apps/v1"):
+        return ScheduledJob(state="unknown")  # a pod or a service shows no end in its conditions
     if not pods and (job.get("status") or {}).get("active"):
         return ScheduledJob(state="unknown", reason="its pods lack the job's label")
     return _state_of_pods(pods, _pods_wanted(job))

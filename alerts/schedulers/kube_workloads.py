@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import Expired, KubeApi
 from alerts.schedulers.kube_nodes import is_workload
-from alerts.schedulers.kube_states import pod_phase
-from detectors.core.leader.scheduler_view import ListedJob
+from alerts.schedulers.kube_states import is_live, pod_phase
+from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob
 from detectors.witness.api.pod_jobs import job_of
 from outrider.protocol.wire import JsonObject
 
@@ -31,10 +31,10 @@ _NOT_ENDED: Final = "status.phase!=Succeeded,status.phase!=Failed"
 
 
 class _Pod(NamedTuple):
-    """`node`: empty if a drain does not wait for it; `has_gpus`: it has requested some."""
+    """`phase`: empty once it is being deleted; `node`: empty if a drain does not wait for it."""
 
     job: ListedJob
-    is_running: bool
+    phase: str
     node: str
     has_gpus: bool
 
@@ -59,7 +59,8 @@ class Workloads:
         self._collections = {path: _Collection() for path in paths}
         self._read_t = -math.inf
         self._pods: dict[str, list[_Pod]] = {}
-        self._seen: dict[str, None] = {}
+        #: Workload that has had pods -> whether it was a single pod, and has failed.
+        self._seen: dict[str, bool] = {}
 
     def running(self) -> dict[str, ListedJob]:
         """Return the workloads that have a pod that runs."""
@@ -68,12 +69,21 @@ class Workloads:
                 pods[0].job, nodes=tuple(sorted({pod.node for pod in live if pod.has_gpus}))
             )
             for uid, pods in self._pods.items()
-            if (live := [pod for pod in pods if pod.is_running])
+            if (live := [pod for pod in pods if pod.phase == "Running"])
         }
 
-    def is_gone(self, uid: str) -> bool:
-        """Return whether a workload was seen with pods, and has none left."""
-        return uid in self._seen and uid not in self._pods
+    def state_of(self, uid: str) -> ScheduledJob | None:
+        """Return the state of a workload by its pods alone; None: they do not show it."""
+        phases = {pod.phase for pod in self._pods.get(uid, ())}
+        if "Running" in phases:
+            return ScheduledJob(state="running")
+        if "Pending" in phases:
+            return ScheduledJob(state="pending", reason="its pods do not run yet")
+        if phases or uid not in self._seen:
+            return None
+        if self._seen[uid]:
+            return ScheduledJob(state="gone", reason="its pod has failed")
+        return ScheduledJob(state="cancelled", reason="it has no pods left")
 
     def busy_nodes(self) -> set[str]:
         """Return the nodes with a pod that a drain waits for."""
@@ -93,20 +103,22 @@ class Workloads:
             for pod in known.pods.values():
                 self._pods.setdefault(pod.job.id, []).append(pod)
         gone = [uid for uid in self._seen if uid not in self._pods]
-        self._seen = dict.fromkeys([*gone[-SEEN_MAX:], *self._pods])
+        self._seen = {uid: self._seen.get(uid, False) for uid in (*gone[-SEEN_MAX:], *self._pods)}
 
     async def _catch_up(self, path: str, known: _Collection) -> None:
         if time.monotonic() >= known.listed_t + RELIST_SECONDS:
             await self._list(path)
             return
-        query = {"fieldSelector": _NOT_ENDED, "allowWatchBookmarks": "true"}
+        # With the list's selector, a pod that ends would be reported without its last phase.
+        query = {"allowWatchBookmarks": "true"}
         try:
             async for kind, pod in self._api.watch(path, known.version, WATCH_SECONDS, **query):
                 known.version = pod["metadata"]["resourceVersion"]
-                if kind == "DELETED":
-                    known.pods.pop(pod["metadata"]["uid"], None)
-                elif kind != "BOOKMARK":
-                    known.pods[pod["metadata"]["uid"]] = _summary(pod, self._label)
+                uid = pod["metadata"].get("uid", "")
+                if kind in ("ADDED", "MODIFIED") and is_live(pod):
+                    known.pods[uid] = _summary(pod, self._label)
+                elif (last := known.pods.pop(uid, None)) and last.job.id == uid:
+                    self._seen[uid] = bool(last.phase) and pod_phase(pod) == "Failed"
         except Expired:
             await self._list(path)
 
@@ -128,7 +140,7 @@ def _summary(pod: JsonObject, label: str) -> _Pod:
     limits = (each.get("resources", {}).get("limits", ()) for each in spec.get("containers", ()))
     return _Pod(
         ListedJob(name, job.launch or meta["uid"], namespace=job.namespace),
-        pod_phase(pod) == "Running" and not meta.get("deletionTimestamp"),
+        "" if meta.get("deletionTimestamp") else pod_phase(pod),
         spec.get("nodeName", "") if is_workload(pod) else "",
         "resourceClaims" in spec or any(_GPU.search(name) for names in limits for name in names),
     )

@@ -135,11 +135,12 @@ class KubernetesScheduler(KubeNodes):
             if error.code != "not_supported":
                 raise
             job = ScheduledJob(state="unknown")
-        if job == ScheduledJob(state="unknown"):  # its owner cannot be read, so its pods decide
-            await self._workloads.refresh()
-            if self._workloads.is_gone(launch):
-                return ScheduledJob(state="cancelled", reason="it has no pods left")
-        return job
+        if job is None or job.state != "unknown":
+            return job
+        await self._workloads.refresh()
+        by_pods = self._workloads.state_of(launch)
+        # With a reason, its owner was read: that has not ended, and may make new pods.
+        return job if by_pods is None or (job.reason and by_pods.state == "cancelled") else by_pods
 
     async def running(self, jobs: Collection[str]) -> dict[str, ListedJob]:
         await self._workloads.refresh()

@@ -337,8 +337,9 @@ async def _read_job(
     if listed.scheduler != name:
         return None
     job = await scheduler.job(listed.name, listed.id)
-    is_open = job is None or job.state in ("unknown", "gone", "starting")
-    return ScheduledJob(state="gone", reason="it is no longer listed") if is_open else job
+    if job is None or (job.state in ("unknown", "gone") and not job.reason):
+        return ScheduledJob(state="cancelled", reason="it is no longer listed")
+    return ScheduledJob(state="pending", reason=job.reason) if job.state == "starting" else job
 
 
 def _concerns_all_jobs(error: SchedulerError | InputError) -> bool:

@@ -120,7 +120,7 @@ def print_status(status: StatusView) -> None:
             _print_whole(Text(f"    {plain(condition_text(line.condition))}"))
     for other in status.other_jobs:
         whose_id = f"id {other.id}, {other.namespace or other.user}"
-        has_left = other.lifecycle not in ("running", "suspended", "unknown")
+        has_left = other.lifecycle not in ("running", "unknown")
         state = f"{other.lifecycle}, ran on" if has_left else f"{other.lifecycle} on"
         text = f"job {other.name}: {state} {compress(other.nodes)}, no ranks found ({whose_id})"
         _print_whole(Text(plain(text)))

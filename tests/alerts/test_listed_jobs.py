@@ -38,7 +38,8 @@ class Scheduler:
         self.asked.append((name, launch))
         if any(job.id == launch for job in self.jobs):
             return ScheduledJob(state="running")
-        return (state := self.answers.get(launch)) and ScheduledJob(state=state)
+        state, _, reason = (self.answers.get(launch) or "").partition(": ")
+        return ScheduledJob(state=state, reason=reason) if state else None
 
 
 class Site(Cluster):
@@ -80,7 +81,11 @@ class Site(Cluster):
         ("failed", "failed"),
         ("pending", "queued"),
         ("suspended", "suspended"),
-        ("starting", "finished"),
+        ("gone: BackoffLimitExceeded", "failed"),
+        ("gone", "finished"),
+        ("starting", "queued"),
+        ("unknown", "finished"),
+        ("unknown: its pods lack the job's label", "running"),
         (None, "finished"),
     ],
 )

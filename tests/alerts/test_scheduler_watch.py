@@ -255,10 +255,39 @@ async def test_a_workload_without_a_label_runs_for_as_long_as_it_has_pods(
     web = ListedJob("web", uid, (pod["spec"]["nodeName"],), "", pod["metadata"]["namespace"])
     assert await scheduler.running(keys) == {f"web@{uid}": web}
     assert await scheduler.running(()) == {uid: web}
-    assert (await scheduler.job("web", uid)).state == "unknown"
+    assert (await scheduler.job("web", uid)).state == "running"
     kube.events += [(10**6, "pods", "DELETED", pod) for pod in kube.pods.values()]
     kube.pods.clear()
     kube.watch_ends.append(ending)
     assert await scheduler.running(keys) == {}
     assert (await scheduler.job("web", uid)).state == "cancelled"
     assert {method for method, _, _ in kube.requests} == {"GET", "WATCH"}
+
+
+@pytest.mark.parametrize(
+    ("changes", "state"),
+    [
+        ([("MODIFIED", "Pending", False)], "pending"),
+        ([("MODIFIED", "Succeeded", False)], "cancelled"),
+        ([("MODIFIED", "Failed", False)], "gone"),
+        ([("MODIFIED", "Failed", False), ("DELETED", "Failed", True)], "gone"),
+        ([("MODIFIED", "Running", True)], "unknown"),
+        ([("MODIFIED", "Running", True), ("MODIFIED", "Failed", True)], "cancelled"),
+    ],
+)
+async def test_a_pod_without_an_owner_has_failed_only_if_no_one_has_deleted_it(
+    start_kube, monkeypatch, changes, state
+):
+    monkeypatch.setattr(kube_workloads, "FRESH_SECONDS", 0.0)
+    monkeypatch.setattr(kube_workloads, "WATCH_SECONDS", 60.0)
+    kube, _, scheduler = await start_kube("Job")
+    pod = next(iter(kube.pods.values()))
+    uid = "0b1e0b1e-0000-4000-8000-000000000002"
+    pod["metadata"].update(uid=uid, labels={}, ownerReferences=[])
+    assert uid in await scheduler.running(())
+    for kind, phase, is_deleted in changes:
+        meta = pod["metadata"] | {"deletionTimestamp": "2027-01-01T00:00:00Z" * is_deleted}
+        changed = pod | {"metadata": meta, "status": {"phase": phase}}
+        kube.events.append((10**6, "pods", kind, changed))
+    kube.watch_ends.append("")
+    assert (await scheduler.job("debug", uid)).state == state

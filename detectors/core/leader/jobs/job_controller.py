@@ -124,6 +124,8 @@ class JobController:
             elif step is ControllerStep.GIVE_UP:
                 how = "has ended" if facts.has_ended_in_scheduler else "was cancelled"
                 decisions += self.give_up(state.key, f"{state.name} {how}", now)
+                if condition.reason_code == PROGRAM_FAILED:
+                    self.outages.jobs[state.key].left_to_owner_t = now
             elif incident and step is ControllerStep.RESTART:
                 self.restart_causes.append(incident.id)
             self._set_condition(state, condition, facts)

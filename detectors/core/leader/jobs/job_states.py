@@ -6,7 +6,7 @@ docs/explanation/job-states.md shows the states.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
 
@@ -716,6 +716,8 @@ def _has_ended_silently(facts: JobFacts) -> JobAssessment | None:
     if facts.scheduler_state == "failed":
         why = "Its scheduler reports that it has failed"
         return JobAssessment(Lifecycle.FAILED, "job_failed", why, SUBMIT_AGAIN)
+    if facts.scheduler_failure:
+        return replace(_PROGRAM_FAILED, step=ControllerStep.GIVE_UP)
     why = "Its scheduler reports that it has ended"
     return JobAssessment(Lifecycle.FINISHED, "cancelled", why, step=ControllerStep.GIVE_UP)
 
