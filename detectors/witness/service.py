@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from detectors.core.leader.council import Council
 from detectors.core.leader.modes import mode_of
 from detectors.core.rules.hosts.heartbeats import ignored_heartbeats
+from detectors.core.witness.bystanders import ENDED_SECONDS
 from detectors.core.witness.engine import Engine
 from detectors.ledger import make_ledger
 from detectors.ledger.incident_record import read_records
@@ -602,12 +603,16 @@ class Witness:
         )
 
     def _follow_ends(self, council: CouncilView, now: float) -> None:
-        """Pass on the ends that the rules have missed: exits get lost, as in this one's restart."""
+        """Tell the rules which jobs are over. Exits get lost, and do not show who is wanted back.
+
+        A job whose ranks have died stays for a while: the fault that killed them may yet be heard.
+        """
         jobs = self._cluster.jobs
         ended = {
             key
             for key, record in council.jobs.items()
-            if record.is_inactive and (seen := jobs.get(key)) and not seen.has_no_ranks
+            if record.is_inactive and (seen := jobs.get(key)) and not seen.has_ended_well
+            if seen.outcome != "dead" or seen.is_inactive or now > seen.ended_t + ENDED_SECONDS
             if (seen.epoch, seen.attempt) == (record.epoch, record.attempt)
         }
         if ended != {key for key, seen in jobs.items() if seen.is_inactive}:

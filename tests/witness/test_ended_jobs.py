@@ -15,6 +15,7 @@ from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.leader.council import Council
 from detectors.core.leader.jobs.job_controller import KEPT_SECONDS
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
+from detectors.core.leader.stored_state import decode_state
 from detectors.core.witness.engine import Engine
 from detectors.ledger.protocol import SCHEDULER_VIEW, Control, encode_body
 from detectors.ledger.sqlite import SqliteLedger
@@ -122,6 +123,36 @@ async def test_a_job_whose_exits_are_unknown_shares_its_node_until_its_record_sa
         await after(witness, 0, Signal(t=0.0, kind="xid", node="n1", gpu=2, value=79))
         records = read_leader_state((await witness.ledger.leader_state()).council).jobs
     assert [key for key, record in records.items() if record.restart] == restarted
+
+
+@pytest.mark.parametrize(
+    ("code", "seconds", "successor", "named"),
+    [
+        (-15, 20, "", None),
+        (1, 120, "", None),
+        (1, 0, "", "a@7"),
+        (-15, 20, "b", "b@7"),
+        (1, 20, "b", "b@7"),
+    ],
+)
+async def test_a_broken_gpu_is_not_put_down_to_a_job_that_has_left_it(
+    tmp_path, code, seconds, successor, named
+):
+    settings = f'[site]\nformat = 3\nmode = "act"\n{node_settings("n1", gpus=1)}'
+    witness = SteppedWitness(tmp_path, settings, SteppedClock(), 1000)
+    data = {"launch": "7", "attempt": 1, "slots": [["n1", 0]], "synchronous": False}
+    first = msgspec.structs.replace(job(1, "processes"), job="a", data=data)
+    end = msgspec.structs.replace(ended(0, code), job="a", source="processes")
+    later = [msgspec.structs.replace(first, job=name) for name in successor]
+    async with witness.leading():
+        await after(witness, 0, first)
+        await after(witness, 0, end)
+        await after(witness, seconds, *later)
+        await after(witness, 0, Signal(t=0.0, kind="xid", node="n1", gpu=0, value=79))
+        stored = decode_state((await witness.ledger.leader_state()).council)
+    (found,) = (incident for incident in stored.incidents.values() if incident.culprit == "gpu")
+    assert found.subject.job == named
+    assert any(piece.kind == "process_exit" for piece in found.evidence) == (named == "a@7")
 
 
 @pytest.mark.parametrize("sources", list(itertools.product(["launcher", "agent"], repeat=2)))

@@ -692,6 +692,12 @@ class ClusterState:
         states = map(self.jobs.__getitem__, self.node_jobs.get(node, ()))
         return [state for state in states if not (state.ended or state.is_inactive)]
 
+    def latest_on(self, node: str) -> list[JobState]:
+        """Return those of them whose ranks had not all ended before another job began there."""
+        states = self.jobs_on(node)
+        newest_t = max((state.began_t for state in states), default=NEVER)
+        return [state for state in states if not (state.has_no_ranks and state.ended_t < newest_t)]
+
     def running_on(self, node: str) -> list[JobState]:
         """Return those of them that have ranks left, and so can be held up by the node."""
         return [state for state in self.jobs_on(node) if state.outcome is None]
@@ -761,7 +767,7 @@ class ClusterState:
 
     def rank_on(self, node: str, index: int | None, uuid: str | None = None) -> Subject:
         """Return the job and rank that run on a GPU, if they are known."""
-        for state in self.jobs_on(node):
+        for state in self.latest_on(node):
             for rank in state.node_ranks.get(node, ()):
                 own = self._uuid_of(state, rank)
                 if own is not None and uuid is not None:

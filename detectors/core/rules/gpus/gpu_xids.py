@@ -619,7 +619,7 @@ class GpuXidRule(Rule):
         cause = case.cause()
         if cause is None:
             return
-        for state in self.cluster.jobs_on(cause.gpu.node):
+        for state in self.cluster.latest_on(cause.gpu.node):
             for rank in sorted(state.exits.keys() & state.node_ranks[cause.gpu.node]):
                 code, when = state.exits[rank]
                 same = cause.gpu.index in (None, self.cluster.slot_of(state, rank)[1])

@@ -76,8 +76,10 @@ class JobProgressRule(Rule):
         ended = set(payload.jobs)
         for state in self.cluster.jobs.values():
             if state.key in ended and not state.is_inactive:
-                nodes = state.node_ranks.keys() & self.cluster.row.keys()
-                self.cluster.left_t.update(dict.fromkeys(nodes, now))
+                left_t = self.cluster.left_t
+                ended_t = state.ended_t if state.has_no_ranks else now
+                for node in state.node_ranks.keys() & self.cluster.row.keys():
+                    left_t[node] = max(ended_t, left_t.get(node, ended_t))
             state.is_inactive = state.key in ended
 
     def _job(self, signal: Signal, payload: JobPayload, now: float) -> None:
