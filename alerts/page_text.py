@@ -16,6 +16,7 @@ from detectors.ledger.views import DeliveryView, HistoryLine, IncidentView
 from outrider.catalogue import FAULTS
 from outrider.config.alerts import AlertsConfig
 from outrider.incident_alerts import IncidentAlert
+from outrider.incidents import ResultDetail
 from outrider.node_conditions import batch_host_advice
 from outrider.order_failures import OrderFailure, fails_as
 from outrider.outage_text import full_text, headline, idle_gpus, restart_advice
@@ -309,7 +310,7 @@ def _actions(incident: IncidentView) -> str:
     for row in incident.actions:
         deliveries.setdefault(row.decision_id, []).append(row)
     newest = _newest_answers(incident)
-    codes = {line.decision_id: line.detail.reason_code for line in incident.history if line.detail}
+    details = {line.decision_id: line.detail for line in incident.history if line.detail}
     lines = []
     for line in incident.history:
         if line.action == "snapshot" and line.detail and line.detail.step is not None:
@@ -329,8 +330,8 @@ def _actions(incident: IncidentView) -> str:
         if line.refused:
             lines.append(f"  {text}: not done ({line.refused})")
         else:
-            outcome = _outcome(deliveries.get(line.decision_id, []), codes.get(line.decision_id))
-            lines.append(f"  {text}: {outcome}")
+            detail = details.get(line.decision_id, ResultDetail())
+            lines.append(f"  {text}: {_outcome(deliveries.get(line.decision_id, []), detail)}")
     return "\n".join(["Actions:", *map(_one_line, lines)]) if lines else "Actions: none."
 
 
@@ -344,16 +345,18 @@ def _newest_answers(incident: IncidentView) -> list[HistoryLine]:
     return list(newest.values())
 
 
-def _outcome(deliveries: list[DeliveryView], reason_code: str | None) -> str:
+def _outcome(deliveries: list[DeliveryView], detail: ResultDetail) -> str:
     """Return how far an action has come; for a failed one, the error and how to retry."""
     if not deliveries:
         return "requested"
+    if detail.result == "job_over":
+        return "not done: its scheduler reports that the job has ended"
     for row in deliveries:
         if row.state == "dead":
             error = f": {row.error}" if row.error else ""
-            if fails_as(reason_code, OrderFailure.WAITS):
+            if fails_as(detail.reason_code, OrderFailure.WAITS):
                 return f"had to wait{error}"
-            if fails_as(reason_code, OrderFailure.FOLLOWED_UP | OrderFailure.HOPELESS):
+            if fails_as(detail.reason_code, OrderFailure.FOLLOWED_UP | OrderFailure.HOPELESS):
                 return f"not done{error}"
             return f"failed{error} (retry: `{outrider_command('outbox retry', row.id)}`)"
     return "done" if all(row.state == "done" for row in deliveries) else "in progress"

@@ -5,6 +5,9 @@ from typing import Final
 
 from outrider.incidents import NO_START
 
+#: Beside the result `job_over`: no one has ended the job, and its scheduler reports success.
+JOB_COMPLETED: Final = "job_completed"
+
 
 class OrderFailure(Flag):
     """The consequences of one reason. An order that has none is simply sent again."""
@@ -33,6 +36,7 @@ _FAILURES: Final = {
     "no_target": OrderFailure.HOPELESS,
     "job_over": OrderFailure.HOPELESS,
     "job_failed": _ENDED,
+    JOB_COMPLETED: _ENDED,
     "foreign_job": _ENDED | OrderFailure.OUT_OF_REACH,
     "not_supported": _ENDED | OrderFailure.OUT_OF_REACH,
     "no_such_job": OrderFailure.OUT_OF_REACH,

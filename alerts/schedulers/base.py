@@ -23,6 +23,7 @@ from detectors.ledger.protocol import OutboxRow
 from outrider.config.alerts import SpareCheck
 from outrider.errors import InputError
 from outrider.incidents import ResultDetail
+from outrider.order_failures import JOB_COMPLETED
 from outrider.protocol.wire import UNREADABLE
 
 #: Webhook types that a scheduler handles.
@@ -47,6 +48,12 @@ class Done:
     status: Literal["done", "already", "old_fence", "old_attempt", "job_over"]
     note: str
     detail: ResultDetail = field(default_factory=ResultDetail)
+
+
+def job_over(note: str, is_completed: bool) -> Done:
+    """Return the result for a job that has ended. `is_completed`: by itself, with status 0."""
+    detail = ResultDetail(reason_code=JOB_COMPLETED if is_completed else None)
+    return Done(status="job_over", note=note, detail=detail)
 
 
 class TimedOrder(Data, frozen=True, kw_only=True):

@@ -29,6 +29,7 @@ from alerts.schedulers.base import (
     SchedulerError,
     SchedulerEvent,
     by_known_keys,
+    job_over,
     order_job,
     order_node,
     still_needed,
@@ -659,7 +660,7 @@ def _ended(owner: Owner, has_failed: bool, words: str) -> Done:
     if has_failed:
         reason = f"{owner.kind} {owner.name} has failed for good ({words}): submit it again"
         raise SchedulerError(reason, "job_failed", again=False)
-    return Done(status="job_over", note=f"{owner.kind} {owner.name} has ended ({words})")
+    return job_over(f"{owner.kind} {owner.name} has ended ({words})", is_completed=True)
 
 
 def _ambiguous(job: str, namespaces: list[str]) -> SchedulerError:

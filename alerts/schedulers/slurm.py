@@ -30,6 +30,7 @@ from alerts.schedulers.base import (
     RestartSteps,
     SchedulerError,
     by_known_keys,
+    job_over,
     not_yet,
     order_job,
     order_node,
@@ -284,7 +285,7 @@ class SlurmScheduler:
         job = await self._find_job(order_job(order), order)
         if job is None or (order.launch == str(job.job_id) and job.states & ENDED):
             state = "+".join(sorted(job.states)) if job is not None else "forgotten by Slurm"
-            return Done(status="job_over", note=f"job {order.launch} has ended ({state})")
+            return job_over(f"job {order.launch} has ended ({state})", "COMPLETED" in state)
         if self._target.check_user and order.user not in (None, 0, job.user):
             reason = f"{order.job} runs as user {order.user}, who did not submit job {job.job_id}"
             raise SchedulerError(reason, "foreign_job", again=False)
@@ -658,7 +659,7 @@ def _check_can_be_requeued(job: SlurmJob) -> None:
 
 def _moved_on(job: SlurmJob) -> Done:
     if job.states & ENDED:
-        return Done(status="job_over", note=f"job {job.job_id} has ended meanwhile")
+        return job_over(f"job {job.job_id} has ended meanwhile", "COMPLETED" in job.states)
     return Done(status="old_attempt", note=f"job {job.job_id} was started meanwhile")
 
 

@@ -172,6 +172,15 @@ def test_page_lists_refused_action_and_approval_command() -> None:
     assert page.owner == "team-llm"
 
 
+@pytest.mark.parametrize(("result", "outcome"), [("done", "done"), ("job_over", "not done")])
+def test_page_calls_no_restart_of_an_ended_job_done(result, outcome):
+    order = REFUSED | {"event": "action", "refused": None, "decision_id": "d1"}
+    answer = {"event": "result", "decision_id": "d1", "wall": "w", "detail": {"result": result}}
+    incident = picture(history=[order, answer], actions=[{"decision_id": "d1", "state": "done"}])
+    page = incident_page(read_view(IncidentView, incident), AlertsConfig(), "site", Redactor())
+    assert f"restart llm-7: {outcome}" in page.body
+
+
 def test_page_warns_of_repeat_offenders_and_crash_loops() -> None:
     line = {
         "event": "action",

@@ -808,6 +808,7 @@ async def test_leaves_the_successor_of_an_ended_job_alone(tmp_path: Path, state:
     scheduler = SlurmScheduler(SlurmTarget(name="slurm", rank_map_dir=str(tmp_path)), world)
     done = await scheduler.restart(msgspec.structs.replace(RESTART, launch="7"))
     assert (done.status, world.restarts()) == ("job_over", 0)
+    assert done.detail.reason_code == ("job_completed" if state == "COMPLETED" else None)
 
 
 async def test_restarts_again_if_the_nodes_refused_the_job(tmp_path: Path) -> None:

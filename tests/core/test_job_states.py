@@ -485,7 +485,9 @@ def test_a_job_that_is_suspended_while_it_is_down_wakes_nobody_until_its_limit(n
     ("facts", "needs_person"),
     [
         ({}, False),
-        ({"is_program_error": False}, True),
+        ({"is_program_error": False}, False),
+        ({"is_attached": True}, False),
+        ({"is_program_error": False, "is_attached": True}, True),
         (stop("failed"), True),
         ({"has_pods": True}, True),
     ],

@@ -355,3 +355,29 @@ def test_the_alert_of_a_hung_gpu_names_the_jobs_that_may_use_it(cluster):
     cluster.run(3)
     (incident,) = cluster.council.open.values()
     assert "check whether a of ada can still work" in incident.explanation
+
+
+@pytest.mark.parametrize(
+    ("outcome", "detail", "state"),
+    [
+        ("failed", {"reason_code": "not_supported"}, "failed"),
+        ("done", {"reason_code": "job_completed", "result": "job_over"}, "completed"),
+    ],
+    ids=["interactive", "its script exits with 0"],
+)
+def test_only_its_owner_is_told_of_a_dead_job_that_its_scheduler_cannot_restart(
+    cluster, outcome, detail, state
+):
+    start(cluster, "a", 2)
+    send(cluster, "process_exit", "a", 1, rank=0)
+    lose_gpu(cluster, 2)
+    cluster.run(10)
+    (order,) = (action for action in cluster.actions() if action.action == "restart")
+    cluster.result(order, outcome, **detail)
+    report(cluster, state)
+    for seconds in (100, 2000):
+        cluster.run(seconds)
+        condition = cluster.council.state.jobs["a@7"].condition
+        assert (condition.state, condition.reason_code) == ("failed", "program_failed")
+        assert not condition.needs_person
+    assert [action for action in cluster.actions() if action.action == "restart"] == [order]

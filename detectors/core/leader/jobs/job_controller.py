@@ -52,7 +52,7 @@ from outrider.incidents import (
 )
 from outrider.job_keys import name_of
 from outrider.node_conditions import Removal
-from outrider.order_failures import OrderFailure, fails_as
+from outrider.order_failures import JOB_COMPLETED, OrderFailure, fails_as
 from outrider.rank_environment import attempt_text, first_attempt_in, start_of_attempt
 from outrider.refusals import ActionRefusal, RefusalKind
 
@@ -469,6 +469,9 @@ class JobController:
                 restart.wanted = first_attempt_in(start_of_attempt(restart.attempt) + 1)
             elif fails_as(code, OrderFailure.FREES_SPARES):
                 self._free_spares(state.key, restart.moves)
+        outage = self.outages.of(state)
+        if code == JOB_COMPLETED and outage and outage.kind in ("failed", "dead"):
+            return []  # its script has hidden the failure, so its owner is told
         if "job_over" in (result.detail.result, code):  # it was cancelled, or its time was over
             is_meant = incident.jobs.get(state.key, 0) >= state.attempt
             return self.give_up(state.key, f"{state.name} has ended", now) if is_meant else []

@@ -107,6 +107,7 @@ class FactFinder:
             else any(cause.details.left_to_owner for cause in causes),
             node_approval=self._node_approval(state) if restart and restart.refusal else "",
             approval_t=ordered.safety.approvals.get(restart.incident) if restart else None,
+            is_attached=self._known.job(state.key).is_attached,
             has_launchers=state.job.launcher,
             has_pods=bool(state.owner.namespace),
             is_stopped_by_outrider=state.job.launcher

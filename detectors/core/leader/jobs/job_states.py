@@ -27,7 +27,7 @@ from outrider.incidents import (
     Lifecycle,
     Turn,
 )
-from outrider.order_failures import OrderFailure, fails_as
+from outrider.order_failures import JOB_COMPLETED, OrderFailure, fails_as
 from outrider.outage_text import SUBMIT_AGAIN, restart_advice
 from outrider.parsers.text.hostlist import compress
 from outrider.rank_environment import start_of_attempt
@@ -122,6 +122,7 @@ class JobFacts:
         is_left_to_owner: it has not asked to be restarted after that, or was given up for it.
         node_approval: the incident whose approval takes a broken node of it out, and restarts it.
         approval_t: when the approval that its restart waits for expires; None: never.
+        is_attached: it uses the SDK or `outrider run`.
         is_stopped_by_outrider: it runs on a node that is quarantined, or has launchers: then
             Outrider's own actions end its ranks.
     """
@@ -156,6 +157,7 @@ class JobFacts:
     is_left_to_owner: bool = False
     node_approval: str = ""
     approval_t: float | None = None
+    is_attached: bool = False
     has_launchers: bool = False
     has_pods: bool = False
     is_stopped_by_outrider: bool = False
@@ -364,11 +366,17 @@ def _program_has_failed(facts: JobFacts) -> JobAssessment | None:
     was_started = facts.order and facts.order.outcome == "done" and not facts.has_launchers
     may_restart = facts.wanted is not None and not (is_final or was_started)
     has_ended = facts.scheduler_state == "gone" if may_restart else facts.has_ended_in_scheduler
-    # Such as a step that was killed in an interactive allocation, which outlives it.
-    is_refused = facts.order and facts.order.error_code == "not_supported" and not facts.has_pods
-    if is_refused and facts.stop is not None and facts.stop.kind == "dead":
-        return _left_to_owner(facts)
     return _left_to_owner(facts) if has_ended or facts.is_left_to_owner else None
+
+
+def _only_owner_can_restart(facts: JobFacts) -> JobAssessment | None:
+    """Leave a dead job to its owner if it is interactive, or if its script has exited with 0."""
+    if not facts.is_down or facts.order is None or facts.stop is None or facts.stop.kind != "dead":
+        return None
+    expects_restart = facts.has_pods or (facts.is_attached and not facts.is_program_error)
+    code = facts.order.error_code
+    is_final = code == JOB_COMPLETED or (code == "not_supported" and not expects_restart)
+    return _left_to_owner(facts) if is_final else None
 
 
 def _left_to_owner(facts: JobFacts) -> JobAssessment:
@@ -732,6 +740,7 @@ RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _suspended,
     _is_asked_for,
     _program_has_failed,
+    _only_owner_can_restart,
     _observed_only,
     _scheduler_is_unreachable,
     _restart_under_way,
