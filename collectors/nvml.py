@@ -399,9 +399,11 @@ class Nvml(Collector):
         self._read_at = float("-inf")
         self._samples: list[MetricSample] = []
         self._users = GpuUsers()
+        self._witnesses_lost = 0
 
     def on_update(self, update: RankUpdate) -> None:
         self._users.set_ranks(update)
+        self._witnesses_lost = update.witnesses_lost
 
     @classmethod
     def preload(cls) -> None:
@@ -494,7 +496,8 @@ class Nvml(Collector):
             samples += gpu_samples(gpu, reading)
             if reading.processes is not None:
                 self._users.set_processes(gpu.uuid, reading.process_bytes)
-        if self._changes.is_due("ranks", reports := self._users.reports(), now):
+        reports = self._users.reports()
+        if self._changes.is_due("ranks", (reports, self._witnesses_lost), now):
             signals += [self.signal(now, "rank_gpus", job=job, data=data) for job, data in reports]
         self.track_call("nvmlDeviceGetCount")
         shown = reader.count()

@@ -140,6 +140,7 @@ class Agent:
         )
         self.supervisor.on_rank = self._on_rank_found
         self._plain_ranks: list[FoundRank] = []
+        self._witnesses_lost = 0
         self.supervisor.on_plain_ranks = self._on_plain_ranks
         self.supervisor.on_pods = self._on_pods_found
         self.reports = CollectorReports(
@@ -343,6 +344,7 @@ class Agent:
                 users=self._users,
                 pods=self._pods.jobs,
                 found=self._plain_ranks,
+                witnesses_lost=self._witnesses_lost,
                 suspected_job=suspected_job,
                 stalled=stalled,
             )
@@ -360,6 +362,8 @@ class Agent:
         self.inventory.send_again()
         self.outgoing.counters.send_again()
         self.outgoing.locations.send_again()
+        self._witnesses_lost += 1
+        self._update_collectors()
 
     def _on_orders(self, witness: str, orders: list[Order]) -> None:
         """Handle orders in the loop's thread; called from the witness's thread."""

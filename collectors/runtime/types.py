@@ -110,6 +110,7 @@ class RankUpdate(msgspec.Struct, frozen=True, kw_only=True):
     `users`: job -> the users whose processes may be its ranks; a job that is missing has no owner.
     `pods`: uid -> job, for those of `Readings.pods` that a witness has answered about.
     `found`: the ranks without the SDK.
+    `witnesses_lost`: how often a witness has stopped answering; it may have lost its state.
     """
 
     ranks: list[LocalRank] = []
@@ -118,6 +119,7 @@ class RankUpdate(msgspec.Struct, frozen=True, kw_only=True):
     users: dict[str, list[int]] = {}
     pods: dict[str, PodJob] = {}
     found: list[FoundRank] = []
+    witnesses_lost: int = 0
 
 
 class CollectorContext(msgspec.Struct, frozen=True, kw_only=True):

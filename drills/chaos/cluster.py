@@ -156,8 +156,9 @@ class ChaosCluster:
         after = 0
         is_connected = True
         while True:
+            asked_t = time.monotonic()
             orders = await self._site.poll_orders(witness, machine.name, after)
-            if orders is None and is_connected:
+            if orders is None and (is_connected or time.monotonic() > asked_t):
                 for process in machine.processes:
                     process.report_again()
             is_connected = orders is not None

@@ -348,6 +348,8 @@ def test_a_rank_that_names_no_gpu_is_on_the_one_where_it_has_most_memory(bench: 
     (signal,) = bench.of(bench.read(), "rank_gpus")
     assert (signal.job, signal.data) == ("j1", {"uuids": [(9, UUID)], "others": [f"{UUID[:-1]}0"]})
     assert not bench.of(bench.read(), "rank_gpus")
+    bench.collector.on_update(RankUpdate(ranks=[rank], witnesses_lost=1))
+    assert [again.data for again in bench.of(bench.read(), "rank_gpus")] == [signal.data]
 
 
 def test_jobs_without_the_sdk_get_their_gpus_by_their_ids(bench: Bench) -> None:
