@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import Expired, KubeApi
 from alerts.schedulers.kube_nodes import is_workload
-from alerts.schedulers.kube_states import is_live, pod_phase
+from alerts.schedulers.kube_states import is_live, pod_phase, why_waiting
 from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob
 from detectors.witness.api.pod_jobs import job_of
 from outrider.protocol.wire import JsonObject
@@ -37,6 +37,7 @@ class _Pod(NamedTuple):
     phase: str
     node: str
     has_gpus: bool
+    why_waiting: str
 
 
 @dataclass(slots=True)
@@ -74,11 +75,14 @@ class Workloads:
 
     def state_of(self, uid: str) -> ScheduledJob | None:
         """Return the state of a workload by its pods alone; None: they do not show it."""
-        phases = {pod.phase for pod in self._pods.get(uid, ())}
+        pods = self._pods.get(uid, ())
+        phases = {pod.phase for pod in pods}
+        if why := next(filter(None, (pod.why_waiting for pod in pods if pod.phase)), ""):
+            return ScheduledJob(state="partial" if "Running" in phases else "pending", reason=why)
+        if "Pending" in phases:
+            return ScheduledJob(state="starting", reason="not all run yet")
         if "Running" in phases:
             return ScheduledJob(state="running")
-        if "Pending" in phases:
-            return ScheduledJob(state="pending", reason="its pods do not run yet")
         if phases or uid not in self._seen:
             return None
         if self._seen[uid]:
@@ -143,4 +147,5 @@ def _summary(pod: JsonObject, label: str) -> _Pod:
         "" if meta.get("deletionTimestamp") else pod_phase(pod),
         spec.get("nodeName", "") if is_workload(pod) else "",
         "resourceClaims" in spec or any(_GPU.search(name) for names in limits for name in names),
+        why_waiting(pod),
     )

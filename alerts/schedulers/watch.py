@@ -32,7 +32,7 @@ from detectors.core.leader.scheduler_view import (
 from detectors.ledger.protocol import SCHEDULER_VIEW, SCHEDULERS, Control, Ledger
 from detectors.ledger.views import CouncilView, read_leader_state
 from outrider.errors import InputError
-from outrider.incidents import WITHOUT_RANKS, JobCondition, Lifecycle
+from outrider.incidents import WITHOUT_RANKS, JobCondition, Lifecycle, Turn
 from outrider.job_keys import by_key, by_name, id_of, job_key, name_of
 
 #: Interval of the questions about jobs, seconds.
@@ -247,7 +247,9 @@ class SchedulerWatch:
             key: condition
             for key, condition in council.conditions.items()
             if _needs_scheduler_state(condition, now, is_answered=key in self._answered)
-            and (key in down or condition.reason_code not in WITHOUT_RANKS)
+            if key in down
+            or condition.reason_code not in WITHOUT_RANKS
+            or condition.turn is Turn.SCHEDULER
         }
         steady = {
             key: record.condition

@@ -267,7 +267,7 @@ async def test_a_workload_without_a_label_runs_for_as_long_as_it_has_pods(
 @pytest.mark.parametrize(
     ("changes", "state"),
     [
-        ([("MODIFIED", "Pending", False)], "pending"),
+        ([("MODIFIED", "Pending", False)], "starting"),
         ([("MODIFIED", "Succeeded", False)], "cancelled"),
         ([("MODIFIED", "Failed", False)], "gone"),
         ([("MODIFIED", "Failed", False), ("DELETED", "Failed", True)], "gone"),

@@ -46,6 +46,7 @@ from outrider.incidents import (
     Lifecycle,
     Replace,
     State,
+    Turn,
     WitnessView,
     is_bystander,
     still_faulty,
@@ -213,6 +214,8 @@ class JobController:
     def _is_final(self, state: JobState) -> bool:
         condition = self._known.trouble_of(state.key)
         if condition and condition.state is Lifecycle.RUNNING and self._has_left_nodes(state):
+            return False
+        if condition and condition.turn is Turn.SCHEDULER and self._nodes.schedulers.job(state):
             return False
         code = condition.reason_code if condition else ""
         if self.outages.is_given_up(state):

@@ -381,10 +381,12 @@ def _only_owner_can_restart(facts: JobFacts) -> JobAssessment | None:
 
 def _left_to_owner(facts: JobFacts) -> JobAssessment:
     """Return the state after a program's own error. A notebook or a script may start another."""
-    if facts.scheduler_state in ("starting", "partial"):
-        why = "A program in it has failed or was killed, and its controller replaces its pods"
-        advice = "wait for them, and see its log or incident if it fails again"
-        return JobAssessment(Lifecycle.RUNNING, PROGRAM_FAILED, why, advice, turn=Turn.SCHEDULER)
+    if (job := facts.scheduled) and job.state in ("starting", "partial", "pending"):
+        why = "A program in it has failed or was killed, and its scheduler starts it again"
+        why += f" ({job.reason})" if job.reason else ""
+        advice = "wait for that, and see its log or incident if it fails again"
+        state = Lifecycle.RUNNING if job.state == "starting" else Lifecycle.QUEUED
+        return JobAssessment(state, PROGRAM_FAILED, why, advice, turn=Turn.SCHEDULER)
     has_ranks = facts.stop is not None and facts.stop.kind != "dead"
     if facts.scheduler_state != "running" or has_ranks:
         return _PROGRAM_FAILED
