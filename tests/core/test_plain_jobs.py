@@ -3,7 +3,12 @@
 import msgspec
 import pytest
 
-from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
+from detectors.core.leader.scheduler_view import (
+    ListedJob,
+    ScheduledJob,
+    SchedulerView,
+    SchedulerViews,
+)
 from detectors.core.leader.stored_state import decode_state, encode_state
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
@@ -381,3 +386,34 @@ def test_only_its_owner_is_told_of_a_dead_job_that_its_scheduler_cannot_restart(
         assert (condition.state, condition.reason_code) == ("failed", "program_failed")
         assert not condition.needs_person
     assert [action for action in cluster.actions() if action.action == "restart"] == [order]
+
+
+def test_a_failed_job_is_queued_for_as_long_as_its_next_pods_have_no_node(cluster):
+    start(cluster, "a")
+    send(cluster, "process_exit", "a", 1, rank=0)
+    for scheduled, state in [("partial", "queued"), ("running", "running"), ("gone", "failed")]:
+        report(cluster, scheduled, reason="Unschedulable")
+        cluster.run(100)
+        assert state_of(cluster) == state
+
+
+@pytest.mark.parametrize("has_ranks", [True, False])
+def test_a_node_is_only_drained_while_a_neighbour_without_ranks_may_work(cluster, has_ranks):
+    if has_ranks:
+        start(cluster, "a", 1)
+    else:
+        listed = ListedJob("a", "8", ("n1",), scheduler="s")
+        view = SchedulerView(name="s", new_jobs=(listed,))
+        cluster.council.observe(SchedulerViews([view]), cluster.now)
+    start(cluster, "b", 2)
+    cluster.run(2)
+    lose_gpu(cluster, 2)
+    if has_ranks:
+        send(cluster, "process_exit", "a", 0, rank=0)
+        report(cluster, "running")
+    cluster.run(30)
+    assert {order for order in orders(cluster) if order.endswith("n1")} == {"drain n1"}
+    ended = {"a": ScheduledJob(state="completed", launch="7", attempt=1)}
+    cluster.council.observe(SchedulerViews([SchedulerView(jobs=ended)]), cluster.now)
+    cluster.run(5)
+    assert "quarantine n1" in orders(cluster)

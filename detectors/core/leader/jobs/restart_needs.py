@@ -24,6 +24,14 @@ def calls_for_restart(incident: Incident) -> bool:
     return incident.response == "restart" and has_effect and incident.state in CONFIRMED
 
 
+def _is_shared_storage(incident: Incident) -> bool:
+    return (
+        "failed_start" in FAULTS[incident.fault].explains
+        and incident.state in CONFIRMED
+        and not (nodes_to_remove(incident) or is_exit(incident))
+    )
+
+
 class RestartNeeds:
     """Answers from the present state; asking changes nothing."""
 
@@ -50,6 +58,7 @@ class RestartNeeds:
             or state.is_inactive
             or self.may_stay(incident, state)
             or self._may_have_left(state, incident, now)
+            or self._has_outlasted_storage(state, incident, now)
         ):
             return False
         if self.has_hit(incident, state):
@@ -175,16 +184,18 @@ class RestartNeeds:
         error alone: no reading would show when that storage is back.
         """
         for incident in self._store.open_on_job(job):
-            if (
-                "failed_start" in FAULTS[incident.fault].explains
-                and incident.state in CONFIRMED
-                and not nodes_to_remove(incident)
-                and not is_exit(incident)
-                and now < incident.opened_t + self._policy.wait_seconds
-                and self._votes.is_suspected(incident.keys[0], now)
-            ):
+            if _is_shared_storage(incident) and self._is_waited_for(incident, now):
                 return incident.subject.mount or incident.subject.server or incident.explanation
         return ""
+
+    def _is_waited_for(self, storage: Incident, now: float) -> bool:
+        is_recent = now < storage.opened_t + self._policy.wait_seconds
+        return is_recent and self._votes.is_suspected(storage.keys[0], now)
+
+    def _has_outlasted_storage(self, state: JobState, incident: Incident, now: float) -> bool:
+        """Return whether the wait for storage is over, and a job is not known to have stopped."""
+        is_over = _is_shared_storage(incident) and not self._is_waited_for(incident, now)
+        return is_over and not self._outages.is_down(state)
 
     def _may_have_left(self, state: JobState, incident: Incident, now: float) -> bool:
         """Return whether a job runs on other nodes than an incident's, or may do so.

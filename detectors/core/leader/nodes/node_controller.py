@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import UNSET
 
 from detectors.core.cluster.state import JobState
-from detectors.core.leader.council_state import Answer, OrderedAction, WantedRelease
+from detectors.core.leader.council_state import Answer, JobRecord, OrderedAction, WantedRelease
 from detectors.core.leader.incidents.causality import is_commanded, is_program_error
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.nodes.node_states import NodeStateKeeper, broken_nodes
@@ -30,6 +30,7 @@ from outrider.incidents import (
     ActionResult,
     Decision,
     Incident,
+    Lifecycle,
     NodeTarget,
     State,
     is_bystander,
@@ -97,7 +98,7 @@ class NodeController:
         jobs = cluster.jobs_on(node)
         # A quarantine stops the node's ranks. Jobs that came after the incident may finish.
         is_unusable = incident.response == "restart" and (incident.state in CONFIRMED or not jobs)
-        stops_ranks = is_unusable and not any(is_bystander(incident, job.key) for job in jobs)
+        stops_ranks = is_unusable and not self._has_bystanders(node, incident)
         action: ActionName = "quarantine" if stops_ranks or node in ordered.quarantined else "drain"
         removed_by = (ordered.quarantined if action == "quarantine" else ordered.drained).get(node)
         answer = self._gate.answer(incident.id, action, node)
@@ -139,6 +140,20 @@ class NodeController:
         idle = tuple(name for name in unstarted if is_idle_on(node, name, cluster, self._known))
         target = NodeTarget(node=node, unstarted=unstarted or UNSET, idle=idle or UNSET)
         return WantedOrder(request, target, reason, times_removed=times)
+
+    def _has_bystanders(self, node: str, incident: Incident) -> bool:
+        """Return whether a job may still work beside a broken GPU, with or without ranks."""
+        cluster, records = self._store.cluster, self._known.jobs
+        active = {job.key for job in cluster.jobs_on(node)}
+        for key in cluster.node_jobs.get(node, ()):
+            if is_bystander(incident, key) and (key in active or _goes_on(records.get(key))):
+                return True
+        if incident.culprit != "gpu" or node in self._ordered.quarantined:
+            return False
+        return any(
+            record.listed and node in record.listed.nodes and _goes_on(record)
+            for record in records.values()
+        )
 
     def _movable_jobs(
         self, node: str, action: ActionName, incident: Incident, now: float
@@ -346,7 +361,7 @@ class NodeController:
             return []
         decisions: list[Decision] = []
         for node, row in self.table.among(state.node_ranks.keys()).items():
-            removed_t = max((action.t for action in self._removals_of(node).values()), default=now)
+            removed_t = self._ordered.confirmed_t.get(node, now)
             answers = (self._gate.answer(row.incident, action, node) for action in _REMOVALS)
             is_owed = any(answer and _is_due_again(answer, float("inf")) for answer in answers)
             if row.is_removed and not is_owed and now - removed_t >= RETURNED_SECONDS:
@@ -386,3 +401,9 @@ def _is_due_again(answer: Answer, now: float) -> bool:
     # One that has timed out has waited already, perhaps only for the end of a pause.
     pauses = 2.0 ** min(answer.repeats, 8) - (answer.outcome == "timed_out")
     return has_failed and now >= answer.t + min(HOUR, REPEAT_SECONDS * pauses)
+
+
+def _goes_on(record: JobRecord | None) -> bool:
+    """Return whether a job that has no ranks runs, or may: its scheduler has not shown its end."""
+    state = record.condition.state if record and record.condition else None
+    return state in (Lifecycle.RUNNING, Lifecycle.FINISHING)
