@@ -88,6 +88,11 @@ class Site:
             ),
         )
 
+    def remove(self, cause, now=NOW):
+        for action in self.act(cause, now):
+            if action.action in ("drain", "quarantine"):
+                self.result(action, "done", now)
+
     def returned_by_start(self, now):
         self.council.nodes.follow_start(self.job, now)
         return list(self.known.releases)
@@ -862,17 +867,25 @@ def test_a_released_spare_stays_claimed_while_a_job_moves_to_it():
 @pytest.mark.parametrize(("seconds", "returned"), [(30.0, []), (179.5, []), (180.0, ["n2"])])
 def test_only_a_start_three_minutes_after_its_removal_returns_a_node(fault, seconds, returned):
     site = Site()
-    site.act(fault("n2"))
-    site.act(fault("n4"))
+    site.remove(fault("n2"))
+    site.remove(fault("n4"))
     site.act(on_nodes("agent.lost", "page", ["n2"]), NOW + 20)
     assert site.returned_by_start(NOW + seconds) == returned
 
 
 def test_the_newest_removal_of_a_node_decides_whether_a_start_returns_it():
     site = Site()
-    site.act(hot("n2"))
-    site.act(lost("n2"), NOW + 500)
+    site.remove(hot("n2"))
+    site.remove(lost("n2"), NOW + 500)
     assert site.returned_by_start(NOW + 530) == []
+
+
+def test_a_start_returns_no_node_whose_removal_has_not_reached_its_scheduler_in_time():
+    site = Site()
+    (drain,) = (action for action in site.act(hot("n2")) if action.action == "drain")
+    assert site.returned_by_start(NOW + 200) == []
+    site.result(drain, "done", NOW + 200)
+    assert site.returned_by_start(NOW + 230) == []
 
 
 def test_a_start_does_not_return_a_node_that_someone_else_has_drained():
@@ -884,7 +897,7 @@ def test_a_start_does_not_return_a_node_that_someone_else_has_drained():
 @pytest.mark.parametrize(("attempt", "returned"), [(3, []), (1001, ["n2"]), (1002, [])])
 def test_a_restart_by_launchers_within_their_allocation_returns_no_node(attempt, returned):
     site = Site(launcher=True)
-    site.act(hot("n2"))
+    site.remove(hot("n2"))
     site.job.begin(attempt, NOW)
     assert site.returned_by_start(9000.0) == returned
 

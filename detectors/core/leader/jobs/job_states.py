@@ -371,11 +371,14 @@ def _program_has_failed(facts: JobFacts) -> JobAssessment | None:
 
 def _only_owner_can_restart(facts: JobFacts) -> JobAssessment | None:
     """Leave a dead job to its owner if it is interactive, or if its script has exited with 0."""
-    if not facts.is_down or facts.order is None or facts.stop is None or facts.stop.kind != "dead":
+    if not facts.is_down or facts.order is None:
         return None
+    is_dead = facts.stop is not None and facts.stop.kind == "dead"
     expects_restart = facts.has_pods or (facts.is_attached and not facts.is_program_error)
     code = facts.order.error_code
-    is_final = code == JOB_COMPLETED or (code == "not_supported" and not expects_restart)
+    is_final = code == JOB_COMPLETED or (
+        code == "not_supported" and is_dead and not expects_restart
+    )
     return _left_to_owner(facts) if is_final else None
 
 

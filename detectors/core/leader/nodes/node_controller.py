@@ -361,9 +361,13 @@ class NodeController:
             return []
         decisions: list[Decision] = []
         for node, row in self.table.among(state.node_ranks.keys()).items():
-            removed_t = self._ordered.confirmed_t.get(node, now)
-            answers = (self._gate.answer(row.incident, action, node) for action in _REMOVALS)
-            is_owed = any(answer and _is_due_again(answer, float("inf")) for answer in answers)
+            asked = (self._gate.answer(row.incident, action, node) for action in _REMOVALS)
+            answers = list(filter(None, asked))
+            removals = (*self._removals_of(node).values(), *answers)
+            removed_t = max((removal.t for removal in removals), default=now)
+            is_owed = any(
+                answer.is_under_way or _is_due_again(answer, float("inf")) for answer in answers
+            )
             if row.is_removed and not is_owed and now - removed_t >= RETURNED_SECONDS:
                 decisions += self.release(
                     node, "the scheduler", f"{state.name} was started there", now
