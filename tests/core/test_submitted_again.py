@@ -160,6 +160,7 @@ def test_a_node_that_an_administrator_gave_back_is_protected_again() -> None:
     cluster.stepping = False
     cluster.run(40.0)
     assert "n2" in cluster.council.state.recovery.quarantined
+    cluster.result(next(each for each in cluster.actions() if each.action == "quarantine"), "done")
     cluster.beat_to["n2"] = set(WITNESSES)
     cluster.run(200.0)
     cluster.submit("18")
