@@ -465,6 +465,8 @@ class JobController:
             elif code == NO_START and _waits_for_request(state, restart, incident):
                 code = "no_spare"
                 restart.error = _request_text(state)
+            elif code == NO_START and self.needs.hanging_storage(state.key, now):
+                record.restart = None  # they could not start, and get another turn when it is back
             restart.error_code = code
             restart.outcome_t = now
             restart.lacks_nodes |= code in ("no_spare", "no_target")
