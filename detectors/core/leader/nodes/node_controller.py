@@ -363,8 +363,8 @@ class NodeController:
         for node, row in self.table.among(state.node_ranks.keys()).items():
             asked = (self._gate.answer(row.incident, action, node) for action in _REMOVALS)
             answers = list(filter(None, asked))
-            removals = (*self._removals_of(node).values(), *answers)
-            removed_t = max((removal.t for removal in removals), default=now)
+            ordered_t = [action.t for action in self._removals_of(node).values()]
+            removed_t = max(ordered_t + [answer.t for answer in answers], default=now)
             is_owed = any(
                 answer.is_under_way or _is_due_again(answer, float("inf")) for answer in answers
             )
