@@ -341,7 +341,7 @@ class IncidentStore:
         released_t = self._ordered.released_t.get(str(node))
         if released_t is None or later.fault.startswith("job."):
             return False
-        return earlier.opened_t < released_t < began_t and node in earlier.nodes
+        return earlier.opened_t < released_t <= began_t and node in earlier.nodes
 
     def _explains(self, cause: Incident, effect: Incident) -> str | None:
         earlier, later = (cause, effect) if cause.opened_t < effect.opened_t else (effect, cause)

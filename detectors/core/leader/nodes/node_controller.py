@@ -118,7 +118,8 @@ class NodeController:
         still_works = not may_have_stopped and any(
             job.key not in self._known.outages for job in jobs
         )
-        needs_spare = action == "drain" and still_works and is_new
+        kills_new_jobs = incident.fault == "gpu.missing"  # its scheduler still hands that GPU out
+        needs_spare = action == "drain" and still_works and is_new and not kills_new_jobs
         request = OrderRequest(
             action=action,
             incident=incident.id,

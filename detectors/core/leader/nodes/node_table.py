@@ -56,7 +56,8 @@ class NodeTable:
         """Return the nodes that must not take a slot of these jobs after an incident.
 
         That includes spares that another open incident is about, even a suspected one. A fault of
-        a mount does not count if the job's own nodes have it too, nor does another program's error.
+        a mount does not count if the job's own nodes have it too, nor does a program's error:
+        that makes a node a suspect at most, which is the job's last choice.
         """
         store = self._store
         spares = {*self.spares.names, *self.spares.claimed}
@@ -68,8 +69,7 @@ class NodeTable:
             (node, other)
             for node in spares
             for other in store.open_on_node(node)
-            if other is not incident
-            and (other.culprit not in ("app", "data") or other.subject.job in incident.jobs)
+            if other is not incident and other.culprit not in ("app", "data")
         ]
         on_jobs = (other for job in incident.jobs if others for other in store.open_on_job(job))
         shared = {(other.fault, other.subject.mount) for other in on_jobs if other.subject.mount}
