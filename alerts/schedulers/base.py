@@ -201,15 +201,22 @@ class JobReader(Protocol):
 class JobLister(Protocol):
     """A scheduler that can check any number of jobs at a fixed cost. This is optional."""
 
-    async def running(self, jobs: Collection[str]) -> dict[str, ListedJob]:
-        """Return all jobs that run: these by their keys, and the others by their ids."""
+    async def list_jobs(
+        self, known: Collection[str], fleet: Collection[str]
+    ) -> dict[str, ListedJob]:
+        """Return the jobs that run, wait for nodes of the fleet, or have just failed.
+
+        The `known` ones have their keys, and the others their ids.
+        """
         ...
 
 
-def by_known_keys(listed: dict[str, ListedJob], ids: dict[str, str]) -> dict[str, ListedJob]:
-    """Return the answer of `running`. `ids`: key -> id; several keys may have one id."""
-    others = {name: listed[name] for name in sorted(listed.keys() - ids.values())}
-    return others | {key: listed[name] for key, name in ids.items() if name in listed}
+def by_known_keys(jobs: Collection[ListedJob], ids: dict[str, str]) -> dict[str, ListedJob]:
+    """Return the answer of `list_jobs`. `ids`: key -> id; several keys may have one id."""
+    by_id = {name: job for job in jobs for name in (job.id, *job.parts)}
+    known = {key: by_id[name] for key, name in ids.items() if name in by_id}
+    taken = {job.id for job in known.values()}
+    return {job.id: job for job in jobs if job.id not in taken} | known
 
 
 @runtime_checkable

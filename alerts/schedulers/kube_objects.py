@@ -110,9 +110,13 @@ class Owner:
         }
 
 
-def _controller_of(item: JsonObject) -> JsonObject | None:
-    references = item["metadata"].get("ownerReferences") or ()
-    return next((reference for reference in references if reference.get("controller")), None)
+def controller_of(item: JsonObject) -> JsonObject | None:
+    """Return the reference to an object's owner. A CronJob only submits jobs, and is none."""
+    for reference in item["metadata"].get("ownerReferences") or ():
+        if reference.get("controller"):
+            group = reference["apiVersion"].rpartition("/")[0]
+            return None if (group, reference["kind"]) == CRON_JOB else reference
+    return None
 
 
 class Owners:
@@ -127,36 +131,53 @@ class Owners:
 
     async def chain(self, item: JsonObject) -> list[Owner]:
         """Return the owners of `item`, nearest first; empty if there are none any more."""
-        return await self.chain_from(item["metadata"]["namespace"], _controller_of(item))
+        return await self.chain_from(item["metadata"]["namespace"], controller_of(item))
 
     async def chain_from(self, namespace: str, reference: JsonObject | None) -> list[Owner]:
         """Return the object that a reference names, and then its owners."""
         owners: list[Owner] = []
-        while reference is not None and len(owners) < OWNERS_MAX:
-            api_version = reference["apiVersion"]
-            group, _, version = api_version.rpartition("/")
-            if (group, reference["kind"]) == CRON_JOB:
-                break  # it submits jobs, and has no part in how they run
-            base = f"/apis/{api_version}" if group else f"/api/{version}"
-            plural = await self._plural(api_version, reference["kind"])
-            path = f"{base}/namespaces/{namespace}/{plural}/{reference['name']}"
-            try:
-                item = await self._api.get(path)
-            except Missing:
+        while reference and len(owners) < OWNERS_MAX:
+            if (owner := await self._read_owner(namespace, reference)) is None:
                 break  # the topmost owner that still exists carries the annotations
-            except SchedulerError as error:
-                if error.code != "unauthorised" or (group, reference["kind"]) in KINDS:
-                    raise
-                reason = (
-                    f"jobs of the kind {reference['kind']} are not supported, and Outrider may not"
-                    f" read them (see the chart's `jobs.otherKinds`): {error.reason}"
-                )
-                raise SchedulerError(reason, "not_supported", again=False) from None
-            if item["metadata"]["uid"] != reference.get("uid"):
-                break  # it was deleted, and a later one has its name
-            owners.append(Owner(group, version, reference["kind"], path, item))
-            reference = _controller_of(item)
+            owners.append(owner)
+            reference = controller_of(owner.body)
         return owners
+
+    async def topmost(self, namespace: str, reference: JsonObject) -> JsonObject:
+        """Return the last reference of a chain. The object that it names need not be readable."""
+        for _ in range(OWNERS_MAX):
+            try:
+                owner = await self._read_owner(namespace, reference)
+            except SchedulerError as error:
+                if error.code in ("unreachable", "busy"):
+                    raise
+                break
+            if owner is None or (above := controller_of(owner.body)) is None:
+                break
+            reference = above
+        return reference
+
+    async def _read_owner(self, namespace: str, reference: JsonObject) -> Owner | None:
+        """Return the object that a reference names; None: it was deleted."""
+        api_version = reference["apiVersion"]
+        group, _, version = api_version.rpartition("/")
+        base = f"/apis/{api_version}" if group else f"/api/{version}"
+        plural = await self._plural(api_version, reference["kind"])
+        path = f"{base}/namespaces/{namespace}/{plural}/{reference['name']}"
+        try:
+            item = await self._api.get(path)
+        except Missing:
+            return None
+        except SchedulerError as error:
+            if error.code != "unauthorised" or (group, reference["kind"]) in KINDS:
+                raise
+            reason = (
+                f"jobs of the kind {reference['kind']} are not supported, and Outrider may not"
+                f" read them (see the chart's `jobs.otherKinds`): {error.reason}"
+            )
+            raise SchedulerError(reason, "not_supported", again=False) from None
+        is_later = item["metadata"]["uid"] != reference.get("uid")
+        return None if is_later else Owner(group, version, reference["kind"], path, item)
 
     async def read(self, found: JobObject) -> Owner | None:
         """Return the topmost owner of an object that was found before; None: that was deleted."""

@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -13,8 +14,9 @@ from msgspec.structs import replace
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import Expired, KubeApi
 from alerts.schedulers.kube_nodes import is_workload
+from alerts.schedulers.kube_objects import Owners, controller_of
 from alerts.schedulers.kube_states import is_live, pod_phase, why_waiting
-from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob
+from detectors.core.leader.scheduler_view import ListedJob, ListedState, ScheduledJob
 from detectors.witness.api.pod_jobs import job_of
 from outrider.protocol.wire import JsonObject
 
@@ -26,18 +28,28 @@ FRESH_SECONDS: Final = 5.0
 RELIST_SECONDS: Final = 1800.0
 #: Workloads that are remembered after their last pod has gone.
 SEEN_MAX: Final = 32768
+#: Chains of owners that are read at once. Each is read once, when its first pod is seen.
+READS_MAX: Final = 16
 _GPU: Final = re.compile(r"/(gpu|mig-)")
 _NOT_ENDED: Final = "status.phase!=Succeeded,status.phase!=Failed"
 
 
 class _Pod(NamedTuple):
-    """`phase`: empty once it is being deleted; `node`: empty if a drain does not wait for it."""
+    """What is kept of a pod.
+
+    Attributes:
+        phase: empty once it is being deleted.
+        node: empty if a drain does not wait for it.
+        owner: the reference to its nearest owner, if it has GPUs.
+    """
 
     job: ListedJob
     phase: str
     node: str
     has_gpus: bool
     why_waiting: str
+    owner: JsonObject | None
+    is_labelled: bool
 
 
 @dataclass(slots=True)
@@ -48,30 +60,37 @@ class _Collection:
 
 
 class Workloads:
-    """The workloads that have pods, by the uid that agents report as their job's id.
+    """The workloads that have pods, by their top owner's uid and by the one that agents report.
 
     Args:
         paths: the collections of pods; `label`: of a pod, with the name of its job.
     """
 
-    def __init__(self, api: KubeApi, paths: Sequence[str], label: str) -> None:
+    def __init__(self, api: KubeApi, owners: Owners, paths: Sequence[str], label: str) -> None:
+        self._owners = owners
         self._label = label
         self._api = api
         self._collections = {path: _Collection() for path in paths}
         self._read_t = -math.inf
         self._pods: dict[str, list[_Pod]] = {}
+        #: Uid that agents report -> the job of the top owner.
+        self._tops: dict[str, ListedJob] = {}
         #: Workload that has had pods -> whether it was a single pod, and has failed.
         self._seen: dict[str, bool] = {}
 
-    def running(self) -> dict[str, ListedJob]:
-        """Return the workloads that have a pod that runs."""
-        return {
-            uid: replace(
-                pods[0].job, nodes=tuple(sorted({pod.node for pod in live if pod.has_gpus}))
-            )
-            for uid, pods in self._pods.items()
-            if (live := [pod for pod in pods if pod.phase == "Running"])
-        }
+    def listed(self) -> list[ListedJob]:
+        """Return the workloads that have a pod that runs, or that wait for their GPUs."""
+        jobs = []
+        for uid, pods in self._pods.items():
+            job = self._tops.get(pods[0].job.id, pods[0].job)
+            live = [pod for pod in pods if pod.phase == "Running"]
+            nodes = tuple(sorted({pod.node for pod in live if pod.has_gpus}))
+            is_queued = not nodes and any(pod.has_gpus and pod.phase == "Pending" for pod in pods)
+            if job.id == uid and (live or is_queued):
+                parts = tuple(sorted({pod.job.id for pod in live or pods} - {uid}))
+                state: ListedState = "pending" if is_queued else "running"
+                jobs.append(replace(job, nodes=nodes, state=state, parts=parts))
+        return jobs
 
     def state_of(self, uid: str) -> ScheduledJob | None:
         """Return the state of a workload by its pods alone; None: they do not show it."""
@@ -101,13 +120,31 @@ class Workloads:
         for error in await asyncio.gather(*reads, return_exceptions=True):
             if error and not (isinstance(error, SchedulerError) and error.code == "unauthorised"):
                 raise error
+        pods = [pod for known in self._collections.values() for pod in known.pods.values()]
+        await self._find_tops({pod.job.id: pod for pod in pods if pod.owner})
         self._read_t = time.monotonic()
         self._pods = {}
-        for known in self._collections.values():
-            for pod in known.pods.values():
-                self._pods.setdefault(pod.job.id, []).append(pod)
+        for pod in pods:
+            for uid in {pod.job.id, self._tops.get(pod.job.id, pod.job).id}:
+                self._pods.setdefault(uid, []).append(pod)
         gone = [uid for uid in self._seen if uid not in self._pods]
         self._seen = {uid: self._seen.get(uid, False) for uid in (*gone[-SEEN_MAX:], *self._pods)}
+
+    async def _find_tops(self, pods: dict[str, _Pod]) -> None:
+        """Follow the owners of those pods whose top owner is not known yet."""
+        tops = self._tops = {uid: job for uid, job in self._tops.items() if uid in pods}
+        new = iter([pod for uid, pod in pods.items() if uid not in tops])
+
+        async def follow() -> None:
+            for pod in new:
+                assert pod.owner is not None
+                top = await self._owners.topmost(pod.job.namespace, pod.owner)
+                is_higher = top is not pod.owner
+                name = top["name"] if is_higher and not pod.is_labelled else pod.job.name
+                uid = top["uid"] if is_higher else pod.job.id
+                tops[pod.job.id] = replace(pod.job, name=name, id=uid)
+
+        await asyncio.gather(*(follow() for _ in range(READS_MAX)))
 
     async def _catch_up(self, path: str, known: _Collection) -> None:
         if time.monotonic() >= known.listed_t + RELIST_SECONDS:
@@ -138,14 +175,14 @@ def _summary(pod: JsonObject, label: str) -> _Pod:
     """Return what is kept of a pod. One without an owner is a workload by itself."""
     meta, spec = pod["metadata"], pod.get("spec", {})
     job = job_of(meta, label)
-    # A Deployment names its ReplicaSets with this hash.
-    revision = (meta.get("labels") or {}).get("pod-template-hash", "")
-    name = job.name.removesuffix(f"-{revision}") or meta["name"]
     limits = (each.get("resources", {}).get("limits", ()) for each in spec.get("containers", ()))
+    has_gpus = "resourceClaims" in spec or any(map(_GPU.search, chain.from_iterable(limits)))
     return _Pod(
-        ListedJob(name, job.launch or meta["uid"], namespace=job.namespace),
+        ListedJob(job.name or meta["name"], job.launch or meta["uid"], namespace=job.namespace),
         "" if meta.get("deletionTimestamp") else pod_phase(pod),
         spec.get("nodeName", "") if is_workload(pod) else "",
-        "resourceClaims" in spec or any(_GPU.search(name) for names in limits for name in names),
+        has_gpus,
         why_waiting(pod),
+        controller_of(pod) if has_gpus else None,
+        label in (meta.get("labels") or {}),
     )

@@ -112,7 +112,9 @@ class KubernetesScheduler(KubeNodes):
         self._kueue = Kueue(self._api, self._owners)
         self._job_pods = JobPods(self._api, self._owners, target.job_label)
         self._jobs = JobFinder(self._api, self._owners, self._job_pods, target.job_label)
-        self._workloads = Workloads(self._api, pod_collections(target), target.job_label)
+        self._workloads = Workloads(
+            self._api, self._owners, pod_collections(target), target.job_label
+        )
         #: The namespaces in which the last probe found the role, and its time.
         self._permitted: tuple[str, ...] = ()
         self._probed_t = -math.inf
@@ -143,9 +145,11 @@ class KubernetesScheduler(KubeNodes):
         # With a reason, its owner was read: that has not ended, and may make new pods.
         return job if by_pods is None or (job.reason and by_pods.state == "cancelled") else by_pods
 
-    async def running(self, jobs: Collection[str]) -> dict[str, ListedJob]:
+    async def list_jobs(
+        self, known: Collection[str], fleet: Collection[str]
+    ) -> dict[str, ListedJob]:
         await self._workloads.refresh()
-        return by_known_keys(self._workloads.running(), {key: id_of(key) for key in jobs})
+        return by_known_keys(self._workloads.listed(), {key: id_of(key) for key in known})
 
     async def empty(self, nodes: Collection[NodeState]) -> set[str]:
         await self._workloads.refresh(at_once=True)

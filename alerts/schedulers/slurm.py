@@ -62,7 +62,7 @@ from alerts.schedulers.slurm_states import (
     job_state,
 )
 from alerts.webhook_schema import Data
-from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob
+from detectors.core.leader.scheduler_view import ListedJob, ListedState, ScheduledJob
 from outrider.catalogue import FAULTS
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import ResultDetail
@@ -87,6 +87,12 @@ _OUT: Final = frozenset(
 _SILENT: Final = frozenset({"NOT_RESPONDING", "NO_RESPOND"})
 #: How long one list of all allocations serves the alerts of all nodes, seconds.
 WORK_SECONDS: Final = 10.0
+_LISTED_AS: Final[dict[str | None, ListedState]] = {
+    "running": "running",
+    "pending": "pending",
+    "held": "pending",
+    "failed": "failed",
+}
 
 
 @dataclass(slots=True, eq=False)
@@ -133,6 +139,8 @@ class SlurmScheduler:
         #: When all jobs were last read for alerts, and those of each node.
         self._work: tuple[float, dict[str, dict[str, bool]]] = (float("-inf"), {})
         self._reading_work = asyncio.Lock()
+        #: Of each node, at the last reading of all.
+        self._partitions: dict[str, tuple[str, ...]] = {}
         self._sleep = sleep
         self._clock = clock
         self._folder = Path(target.rank_map_dir)
@@ -151,7 +159,9 @@ class SlurmScheduler:
             await api.close()
 
     async def nodes(self) -> dict[str, NodeState]:
-        return {node.name: _node_state(node) for node in await self._polls.nodes()}
+        nodes = await self._polls.nodes()
+        self._partitions = {node.name: node.partitions for node in nodes}
+        return {node.name: _node_state(node) for node in nodes}
 
     async def node(self, name: str) -> NodeState | None:
         try:
@@ -180,15 +190,21 @@ class SlurmScheduler:
             ran_seconds=job.seconds_before_suspend if is_counted and job.suspend_wall else None,
         )
 
-    async def running(self, jobs: Collection[str]) -> dict[str, ListedJob]:
-        listed = {
-            str(job.job_id): ListedJob(job.name, str(job.job_id), job.nodes, job.user)
-            for job in await self._polls.allocations()
-            if job.state == "running"
-        }
-        return by_known_keys(
-            listed, {key: str(self._number(name_of(key), id_of(key))) for key in jobs}
-        )
+    async def list_jobs(
+        self, known: Collection[str], fleet: Collection[str]
+    ) -> dict[str, ListedJob]:
+        jobs = await self._polls.allocations()
+        if not self._partitions and not all(job.nodes for job in jobs):
+            await self.nodes()
+        partitions = {name for node in fleet for name in self._partitions.get(node, ())}
+        listed = [
+            ListedJob(job.name, str(job.job_id), job.nodes, job.user, state=state)
+            for job in jobs
+            if (state := _LISTED_AS.get(job.state))
+            if job.nodes or not partitions.isdisjoint(job.partitions.split(","))
+        ]
+        ids = {key: str(self._number(name_of(key), id_of(key))) for key in known}
+        return by_known_keys(listed, ids)
 
     async def empty(self, nodes: Collection[NodeState]) -> set[str]:
         return {node.node for node in nodes if not node.busy}
@@ -198,7 +214,7 @@ class SlurmScheduler:
             if self._clock() >= self._work[0] + WORK_SECONDS:
                 work: dict[str, dict[str, bool]] = {}
                 for job in await self._polls.allocations():
-                    for name in job.nodes:
+                    for name in () if job.state == "failed" else job.nodes:
                         text = f"job {job.reference} ({job.name}) of user {job.user}"
                         work.setdefault(name, {})[text] = job.state == "ending"
                 self._work = (self._clock(), work)

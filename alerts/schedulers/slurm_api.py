@@ -22,7 +22,7 @@ import aiohttp
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.drain_reason import read_fence
 from alerts.schedulers.slurm_rate import RequestBudget, RequestLimit, parse_limit
-from alerts.schedulers.slurm_states import ENDED, FAILED_STARTS, RUNNING, job_state
+from alerts.schedulers.slurm_states import ENDED, FAILED, FAILED_STARTS, RUNNING, job_state
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
 from outrider.config.targets import SlurmTarget
@@ -79,7 +79,7 @@ _KEYS: Final = {
 }
 #: Target and user -> the requests that Slurm allows; None: any number.
 _BUDGETS: Final[dict[tuple[str, str], RequestBudget | None]] = {}
-_ALLOCATED: Final = ("RUNNING", "SUSPENDED", "COMPLETING")
+_LISTED: Final = ("PENDING", "RUNNING", "SUSPENDED", "COMPLETING", *sorted(FAILED))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,7 +137,7 @@ class SlurmJob:
 
 @dataclass(frozen=True, slots=True)
 class SlurmAllocation:
-    """A job that holds nodes. `user`: a name, or a number."""
+    """A job that holds nodes, waits for some, or has failed. `user`: a name, or a number."""
 
     job_id: int
     reference: str
@@ -145,10 +145,11 @@ class SlurmAllocation:
     user: str
     nodes: tuple[str, ...]
     state: str | None
+    partitions: str
 
 
 def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
-    """Return the allocations of those jobs that have one."""
+    """Return what `squeue` would list of these jobs."""
     return [
         SlurmAllocation(
             job.job_id,
@@ -157,9 +158,10 @@ def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
             str(job.user),
             job.nodes,
             job_state(job.states),
+            job.partition,
         )
         for job in jobs
-        if job.states.intersection(_ALLOCATED)
+        if job.states.intersection(_LISTED)
     ]
 
 
@@ -234,13 +236,15 @@ class ScontrolApi:
             return allocations_of(await self.jobs())
         await self._wait_for_turn(_own_user(), 2)
         mark = secrets.token_hex(4)  # a job's name may have lines that look like other jobs
-        words = f"--states={','.join(_ALLOCATED)}", f"--format={mark} %A %i %T %u %N %j"
+        words = f"--states={','.join(_LISTED)}", f"--format={mark} %A %i %T %u %P %N %j"
         squeue = os.path.join(os.path.dirname(self._program), "squeue")
         text = await self._call("--all", "--noheader", *words, program=squeue)
-        rows = re.findall(rf"(?m)^{mark} (\d+) (\S+) (\w+) (\S+) (\S*) (.{{0,64}})", text)
+        rows = re.findall(rf"(?m)^{mark} (\d+) (\S+) (\w+) (\S+) (\S*) (\S*) (.{{0,64}})", text)
         return [
-            SlurmAllocation(int(number), job, name, user, _node_list(nodes), job_state({state}))
-            for number, job, state, user, nodes, name in rows
+            SlurmAllocation(
+                int(number), job, name, user, _node_list(nodes), job_state({state}), partitions
+            )
+            for number, job, state, user, partitions, nodes, name in rows
         ]
 
     async def update(self, *words: str) -> None:

@@ -49,12 +49,14 @@ KEPT_SECONDS: Final = 300.0
 JOBS_MAX: Final = 32
 #: New jobs in one view, which may have 1 MiB in the ledger.
 NEW_JOBS_MAX: Final = 1000
+#: Records of listed jobs that do not run. Further ones get theirs when they start.
+NOT_RUNNING_MAX: Final = 500
 #: Drained nodes asked for their jobs in one turn, and the interval while they have some.
 NODES_MAX: Final = 32
 BOUND_SECONDS: Final = 60.0
 #: A job that was stopped is asked about for this long: it may be queued again, seconds.
 STOPPED_SECONDS: Final = 120.0
-_STEADY: Final = (Lifecycle.TRAINING, Lifecycle.RUNNING)
+_STEADY: Final = (Lifecycle.TRAINING, Lifecycle.RUNNING, Lifecycle.QUEUED)
 
 log = structlog.get_logger()
 
@@ -213,28 +215,36 @@ class SchedulerWatch:
                 located[key] = None  # it must not hold up the others
         return {key: found for key, found in located.items() if found is not None}
 
-    async def _list_jobs(self, known: Set[str], steady: Set[str], now: float) -> None:
-        """Find the jobs that run without a record, and the steady ones that do not run."""
+    async def _list_jobs(self, council: CouncilView, steady: Set[str], now: float) -> None:
+        """Find the jobs that lack a record, and the steady ones that have left their state."""
         self._listed &= steady
         self._missing &= steady
         is_due = now >= self._listed_t + LIST_SECONDS
-        if (steady or self._fleet) and is_due and isinstance(self._scheduler, JobLister):
-            self._listed_t = now
-            try:
-                running = await self._scheduler.running(known)
-            except (SchedulerError, InputError) as error:
-                log.warning("scheduler_unreadable", target=self._scheduler.name, error=str(error))
-                return
-            self._listed |= running.keys() & steady
-            self._missing = set(steady - running.keys())
-            counts = Counter(node for job in set(running.values()) for node in job.nodes)
-            self._shared = tuple(sorted(node for node in self._fleet if counts[node] > 1))
-            self._new = [
-                msgspec.structs.replace(job, scheduler=self._scheduler.name)
-                for key, job in running.items()
-                if key not in known or key == job.key
-                if any(node in self._fleet for node in job.nodes)
-            ]
+        if not ((steady or self._fleet) and is_due and isinstance(self._scheduler, JobLister)):
+            return
+        self._listed_t = now
+        try:
+            jobs = await self._scheduler.list_jobs(council.jobs.keys(), self._fleet)
+        except (SchedulerError, InputError) as error:
+            log.warning("scheduler_unreadable", target=self._scheduler.name, error=str(error))
+            return
+        running = {key: job for key, job in jobs.items() if job.state == "running"}
+        without_ranks = {key: job for key, job in jobs.items() if key == job.key}
+        self._listed |= running.keys() & steady
+        self._missing = set(steady - running.keys() - without_ranks.keys())
+        counts = Counter(node for job in set(running.values()) for node in job.nodes)
+        self._shared = tuple(sorted(node for node in self._fleet if counts[node] > 1))
+        new = [job for key, job in jobs.items() if key == job.id and job.is_on(self._fleet)]
+        states = (record.listed.state for record in council.jobs.values() if record.listed)
+        room = max(0, NOT_RUNNING_MAX - sum(state != "running" for state in states))
+        self._new = [
+            msgspec.structs.replace(job, scheduler=self._scheduler.name)
+            for job in (
+                *without_ranks.values(),
+                *(job for job in new if job.state == "running"),
+                *[job for job in new if job.state != "running"][:room],
+            )
+        ]
 
     async def _read_jobs(self, council: CouncilView, now: float) -> dict[str, ScheduledJob]:
         scheduler = self._scheduler
@@ -243,10 +253,12 @@ class SchedulerWatch:
         down = council.down_jobs(now, now)
         before = by_key(self._written[0].jobs, lambda job: job.launch)
         self._answered &= council.conditions.keys()
+        listed = {key: record.listed for key, record in council.jobs.items() if record.listed}
         troubled = {
             key: condition
             for key, condition in council.conditions.items()
             if _needs_scheduler_state(condition, now, is_answered=key in self._answered)
+            if key not in listed or listed[key].state != "failed"
             if key in down
             or condition.reason_code not in WITHOUT_RANKS
             or condition.turn is Turn.SCHEDULER
@@ -256,7 +268,7 @@ class SchedulerWatch:
             for key, record in council.jobs.items()
             if record.condition and record.condition.state in _STEADY and key not in troubled
         }
-        await self._list_jobs(council.jobs.keys(), steady.keys(), now)
+        await self._list_jobs(council, steady.keys(), now)
         self._new = self._new and without_record(self._new, council.jobs)
         # Steps outweigh a scheduler that has never listed their job: the id may mean another.
         asked = troubled | {
@@ -289,12 +301,11 @@ class SchedulerWatch:
             job = None
             problem = outage
             self._asked_t[key] = now
-            listed = council.jobs[key].listed if key in council.jobs else None
             try:
                 job = (
                     None
                     if outage
-                    else await _read_job(scheduler, self._scheduler.name, key, listed)
+                    else await _read_job(scheduler, self._scheduler.name, key, listed.get(key))
                 )
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))

@@ -122,7 +122,8 @@ def print_status(status: StatusView) -> None:
         whose_id = f"id {other.id}, {other.namespace or other.user}"
         has_left = other.lifecycle not in ("running", "unknown")
         state = f"{other.lifecycle}, ran on" if has_left else f"{other.lifecycle} on"
-        text = f"job {other.name}: {state} {compress(other.nodes)}, no ranks found ({whose_id})"
+        text = f"{state} {compress(other.nodes)}, no ranks found"
+        text = f"job {other.name}: {text if other.nodes else other.lifecycle} ({whose_id})"
         _print_whole(Text(plain(text)))
     if status.maintenance:
         console.print(Text(plain(f"maintenance: {windows_text(status.maintenance)}")))

@@ -209,8 +209,9 @@ class Judge:
         """
         cluster = self._cluster
         for label, clocks in self._jobs.items():
-            key = job_key(cluster.trainings[label].spec.name, cluster.scheduler.launch_of(label))
-            condition = records.condition_of(key)
+            name, launch = cluster.trainings[label].spec.name, cluster.scheduler.launch_of(label)
+            condition = records.condition_of(job_key(name, launch))
+            condition = condition or records.condition_of(job_key("", launch))  # without ranks
             if (
                 not clocks.is_hit
                 or cluster.storage.hangs

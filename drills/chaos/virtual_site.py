@@ -41,6 +41,7 @@ from drills.harness.virtual_time import (
     VirtualProcess,
 )
 from outrider.config.alerts import AlertsConfig
+from outrider.config.fleet import FleetSection
 from outrider.config.ledger import LedgerSection
 from outrider.config.site import Config
 from outrider.config.targets import Target
@@ -152,7 +153,8 @@ class VirtualSite:
         settings = self.config.get(AlertsConfig)
         if self.scheduler_target is not None:
             senders.append(self.scheduler_target())
-        await Deliverer(ledger, settings, senders, holder, self.chance).run()
+        fleet = {node.node for node in self.config.get(FleetSection).nodes}
+        await Deliverer(ledger, settings, senders, holder, self.chance, fleet=fleet).run()
 
     async def transit(self) -> None:
         """Wait as long as a message is on its way."""

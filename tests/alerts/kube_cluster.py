@@ -10,7 +10,11 @@ from kube_crds import api_version, crd
 LABEL = "outrider.dev/job"
 INDEX = "batch.kubernetes.io/job-completion-index"
 #: Kind -> API version, plural.
-KINDS = {"Job": ("batch/v1", "jobs")} | {
+KINDS = {
+    "Job": ("batch/v1", "jobs"),
+    "ReplicaSet": ("apps/v1", "replicasets"),
+    "Deployment": ("apps/v1", "deployments"),
+} | {
     name: (api_version(name), crd(name)["plural"])
     for name in ("JobSet", "TrainJob", "PyTorchJob", "VolcanoJob", "Workload")
 }

@@ -6,6 +6,7 @@ by their published CRDs (`kube_crds`). An invalid body is answered with 422 and 
 """
 
 import asyncio
+import itertools
 import json
 import re
 from typing import Any
@@ -153,6 +154,22 @@ class Kube:
         self._tell("workloads", "MODIFIED", self._stamped(self.kueue.workload))
         self.run_kueue()
 
+    def become_deployment(self, *revisions: str) -> list[str]:
+        """Give the pods, in turn, to ReplicaSets of the Deployment `web`. Return their uids."""
+        top = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web", "uid": "web-uid"}
+        uids = []
+        for pod, revision in zip(self.pods.values(), itertools.cycle(revisions)):
+            uids.append(f"0b1e0b1e-0000-4000-8000-{revision:0>12}")
+            meta = {"name": f"web-{revision}", "namespace": "default", "uid": uids[-1]}
+            owned = meta | {"ownerReferences": [top | {"controller": True}]}
+            self.owners["apps/v1", f"replicasets/{meta['name']}"] = {"metadata": owned}
+            pod["metadata"]["labels"] = {"pod-template-hash": revision}
+            pod["metadata"]["ownerReferences"] = [
+                top | meta | {"kind": "ReplicaSet", "controller": True}
+            ]
+            pod["spec"]["containers"] = [{"resources": {"limits": {"nvidia.com/gpu": "1"}}}]
+        return sorted(set(uids))
+
     def takes_work(self, node: str) -> bool:
         return not self.nodes[node]["spec"].get("unschedulable", False)
 
@@ -259,6 +276,8 @@ class Kube:
                     if (where, what.split("/")[0]) == place
                 ]
                 return self._page(items, request)
+            case ["apps", "v1", "namespaces", "default", "deployments", _]:
+                return _status(403, "no role of Outrider's has Deployments")
             case [group, version, "namespaces", "default", plural, name]:
                 found = self.owners.get((f"{group}/{version}", f"{plural}/{name}"))
                 return web.json_response(found) if found else _status(404, "not found")

@@ -84,7 +84,7 @@ async def use_all_operations(kind: str, queue: str, token: str) -> set[tuple[str
         await scheduler.release(order(4, 2))
         for _ in range(2):  # a list, and then a watch
             scheduler._workloads._read_t = float("-inf")
-            await scheduler.running([])
+            await scheduler.list_jobs([], ())
         if kube.kueue is not None:
             kube.evict("Preempted")
             await scheduler.job("j1", "")
@@ -114,7 +114,8 @@ async def test_kubernetes_role_grants_exactly_the_rights_needed(
                 kind, "gpus" if kind != "VolcanoJob" else "", str(token)
             )
             needed |= await use_all_operations(kind, "", str(token))
-    assert granted_by("deploy/kubernetes/rbac.yaml") == needed
+    owners_of_pods = {("apps", "replicasets", "get")}  # without it, they count as workloads
+    assert granted_by("deploy/kubernetes/rbac.yaml") == needed | owners_of_pods
     missing = needed - granted_by("tests/releases/rbac-0.3.0.yaml")
     assert {resource for _, resource, _ in missing} == {"events"}, "an earlier role must still do"
 

@@ -471,7 +471,7 @@ async def test_a_broken_watch_loses_no_workload(start, monkeypatch, ending: str)
     kube, scheduler = await start("Job")
     keys = {f"j1@{kube.top['metadata']['uid']}"}
     kube.watch_ends = [ending]
-    assert [set(await scheduler.running(keys)) for _ in range(2)] == [keys, keys]
+    assert [set(await scheduler.list_jobs(keys, ())) for _ in range(2)] == [keys, keys]
 
 
 @pytest.mark.parametrize("event", ["[]", "{}", '{"type": "ERROR", "object": "x"}', "[" * 3000, "7"])

@@ -30,14 +30,15 @@ class Scheduler:
     def __init__(self, name, *jobs):
         self.name, self.jobs, self.answers, self.asked = name, list(jobs), {}, []
 
-    async def running(self, keys):
+    async def list_jobs(self, keys, fleet):
         ids = {key: key.partition("@")[2].partition(".")[0] for key in keys}
-        return by_known_keys({job.id: job for job in self.jobs}, ids)
+        return by_known_keys(self.jobs, ids)
 
     async def job(self, name, launch):
         self.asked.append((name, launch))
-        if any(job.id == launch for job in self.jobs):
-            return ScheduledJob(state="running")
+        for job in self.jobs:
+            if job.id == launch:
+                return ScheduledJob(state=job.state)
         state, _, reason = (self.answers.get(launch) or "").partition(": ")
         return ScheduledJob(state=state, reason=reason) if state else None
 
@@ -122,10 +123,17 @@ async def test_its_record_ends_after_it_and_with_its_schedulers_reports():
 @pytest.mark.parametrize("is_listed_first", [True, False])
 @pytest.mark.parametrize(
     ("name", "launch", "namespace"),
-    [("slurm-7", "7", ""), ("notebook", "7.task2", ""), ("notebook", "own", "team")],
+    [
+        ("slurm-7", "7", ""),
+        ("notebook", "7.task2", ""),
+        ("notebook", "own", "team"),
+        ("worker", "part", "team"),
+    ],
 )
 async def test_a_job_whose_ranks_are_found_has_one_record(is_listed_first, name, launch, namespace):
-    site = Site(Scheduler("s", ListedJob("notebook", "7", ("n5",), namespace=namespace)))
+    site = Site(
+        Scheduler("s", ListedJob("notebook", "7", ("n5",), namespace=namespace, parts=("part",)))
+    )
     await site.follow(10 * is_listed_first)
     data = {"launch": launch, "slots": [["n5", 0]], "owner": {"namespace": namespace}}
     site.signal("job", job=name, node="n5", value=1, source="processes", data=data)
@@ -133,6 +141,55 @@ async def test_a_job_whose_ranks_are_found_has_one_record(is_listed_first, name,
         assert site.council.state.jobs.keys() - {"j1"} == {f"{name}@{launch}"}
         await site.follow(40)
         assert not read_view(SchedulerView, site.controls["s"].body).new_jobs
+
+
+QUEUED = ListedJob("notebook", "7", (), "ann", state="pending")
+
+
+@pytest.mark.parametrize(
+    ("later", "states"),
+    [
+        ([NOTEBOOK], {"7": "running"}),
+        ([ListedJob("notebook", "7", ("cpu1",), "ann")], {}),
+        ([ListedJob("notebook", "7", ("n5",), "ann", state="failed")], {"7": "failed"}),
+        ([], {"7": "finished"}),
+    ],
+    ids=["starts", "starts outside the fleet", "fails between two lists", "is cancelled"],
+)
+async def test_a_queued_job_has_a_record_and_is_not_read_by_itself(later, states):
+    scheduler = Scheduler("s", QUEUED)
+    site = Site(scheduler)
+    await site.follow(40)
+    site.change_leader()
+    await site.follow(40)
+    assert (site.states(), scheduler.asked) == ({"7": "queued"}, [])
+    assert site.council.state.jobs["@7"].condition.turn == "scheduler"
+    scheduler.jobs = later
+    await site.follow(40)
+    assert site.states() == states
+    assert not site.council.incidents
+
+
+async def test_a_failed_job_stays_failed_when_its_scheduler_forgets_it():
+    scheduler = Scheduler("s", ListedJob("short", "7", ("n5",), state="failed"))
+    site = Site(scheduler)
+    await site.follow(40)
+    scheduler.jobs = []
+    await site.follow(120)
+    assert (site.states(), scheduler.asked) == ({"7": "failed"}, [])
+    await site.follow(LISTED_SECONDS)
+    assert site.states() == {}
+
+
+async def test_a_long_queue_leaves_room_for_the_jobs_that_run():
+    queue = [ListedJob("trial", f"9{number}", state="pending") for number in range(5000)]
+    scheduler = Scheduler("s", *queue)
+    site = Site(scheduler)
+    await site.follow(35)
+    scheduler.jobs.append(NOTEBOOK)
+    await site.follow(35)
+    states = site.states()
+    assert (states.pop("7"), len(states)) == ("running", watch.NOT_RUNNING_MAX)
 
 
 async def test_it_is_not_restarted_for_its_lost_node_and_is_not_shown_as_running():

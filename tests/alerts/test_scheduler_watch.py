@@ -188,9 +188,9 @@ class ListingScheduler:
         self.states = states
         self.asked = []
 
-    async def running(self, jobs):
+    async def list_jobs(self, jobs, fleet):
         ids = [name for name, state in self.states.items() if state == "running"]
-        listed = {name: ListedJob("j", name, (f"n{int(name) // 8}",), "ann") for name in ids}
+        listed = [ListedJob("j", name, (f"n{int(name) // 8}",), "ann") for name in ids]
         return by_known_keys(listed, {key: key.partition("@")[2] for key in jobs})
 
     async def job(self, name, launch):
@@ -246,22 +246,36 @@ async def test_a_workload_without_a_label_runs_for_as_long_as_it_has_pods(
     monkeypatch.setattr(kube_workloads, "FRESH_SECONDS", 0.0)
     monkeypatch.setattr(kube_workloads, "WATCH_SECONDS", 60.0)  # the fake ends a watch itself
     kube, _, scheduler = await start_kube("Job")
-    uid = "0b1e0b1e-0000-4000-8000-000000000001"
-    for pod in kube.pods.values():
-        pod["metadata"]["labels"] = {"pod-template-hash": "5d4f"}
-        pod["metadata"]["ownerReferences"][0].update(kind="ReplicaSet", name="web-5d4f", uid=uid)
+    (uid,) = kube.become_deployment("5d4f")
     keys = {f"web@{uid}", "web@other"}
-    pod["spec"]["containers"] = [{"resources": {"limits": {"nvidia.com/gpu": "1"}}}]
-    web = ListedJob("web", uid, (pod["spec"]["nodeName"],), "", pod["metadata"]["namespace"])
-    assert await scheduler.running(keys) == {f"web@{uid}": web}
-    assert await scheduler.running(()) == {uid: web}
+    web = ListedJob(
+        "web", "web-uid", tuple(sorted(kube.slots.values())), "", "default", parts=(uid,)
+    )
+    assert await scheduler.list_jobs(keys, ()) == {f"web@{uid}": web}
+    assert await scheduler.list_jobs((), ()) == {"web-uid": web}
     assert (await scheduler.job("web", uid)).state == "running"
     kube.events += [(10**6, "pods", "DELETED", pod) for pod in kube.pods.values()]
     kube.pods.clear()
     kube.watch_ends.append(ending)
-    assert await scheduler.running(keys) == {}
+    assert await scheduler.list_jobs(keys, ()) == {}
     assert (await scheduler.job("web", uid)).state == "cancelled"
     assert {method for method, _, _ in kube.requests} == {"GET", "WATCH"}
+
+
+@pytest.mark.parametrize(("phase", "state"), [("Running", "running"), ("Pending", "pending")])
+async def test_the_pods_of_a_rollout_are_one_workload_whose_owners_are_read_once(
+    start_kube, monkeypatch, phase, state
+):
+    monkeypatch.setattr(kube_workloads, "FRESH_SECONDS", 0.0)
+    kube, _, scheduler = await start_kube("Job")
+    parts = kube.become_deployment("a1", "b2")
+    for pod in kube.pods.values():
+        pod["status"]["phase"] = phase
+    for _ in range(2):
+        kube.watch_ends.append("")
+        (job,) = (await scheduler.list_jobs((), ())).values()
+        assert (job.name, job.id, job.state, job.parts) == ("web", "web-uid", state, tuple(parts))
+    assert sum("/replicasets/" in path for _, path, _ in kube.requests) == 2
 
 
 @pytest.mark.parametrize(
@@ -284,7 +298,7 @@ async def test_a_pod_without_an_owner_has_failed_only_if_no_one_has_deleted_it(
     pod = next(iter(kube.pods.values()))
     uid = "0b1e0b1e-0000-4000-8000-000000000002"
     pod["metadata"].update(uid=uid, labels={}, ownerReferences=[])
-    assert uid in await scheduler.running(())
+    assert uid in await scheduler.list_jobs((), ())
     for kind, phase, is_deleted in changes:
         meta = pod["metadata"] | {"deletionTimestamp": "2027-01-01T00:00:00Z" * is_deleted}
         changed = pod | {"metadata": meta, "status": {"phase": phase}}

@@ -542,10 +542,12 @@ async def test_a_job_that_is_queued_again_is_not_tied_to_the_nodes_of_its_last_r
         await until(lambda: shows("JobState=PENDING") and not shows("Reason=BeginTime"))
         found = await scheduler.job("j", str(job))
         assert (found.state, found.is_pinned, shows("ReqNodeList=gpu2")) == ("pending", True, True)
-        assert f"j@{job}" not in await scheduler.running([f"j@{job}"])
+        assert f"j@{job}" not in await scheduler.list_jobs([f"j@{job}"], ["of-no-partition"])
+        listed = (await scheduler.list_jobs([f"j@{job}"], ["gpu1"]))[f"j@{job}"]
+        assert (listed.state, listed.nodes) == ("pending", ())
         assert await scheduler.unpin("j", str(job))
         await until(lambda: shows("JobState=RUNNING", "Restarts=2", "ReqNodeList=(null)"))
-        assert (await scheduler.running([f"j@{job}"]))[f"j@{job}"].id == str(job)
+        assert (await scheduler.list_jobs([f"j@{job}"], ()))[f"j@{job}"].id == str(job)
     finally:
         _cancel(slurm, job)
         if "DRAIN" in slurm.state("gpu2"):

@@ -45,7 +45,10 @@ class ReadOnlySlurm:
         return self._job
 
     async def allocations(self):
-        return [SlurmAllocation(job, str(job), "j", "ann", (), "running") for job in (17, 18)]
+        return [
+            SlurmAllocation(job, str(job), "j", "ann", ("n1",), "running", "gpu")
+            for job in (17, 18)
+        ]
 
 
 def run_beside_slurm(cluster: Cluster, job: SlurmJob, seconds: int) -> None:

@@ -655,7 +655,8 @@ def test_the_abort_of_an_only_rank_is_not_blamed_on_a_collective():
     assert incident.fault == "job.rank_exit" and "collective" not in incident.explanation
 
 
-def test_a_dead_job_is_given_up_when_another_gets_its_gpus():
+@pytest.mark.parametrize("end", ["other job ends", "operator restarts", "scheduler answers"])
+def test_a_dead_job_is_not_restarted_beside_another_that_has_its_gpus(end):
     cluster = running()
     cluster.command("pause")
     stop_all_ranks(cluster, 1)
@@ -665,7 +666,15 @@ def test_a_dead_job_is_given_up_when_another_gets_its_gpus():
     cluster.command("resume")
     cluster.run(5)
     assert not restarts(cluster)  # on plain hosts, it would start beside the other's ranks
-    assert condition(cluster).reason_code == "cancelled" and job_state(cluster).is_inactive
+    assert "j2 uses its GPUs" in condition(cluster).why and condition(cluster).turn == "person"
+    if end == "other job ends":
+        describe(cluster, "j2", over=True)
+    elif end == "operator restarts":
+        cluster.command("restart", "j1")
+    else:
+        scheduler_says(cluster, "failed")
+    cluster.run(5)
+    assert len(restarts(cluster)) == 1
 
 
 @pytest.mark.parametrize("has_launchers", [False, True])
@@ -1073,22 +1082,7 @@ def test_the_end_of_an_outage_is_reported_in_the_turn_that_restarts_the_next_att
     assert [action.target.attempt for action in restarts(cluster)] == [2]
 
 
-def test_the_end_of_every_outage_is_reported_when_a_job_gets_the_gpus_of_several_dead_jobs():
-    cluster = running()
-    describe(cluster, "j2", slots=[["n6", 0]])
-    cluster.command("pause")
-    cluster.signal("process_exit", job="j2", rank=0, value=1, data=cluster.start())
-    stop_all_ranks(cluster, 1)
-    cluster.out.clear()
-    describe(cluster, "j3", slots=[["n1", 0], ["n6", 0]])
-    cluster.out += cluster.council.advance(cluster.now)
-    ended = [(change.job, change.standstill, change.t) for change in outage_changes(cluster.out)]
-    assert ended == [("j1", None, cluster.now), ("j2", None, cluster.now)]
-
-
-@pytest.mark.parametrize(
-    ("end", "word"), [("displaced", "has ended"), ("given up", "no budget"), ("over", "over")]
-)
+@pytest.mark.parametrize(("end", "word"), [("given up", "no budget"), ("over", "over")])
 def test_an_outage_without_a_cause_is_resolved_with_the_reason_and_time_of_its_end(end, word):
     cluster = running(faults={"job.rank_exit": FaultRule(response="page")})
     stop_all_ranks(cluster, 1)
@@ -1098,10 +1092,7 @@ def test_an_outage_without_a_cause_is_resolved_with_the_reason_and_time_of_its_e
     cluster.run(15)
     assert cluster.confirmed() == ["job.standing"]
     assert 10 < outage_changes(cluster.out)[-1].t <= cluster.now
-    if end == "displaced":
-        describe(cluster, "j2", slots=[["n1", 0]])
-        cluster.out += cluster.council.advance(cluster.now)
-    elif end == "given up":
+    if end == "given up":
         cluster.out += cluster.council.jobs.give_up("j1", "no budget", cluster.now)
     else:
         describe(cluster, over=True)

@@ -279,13 +279,13 @@ def test_an_operator_can_give_up_a_dead_job() -> None:
     assert shown(cluster) is None and not cluster.council.open
 
 
-def test_a_dead_job_whose_gpus_another_has_got_does_not_stand() -> None:
+def test_another_job_on_its_gpus_does_not_end_the_alert_of_a_dead_job() -> None:
     cluster = refusing("observe")
     all_die(cluster)
     cluster.run(5)
     cluster.signal("job", job="j2", value=1, data={"slots": [["n1", 0]]})
     cluster.run(5)
-    assert shown(cluster) is None
+    assert shown(cluster).reason_code == "observe"
 
 
 @pytest.mark.parametrize("why", ["limit", "advise", "approval", "crash_loop"])

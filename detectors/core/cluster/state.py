@@ -588,6 +588,8 @@ class ClusterState:
         #: Node, or name -> the keys of its jobs, the one that started last at the end.
         self.node_jobs: dict[str, tuple[str, ...]] = {}
         self._named: dict[str, tuple[str, ...]] = {}
+        #: Node -> the keys of its jobs that only their scheduler knows. The leader keeps this.
+        self.listed_on: dict[str, set[str]] = {}
         #: Job whose GPUs a later one has got -> its last attempt. Late reports of that are ignored.
         self.replaced: dict[str, int] = {}
         self._configured = {job.job: job for job in fleet.jobs}
@@ -692,10 +694,10 @@ class ClusterState:
         states = map(self.jobs.__getitem__, self.node_jobs.get(node, ()))
         return [state for state in states if not (state.ended or state.is_inactive)]
 
-    def latest_on(self, node: str) -> list[JobState]:
-        """Return those of them whose ranks had not all ended before another job began there."""
+    def latest_on(self, node: str, since: float = NEVER) -> list[JobState]:
+        """Return those whose ranks had not all ended by `since`, or before another job began."""
         states = self.jobs_on(node)
-        newest_t = max((state.began_t for state in states), default=NEVER)
+        newest_t = max([since, *(state.began_t for state in states)])
         return [state for state in states if not (state.has_no_ranks and state.ended_t < newest_t)]
 
     def running_on(self, node: str) -> list[JobState]:
@@ -895,14 +897,14 @@ class ClusterState:
             spares=payload.spares,
         )
 
-    def is_crowded_out(self, state: JobState) -> bool:
-        """Return whether a later job has left too few GPUs for this one on one of its nodes."""
+    def in_the_way_of(self, state: JobState) -> JobState | None:
+        """Return a later job whose ranks leave too few GPUs for this one on one of its nodes."""
         beside = {other.key: other for node in state.node_ranks for other in self.jobs_on(node)}
         later = (other for other in beside.values() if other.began_t > state.began_t)
-        return any(self._has_gpus_of(other, state) for other in later)
+        return next((other for other in later if self._has_gpus_of(other, state)), None)
 
     def _has_gpus_of(self, state: JobState, other: JobState) -> bool:
-        """Return whether two jobs need more GPUs of a node than it has, so that one is over.
+        """Return whether two jobs need more GPUs of a node than it has.
 
         Their slots do not show that: in its own cgroup, each job counts its GPUs from 0.
         """

@@ -4,7 +4,7 @@ The deliverer polls each scheduler and stores its newest report in the ledger. A
 complete state, not a delta, so one that is lost or repeated does no harm.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Literal, Protocol
 
 import msgspec
@@ -31,6 +31,7 @@ SchedulerState = Literal[
     "starting",
     "unknown",
 ]
+ListedState = Literal["running", "pending", "failed"]
 
 
 class JobObject(msgspec.Struct, frozen=True, array_like=True):
@@ -93,6 +94,7 @@ class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         nodes: those on which it may use GPUs.
+        parts: the ids under which its ranks are reported, if not `id`: its pods' nearest owners.
         scheduler: the name of the target that has listed it.
         lifecycle: the state in its record; only answers to operators have it.
     """
@@ -104,16 +106,27 @@ class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
     namespace: str = ""
     scheduler: str = ""
     lifecycle: str = ""
+    state: ListedState = "running"
+    parts: tuple[str, ...] = ()
 
     @property
     def key(self) -> str:
         """That of its record until its ranks are found, which may give it another name."""
         return job_key("", self.id)
 
+    def is_on(self, fleet: Container[str]) -> bool:
+        """Return whether it has one of these nodes, or none at all because it does not run."""
+        return any(node in fleet for node in self.nodes) if self.nodes else self.state != "running"
+
     @property
-    def place(self) -> tuple[str, str]:
-        """Namespace and name. In Kubernetes, ranks may report these with an id of their own."""
-        return self.namespace, self.name
+    def aliases(self) -> set[str]:
+        """What the ranks of this job may be known by; see `aliases_of`."""
+        return aliases_of(self.id, self.namespace, self.name).union(self.parts)
+
+
+def aliases_of(launch: str, namespace: str, name: str) -> set[str]:
+    """Return a job's id and its `namespace/name`. Ranks in pods may report an id of their own."""
+    return {job_id_of(launch), namespace and f"{namespace}/{name}"} - {""}
 
 
 class _Record(Protocol):
@@ -123,12 +136,14 @@ class _Record(Protocol):
 
 
 def without_record(jobs: Iterable[ListedJob], records: Mapping[str, _Record]) -> list[ListedJob]:
-    """Return those of a scheduler's running jobs that no record shows as they are."""
-    ids = {job_id_of(id_of(key)) for key, record in records.items() if record.listed is None}
-    active = {key: record for key, record in records.items() if not record.is_inactive}
-    shown = {record.listed for record in active.values()}
-    places = {(found.namespace, name_of(key)) for key, found in active.items() if found.namespace}
-    return [job for job in jobs if not (job.id in ids or job in shown or job.place in places)]
+    """Return those of a scheduler's jobs that no record shows as they are."""
+    shown = {record.listed for record in records.values() if not record.is_inactive}
+    taken: set[str] = set()
+    for key, record in records.items():
+        if record.listed is None:
+            namespace = "" if record.is_inactive else record.namespace  # its name can pass on
+            taken |= aliases_of(id_of(key), namespace, name_of(key))
+    return [job for job in jobs if job not in shown and taken.isdisjoint(job.aliases)]
 
 
 class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
@@ -143,7 +158,7 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
         bound: node that Outrider has drained -> the jobs that still have pods there, as
             `namespace/name` -> whether those run.
         objects: key of a job whose object the leader has not stored yet -> that object.
-        new_jobs: those that run, and whose record is missing or does not say so.
+        new_jobs: the listed ones whose record is missing or outdated.
         shared: the nodes that have several jobs.
     """
 

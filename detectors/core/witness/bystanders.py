@@ -25,7 +25,7 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     # One whose ranks have only just ended may be the one that was hit.
     fault_t = vote.t if vote.details.since is None else vote.details.since
     newest_t = max([fault_t - ENDED_SECONDS, *(state.began_t for state in listed)])
-    jobs = [state for state in listed if not (state.has_no_ranks and state.ended_t < newest_t)]
+    jobs = cluster.latest_on(str(gpu.node), newest_t)
     uses = {state.key: _uses(state, gpu, cluster) for state in listed}
     has_had_other = _left_t(str(gpu.node), cluster) >= newest_t
     is_shared = len(jobs) > 1 or has_had_other or gpu.node in cluster.shared_nodes

@@ -89,6 +89,8 @@ def job_of(metadata: dict[str, Any], label: str) -> PodJob:
     references = metadata.get("ownerReferences") or ()
     owner: dict[str, str] = next((found for found in references if found.get("controller")), {})
     name, launch = owner.get("name", ""), owner.get("uid", "")
+    if revision := labels.get("pod-template-hash"):  # a Deployment appends it to its own name
+        name = name.removesuffix(f"-{revision}")
     if jobset := labels.get(f"{_JOBSET}-name", ""):  # it makes new Jobs at a restart
         name, launch = jobset, labels.get(f"{_JOBSET}-uid", "")
     name = labels.get(label) or name

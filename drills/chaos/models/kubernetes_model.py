@@ -252,7 +252,8 @@ class KubernetesModel:
                 "labels": {TARGET.job_label: spec.name, _INDEX: index},
                 "ownerReferences": [owner | {"uid": uid}],
             }
-            pod = {"metadata": metadata, "spec": {}, "status": {"phase": "Pending"}}
+            gpus = {"containers": [{"resources": {"limits": {"nvidia.com/gpu": "1"}}}]}
+            pod = {"metadata": metadata, "spec": gpus, "status": {"phase": "Pending"}}
             self.create(PODS, pod, spec.user)
 
     def _live_pods(self, job: str = "") -> list[JsonObject]:

@@ -110,7 +110,7 @@ class OnCall:
         if "submit it again" in advice:
             self.commands += 1
             self._tools.submit_again(job)
-        elif "scontrol release" in advice:
+        elif "scontrol release" in advice or "shows why that request waits" in job.text:
             self.commands += 1
             self._tools.release_hold(job)
         for words in map(shlex.split, _COMMAND.findall(advice)):

@@ -75,7 +75,7 @@ class SchedulerModel(Protocol):
         ...
 
     def release_hold(self, job: str) -> None:
-        """Release a job that the scheduler itself has held."""
+        """Release a job and its requests for spares, if the scheduler itself has held them."""
         ...
 
     def occupy_idle_nodes(self, *, is_on: bool) -> None:

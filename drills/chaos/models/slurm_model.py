@@ -262,9 +262,11 @@ class SlurmModel:
             self._end(found, "PREEMPTED" if is_preempted else "CANCELLED")
 
     def release_hold(self, job: str) -> None:
-        found = self._named(job)
-        found.hold_reason = ""
-        found.begin_t = 0.0
+        spares = (found for found in self._jobs.values() if found.submission.spare_of == job)
+        for found in (self._named(job), *spares):
+            if found.hold_reason == FAILED_PROLOG:
+                found.hold_reason = ""
+                found.begin_t = 0.0
 
     def cycle_cordons(self) -> None:
         """Do nothing: Slurm has no such controllers."""

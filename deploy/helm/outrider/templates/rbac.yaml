@@ -46,6 +46,9 @@ rules:
   - apiGroups: ["batch", "batch.volcano.sh", "jobset.x-k8s.io", "kubeflow.org", "trainer.kubeflow.org"]
     resources: ["jobs", "jobsets", "pytorchjobs", "trainjobs"]
     verbs: ["get"]
+  - apiGroups: ["apps"]
+    resources: ["replicasets"]
+    verbs: ["get"]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -147,6 +150,10 @@ rules:
     resources: ["configmaps"]
     verbs: ["create", "patch"]
   {{- end }}
+  # A ReplicaSet names the Deployment that its pods belong to.
+  - apiGroups: ["apps"]
+    resources: ["replicasets"]
+    verbs: ["get"]
   {{- range $.Values.jobs.otherKinds | default list }}
   - apiGroups: [{{ .group | quote }}]
     resources: [{{ .resource | quote }}]

@@ -8,9 +8,14 @@ from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.nodes.node_controller import NodeController
-from detectors.core.leader.scheduler_view import ListedJob, SchedulerViews, without_record
+from detectors.core.leader.scheduler_view import (
+    ListedJob,
+    SchedulerViews,
+    aliases_of,
+    without_record,
+)
 from outrider.incidents import Decision, State
-from outrider.job_keys import job_id_of, job_key, name_of
+from outrider.job_keys import name_of
 from outrider.signals import JobOwner, JobPayload, PhasePayload, Signal, SnapshotPayload
 
 #: How long a job without ranks keeps its record after it has left its nodes, seconds.
@@ -26,8 +31,8 @@ class JobArrivals:
         self._cluster = store.cluster
         self._jobs = jobs
         self._nodes = nodes
-        #: Namespace and name of a job without ranks -> its key.
-        self._places: dict[tuple[str, str], str] = {}
+        #: Alias of a job without ranks -> its key.
+        self._listed: dict[str, str] = {}
         self._forgotten: list[JobState] = []
         self._cluster.on_forget.append(self._forgotten.append)
         for state in self._cluster.jobs.values():
@@ -79,13 +84,14 @@ class JobArrivals:
         return decisions + self._nodes.follow_start(state, now)
 
     def note_views(self, views: SchedulerViews, now: float) -> list[Decision]:
-        """Give each job that runs a record, and keep its object: the pods that show it can end."""
+        """Give each listed job a record, and keep its object: the pods that show it can end."""
         for key in views.objects.keys() & self._known.jobs.keys():
             self._known.jobs[key].object = views.objects[key]
         decisions: list[Decision] = []
         for job in views.new_jobs and without_record(views.new_jobs, self._known.jobs):
             decisions += self._forget(job.key, now) if job.key in self._known.jobs else []
-            self._add_listed(job, JobRecord(listed=job, began_t=now))
+            if job.is_on(self._cluster.row):  # a queued one may have started elsewhere
+                self._add_listed(job, JobRecord(listed=job, began_t=now))
         return decisions
 
     def _add_listed(self, job: ListedJob, record: JobRecord) -> None:
@@ -93,15 +99,15 @@ class JobArrivals:
             state.owner = JobOwner(user=job.user, namespace=job.namespace)
             state.is_inactive = record.is_inactive
             self._known.jobs[job.key] = record
-            if job.namespace:
-                self._places[job.place] = job.key
+            self._listed |= dict.fromkeys(job.aliases, job.key)
+            for node in job.nodes:
+                self._cluster.listed_on.setdefault(node, set()).add(job.key)
 
     def _replace_listed(self, state: JobState, now: float) -> list[Decision]:
         """End the record that a job had before its ranks were found. They may have another id."""
-        key = job_key("", job_id_of(state.launch))
-        if key not in self._known.jobs:
-            key = self._places.get((state.owner.namespace, state.name), "")
-        return self._forget(key, now) if key else []
+        aliases = aliases_of(state.launch, state.owner.namespace, state.name)
+        keys = sorted(set(filter(None, map(self._listed.get, aliases))))
+        return [decision for key in keys for decision in self._forget(key, now)]
 
     def note_phase(self, signal: Signal, payload: PhasePayload, now: float) -> None:
         """Note a rank's phase. It may be the first word of an attempt."""
@@ -159,5 +165,9 @@ class JobArrivals:
         decisions += self._store.leave_job(job, reason, now, successor)
         if (record := self._known.jobs.pop(job, None)) and record.listed:
             self._cluster.jobs.pop(job, None)
-            self._places.pop(record.listed.place, None)
+            for node in record.listed.nodes:
+                self._cluster.listed_on.get(node, set()).discard(job)
+            for alias in record.listed.aliases:
+                if self._listed.get(alias) == job:
+                    del self._listed[alias]
         return decisions

@@ -120,13 +120,13 @@ class JobController:
                 record.stopped_by = ""
             elif incident and facts.stop and not facts.is_stalled:
                 record.stopped_by = record.stopped_by or incident.id
-            if self._has_told_owner(state, condition, facts) or self._is_over(state, facts):
+            if self._has_told_owner(state, condition, facts) or self._is_over(facts):
                 decisions += self.give_up(state.key, f"{state.name} has ended", now)
             elif step is ControllerStep.GIVE_UP:
                 how = "has ended" if facts.has_ended_in_scheduler else "was cancelled"
-                decisions += self.give_up(state.key, f"{state.name} {how}", now)
-                if condition.reason_code == PROGRAM_FAILED:
-                    self.outages.jobs[state.key].left_to_owner_t = now
+                has_failed = condition.reason_code == PROGRAM_FAILED
+                reason = f"{state.name} {how}"
+                decisions += self.give_up(state.key, reason, now, has_failed=has_failed)
             elif incident and step is ControllerStep.RESTART:
                 self.restart_causes.append(incident.id)
             self._set_condition(state, condition, facts)
@@ -170,16 +170,11 @@ class JobController:
             for decision in self._store.close(found, State.RESOLVED, reason, now)
         ]
 
-    def _is_over(self, state: JobState, facts: JobFacts) -> bool:
+    def _is_over(self, facts: JobFacts) -> bool:
         """Return whether a job without ranks cannot come back, and people have had their turn."""
         if not facts.is_down or facts.stop is None or facts.stop.kind != "dead":
             return False
-        if facts.scheduler_state:
-            return (
-                facts.scheduler_state == "gone" and facts.stop.seconds > self._policy.wait_seconds
-            )
-        is_unanswered = self._nodes.schedulers.is_awaited(state)
-        return not (facts.order or is_unanswered) and self._store.cluster.is_crowded_out(state)
+        return facts.scheduler_state == "gone" and facts.stop.seconds > self._policy.wait_seconds
 
     def _in_trouble(self) -> list[JobState]:
         """Return the jobs that do not simply train, but for those that were given up before."""
@@ -247,12 +242,18 @@ class JobController:
         self._known.job(state.key).condition = condition
 
     def give_up(
-        self, job: str, reason: str, now: float, successor: JobState | None = None
+        self,
+        job: str,
+        reason: str,
+        now: float,
+        successor: JobState | None = None,
+        *,
+        has_failed: bool = False,
     ) -> list[Decision]:
         """Note that no one wants the present attempt of a job back, and close what is about it."""
         state = self._store.cluster.jobs.get(job)
         moves = self.needs.planner.ordered_moves(state) if state and not successor else ()
-        decisions = self.outages.give_up(job, reason, now)
+        decisions = self.outages.give_up(job, reason, now, has_failed=has_failed)
         decisions += self._store.leave_job(job, reason, now, successor)
         self._free_spares(job, moves)
         if state is not None:

@@ -57,7 +57,7 @@ class FactFinder:
         wanted: WantedRestart | None = None,
     ) -> JobFacts:
         """Return the facts, with the restart that an incident wants."""
-        ordered = self._known.recovery
+        ordered, record = self._known.recovery, self._known.job(state.key)
         stop = self._outages.agreed_stop(state, now)
         outage = self._outages.of(state)
         restart = self._needs.planner.newest_restart(state)
@@ -89,6 +89,7 @@ class FactFinder:
             is_awaited=stop is not None
             and stop.seconds < ANSWER_SECONDS
             and self._nodes.schedulers.is_awaited(state),
+            listed_state=record.listed.state if record.listed else "",
             restart=restart,
             is_saving=restart is not None and self._is_saving(state, restart),
             effect_due_t=self._effect_due_t(state, restart) if restart else 0.0,
@@ -107,7 +108,7 @@ class FactFinder:
             else any(cause.details.left_to_owner for cause in causes),
             node_approval=self._node_approval(state) if restart and restart.refusal else "",
             approval_t=ordered.safety.approvals.get(restart.incident) if restart else None,
-            is_attached=self._known.job(state.key).is_attached,
+            is_attached=record.is_attached,
             has_launchers=state.job.launcher,
             has_pods=bool(state.owner.namespace),
             is_stopped_by_outrider=state.job.launcher

@@ -93,7 +93,7 @@ class JobOrders:
         """Return a job's restart if that is its next step, and add its spares to `taken`."""
         needs = self._needs
         request = needs.request(incident, state)
-        if request.objection is not None:  # for the record: too few spares replace its rack
+        if request.objection is not None:  # for the record: it lacks spares or GPUs
             is_hit = incident.jobs.get(state.key) == state.attempt
             target = _restart_target(state, RestartPlan((), "newest"))
             return WantedOrder(request, target, incident.explanation) if is_hit else None

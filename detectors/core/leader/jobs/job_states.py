@@ -111,6 +111,7 @@ class JobFacts:
         phase_seconds: the limit of its present phase.
         start_seconds: its slowest start so far; None: unknown, or it neither starts nor trains.
         scheduled: what its scheduler reports; None: nothing. `is_awaited`: it has yet to answer.
+        listed_state: in its scheduler's list; empty: its ranks have described it.
         restart: the last decision on its restart; `is_saving`: that waits for a snapshot.
         effect_due_t: by when an ordered restart must have started the next attempt.
         wanted: None if no open incident asks for a restart.
@@ -145,6 +146,7 @@ class JobFacts:
     start_seconds: float | None = None
     scheduled: ScheduledJob | None = None
     is_awaited: bool = False
+    listed_state: str = ""
     restart: NewestRestart | None = None
     is_saving: bool = False
     effect_due_t: float = 0.0
@@ -724,15 +726,20 @@ def _starts(facts: JobFacts) -> JobAssessment | None:
 
 def _has_ended_silently(facts: JobFacts) -> JobAssessment | None:
     """Believe the scheduler if neither steps nor exits are heard. A failed job can be requeued."""
-    if facts.has_steps or not facts.has_ended_in_scheduler:
+    has_failed = (facts.scheduler_state or facts.listed_state) == "failed"
+    if facts.has_steps or not (has_failed or facts.has_ended_in_scheduler):
         return None
-    if facts.scheduler_state == "failed":
+    if has_failed:
         why = "Its scheduler reports that it has failed"
         return JobAssessment(Lifecycle.FAILED, "job_failed", why, SUBMIT_AGAIN)
     if facts.scheduler_failure:
         return replace(_PROGRAM_FAILED, step=ControllerStep.GIVE_UP)
     why = "Its scheduler reports that it has ended"
     return JobAssessment(Lifecycle.FINISHED, "cancelled", why, step=ControllerStep.GIVE_UP)
+
+
+def _has_not_started(facts: JobFacts) -> JobAssessment | None:
+    return JobAssessment(Lifecycle.QUEUED) if facts.listed_state == "pending" else None
 
 
 def _trains(facts: JobFacts) -> JobAssessment | None:
@@ -764,6 +771,7 @@ RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _is_quiet,
     _starts,
     _has_ended_silently,
+    _has_not_started,
     _trains,
 )
 
@@ -772,7 +780,8 @@ def derive(facts: JobFacts) -> tuple[JobCondition, ControllerStep]:
     """Return the state of a job and its next step. A state that outlasts its limit is `failed`."""
     found = next(filter(None, (rule(facts) for rule in RULES)), JobAssessment(Lifecycle.RUNNING))
     if not found.reason_code:
-        return JobCondition(state=found.state, attempt=facts.attempt), found.step
+        turn = _USUAL_TURNS.get(found.state, Turn.NOBODY)
+        return JobCondition(state=found.state, attempt=facts.attempt, turn=turn), found.step
     is_overdue = found.until is not None and facts.now > found.until + TEARDOWN_SECONDS
     condition = JobCondition(
         state=Lifecycle.FAILED if is_overdue else found.state,

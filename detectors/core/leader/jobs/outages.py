@@ -96,8 +96,10 @@ class Outages:
         """Forget a job's outage."""
         return self._end(job, reason, now) if job in self.jobs else []
 
-    def give_up(self, job: str, reason: str, now: float) -> list[Decision]:
-        """Note that no one wants the present attempt of a job back."""
+    def give_up(
+        self, job: str, reason: str, now: float, *, has_failed: bool = False
+    ) -> list[Decision]:
+        """Note that no one wants a job's present attempt back. `has_failed`: by its own error."""
         state = self._store.cluster.jobs.get(job)
         if state is None:
             return []
@@ -108,7 +110,7 @@ class Outages:
             kind="dead",
             since=now,
             given_up=True,
-            left_to_owner_t=left_t,
+            left_to_owner_t=now if has_failed else left_t,
         )
         return decisions
 

@@ -111,8 +111,19 @@ class RestartNeeds:
             ),
             is_commanded=is_commanded(incident),
             is_amended=bool(restart and restart.causes) or self.progress.gets_cold_retry(state),
-            objection=parse_refusal(short) if short else None,
+            objection=parse_refusal(short) if short else self._lack_of_gpus(incident, state),
         )
+
+    def _lack_of_gpus(self, incident: Incident, state: JobState) -> ActionRefusal | None:
+        """Object to a start beside another job's ranks, where no scheduler would prevent it."""
+        schedulers, restart = self._nodes.schedulers, self.planner.newest_restart(state)
+        is_dead = (outage := self._outages.of(state)) is not None and outage.kind == "dead"
+        if not is_dead or is_commanded(incident) or (restart and restart.causes):
+            return None
+        if schedulers.job(state) or schedulers.is_awaited(state):
+            return None
+        other = self._store.cluster.in_the_way_of(state)
+        return ActionRefusal(RefusalKind.LIMIT, f"{other.name} uses its GPUs") if other else None
 
     def refusal(self, request: OrderRequest, now: float) -> ActionRefusal | None:
         """Return why a restart would be refused now; None: it is allowed."""

@@ -151,10 +151,7 @@ class NodeController:
                 return True
         if incident.culprit != "gpu" or node in self._ordered.quarantined:
             return False
-        return any(
-            record.listed and node in record.listed.nodes and _goes_on(record)
-            for record in records.values()
-        )
+        return any(_goes_on(records.get(key)) for key in cluster.listed_on.get(node, ()))
 
     def _movable_jobs(
         self, node: str, action: ActionName, incident: Incident, now: float
