@@ -257,7 +257,8 @@ class SchedulerWatch:
         troubled = {
             key: condition
             for key, condition in council.conditions.items()
-            if _needs_scheduler_state(condition, now, is_answered=key in self._answered)
+            if key in down
+            or _needs_scheduler_state(condition, now, is_answered=key in self._answered)
             if key not in listed or listed[key].state != "failed"
             if key in down
             or condition.reason_code not in WITHOUT_RANKS

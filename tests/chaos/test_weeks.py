@@ -389,7 +389,6 @@ def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
         1800213,
         1800657,
         2000533,
-        950561,
         1100392,
         2000157,
         2000160,

@@ -384,8 +384,52 @@ def test_only_its_owner_is_told_of_a_dead_job_that_its_scheduler_cannot_restart(
         cluster.run(seconds)
         condition = cluster.council.state.jobs["a@7"].condition
         assert (condition.state, condition.reason_code) == ("failed", "program_failed")
-        assert not condition.needs_person
+        assert "gpu.fallen_off_bus has stopped it" in condition.why and not condition.needs_person
     assert [action for action in cluster.actions() if action.action == "restart"] == [order]
+
+
+@pytest.mark.parametrize("seconds", [5, 100])
+def test_a_job_that_completes_after_one_of_its_programs_has_failed_is_finished(cluster, seconds):
+    start(cluster, "a")
+    send(cluster, "process_exit", "a", 1, rank=0)
+    report(cluster, "running")
+    cluster.run(seconds)
+    report(cluster, "completed")
+    for _ in range(2):
+        condition = cluster.council.state.jobs["a@7"].condition
+        assert (condition.state, condition.reason_code) == ("finished", "program_failed")
+        cluster.run(100)
+    assert not cluster.council.open
+
+
+def test_a_fault_that_is_reported_after_the_exit_gets_its_restart_at_once(cluster):
+    start(cluster, "a", 2)
+    send(cluster, "process_exit", "a", 1, rank=0)
+    cluster.run(3)
+    assert cluster.council.cluster.jobs["a@7"].is_inactive
+    lose_gpu(cluster, 2)
+    assert restarted(cluster) == ["a"]
+    outages = (getattr(decision, "standstill", None) for decision in cluster.out)
+    assert "policy" not in {outage.reason_code for outage in outages if outage}
+
+
+@pytest.mark.parametrize(("gpus", "faults"), [(3, ["gpu.missing"]), (4, [])])
+def test_only_readings_after_a_release_show_whether_a_gpu_is_back(cluster, gpus, faults):
+    def read(count):
+        for _ in range(4):
+            cluster.signal("gpu_count", node="n1", value=count, data={"expected": 4})
+            cluster.run(10)
+
+    start(cluster, "a", 2)
+    lose_gpu(cluster, 2)
+    send(cluster, "job", "a", 1, over=True)
+    read(3)
+    cluster.out.clear()
+    cluster.release("n1")
+    cluster.signal("maintenance", node="n1", value="off")
+    cluster.run(2)
+    read(gpus)
+    assert cluster.confirmed() == faults
 
 
 def test_a_failed_job_is_queued_for_as_long_as_its_next_pods_have_no_node(cluster):

@@ -151,8 +151,9 @@ class IncidentStore:
         ):
             return True
         released_t = self._ordered.released_t.get(str(vote.subject.node))
-        if vote.fault == "node.reboot" and (vote.details.since or vote.t) < (released_t or 0.0):
-            return True  # that was its repair
+        is_older = (vote.details.since or vote.t) < (released_t or 0.0)
+        if is_older and vote.fault in ("node.reboot", "gpu.missing"):
+            return True  # that was its repair, or a reading from before; see `released_nodes`
         silent_since = vote.details.silent_since
         if released_t is not None and silent_since is not None and silent_since < released_t:
             return vote.t < released_t + RELEASED_EARLY_SECONDS
@@ -341,7 +342,7 @@ class IncidentStore:
         released_t = self._ordered.released_t.get(str(node))
         if released_t is None or later.fault.startswith("job."):
             return False
-        return earlier.opened_t < released_t <= began_t and node in earlier.nodes
+        return earlier.opened_t < released_t < began_t and node in earlier.nodes
 
     def _explains(self, cause: Incident, effect: Incident) -> str | None:
         earlier, later = (cause, effect) if cause.opened_t < effect.opened_t else (effect, cause)

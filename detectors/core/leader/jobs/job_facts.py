@@ -2,7 +2,7 @@
 
 from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import NewestRestart
-from detectors.core.leader.incidents.causality import is_commanded, is_program_error
+from detectors.core.leader.incidents.causality import is_about_job, is_commanded, is_program_error
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.attempt_progress import AttemptProgress
 from detectors.core.leader.jobs.job_states import (
@@ -61,6 +61,7 @@ class FactFinder:
         stop = self._outages.agreed_stop(state, now)
         outage = self._outages.of(state)
         restart = self._needs.planner.newest_restart(state)
+        decided = self._store.incidents.get(restart.incident) if restart else None
         is_starting = self._progress.is_starting(state)
         causes = self._outages.causes_of_attempt(state)
         is_given_up = self._outages.is_given_up(state)
@@ -92,6 +93,7 @@ class FactFinder:
             listed_state=record.listed.state if record.listed else "",
             restart=restart,
             is_saving=restart is not None and self._is_saving(state, restart),
+            restart_fault=decided.fault if decided and not is_about_job(decided) else "",
             effect_due_t=self._effect_due_t(state, restart) if restart else 0.0,
             wanted=wanted,
             storage=self._needs.hanging_storage(state.key, now) if waits_for_storage else "",

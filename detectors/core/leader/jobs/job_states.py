@@ -59,6 +59,7 @@ LAUNCHER_SECONDS: Final = 30.0
 SELF_RECOVERY_SECONDS: Final = 60.0
 _UNBLOCK: Final = "remove that reason in its scheduler or wait for its end, and it starts by itself"
 PODS_STARTING: Final = "pods_starting"
+_ONLY_BY_OWNER: Final = (JOB_COMPLETED, "not_supported")
 #: After these, an order is not repeated as it is.
 _NOT_REPEATED: Final = OrderFailure.WAITS | OrderFailure.HOPELESS
 
@@ -113,6 +114,7 @@ class JobFacts:
         scheduled: what its scheduler reports; None: nothing. `is_awaited`: it has yet to answer.
         listed_state: in its scheduler's list; empty: its ranks have described it.
         restart: the last decision on its restart; `is_saving`: that waits for a snapshot.
+        restart_fault: the class of that decision's incident, if that is not about the job itself.
         effect_due_t: by when an ordered restart must have started the next attempt.
         wanted: None if no open incident asks for a restart.
         storage: the file system that hangs under it; empty: none does.
@@ -149,6 +151,7 @@ class JobFacts:
     listed_state: str = ""
     restart: NewestRestart | None = None
     is_saving: bool = False
+    restart_fault: str = ""
     effect_due_t: float = 0.0
     wanted: WantedRestart | None = None
     storage: str = ""
@@ -394,6 +397,15 @@ def _left_to_owner(facts: JobFacts) -> JobAssessment:
         return JobAssessment(state, PROGRAM_FAILED, why, advice, turn=Turn.SCHEDULER)
     has_ranks = facts.stop is not None and facts.stop.kind != "dead"
     if facts.scheduler_state != "running" or has_ranks:
+        if facts.order and facts.restart_fault and facts.order.error_code in _ONLY_BY_OWNER:
+            is_hidden = facts.order.error_code == JOB_COMPLETED
+            why = "its script has exited with 0" if is_hidden else facts.order.error
+            why = f"{facts.restart_fault} has stopped it, and it cannot be restarted ({why})"
+            return replace(_PROGRAM_FAILED, why=f"The fault {why}", advice=SUBMIT_AGAIN)
+        if facts.scheduler_state == "completed":
+            why = "It has completed, but a program in it has failed or was killed"
+            advice = "see its log or incident, and submit it again if need be"
+            return JobAssessment(Lifecycle.FINISHED, PROGRAM_FAILED, why, advice)
         return _PROGRAM_FAILED
     why = "A program in it has failed or was killed, and its scheduler still runs the job"
     advice = (
@@ -697,7 +709,7 @@ def _was_stopped(facts: JobFacts) -> JobAssessment | None:
             until=facts.since + PARTIAL_SECONDS,
             turn=Turn.LAUNCHERS,
         )
-    return _ended(facts, "stopped", "Its scheduler or a person has stopped it")
+    return _ended(facts, "stopped", "Its scheduler, its script or a person has stopped its ranks")
 
 
 def _is_quiet(facts: JobFacts) -> JobAssessment | None:

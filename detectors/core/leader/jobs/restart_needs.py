@@ -53,15 +53,17 @@ class RestartNeeds:
 
         It is about that attempt, or about one of its nodes that is leaving service.
         """
+        has_hit = self.has_hit(incident, state)
         if (
             not calls_for_restart(incident)
-            or state.is_inactive
+            # Its exit may have been taken for its own error, because the fault was reported later.
+            or (state.is_inactive and not (has_hit and self._outages.is_down(state)))
             or self.may_stay(incident, state)
             or self._may_have_left(state, incident, now)
             or self._has_outlasted_storage(state, incident, now)
         ):
             return False
-        if self.has_hit(incident, state):
+        if has_hit:
             return True
         held = state.node_ranks.keys() & still_faulty(incident)
         if not held or state.job.attempt != state.attempt:  # or else its nodes are not known yet
