@@ -12,6 +12,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from detectors.core.leader.council_state import NewestRestart, NodeCheck
+from detectors.core.leader.crash_loops import FailureCount
 from detectors.core.leader.scheduler_view import JobObject, ListedJob
 from outrider.catalogue import FAULTS
 from outrider.coverage import Coverage
@@ -475,6 +476,7 @@ class _JobRecord(msgspec.Struct):
     jobset: str = ""
     object: JobObject | None = None
     restart: NewestRestart | None = None
+    failures: FailureCount = msgspec.field(default_factory=FailureCount)
 
 
 #: `JobStatus.state` of a job without an outage, where its ranks alone would suggest another.
@@ -591,7 +593,7 @@ class CouncilView(msgspec.Struct):
         return (record and record.condition) or self.conditions.get(job)
 
     def has_moved_on(self, job: str, attempt: int) -> bool:
-        """Return whether a job's record has lost its restart, or a later attempt needs nothing."""
+        """Return whether a job's record has lost its restart, or a later attempt has worked."""
         record = self.jobs.get(job)
         if record is None or (found := record.condition) is None:
             return False
@@ -602,7 +604,8 @@ class CouncilView(msgspec.Struct):
         may_stay = (
             found.state is Lifecycle.STARTING and max(times, default=-inf) > restart.decided_t
         )
-        return 0 < attempt < found.attempt and (may_stay or not found.reason_code)
+        has_trained = (first := record.failures.first_step) is not None and first.attempt > attempt
+        return 0 < attempt < found.attempt and (may_stay or has_trained or not found.reason_code)
 
     def wants(self, action: str, about: str, attempt: int, decision_id: str) -> bool:
         """Return whether the record of a node or a job still asks for an order."""
