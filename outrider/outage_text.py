@@ -45,7 +45,12 @@ def headline(outage: JobOutage) -> str:
     """Return which job is down, how many GPUs are idle, and since when."""
     since = utc_text(outage.since)
     if outage.reason_code == PROGRAM_FAILED:
-        what = "A program of job" if outage.state == Lifecycle.RUNNING else "Job"
+        is_only_program = outage.state in (
+            Lifecycle.RUNNING,
+            Lifecycle.FINISHING,
+            Lifecycle.FINISHED,
+        )
+        what = "A program of job" if is_only_program else "Job"
         return f"{what} {outage.job} has failed at {since}."
     return f"Job {outage.job} is down: {idle_gpus(outage.gpus)} since {since}."
 

@@ -155,6 +155,13 @@ def why_waiting(pod: JsonObject) -> str:
     return ""
 
 
+def has_crashed(container: JsonObject) -> bool:
+    """Return whether a container's status shows that it has failed, and does not run again yet."""
+    state = container.get("state") or {}
+    last = container.get("lastState") or {} if "waiting" in state else state
+    return bool((last.get("terminated") or {}).get("exitCode"))
+
+
 def why_not_admitted(workload: JsonObject) -> str:
     """Return why Kueue keeps a job in its queue; empty: it gives no reason."""
     conditions = (workload.get("status") or {}).get("conditions") or ()

@@ -6,7 +6,6 @@ import re
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -15,8 +14,8 @@ from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.kube_api import Expired, KubeApi
 from alerts.schedulers.kube_nodes import is_workload
 from alerts.schedulers.kube_objects import Owners, controller_of
-from alerts.schedulers.kube_states import is_live, pod_phase, why_waiting
-from detectors.core.leader.scheduler_view import ListedJob, ListedState, ScheduledJob
+from alerts.schedulers.kube_states import has_crashed, is_live, pod_phase, why_waiting
+from detectors.core.leader.scheduler_view import JobObject, ListedJob, ListedState, ScheduledJob
 from detectors.witness.api.pod_jobs import job_of
 from outrider.protocol.wire import JsonObject
 
@@ -41,6 +40,7 @@ class _Pod(NamedTuple):
         phase: empty once it is being deleted.
         node: empty if a drain does not wait for it.
         owner: the reference to its nearest owner, if it has GPUs.
+        has_crashed: a container with GPUs has failed, though the pod's phase may be `Running`.
     """
 
     job: ListedJob
@@ -50,6 +50,7 @@ class _Pod(NamedTuple):
     why_waiting: str
     owner: JsonObject | None
     is_labelled: bool
+    has_crashed: bool
 
 
 @dataclass(slots=True)
@@ -73,8 +74,8 @@ class Workloads:
         self._collections = {path: _Collection() for path in paths}
         self._read_t = -math.inf
         self._pods: dict[str, list[_Pod]] = {}
-        #: Uid that agents report -> the job of the top owner.
-        self._tops: dict[str, ListedJob] = {}
+        #: Uid that agents report -> the top owner, if that workload has GPUs.
+        self.tops: dict[str, JobObject] = {}
         #: Workload that has had pods -> whether it was a single pod, and has failed.
         self._seen: dict[str, bool] = {}
 
@@ -82,15 +83,24 @@ class Workloads:
         """Return the workloads that have a pod that runs, or that wait for their GPUs."""
         jobs = []
         for uid, pods in self._pods.items():
-            job = self._tops.get(pods[0].job.id, pods[0].job)
+            job = self._top_job(pods[0])
             live = [pod for pod in pods if pod.phase == "Running"]
             nodes = tuple(sorted({pod.node for pod in live if pod.has_gpus}))
             is_queued = not nodes and any(pod.has_gpus and pod.phase == "Pending" for pod in pods)
             if job.id == uid and (live or is_queued):
                 parts = tuple(sorted({pod.job.id for pod in live or pods} - {uid}))
+                has_failed = nodes and all(pod.has_crashed for pod in live if pod.has_gpus)
                 state: ListedState = "pending" if is_queued else "running"
+                state = "failed" if has_failed else state
                 jobs.append(replace(job, nodes=nodes, state=state, parts=parts))
         return jobs
+
+    def _top_job(self, pod: _Pod) -> ListedJob:
+        top = self.tops.get(pod.job.id)
+        # No owner above it could be read; the pod's labels or its owner's name may still show one.
+        if top is None or top.uid == pod.job.id or (pod.owner and top.uid == pod.owner["uid"]):
+            return pod.job
+        return replace(pod.job, name=pod.job.name if pod.is_labelled else top.name, id=top.uid)
 
     def state_of(self, uid: str) -> ScheduledJob | None:
         """Return the state of a workload by its pods alone; None: they do not show it."""
@@ -125,24 +135,22 @@ class Workloads:
         self._read_t = time.monotonic()
         self._pods = {}
         for pod in pods:
-            for uid in {pod.job.id, self._tops.get(pod.job.id, pod.job).id}:
+            for uid in {pod.job.id, self._top_job(pod).id}:
                 self._pods.setdefault(uid, []).append(pod)
         gone = [uid for uid in self._seen if uid not in self._pods]
         self._seen = {uid: self._seen.get(uid, False) for uid in (*gone[-SEEN_MAX:], *self._pods)}
 
     async def _find_tops(self, pods: dict[str, _Pod]) -> None:
         """Follow the owners of those pods whose top owner is not known yet."""
-        tops = self._tops = {uid: job for uid, job in self._tops.items() if uid in pods}
+        tops = self.tops = {uid: top for uid, top in self.tops.items() if uid in pods}
         new = iter([pod for uid, pod in pods.items() if uid not in tops])
 
         async def follow() -> None:
             for pod in new:
                 assert pod.owner is not None
                 top = await self._owners.topmost(pod.job.namespace, pod.owner)
-                is_higher = top is not pod.owner
-                name = top["name"] if is_higher and not pod.is_labelled else pod.job.name
-                uid = top["uid"] if is_higher else pod.job.id
-                tops[pod.job.id] = replace(pod.job, name=name, id=uid)
+                place = (top["apiVersion"], top["kind"], pod.job.namespace, top["name"])
+                tops[pod.job.id] = JobObject(*place, top["uid"])
 
         await asyncio.gather(*(follow() for _ in range(READS_MAX)))
 
@@ -175,8 +183,9 @@ def _summary(pod: JsonObject, label: str) -> _Pod:
     """Return what is kept of a pod. One without an owner is a workload by itself."""
     meta, spec = pod["metadata"], pod.get("spec", {})
     job = job_of(meta, label)
-    limits = (each.get("resources", {}).get("limits", ()) for each in spec.get("containers", ()))
-    has_gpus = "resourceClaims" in spec or any(map(_GPU.search, chain.from_iterable(limits)))
+    with_gpus = {each.get("name") for each in spec.get("containers", ()) if _has_gpus(each)}
+    has_gpus = "resourceClaims" in spec or bool(with_gpus)
+    statuses = (pod.get("status") or {}).get("containerStatuses") or ()
     return _Pod(
         ListedJob(job.name or meta["name"], job.launch or meta["uid"], namespace=job.namespace),
         "" if meta.get("deletionTimestamp") else pod_phase(pod),
@@ -185,4 +194,10 @@ def _summary(pod: JsonObject, label: str) -> _Pod:
         why_waiting(pod),
         controller_of(pod) if has_gpus else None,
         label in (meta.get("labels") or {}),
+        any(has_crashed(status) for status in statuses if status["name"] in with_gpus),
     )
+
+
+def _has_gpus(container: JsonObject) -> bool:
+    resources = container.get("resources", {})
+    return "claims" in resources or any(map(_GPU.search, resources.get("limits", ())))

@@ -211,7 +211,13 @@ class KubernetesScheduler(KubeNodes):
     ) -> JobObject | None:
         if not self._may_read(namespace) or not LABEL_VALUE.fullmatch(name):
             return None
-        return await self._jobs.locate(namespace, name, launch, jobset)
+        try:
+            return await self._jobs.locate(namespace, name, launch, jobset)
+        except SchedulerError as error:
+            if error.code != "not_supported":
+                raise
+        await self._workloads.refresh()
+        return self._workloads.tops.get(launch)
 
     def remember(self, name: str, launch: str, found: JobObject) -> None:
         if self._may_read(found.namespace) and not self._jobs.known(name, launch):

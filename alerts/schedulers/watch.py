@@ -241,7 +241,7 @@ class SchedulerWatch:
             msgspec.structs.replace(job, scheduler=self._scheduler.name)
             for job in (
                 *without_ranks.values(),
-                *(job for job in new if job.state == "running"),
+                *(job for job in new if job.state == "running" and job.nodes),
                 *[job for job in new if job.state != "running"][:room],
             )
         ]

@@ -496,7 +496,8 @@ def _with_state(
     lifecycle = by_ranks.get(job.state, job.state)
     if condition is not None and not condition.reason_code:
         # Its ranks may have shown more since the controller's last pass.
-        lifecycle = condition.state if lifecycle == Lifecycle.RUNNING else lifecycle
+        unjudged = {"running": condition.state, "finished": Lifecycle.FINISHING}
+        lifecycle = unjudged.get(lifecycle, lifecycle)
         condition = None
     state = job.state
     if outage is not None:
@@ -631,7 +632,8 @@ class CouncilView(msgspec.Struct):
         jobs = []
         for record in self.jobs.values():
             if (job := record.listed) is not None and (found := record.condition) is not None:
-                is_unseen = found.state is Lifecycle.RUNNING and down.issuperset(job.nodes)
+                is_lost = bool(job.nodes) and down.issuperset(job.nodes)
+                is_unseen = found.state is Lifecycle.RUNNING and is_lost
                 lifecycle = "unknown" if is_unseen else str(found.state)
                 jobs.append(msgspec.structs.replace(job, lifecycle=lifecycle))
         return jobs

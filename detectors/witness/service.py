@@ -20,10 +20,10 @@ import structlog
 from aiohttp import web
 from msgspec.structs import replace
 
+from detectors.core.cluster.state import ENDED_SECONDS
 from detectors.core.leader.council import Council
 from detectors.core.leader.modes import mode_of
 from detectors.core.rules.hosts.heartbeats import ignored_heartbeats
-from detectors.core.witness.bystanders import ENDED_SECONDS
 from detectors.core.witness.engine import Engine
 from detectors.ledger import make_ledger
 from detectors.ledger.incident_record import read_records

@@ -7,8 +7,8 @@ import pytest
 
 from alerts.schedulers import watch
 from alerts.schedulers.base import by_known_keys
-from detectors.core.leader.jobs.job_arrivals import LISTED_SECONDS
 from detectors.core.leader.scheduler_view import (
+    LISTED_SECONDS,
     ListedJob,
     ScheduledJob,
     SchedulerView,
@@ -153,8 +153,9 @@ QUEUED = ListedJob("notebook", "7", (), "ann", state="pending")
         ([ListedJob("notebook", "7", ("cpu1",), "ann")], {}),
         ([ListedJob("notebook", "7", ("n5",), "ann", state="failed")], {"7": "failed"}),
         ([], {"7": "finished"}),
+        ([ListedJob("notebook", "7", (), "ann")], {"7": "running"}),
     ],
-    ids=["starts", "starts outside the fleet", "fails between two lists", "is cancelled"],
+    ids=["starts", "starts elsewhere", "fails between two lists", "is cancelled", "uses no GPU"],
 )
 async def test_a_queued_job_has_a_record_and_is_not_read_by_itself(later, states):
     scheduler = Scheduler("s", QUEUED)

@@ -278,6 +278,37 @@ async def test_the_pods_of_a_rollout_are_one_workload_whose_owners_are_read_once
     assert sum("/replicasets/" in path for _, path, _ in kube.requests) == 2
 
 
+FAILED = {"terminated": {"exitCode": 1}}
+
+
+@pytest.mark.parametrize(
+    ("status", "state"),
+    [
+        ({"state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": FAILED}, "failed"),
+        ({"state": FAILED}, "failed"),
+        ({"state": {"running": {}}, "lastState": FAILED}, "running"),
+        ({"state": {"terminated": {"exitCode": 0}}}, "running"),
+        ({"state": FAILED, "name": "logs"}, "running"),
+    ],
+    ids=["crash loop", "a sidecar lives on", "is back", "has completed", "a sidecar has failed"],
+)
+async def test_a_workload_whose_gpu_containers_have_crashed_does_not_run(start_kube, status, state):
+    kube, _, scheduler = await start_kube("Job")
+    kube.become_deployment("a1")
+    for pod in kube.pods.values():
+        pod["spec"]["containers"][0]["name"] = "main"
+        pod["status"]["containerStatuses"] = [{"name": "main"} | status]
+    assert (await scheduler.list_jobs((), ()))["web-uid"].state == state
+
+
+async def test_each_revision_is_located_as_its_deployment_which_cannot_be_read(start_kube):
+    kube, _, scheduler = await start_kube("Job")
+    uids = kube.become_deployment("a1", "b2")
+    for pod in kube.pods.values():
+        pod["metadata"]["labels"]["outrider.dev/job"] = "web"
+    assert {(await scheduler.locate("web", uid, "default")).uid for uid in uids} == {"web-uid"}
+
+
 @pytest.mark.parametrize(
     ("changes", "state"),
     [

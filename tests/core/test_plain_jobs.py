@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from detectors.core.leader.scheduler_view import (
+    JobObject,
     ListedJob,
     ScheduledJob,
     SchedulerView,
@@ -439,6 +440,55 @@ def test_a_failed_job_is_queued_for_as_long_as_its_next_pods_have_no_node(cluste
         report(cluster, scheduled, reason="Unschedulable")
         cluster.run(100)
         assert state_of(cluster) == state
+
+
+def test_a_failed_program_does_not_fail_its_job_before_the_scheduler_has_answered(cluster):
+    start(cluster, "a")
+    cluster.council.observe(SchedulerViews([SchedulerView(name="s")]), cluster.now)
+    send(cluster, "process_exit", "a", 1, rank=0)
+    cluster.run(3)
+    assert state_of(cluster) == "finishing"
+    cluster.run(15)
+    assert state_of(cluster) == "failed"
+
+
+@pytest.mark.parametrize(
+    ("neighbour", "xid", "moved"),
+    [("", 79, ["team/a"]), ("listed", 79, []), ("ranks", 79, []), ("", 64, [])],
+    ids=["alone", "its neighbour ends", "beside ranks", "a fault that ends no job"],
+)
+def test_a_job_without_ranks_leaves_a_lost_gpu_only_if_it_had_the_node_to_itself(
+    cluster, neighbour, xid, moved
+):
+    def report_view(**fields):
+        cluster.council.observe(SchedulerViews([SchedulerView(name="s", **fields)]), cluster.now)
+        cluster.run(2)
+
+    names = ["a", "b"][: 1 + (neighbour == "listed")]
+    report_view(new_jobs=tuple(ListedJob(name, name, ("n1",), "", "team", "s") for name in names))
+    if neighbour == "ranks":
+        start(cluster, "b", 1)
+    cluster.signal("xid", node="n1", gpu=2, value=xid)
+    cluster.run(3)
+    ended = {"@b": ScheduledJob(state="cancelled", launch="b", attempt=1)}
+    report_view(jobs=ended, bound={"n1": {"team/a": True}})
+    cluster.run(700)
+    removals = [action.target for action in cluster.actions() if action.node == "n1"]
+    assert removals and [name for target in removals for name in target.idle or ()] == moved
+
+
+@pytest.mark.parametrize(("top", "expired"), [("web", ["a@7"]), ("another", [])])
+def test_a_later_revision_of_a_workload_takes_the_place_of_its_finished_one(cluster, top, expired):
+    start(cluster, "a")
+    data = {"launch": "8", "slots": [["n2", 0]], "synchronous": False}
+    cluster.signal("job", job="a", node="n2", value=1, source="processes", data=data)
+    uids = {"a@7": "web", "a@8": top}
+    tops = {key: JobObject("apps/v1", "Deployment", "", "a", uid) for key, uid in uids.items()}
+    cluster.council.observe(SchedulerViews([SchedulerView(objects=tops)]), cluster.now)
+    send(cluster, "process_exit", "a", -15, rank=0)
+    report(cluster, "cancelled")
+    found = cluster.council.expired_jobs(lambda *_: False, cluster.now)
+    assert [state.key for state in found] == expired
 
 
 @pytest.mark.parametrize("has_ranks", [True, False])

@@ -64,6 +64,8 @@ _DEFAULT_POLICY = Policy()
 ATTEMPT_MAX = 1_000_000
 #: So long after one rank has started over, the others may still report their last steps before.
 STARTING_OVER_SECONDS = 60.0
+#: A GPU's fault is reported within this time of the exits that it causes, seconds.
+ENDED_SECONDS = 60.0
 #: Sources that read steps from a log or a scrape, possibly after the rank has ended.
 INDIRECT_SOURCES: Final = frozenset({"logs", "trainer"})
 #: Sources that report a job by its running ranks.

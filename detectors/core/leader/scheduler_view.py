@@ -5,7 +5,7 @@ complete state, not a delta, so one that is lost or repeated does no harm.
 """
 
 from collections.abc import Container, Iterable, Mapping
-from typing import Literal, Protocol
+from typing import Final, Literal, Protocol
 
 import msgspec
 
@@ -32,6 +32,8 @@ SchedulerState = Literal[
     "unknown",
 ]
 ListedState = Literal["running", "pending", "failed"]
+#: How long a job without ranks keeps its record after it has left its nodes, seconds.
+LISTED_SECONDS: Final = 600.0
 
 
 class JobObject(msgspec.Struct, frozen=True, array_like=True):
@@ -115,8 +117,8 @@ class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
         return job_key("", self.id)
 
     def is_on(self, fleet: Container[str]) -> bool:
-        """Return whether it has one of these nodes, or none at all because it does not run."""
-        return any(node in fleet for node in self.nodes) if self.nodes else self.state != "running"
+        """Return whether it has one of these nodes, or none at all."""
+        return not self.nodes or any(node in fleet for node in self.nodes)
 
     @property
     def aliases(self) -> set[str]:

@@ -6,13 +6,10 @@ drained node, and is restarted only if it fails.
 
 from msgspec.structs import replace
 
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.state import ENDED_SECONDS, ClusterState, JobState
 from detectors.core.cluster.window import NEVER
 from outrider.incidents import Vote
 from outrider.signals import Subject
-
-#: A GPU's fault is reported within this time of the exits that it causes, seconds.
-ENDED_SECONDS = 60.0
 
 
 def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:

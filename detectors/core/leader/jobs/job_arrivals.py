@@ -1,7 +1,5 @@
 """Follow the jobs that start, start again and end, by their scheduler's list and their ranks."""
 
-from typing import Final
-
 from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import JobRecord
 from detectors.core.leader.crash_loops import FailureCount
@@ -9,6 +7,7 @@ from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.job_controller import JobController
 from detectors.core.leader.nodes.node_controller import NodeController
 from detectors.core.leader.scheduler_view import (
+    LISTED_SECONDS,
     ListedJob,
     SchedulerViews,
     aliases_of,
@@ -17,9 +16,6 @@ from detectors.core.leader.scheduler_view import (
 from outrider.incidents import Decision, State
 from outrider.job_keys import name_of
 from outrider.signals import JobOwner, JobPayload, PhasePayload, Signal, SnapshotPayload
-
-#: How long a job without ranks keeps its record after it has left its nodes, seconds.
-LISTED_SECONDS: Final = 600.0
 
 
 class JobArrivals:

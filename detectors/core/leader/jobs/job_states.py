@@ -396,22 +396,23 @@ def _left_to_owner(facts: JobFacts) -> JobAssessment:
         state = Lifecycle.RUNNING if job.state == "starting" else Lifecycle.QUEUED
         return JobAssessment(state, PROGRAM_FAILED, why, advice, turn=Turn.SCHEDULER)
     has_ranks = facts.stop is not None and facts.stop.kind != "dead"
-    if facts.scheduler_state != "running" or has_ranks:
-        if facts.order and facts.restart_fault and facts.order.error_code in _ONLY_BY_OWNER:
-            is_hidden = facts.order.error_code == JOB_COMPLETED
-            why = "its script has exited with 0" if is_hidden else facts.order.error
-            why = f"{facts.restart_fault} has stopped it, and it cannot be restarted ({why})"
-            return replace(_PROGRAM_FAILED, why=f"The fault {why}", advice=SUBMIT_AGAIN)
-        if facts.scheduler_state == "completed":
-            why = "It has completed, but a program in it has failed or was killed"
-            advice = "see its log or incident, and submit it again if need be"
-            return JobAssessment(Lifecycle.FINISHED, PROGRAM_FAILED, why, advice)
-        return _PROGRAM_FAILED
-    why = "A program in it has failed or was killed, and its scheduler still runs the job"
-    advice = (
-        "remove the cause that its log or incident shows, and start the program again if need be"
-    )
-    return JobAssessment(Lifecycle.RUNNING, PROGRAM_FAILED, why, advice, turn=Turn.PERSON)
+    if facts.scheduler_state == "running" and not has_ranks:
+        why = "A program in it has failed or was killed, and its scheduler still runs the job"
+        advice = "remove the cause that its log or incident shows"
+        advice += ", and start the program again if need be"
+        return JobAssessment(Lifecycle.RUNNING, PROGRAM_FAILED, why, advice, turn=Turn.PERSON)
+    if (order := facts.order) and facts.restart_fault and order.error_code in _ONLY_BY_OWNER:
+        why = "its script has exited with 0" if order.error_code == JOB_COMPLETED else order.error
+        why = f"The fault {facts.restart_fault} has stopped it, and it cannot be restarted ({why})"
+        return replace(_PROGRAM_FAILED, why=why, advice=SUBMIT_AGAIN)
+    advice = "see its log or incident, and submit it again if need be"
+    if facts.scheduler_state == "completed":
+        why = "It has completed, but a program in it has failed or was killed"
+        return JobAssessment(Lifecycle.FINISHED, PROGRAM_FAILED, why, advice)
+    if facts.is_awaited:
+        why = "A program in it has failed or was killed, and its scheduler has yet to answer"
+        return JobAssessment(Lifecycle.FINISHING, PROGRAM_FAILED, why, advice, turn=Turn.SCHEDULER)
+    return _PROGRAM_FAILED
 
 
 def _observed_only(facts: JobFacts) -> JobAssessment | None:

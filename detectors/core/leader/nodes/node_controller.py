@@ -17,7 +17,12 @@ from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.nodes.node_states import NodeStateKeeper, broken_nodes
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.nodes.repairs import repair_for, wanted_repairs
-from detectors.core.leader.nodes.unstarted_jobs import has_ranks, is_idle_on, jobs_called
+from detectors.core.leader.nodes.unstarted_jobs import (
+    has_ranks,
+    hit_without_ranks,
+    is_idle_on,
+    jobs_called,
+)
 from detectors.core.leader.orders.action_limits import HOUR
 from detectors.core.leader.orders.gate import OrderGate
 from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
@@ -138,7 +143,7 @@ class NodeController:
         # The explanation of a closed incident ends with "resolved", but the node is still broken.
         cause = incident.explanation if incident.state in OPEN else FAULTS[incident.fault].summary
         reason = cause + again
-        idle = tuple(name for name in unstarted if is_idle_on(node, name, cluster, self._known))
+        idle = tuple(name for name in unstarted if self._cannot_work(node, name, incident, now))
         target = NodeTarget(node=node, unstarted=unstarted or UNSET, idle=idle or UNSET)
         return WantedOrder(request, target, reason, times_removed=times)
 
@@ -160,7 +165,7 @@ class NodeController:
         found = []
         cluster, policy = self._store.cluster, self._store.policy
         for name, pods_run in sorted(self.table.schedulers.bound.get(node, {}).items()):
-            may_work = pods_run and not is_idle_on(node, name, cluster, self._known)
+            may_work = pods_run and not self._cannot_work(node, name, incident, now)
             if may_work and (action == "drain" or has_ranks(name, cluster)):
                 continue  # it may finish there, or the job controller moves it
             jobs = jobs_called(name, cluster, policy)
@@ -170,6 +175,11 @@ class NodeController:
             if jobs and self._gate.limiter.refusal(request, now) is None:
                 found.append(name)
         return tuple(found)
+
+    def _cannot_work(self, node: str, qualified: str, incident: Incident, now: float) -> bool:
+        store = self._store
+        is_hit = hit_without_ranks(node, incident, store, now) == qualified
+        return is_hit or is_idle_on(node, qualified, store.cluster, self._known)
 
     def _is_in_service(self, node: str) -> bool:
         return node not in self._ordered.quarantined and node not in self._ordered.drained

@@ -3,11 +3,14 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from detectors.core.cluster.state import ClusterState, JobState
+from detectors.core.cluster.state import ENDED_SECONDS, ClusterState, JobState
 from detectors.core.leader.council_state import CouncilState
+from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.modes import OwnedJob
+from detectors.core.leader.scheduler_view import LISTED_SECONDS
+from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
-from outrider.incidents import Lifecycle
+from outrider.incidents import Incident, Lifecycle
 from outrider.signals import JobOwner
 
 
@@ -39,6 +42,28 @@ def is_idle_on(node: str, qualified: str, cluster: ClusterState, known: CouncilS
         and condition.state in (Lifecycle.WAITING, Lifecycle.FAILED)
         for state in states
     )
+
+
+def hit_without_ranks(node: str, incident: Incident, store: IncidentStore, now: float) -> str:
+    """Return the job without ranks, as `namespace/name`, that was alone at a GPU's fault.
+
+    Empty: there is none, or the fault is not one that ends a job on a single report.
+    """
+    entry, known = FAULTS[incident.fault], store.known
+    ends_jobs = entry.culprit == "gpu" and entry.response == "restart" and entry.decisive
+    # Later, the records of those that have shared the node may be gone.
+    is_recent = now < incident.opened_t + LISTED_SECONDS - ENDED_SECONDS
+    if not (ends_jobs and is_recent) or incident.jobs or incident.fault in store.policy.faults:
+        return ""
+    present = [
+        known.job(key).listed
+        for key in (*store.cluster.node_jobs.get(node, ()), *store.cluster.listed_on.get(node, ()))
+        if (end := known.trouble_of(key)) is None
+        or end.state not in (Lifecycle.FINISHED, Lifecycle.FAILED)
+        or end.since > incident.opened_t - ENDED_SECONDS
+    ]
+    job = present[0] if len(present) == 1 else None
+    return f"{job.namespace}/{job.name}" if job else ""
 
 
 def jobs_called(qualified: str, cluster: ClusterState, policy: Policy) -> Sequence[OwnedJob]:
