@@ -652,7 +652,10 @@ class CouncilView(msgspec.Struct):
         """Return what a witness has seen of its jobs, with what their controller has derived."""
         down = self.down_jobs(now, wall)
         found = {}
+        hidden = self._earlier_revisions() - down.keys()
         for label, job in jobs.items():
+            if job.key in hidden:
+                continue
             condition, outage = self.condition_of(job.key), down.get(job.key)
             found[label] = _with_state(
                 job,
@@ -662,6 +665,14 @@ class CouncilView(msgspec.Struct):
                 outage if outage and outage.attempt == job.attempt else None,
             )
         return found
+
+    def _earlier_revisions(self) -> set[str]:
+        """Return the ended jobs whose top owner, such as a Deployment, runs under another id."""
+        tops = {key: (name_of(key), job.object) for key, job in self.jobs.items() if job.object}
+        ends = (Lifecycle.FINISHED, Lifecycle.FAILED)
+        ended = {key for key, found in self.conditions.items() if found.state in ends}
+        running = {top for key, top in tops.items() if key not in ended}
+        return {key for key in ended if tops.get(key) in running}
 
     def predecessors(self) -> dict[str, str]:
         """Return for each job the one that it continues, or "", as far as that is decided."""

@@ -11,6 +11,7 @@ from detectors.core.leader.scheduler_view import (
     SchedulerViews,
 )
 from detectors.core.leader.stored_state import decode_state, encode_state
+from detectors.ledger.views import JobStatus, read_leader_state
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 
@@ -477,8 +478,8 @@ def test_a_job_without_ranks_leaves_a_lost_gpu_only_if_it_had_the_node_to_itself
     assert removals and [name for target in removals for name in target.idle or ()] == moved
 
 
-@pytest.mark.parametrize(("top", "expired"), [("web", ["a@7"]), ("another", [])])
-def test_a_later_revision_of_a_workload_takes_the_place_of_its_finished_one(cluster, top, expired):
+@pytest.mark.parametrize(("top", "shown"), [("web", {"8"}), ("another", {"7", "8"})])
+def test_a_later_revision_of_a_workload_takes_the_place_of_its_finished_one(cluster, top, shown):
     start(cluster, "a")
     data = {"launch": "8", "slots": [["n2", 0]], "synchronous": False}
     cluster.signal("job", job="a", node="n2", value=1, source="processes", data=data)
@@ -487,8 +488,9 @@ def test_a_later_revision_of_a_workload_takes_the_place_of_its_finished_one(clus
     cluster.council.observe(SchedulerViews([SchedulerView(objects=tops)]), cluster.now)
     send(cluster, "process_exit", "a", -15, rank=0)
     report(cluster, "cancelled")
-    found = cluster.council.expired_jobs(lambda *_: False, cluster.now)
-    assert [state.key for state in found] == expired
+    jobs = {launch: JobStatus(name="a", id=launch, attempt=1, ranks=1) for launch in "78"}
+    records = read_leader_state(encode_state(cluster.council.state))
+    assert records.with_conditions(jobs, cluster.now, 0.0).keys() == shown
 
 
 @pytest.mark.parametrize("has_ranks", [True, False])

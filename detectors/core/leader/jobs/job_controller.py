@@ -149,9 +149,7 @@ class JobController:
         is_recent = stop is not None and stop.seconds < ANSWER_SECONDS
         is_awaited = is_recent and self._nodes.schedulers.is_awaited(state)
         may_go_on = is_awaited or found.reason_code in WITHOUT_RANKS
-        is_old = found.state is Lifecycle.FINISHED and (
-            now >= found.since + KEPT_SECONDS or self.successors.has_later_revision(state)
-        )
+        is_old = found.state is Lifecycle.FINISHED and now >= found.since + KEPT_SECONDS
         return (has_ended_well and not may_go_on) or is_old or is_gone(state.key, KEPT_SECONDS)
 
     def _follow_eviction(self, state: JobState, now: float) -> list[Decision]:

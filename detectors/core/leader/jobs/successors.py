@@ -48,13 +48,6 @@ class Successors:
         later = (new for new in self._of_same_run(old) if new.began_t > since)
         return any(self._replaces(new, old, now) for new in later)
 
-    def has_later_revision(self, old: JobState) -> bool:
-        """Return whether its top owner, such as a Deployment, runs it under another id by now."""
-        known = self._store.known
-        top = known.job(old.key).object
-        active = (new for new in self._of_same_run(old) if not new.is_inactive)
-        return top is not None and any(known.job(new.key).object == top for new in active)
-
     def _of_same_run(self, state: JobState) -> list[JobState]:
         named = self._store.cluster.named(state.name)
         return [other for other in named if other is not state and other.run == state.run]
