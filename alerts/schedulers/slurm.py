@@ -788,7 +788,9 @@ def _already_done(job: SlurmJob, order: Data) -> Done | None:
         return None
     if attempt > order.attempt and job.states & RUNNING:
         return Done(status="old_attempt", note=f"job {job.job_id} already runs attempt {attempt}")
-    if attempt > order.attempt + 1:
+    # A failed Prolog counts as a restart too, and leaves the job with the earlier order's lists.
+    still_waits = "PENDING" in job.states and _was_released_for(job, order)
+    if attempt > order.attempt + 1 and not still_waits:
         return Done(status="old_attempt", note=f"job {job.job_id} is at attempt {attempt}")
     return None
 

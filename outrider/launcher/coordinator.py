@@ -653,7 +653,8 @@ class Coordinator:
     def _decide(self, failure: Failure, now: float) -> None:
         """Restart after a failure for which no order came, or give up."""
         if all(self.nodes[name].leaving for name in self.layout.slots):
-            self._finish(failure.code, "all nodes leave", now)
+            # A replacement that exited with an earlier failure's code would fail its Job for good.
+            self._finish(143 if self._spares(now) else failure.code, "all nodes leave", now)
             return
         if failure.is_planned:  # a drain or a pre-emption is no failure of the job
             self.log.append(f"{failure.text}; restarting all ranks")
