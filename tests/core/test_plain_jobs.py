@@ -415,6 +415,20 @@ def test_a_fault_that_is_reported_after_the_exit_gets_its_restart_at_once(cluste
     assert "policy" not in {outage.reason_code for outage in outages if outage}
 
 
+def test_a_dead_job_is_not_moved_to_a_spare_that_is_one_of_its_own_nodes(cluster):
+    (spare,) = cluster.fleet.spares
+    slots = [["n1", 0], [spare, 0]]
+    send(cluster, "job", "a", 1, slots=slots, synchronous=False, owner={"user": "ada"})
+    send(cluster, "rank_gpus", "a", uuids=[[0, "GPU-n1-0"]])
+    for rank, code in enumerate((1, -15)):
+        send(cluster, "process_exit", "a", code, rank=rank)
+    cluster.run(3)
+    assert cluster.council.cluster.jobs["a@7"].is_inactive
+    lose_gpu(cluster, 0)
+    (order,) = (action for action in cluster.actions() if action.action == "restart")
+    assert [(move.from_, move.to) for move in order.replace] == [("n1", None)]
+
+
 @pytest.mark.parametrize(("gpus", "faults"), [(3, ["gpu.missing"]), (4, [])])
 def test_only_readings_after_a_release_show_whether_a_gpu_is_back(cluster, gpus, faults):
     def read(count):

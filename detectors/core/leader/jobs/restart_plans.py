@@ -255,6 +255,8 @@ class RestartPlanner:
             *shared.values(),
             *(name for name in of_site if name not in taken.values()),
         ]
+        # The nodes of a job without ranks count as idle, and it may have been moved to a spare.
+        spares = [name for name in spares if name not in state.node_ranks]
         assigned = shared | {node: spare for node, spare in ordered.items() if spare}
         moves = place(nodes, spares, unusable=unusable, suspects=suspects, assigned=assigned)
         return {node: moves[node] for node in nodes if node in moves}
