@@ -634,7 +634,8 @@ def _has_moved_by_itself(order: Data, owner: Owner, pods: list[JsonObject]) -> b
     is_begun = (
         owner.annotations.get(STAGE) == "ending" or str(order.fence) in owner.annotations.values()
     )
-    return bool(placed and pods and order.replace and not is_begun) and all(
+    is_wanted_anywhere = order.fault == "job.planned_stop" and not order.replace
+    return bool(placed and pods and not (is_wanted_anywhere or is_begun)) and all(
         pod_phase(pod) == "Running" and pod["spec"].get("nodeName") not in placed for pod in pods
     )
 
