@@ -33,7 +33,7 @@ from detectors.witness.status.recent_state import (
 from drills.harness.settings import free_members, make_secrets, node_settings, watch_settings
 from outrider.config.policy import Policy
 from outrider.config.site import read_config
-from outrider.fleet import Fleet, Job
+from outrider.fleet import Fleet, Job, Node
 from outrider.signals import JobPayload, Signal, validate
 from outrider.system.clock import ManualClock
 from testbed.stepped_witness import SteppedClock, SteppedWitness
@@ -519,3 +519,24 @@ def test_a_restarted_witness_sees_the_next_program_of_a_job(code, over, made_t, 
     engine.recall(before.memory(), 500.0)
     engine.observe(Signal(t=520.0, kind="ended_jobs", data={"jobs": over}), 520.0)
     assert engine.epoch_of(msgspec.structs.replace(job(1, "processes"), t=made_t)) == epoch
+
+
+@pytest.mark.parametrize("code", [None, -9, -15])
+@pytest.mark.parametrize(("seconds", "spared"), [(10.0, True), (100.0, False)])
+def test_a_restart_of_a_witness_does_not_make_an_old_end_recent(code, seconds, spared):
+    fleet = Fleet(nodes=(Node(node="n1", gpus=4),), witnesses=("w1",))
+    before, engine = (Engine(fleet, Policy(), "w1", ("w1",)) for _ in range(2))
+    data = {"attempt": 1, "slots": [["n1", 0]], "synchronous": False}
+    jobs = [msgspec.structs.replace(job(1, "processes"), job=name, data=data) for name in "jk"]
+    over = Signal(t=3.0, kind="ended_jobs", data={"jobs": ["j"]})
+    for signal in (*jobs, *([] if code is None else [ended(0, code)]), over):
+        before.observe(signal, signal.t)
+    for t in range(4, int(seconds)):
+        before.advance(float(t))
+    for signal in jobs:
+        engine.observe(signal, 500.0)
+    engine.recall(before.memory(), 500.0)
+    engine.observe(over, 505.0)
+    votes = engine.observe(Signal(t=510.0, kind="xid", node="n1", gpu=2, value=79), 510.0)
+    (vote,) = (vote for vote in votes if getattr(vote, "fault", "") == "gpu.fallen_off_bus")
+    assert vote.details.bystanders == (["k"] if spared else None)

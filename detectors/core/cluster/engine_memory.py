@@ -25,6 +25,7 @@ class KnownJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         stop: why it makes no progress; None: it does.
         first_steps_left: after `step`, in which its attempt may still compile.
         launchers_left: as in `JobStop`.
+        is_long_over: it has left its nodes too long ago for their next fault to be the reason.
     """
 
     attempt: int
@@ -35,6 +36,7 @@ class KnownJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     stop: StopKind | None = None
     first_steps_left: int = 0
     launchers_left: bool = False
+    is_long_over: bool = False
 
 
 class KnownLoss(msgspec.Struct, frozen=True, kw_only=True):

@@ -509,6 +509,7 @@ class JobState:
         self.step = known.step
         self.reported = known.step >= 0 or known.phase is not None
         self.recalled_hang = known.stop == "hang"
+        self.is_inactive = known.is_long_over
         if known.stop in ("failed", "dead"):
             self.failed_t = now
         if known.stop not in (None, "hang", "failed"):

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from detectors.core.cluster.engine_memory import EngineMemory, KnownJob
 from detectors.core.cluster.job_stops import job_stop
-from detectors.core.cluster.state import JobState
+from detectors.core.cluster.state import ENDED_SECONDS, JobState
 from detectors.core.cluster.window import NEVER, Arrivals
 from detectors.core.rules.base import Rule, RuleContext
 from detectors.core.rules.hosts.silent_nodes import SilenceRule
@@ -43,6 +43,7 @@ class WitnessViews(Rule):
         self._due = NEVER if self.thresholds.is_ongoing else inf
         #: Jobs that the last view had as stopped.
         self._stops: dict[str, JobStop] = {}
+        self._viewed_t = NEVER
 
     def job_advanced(self, state: JobState, now: float) -> None:
         """Send a view at once after the first step of a new attempt: the council waits for it."""
@@ -96,6 +97,7 @@ class WitnessViews(Rule):
 
     def _view(self, now: float) -> WitnessView:
         moving = []
+        self._viewed_t = now
         self._stops = {}
         for state in self.cluster.jobs.values():
             if self._exits.is_undecided(state):
@@ -147,7 +149,8 @@ class WitnessViews(Rule):
     def remember(self, memory: EngineMemory) -> None:
         """Add the jobs that have reported progress, or have stopped."""
         for state in self.cluster.jobs.values():
-            if (state.reported and not state.ended) or state.key in self._stops:
+            is_long_over = self._is_long_over(state)
+            if (state.reported and not state.ended) or state.key in self._stops or is_long_over:
                 memory.jobs[state.key] = KnownJob(
                     attempt=state.attempt,
                     launch=state.launch,
@@ -157,7 +160,14 @@ class WitnessViews(Rule):
                     stop=self._known_stop(state),
                     first_steps_left=state.first_steps_left,
                     launchers_left=state.launchers_left,
+                    is_long_over=is_long_over,
                 )
+
+    def _is_long_over(self, state: JobState) -> bool:
+        if not (state.ended or state.is_inactive):
+            return False
+        left = (self.cluster.left_t.get(node, NEVER) for node in state.node_ranks)
+        return max([state.ended_t, *left]) < self._viewed_t - ENDED_SECONDS
 
     def _known_stop(self, state: JobState) -> StopKind | None:
         stop = self._stops.get(state.key)

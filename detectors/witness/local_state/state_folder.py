@@ -6,9 +6,9 @@ from typing import Final
 
 from outrider.formats import check_format
 
-#: Format 3 lacks the pauses of jobs and the parts of nodes. Format 2 lists jobs by name, and
-#: format 1 also has a line for each rank's exit. All are read.
-FORMAT: Final = 4
+#: Format 4 lacks which jobs are long over, and format 3 the pauses of jobs and the parts of nodes.
+#: Format 2 lists jobs by name, and format 1 also has a line for each rank's exit. All are read.
+FORMAT: Final = 5
 
 
 def mark_format(folder: Path) -> None:
