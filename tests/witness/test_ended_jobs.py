@@ -522,21 +522,26 @@ def test_a_restarted_witness_sees_the_next_program_of_a_job(code, over, made_t, 
 
 
 @pytest.mark.parametrize("code", [None, -9, -15])
-@pytest.mark.parametrize(("seconds", "spared"), [(10.0, True), (100.0, False)])
-def test_a_restart_of_a_witness_does_not_make_an_old_end_recent(code, seconds, spared):
+@pytest.mark.parametrize(
+    ("lives", "spared"), [([10], True), ([100], False), ([100, 10], False), ([40, 40], False)]
+)
+def test_restarts_of_a_witness_do_not_make_an_old_end_recent(code, lives, spared):
     fleet = Fleet(nodes=(Node(node="n1", gpus=4),), witnesses=("w1",))
-    before, engine = (Engine(fleet, Policy(), "w1", ("w1",)) for _ in range(2))
     data = {"attempt": 1, "slots": [["n1", 0]], "synchronous": False}
     jobs = [msgspec.structs.replace(job(1, "processes"), job=name, data=data) for name in "jk"]
-    over = Signal(t=3.0, kind="ended_jobs", data={"jobs": ["j"]})
-    for signal in (*jobs, *([] if code is None else [ended(0, code)]), over):
-        before.observe(signal, signal.t)
-    for t in range(4, int(seconds)):
-        before.advance(float(t))
-    for signal in jobs:
-        engine.observe(signal, 500.0)
-    engine.recall(before.memory(), 500.0)
-    engine.observe(over, 505.0)
-    votes = engine.observe(Signal(t=510.0, kind="xid", node="n1", gpu=2, value=79), 510.0)
+    memory = None
+    for seconds in (*lives, 10):
+        engine = Engine(fleet, Policy(), "w1", ("w1",))
+        for signal in jobs:
+            engine.observe(signal, 1.0)
+        if memory is not None:
+            engine.recall(memory, 1.0)
+        elif code is not None:
+            engine.observe(ended(0, code), 2.0)
+        engine.observe(Signal(t=3.0, kind="ended_jobs", data={"jobs": ["j"]}), 3.0)
+        for t in range(4, seconds):
+            engine.advance(float(t))
+        memory = engine.memory()
+    votes = engine.observe(Signal(t=10.0, kind="xid", node="n1", gpu=2, value=79), 10.0)
     (vote,) = (vote for vote in votes if getattr(vote, "fault", "") == "gpu.fallen_off_bus")
     assert vote.details.bystanders == (["k"] if spared else None)

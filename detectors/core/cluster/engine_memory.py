@@ -25,7 +25,7 @@ class KnownJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         stop: why it makes no progress; None: it does.
         first_steps_left: after `step`, in which its attempt may still compile.
         launchers_left: as in `JobStop`.
-        is_long_over: it has left its nodes too long ago for their next fault to be the reason.
+        left_seconds: since it has left its nodes, as long as that matters; None: it has not.
     """
 
     attempt: int
@@ -36,7 +36,7 @@ class KnownJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     stop: StopKind | None = None
     first_steps_left: int = 0
     launchers_left: bool = False
-    is_long_over: bool = False
+    left_seconds: float | None = None
 
 
 class KnownLoss(msgspec.Struct, frozen=True, kw_only=True):

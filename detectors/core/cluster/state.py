@@ -387,6 +387,8 @@ class JobState:
         self.planned_t = NEVER
         #: Whether its record says that it is over, so that no fault of a node concerns it.
         self.is_inactive = False
+        #: When a witness has first known that it is over.
+        self.left_t: float | None = None
         #: Whether it hung when the witness was restarted, and has not moved since.
         self.recalled_hang = False
         #: Whether the steps began again within this attempt, and whether a run had ended before.
@@ -509,7 +511,9 @@ class JobState:
         self.step = known.step
         self.reported = known.step >= 0 or known.phase is not None
         self.recalled_hang = known.stop == "hang"
-        self.is_inactive = known.is_long_over
+        if known.left_seconds is not None:
+            self.left_t = now - known.left_seconds
+            self.is_inactive = known.left_seconds >= ENDED_SECONDS
         if known.stop in ("failed", "dead"):
             self.failed_t = now
         if known.stop not in (None, "hang", "failed"):

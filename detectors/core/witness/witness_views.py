@@ -149,8 +149,8 @@ class WitnessViews(Rule):
     def remember(self, memory: EngineMemory) -> None:
         """Add the jobs that have reported progress, or have stopped."""
         for state in self.cluster.jobs.values():
-            is_long_over = self._is_long_over(state)
-            if (state.reported and not state.ended) or state.key in self._stops or is_long_over:
+            left = self._left_seconds(state)
+            if (state.reported and not state.ended) or state.key in self._stops or left is not None:
                 memory.jobs[state.key] = KnownJob(
                     attempt=state.attempt,
                     launch=state.launch,
@@ -160,14 +160,12 @@ class WitnessViews(Rule):
                     stop=self._known_stop(state),
                     first_steps_left=state.first_steps_left,
                     launchers_left=state.launchers_left,
-                    is_long_over=is_long_over,
+                    left_seconds=left,
                 )
 
-    def _is_long_over(self, state: JobState) -> bool:
-        if not (state.ended or state.is_inactive):
-            return False
-        left = (self.cluster.left_t.get(node, NEVER) for node in state.node_ranks)
-        return max([state.ended_t, *left]) < self._viewed_t - ENDED_SECONDS
+    def _left_seconds(self, state: JobState) -> float | None:
+        left_t = state.ended_t if state.left_t is None and state.ended else state.left_t
+        return None if left_t is None else min(max(self._viewed_t - left_t, 0.0), ENDED_SECONDS)
 
     def _known_stop(self, state: JobState) -> StopKind | None:
         stop = self._stops.get(state.key)

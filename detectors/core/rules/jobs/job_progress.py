@@ -80,6 +80,9 @@ class JobProgressRule(Rule):
                 ended_t = state.ended_t if state.has_no_ranks else now
                 for node in state.node_ranks.keys() & self.cluster.row.keys():
                     left_t[node] = max(ended_t, left_t.get(node, ended_t))
+                state.left_t = ended_t if state.left_t is None else state.left_t
+            elif state.key not in ended:
+                state.left_t = None
             state.is_inactive = state.key in ended
 
     def _job(self, signal: Signal, payload: JobPayload, now: float) -> None:
