@@ -255,6 +255,11 @@ class IncidentStore:
         same = (fault for fault in faults if _gpu_of(fault.subject) == _gpu_of(vote.subject))
         known = (vote.details, incident.details, *(fault.details for fault in same))
         bystanders = {job for details in known for job in details.bystanders or ()}
+        sharing = self.cluster.jobs_on(str(node)) if vote.culprit == "gpu" else []
+        if len(sharing) > 1 and _gpu_of(vote.subject) is not None:
+            # After an outage a job may be heard after the fault, so that the vote cannot spare it.
+            later = {job.key for job in sharing if job.began_t > vote.t}
+            bystanders |= later - names - incident.jobs.keys()
         if not is_about_job(vote):
             for name in incident.nodes:
                 on_node = (job for job in self.cluster.jobs_on(name) if job.key not in bystanders)
