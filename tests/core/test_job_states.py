@@ -224,7 +224,8 @@ STATES = {
     ),
     "nodes unknown": (DOWN | {"lacks_nodes_until": NOW + 1}, "recovering", "restarting", NOW + 1),
     "nodes stay unknown": (DOWN | {"lacks_nodes_until": NOW}, "failed", "policy", None),
-    "stopped": (stop("stopped") | scheduler("running"), "finished", "stopped", None),
+    "stopped": (stop("stopped"), "finished", "stopped", None),
+    "stopped, and runs on": (stop("stopped") | scheduler("running"), "running", "stopped", None),
     "stopped with its launchers": (stop("stopped") | LAUNCHERS, "finished", "stopped", None),
     "stopped, launchers run": (
         stop("stopped") | LAUNCHERS | scheduler("running"),

@@ -625,7 +625,7 @@ def _waits_in_scheduler(facts: JobFacts) -> JobAssessment | None:
 
 def _is_between_programs(facts: JobFacts) -> JobAssessment | None:
     stop = facts.stop
-    if stop is None or stop.ranks_left != 0 or facts.scheduler_state != "running" or facts.is_down:
+    if stop is None or stop.ranks_left or facts.scheduler_state != "running" or facts.is_down:
         return None
     is_stopped = stop.kind in ("stopped", "cancelled") and not facts.keeps_launchers
     if not (is_stopped or stop.kind == "finished"):
