@@ -843,8 +843,8 @@ def confirming_layers(evidence: list[Evidence]) -> tuple[str, ...]:
 
 
 def with_job_name(subject: Subject) -> Subject:
-    """Return a subject with the name of its job in place of the key."""
-    if subject.job is None or (name := name_of(subject.job)) == subject.job:
+    """Return a subject with its job's name, or else its id, in place of the key."""
+    if subject.job is None or (name := name_of(subject.job) or id_of(subject.job)) == subject.job:
         return subject
     return msgspec.structs.replace(subject, job=name)
 

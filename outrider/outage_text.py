@@ -52,7 +52,8 @@ def headline(outage: JobOutage) -> str:
         )
         what = "A program of job" if is_only_program else "Job"
         return f"{what} {outage.job} has failed at {since}."
-    return f"Job {outage.job} is down: {idle_gpus(outage.gpus)} since {since}."
+    idle = f": {idle_gpus(outage.gpus)}" if outage.gpus else ""
+    return f"Job {outage.job} is down{idle} since {since}."
 
 
 def full_text(outage: JobOutage) -> str:

@@ -62,7 +62,7 @@ from alerts.schedulers.slurm_states import (
     job_state,
 )
 from alerts.webhook_schema import Data
-from detectors.core.leader.scheduler_view import ListedJob, ListedState, ScheduledJob
+from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob
 from outrider.catalogue import FAULTS
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import ResultDetail
@@ -87,12 +87,6 @@ _OUT: Final = frozenset(
 _SILENT: Final = frozenset({"NOT_RESPONDING", "NO_RESPOND"})
 #: How long one list of all allocations serves the alerts of all nodes, seconds.
 WORK_SECONDS: Final = 10.0
-_LISTED_AS: Final[dict[str | None, ListedState]] = {
-    "running": "running",
-    "pending": "pending",
-    "held": "pending",
-    "failed": "failed",
-}
 
 
 @dataclass(slots=True, eq=False)
@@ -198,9 +192,9 @@ class SlurmScheduler:
             await self.nodes()
         partitions = {name for node in fleet for name in self._partitions.get(node, ())}
         listed = [
-            ListedJob(job.name, str(job.job_id), job.nodes, job.user, state=state)
+            ListedJob(job.name, str(job.job_id), job.nodes, job.user, state=job.state)
             for job in jobs
-            if (state := _LISTED_AS.get(job.state))
+            if job.state is not None
             if job.nodes or not partitions.isdisjoint(job.partitions.split(","))
         ]
         ids = {key: str(self._number(name_of(key), id_of(key))) for key in known}
@@ -216,7 +210,7 @@ class SlurmScheduler:
                 for job in await self._polls.allocations():
                     for name in () if job.state == "failed" else job.nodes:
                         text = f"job {job.reference} ({job.name}) of user {job.user}"
-                        work.setdefault(name, {})[text] = job.state == "ending"
+                        work.setdefault(name, {})[text] = job.state is None
                 self._work = (self._clock(), work)
         return self._work[1].get(node, {})
 

@@ -22,9 +22,10 @@ import aiohttp
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.drain_reason import read_fence
 from alerts.schedulers.slurm_rate import RequestBudget, RequestLimit, parse_limit
-from alerts.schedulers.slurm_states import ENDED, FAILED, FAILED_STARTS, RUNNING, job_state
+from alerts.schedulers.slurm_states import ENDED, FAILED, FAILED_STARTS, RUNNING, listed_state
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
+from detectors.core.leader.scheduler_view import ListedState
 from outrider.config.targets import SlurmTarget
 from outrider.parsers.text.hostlist import expand
 from outrider.protocol.wire import JsonObject
@@ -144,7 +145,7 @@ class SlurmAllocation:
     name: str
     user: str
     nodes: tuple[str, ...]
-    state: str | None
+    state: ListedState | None
     partitions: str
 
 
@@ -157,7 +158,7 @@ def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
             job.name[:64],
             str(job.user),
             job.nodes,
-            job_state(job.states),
+            listed_state(job.states, job.reason, is_held=job.held),
             job.partition,
         )
         for job in jobs
@@ -236,15 +237,25 @@ class ScontrolApi:
             return allocations_of(await self.jobs())
         await self._wait_for_turn(_own_user(), 2)
         mark = secrets.token_hex(4)  # a job's name may have lines that look like other jobs
-        words = f"--states={','.join(_LISTED)}", f"--format={mark} %A %i %T %u %P %N %j"
+        words = (
+            f"--states={','.join(_LISTED)}",
+            f"--format={mark} %A %i %T %Q %u %P %N %r {mark} %j",
+        )
         squeue = os.path.join(os.path.dirname(self._program), "squeue")
         text = await self._call("--all", "--noheader", *words, program=squeue)
-        rows = re.findall(rf"(?m)^{mark} (\d+) (\S+) (\w+) (\S+) (\S*) (\S*) (.{{0,64}})", text)
+        row = rf"(?m)^{mark} (\d+) (\S+) (\w+) (\S+) (\S+) (\S*) (\S*) (.*?) {mark} (.{{0,64}})"
+        rows = re.findall(row, text)
         return [
             SlurmAllocation(
-                int(number), job, name, user, _node_list(nodes), job_state({state}), partitions
+                int(number),
+                job,
+                name,
+                user,
+                _node_list(nodes),
+                listed_state({state}, reason, is_held=priority == "0"),
+                partitions,
             )
-            for number, job, state, user, partitions, nodes, name in rows
+            for number, job, state, priority, user, partitions, nodes, reason, name in rows
         ]
 
     async def update(self, *words: str) -> None:

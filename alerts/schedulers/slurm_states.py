@@ -7,7 +7,7 @@ src/slurmctld/job_mgr.c. JSON has a base state and its flags; scontrol's lines h
 from collections.abc import Set
 from typing import Final
 
-from detectors.core.leader.scheduler_view import SchedulerState
+from detectors.core.leader.scheduler_view import ListedState, SchedulerState
 
 #: Of a job's words, the first in this order counts.
 JOB_STATES: Final[dict[str, SchedulerState]] = {
@@ -80,3 +80,13 @@ BLOCKING_REASONS: Final = (
 def job_state(words: Set[str]) -> SchedulerState | None:
     """Return the meaning of a job's state and flags; None: no word is known."""
     return next((meaning for word, meaning in JOB_STATES.items() if word in words), None)
+
+
+def listed_state(words: Set[str], reason: str, *, is_held: bool) -> ListedState | None:
+    """Return a job's state in the list of all jobs; None: it is ending."""
+    match state := job_state(words):
+        case "pending" | "held" if is_held or state == "held":
+            return "failed_to_start" if reason in FAILED_STARTS else "held"
+        case "running" | "pending" | "suspended" | "failed":
+            return state
+    return None

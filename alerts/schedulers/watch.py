@@ -56,7 +56,7 @@ NODES_MAX: Final = 32
 BOUND_SECONDS: Final = 60.0
 #: A job that was stopped is asked about for this long: it may be queued again, seconds.
 STOPPED_SECONDS: Final = 120.0
-_STEADY: Final = (Lifecycle.TRAINING, Lifecycle.RUNNING, Lifecycle.QUEUED)
+_STEADY: Final = (Lifecycle.TRAINING, Lifecycle.RUNNING, Lifecycle.QUEUED, Lifecycle.SUSPENDED)
 
 log = structlog.get_logger()
 

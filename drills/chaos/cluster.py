@@ -109,6 +109,7 @@ class ChaosCluster:
         has_launchers = training.spec.has_launchers
         program = self.launchers[label].start if has_launchers else training.start_plain
         self.scheduler.submit(Submission(training.spec, program, on_host_lost=training.allow_end))
+        training.launches.add(self.scheduler.launch_of(label))
 
     def cancel(self, label: str) -> None:
         """Cancel a job."""
@@ -122,10 +123,6 @@ class ChaosCluster:
     def is_stopped_by_people(self, label: str) -> bool:
         """Return whether a job is cancelled or suspended."""
         return bool(self.lasting[Kind.SUSPEND, label] or self.lasting[Kind.CANCEL, label])
-
-    def has_started(self, label: str) -> bool:
-        """Return whether a job's submission has had a rank. Outrider knows of no other."""
-        return self.scheduler.launch_of(label) in self.trainings[label].launches
 
     def is_down(self, label: str) -> bool:
         """Return whether a job makes no steps, though nobody has stopped it."""

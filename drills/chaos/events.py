@@ -130,15 +130,6 @@ class People:
                 down_seconds = 0.0
                 self._resubmit(label)
 
-    async def watch_first_start(self, label: str) -> None:
-        """Release a submission that its scheduler holds before any of its ranks has run."""
-        cluster = self._cluster
-        while True:
-            await asyncio.sleep(OWNER_SECONDS)
-            if cluster.scheduler.is_held_by_itself(label) and not cluster.has_started(label):
-                cluster.note(f"owner: releases {label} in its scheduler")
-                cluster.scheduler.release_hold(label)
-
     def _resubmit(self, label: str) -> None:
         self._cluster.note(f"operator: submits {label} again")
         self._cluster.cancel(label)

@@ -195,7 +195,7 @@ class Judge:
             clocks.is_hit = clocks.is_paged = False
         elif not clocks.is_hit:
             clocks.is_hit = training.has_failed(cluster.scheduler.launch_of(job))
-        is_held = cluster.scheduler.is_held_by_itself(job) and cluster.has_started(job)
+        is_held = cluster.scheduler.is_held_by_itself(job)
         needs_page = (clocks.is_hit or is_held) and cluster.story.mode != "observe"
         if not needs_page or is_stopped or clocks.is_paged or self._blind_t == now:
             clocks.silent_t = now
@@ -269,8 +269,6 @@ class Judge:
     def _is_blocked(self, job: str) -> bool:
         cluster = self._cluster
         if cluster.storage.hangs or cluster.is_stopped_by_people(job) or self.is_waiting:
-            return True
-        if cluster.scheduler.is_held_by_itself(job) and not cluster.has_started(job):
             return True
         if self._can_recover_alone(job):
             return False

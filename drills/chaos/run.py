@@ -149,7 +149,6 @@ class ChaosRun:
         while not self._judge.is_well(WARM_UP_SECONDS):
             await asyncio.sleep(1.0)
         for job in story.jobs:
-            self._tasks.create_task(events.people.watch_first_start(job.label))
             if story.mode == "observe":
                 self._tasks.create_task(events.people.watch_own_job(job.label))
         if story.scheduler != "webhook":

@@ -37,6 +37,8 @@ class Scheduler:
     async def job(self, name, launch):
         self.asked.append((name, launch))
         for job in self.jobs:
+            if job.id == launch and job.state == "failed_to_start":
+                return ScheduledJob(state="held", reason="Prolog", is_by_scheduler=True)
             if job.id == launch:
                 return ScheduledJob(state=job.state)
         state, _, reason = (self.answers.get(launch) or "").partition(": ")
@@ -169,6 +171,38 @@ async def test_a_queued_job_has_a_record_and_is_not_read_by_itself(later, states
     await site.follow(40)
     assert site.states() == states
     assert not site.council.incidents
+
+
+@pytest.mark.parametrize(("state", "nodes"), [("held", ()), ("suspended", ("n5",))])
+@pytest.mark.parametrize(("later", "then"), [([QUEUED], "queued"), ([], "finished")])
+async def test_a_job_that_a_person_has_stopped_is_a_persons_turn(state, nodes, later, then):
+    scheduler = Scheduler("s", ListedJob("notebook", "7", nodes, "ann", state=state))
+    site = Site(scheduler)
+    await site.follow(LISTED_SECONDS + 10)
+    assert (site.states(), scheduler.asked) == ({"7": "suspended"}, [])
+    assert site.council.state.jobs["@7"].condition.turn == "person"
+    scheduler.jobs = later
+    await site.follow(40)
+    assert (site.states(), site.council.incidents) == ({"7": then}, {})
+
+
+@pytest.mark.parametrize("later", [[NOTEBOOK], [QUEUED], []], ids=["runs", "waits", "is gone"])
+async def test_a_job_that_is_held_after_a_failed_start_has_one_incident_until_that_ends(later):
+    scheduler = Scheduler("s", ListedJob("notebook", "7", (), "ann", state="failed_to_start"))
+    site = Site(scheduler)
+    await site.follow(60)
+    site.change_leader()
+    await site.follow(LISTED_SECONDS + 60)
+    (incident,) = site.council.incidents.values()
+    assert (incident.state, incident.fault) == ("confirmed", "job.standing")
+    assert incident.explanation == "notebook is down: it has failed to start"
+    assert site.council.state.jobs["@7"].condition.turn == "person"
+    assert {(action.action, action.target.subject.job) for action in site.actions()} <= {
+        ("page", "7")
+    }
+    scheduler.jobs = later
+    await site.follow(40)
+    assert (len(site.council.incidents), site.council.open) == (1, {})
 
 
 async def test_a_failed_job_stays_failed_when_its_scheduler_forgets_it():

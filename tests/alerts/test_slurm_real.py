@@ -555,6 +555,23 @@ async def test_a_job_that_is_queued_again_is_not_tied_to_the_nodes_of_its_last_r
         await until(lambda: slurm.are_idle(4))
 
 
+async def test_the_list_tells_a_held_job_from_a_queued_one(
+    slurm: SlurmCluster, scheduler: SlurmScheduler
+) -> None:
+    options = {"held": "--hold", "pending": "--begin=now+1hour"}
+    jobs = {
+        state: slurm.sbatch(option, "-Ja held one", "--output=/dev/null", "--wrap=true")
+        for state, option in options.items()
+    }
+    try:
+        listed = await scheduler.list_jobs([], ["gpu1"])
+        for state, job in jobs.items():
+            assert (listed[str(job)].state, listed[str(job)].name) == (state, "a held one")
+    finally:
+        for job in jobs.values():
+            _cancel(slurm, job)
+
+
 @one_setup
 async def test_a_failed_query_does_not_mean_that_the_job_has_ended(
     slurm: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -398,6 +398,7 @@ def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
         2200651,
         2300157,
         2400231,
+        2400629,
         2400822,
     ],
 )

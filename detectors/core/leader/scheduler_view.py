@@ -31,7 +31,8 @@ SchedulerState = Literal[
     "starting",
     "unknown",
 ]
-ListedState = Literal["running", "pending", "failed"]
+#: `failed_to_start`: its scheduler holds it for that. `held`: for any other reason.
+ListedState = Literal["running", "pending", "held", "failed_to_start", "suspended", "failed"]
 #: How long a job without ranks keeps its record after it has left its nodes, seconds.
 LISTED_SECONDS: Final = 600.0
 

@@ -12,7 +12,7 @@ from alerts.webhook_schema import Data
 REACTION_SECONDS: Final = 90.0
 #: The part of a page about a job that is down.
 _DOWN_JOB: Final = re.compile(
-    r"[Jj]ob \S+ (?P<text>(?:is down:|has failed at) .*?) State: .*? Job id: (?P<launch>\S+)\."
+    r"[Jj]ob \S+ (?P<text>(?:is down:?|has failed at) .*?) State: .*? Job id: (?P<launch>\S+)\."
 )
 _ADVICE: Final = "To bring it back: "
 _COMMAND: Final = re.compile(r"`outrider ([^`]+)`")

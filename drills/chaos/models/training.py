@@ -79,7 +79,7 @@ class TrainingModel:
         has_met_hung_storage: one has run while storage hung, which may explain its exit.
         allowed_ends: of attempts to come: a person has asked for a restart, or a scheduler will
             notice a lost node.
-        launches: the ids of its submissions that have started.
+        launches: the ids of its submissions.
     """
 
     def __init__(

@@ -130,7 +130,7 @@ class JobArrivals:
         for key, record in self._known.jobs.items():
             if record.listed is not None:
                 left = self._known.trouble_of(key)
-                is_old = left is not None and now >= left.since + LISTED_SECONDS
+                is_old = left and left.reason_code != "held" and now >= left.since + LISTED_SECONDS
                 if is_old or record.listed.scheduler not in schedulers:
                     keys.add(key)
         return [decision for key in sorted(keys) for decision in self._forget(key, now)]

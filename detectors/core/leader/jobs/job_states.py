@@ -333,9 +333,10 @@ def _cancelled(facts: JobFacts) -> JobAssessment | None:
 
 def _failed_to_start(facts: JobFacts) -> JobAssessment | None:
     job = facts.scheduled
-    if job is None or not job.is_by_scheduler:
+    if not (job.is_by_scheduler if job else facts.listed_state == "failed_to_start"):
         return None
-    why = f"Its scheduler holds it, because it has failed to start ({job.reason})"
+    why = "Its scheduler holds it, because it has failed to start"
+    why += f" ({job.reason})" if job else ""
     advice = "see why a node was drained, and release the job with `scontrol release`"
     return JobAssessment(Lifecycle.WAITING, "held", why, advice, _queue_limit(facts))
 
@@ -751,7 +752,9 @@ def _has_ended_silently(facts: JobFacts) -> JobAssessment | None:
     return JobAssessment(Lifecycle.FINISHED, "cancelled", why, step=ControllerStep.GIVE_UP)
 
 
-def _has_not_started(facts: JobFacts) -> JobAssessment | None:
+def _is_listed_as_waiting(facts: JobFacts) -> JobAssessment | None:
+    if facts.listed_state in ("held", "suspended"):
+        return JobAssessment(Lifecycle.SUSPENDED)
     return JobAssessment(Lifecycle.QUEUED) if facts.listed_state == "pending" else None
 
 
@@ -784,7 +787,7 @@ RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _is_quiet,
     _starts,
     _has_ended_silently,
-    _has_not_started,
+    _is_listed_as_waiting,
     _trains,
 )
 

@@ -193,8 +193,9 @@ class Outages:
         ]
         job = self._nodes.schedulers.job(state)
         is_silent = all(stop.kind == "quiet" for stop in stops) if stops else not state.reported
-        if job is None or not is_silent or (record := self._known.job(state.key)).listed:
+        if job is None or not is_silent:
             return stops
+        record = self._known.job(state.key)
         restart = record.restart_of(state.attempt)
         is_lost = restart is not None and job.state in ("pending", "held", "failed", "gone")
         if not (is_lost or job.is_by_scheduler or (job.state == "failed" and record.is_attached)):
@@ -258,7 +259,9 @@ class Outages:
         if stop is None or is_unseen or now < outage.quiet_until:
             return []
         if own is None:
-            reason = f"{state.name} is down: {_WORDS[stop.kind]}"
+            is_listed = self._known.job(state.key).listed is not None
+            why = "it has failed to start" if is_listed else _WORDS[stop.kind]
+            reason = f"{self._name(state)} is down: {why}"
             response = "restart" if self.keeps_restart(state) else self._response()
             own = self._store.open_suspected(
                 OUTAGE_FAULT, Subject(job=state.key), response, reason, now
@@ -361,7 +364,7 @@ class Outages:
             return []
         incident = self._store.open.get(outage.incident)
         shown = JobOutage(
-            job=state.name,
+            job=self._name(state),
             launch=state.launch,
             attempt=state.attempt,
             gpus=state.size,
@@ -393,6 +396,10 @@ class Outages:
                 t=now, incident=shown.incident, job=state.key, standstill=shown, pages=should_page
             )
         ]
+
+    def _name(self, state: JobState) -> str:
+        listed = self._known.job(state.key).listed
+        return listed.name if listed else state.name
 
     def _newest_failure(self, state: JobState, outage: Outage) -> str:
         """Return a sentence on the failure of this attempt, if the carrier is about an earlier."""
