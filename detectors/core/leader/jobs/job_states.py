@@ -209,6 +209,11 @@ class JobFacts:
         return self.restart if self.restart is not None and self.restart.refusal is None else None
 
     @property
+    def was_ordered(self) -> bool:
+        """Whether a restart was ordered. A later refusal does not undo what that order has done."""
+        return self.order is not None or bool(self.restart and self.restart.causes)
+
+    @property
     def advice(self) -> str:
         """What brings the job back, if nothing more specific is known."""
         order = self.order
@@ -231,11 +236,11 @@ def is_outage(facts: JobFacts, stop: JobStop) -> bool:
             return False
         case "held" if facts.scheduled and facts.scheduled.is_by_scheduler:
             return True
-        case "pending" if facts.scheduled and facts.scheduled.is_evicted and facts.order is None:
+        case "pending" if facts.scheduled and facts.scheduled.is_evicted and not facts.was_ordered:
             return overdue
-        case "suspended" | "held" if facts.order is None:
+        case "suspended" | "held" if not facts.was_ordered:
             return overdue
-        case "ending" if facts.order is None and stop.kind in ("stopped", "quiet"):
+        case "ending" if not facts.was_ordered and stop.kind in ("stopped", "quiet"):
             return stop.seconds > PARTIAL_SECONDS
     if stop.kind == "finished":
         return bool(stop.ranks_left) and stop.seconds > facts.phase_seconds
@@ -343,8 +348,8 @@ def _failed_to_start(facts: JobFacts) -> JobAssessment | None:
 
 def _suspended(facts: JobFacts) -> JobAssessment | None:
     state = facts.scheduler_state
-    order = facts.order
-    is_held_for_order = order is not None and (order.outcome != "done" or _is_under_way(facts))
+    is_done = facts.order is not None and facts.order.outcome == "done"
+    is_held_for_order = facts.was_ordered and (not is_done or _is_under_way(facts))
     if state != "suspended" and (state != "held" or is_held_for_order):
         return None
     reason = facts.scheduled.reason if facts.scheduled else ""
