@@ -255,11 +255,11 @@ class IncidentStore:
         same = (fault for fault in faults if _gpu_of(fault.subject) == _gpu_of(vote.subject))
         known = (vote.details, incident.details, *(fault.details for fault in same))
         bystanders = {job for details in known for job in details.bystanders or ()}
-        sharing = self.cluster.jobs_on(str(node)) if vote.culprit == "gpu" else []
-        if len(sharing) > 1 and _gpu_of(vote.subject) is not None:
-            # After an outage a job may be heard after the fault, so that the vote cannot spare it.
-            later = {job.key for job in sharing if job.began_t > vote.t}
-            bystanders |= later - names - incident.jobs.keys()
+        if vote.culprit == "gpu" and _gpu_of(vote.subject) is not None:
+            # As in `note_start`, for the starts that the leader has heard before this older vote.
+            later = (job for job in self.cluster.jobs_on(str(node)) if job.began_t > vote.t)
+            beside = {job.key for job in later if self._starts_beside(job, str(node))}
+            bystanders |= beside - names - incident.jobs.keys()
         if not is_about_job(vote):
             for name in incident.nodes:
                 on_node = (job for job in self.cluster.jobs_on(name) if job.key not in bystanders)
@@ -442,16 +442,19 @@ class IncidentStore:
 
     def note_start(self, state: JobState) -> None:
         """Take a job that starts beside a broken GPU for a bystander: it fails if it has that."""
-        obeys_stops = state.job.launcher or self.known.job(state.key).is_attached
-        for node in (
-            state.node_ranks.keys() & self.known.node_faults.keys() & self.cluster.row.keys()
-        ):
-            has_all = len(state.node_ranks[node]) >= self.cluster.node[node].gpus
-            is_spared = not has_all and not (obeys_stops and node in self._ordered.quarantined)
+        for node in state.node_ranks.keys() & self.known.node_faults.keys():
+            is_spared = self._starts_beside(state, node)
             for incident in [*self.open_on_node(node), *self.gpu_faults(node)] if is_spared else ():
                 if incident.culprit == "gpu":
                     known = self.known.jobs.keys() & (incident.details.bystanders or ())
                     incident.details.bystanders = sorted({*known, state.key})
+
+    def _starts_beside(self, state: JobState, node: str) -> bool:
+        """Return whether a job that starts after the fault of a GPU may work on its node."""
+        obeys_stops = state.job.launcher or self.known.job(state.key).is_attached
+        if node not in self.cluster.row or (obeys_stops and node in self._ordered.quarantined):
+            return False
+        return len(state.node_ranks[node]) < self.cluster.node[node].gpus
 
     def leave_job(
         self, job: str, reason: str, now: float, successor: JobState | None = None
