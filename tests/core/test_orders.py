@@ -650,6 +650,13 @@ def test_a_lost_rack_needs_a_spare_for_each_node_that_has_none_yet():
     assert missing(lost_rack("n1", "n2", "n3"), [site.job], NOW) == (2, 1)
 
 
+def test_the_nodes_of_a_dead_job_are_no_spares_for_its_lost_rack():
+    site = Site(spares=("s1", "s2"))
+    site.job.node_ranks["s2"] = site.job.node_ranks.pop("n3")
+    site.job.is_inactive = True
+    assert site.council.jobs.needs.missing_spares(lost_rack("n1", "n2"), [site.job], NOW) == (2, 1)
+
+
 def test_a_lost_rack_pages_while_spares_are_missing_and_restarts_once_they_are_free():
     site = Site()
     site.act(hot("s1"))

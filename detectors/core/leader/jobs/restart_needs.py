@@ -184,6 +184,7 @@ class RestartNeeds:
     ) -> tuple[int, int] | None:
         """Return how many spares a lost rack needs and how many are free; None: enough are."""
         unfit = self._nodes.unfit_for(incident, jobs, now)
+        unfit.update(node for state in jobs for node in state.node_ranks)  # idle, if it is dead
         own = {name for state in jobs for name in state.job.spares} - unfit
         free = len(own.union(self._nodes.free_spares(unfit)))
         moved = {move.from_ for state in jobs for move in self.planner.ordered_moves(state)}
