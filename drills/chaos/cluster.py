@@ -116,6 +116,10 @@ class ChaosCluster:
         self.trainings[label].allow_end()
         self.scheduler.cancel(label)
 
+    def is_training(self, launch: str) -> bool:
+        """Return whether an id is that of a job, and not of its request for a spare."""
+        return any(launch in run.launches for run in self.trainings.values())
+
     def training_of(self, launch: str) -> TrainingModel:
         """Return the job that has had this id."""
         return next(run for run in self.trainings.values() if launch in run.launches)

@@ -61,6 +61,8 @@ class People:
         self._judge = judge
 
     def needs_help(self, job: DownJob) -> bool:
+        if not self._cluster.is_training(job.launch):
+            return False
         training = self._cluster.training_of(job.launch)
         is_current = self._cluster.scheduler.launch_of(training.label) == job.launch
         return is_current and not training.spec.has_bug and self._cluster.is_down(training.label)

@@ -299,6 +299,8 @@ class Judge:
         page = message.data
         decided_t = _monotonic(message.timestamp)
         for down in down_jobs(page):
+            if not cluster.is_training(down.launch):
+                continue
             training = cluster.training_of(down.launch)
             if training.label in self._jobs:
                 self._check_outage(training.label, down, decided_t)
@@ -321,6 +323,7 @@ class Judge:
         """Return whether nothing but its own bug has kept a job from running."""
         is_free = self._cluster.story.mode == "act" and self._hindered_t == _NEVER
         has_other_cause = training.has_met_flaw or training.has_met_hung_storage
+        is_free &= not self._cluster.scheduler.is_held_by_itself(training.label)
         return is_free and training.spec.has_bug and not (has_other_cause or training.spec.has_sdk)
 
     def _check_outage(self, job: str, down: DownJob, decided_t: float) -> None:
