@@ -930,12 +930,14 @@ class ProcessExitPayload(Payload):
         asked_to_stop: it had received SIGTERM: schedulers kill what has not ended some time later.
         error: the exception with which its output ends, as its launcher has read it.
         launcher_leaves: its launcher got a signal, and ends too.
+        fence: under which `outrider run` started it; 0: unknown.
     """
 
     reason: str | None = None
     error: str | None = None
     asked_to_stop: Flag = None
     launcher_leaves: Flag = None
+    fence: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)] = 0
 
 
 class RestartPhasesPayload(Payload):

@@ -323,6 +323,7 @@ def exit_line(
         reason="cancelled" if ended else None,
         error=error,
         launcher_leaves=leaves,
+        fence=start.fence,
     )
     return encode(ClientLine(exit=report))
 

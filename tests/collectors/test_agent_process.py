@@ -199,12 +199,14 @@ def test_forwards_job_and_exits_from_a_launcher_once(make_site: Callable[..., Si
                 "pid": 10,
                 "code": 1,
                 "reason": "oom",
+                "fence": 7,
             }
         }
     )
     witness = site.witnesses[0]
     assert witness.first("job").data["slots"] == [["n1", 0]]
     assert witness.first("process_exit", rank=1).data["reason"] == "oom"
+    assert witness.first("process_exit", rank=1).data["fence"] == 7
     exits = [s for s in witness.signals if s.kind == "process_exit" and s.rank == 0]
     assert [s.value for s in exits] == [-9]
     launcher.close()

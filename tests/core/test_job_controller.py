@@ -701,7 +701,7 @@ def test_launchers_that_have_left_on_a_signal_do_not_wait(monkeypatch, leaving, 
     cluster.council.observe(SchedulerViews([SchedulerView(jobs={"j1": job})]), cluster.now)
     cluster.stepping = False
     for rank in range(4):
-        attempt = SimpleNamespace(launch="", attempt=1)
+        attempt = SimpleNamespace(launch="", attempt=1, fence=0)
         line = exit_line("j1", attempt, rank, 9, -15, ended=True, leaves=rank < leaving)
         data = {key: json.loads(line)["exit"][key] for key in ("reason", "launcher_leaves")}
         cluster.signal("process_exit", job="j1", rank=rank, value=-15, data=data)

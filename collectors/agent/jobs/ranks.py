@@ -649,6 +649,8 @@ class RankManager:
             data["error"] = report.error[:ERROR_CHARS_MAX]
         if report.launcher_leaves:
             data["launcher_leaves"] = True
+        if report.fence:
+            data["fence"] = report.fence
         self._owners.set_over(
             job_key(report.job, report.launch),
             is_over=report.code == 0 or report.reason == "cancelled",

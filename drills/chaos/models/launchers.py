@@ -383,7 +383,8 @@ class LauncherModel(ProcessModel):
     def _on_exit(self, rank: RankModel) -> None:
         is_ended = self._is_stopping or self.is_over
         why = {"reason": "cancelled"} if is_ended else {"error": rank.error} if rank.error else {}
-        rank.report("process_exit", rank.code, seen_by="launcher", **why)
+        fence = self._start.fence if self._start else 0
+        rank.report("process_exit", rank.code, seen_by="launcher", fence=fence, **why)
         if self._is_stopping:
             self._check_ended()
         elif not self.is_over:

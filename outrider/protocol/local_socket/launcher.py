@@ -64,7 +64,7 @@ class ExitReport(msgspec.Struct, kw_only=True):
     """A launcher's report that a process has exited.
 
     `code` < 0: minus the signal. `error`: the exception with which its output ends.
-    `launcher_leaves`: the launcher got a signal, and ends too.
+    `launcher_leaves`: the launcher got a signal, and ends too. `fence`: that of the start.
     """
 
     job: str
@@ -77,6 +77,7 @@ class ExitReport(msgspec.Struct, kw_only=True):
     reason: str | None = None
     error: str = ""
     launcher_leaves: bool = False
+    fence: int = 0
 
 
 class JobDescription(msgspec.Struct, kw_only=True):

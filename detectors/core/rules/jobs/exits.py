@@ -155,6 +155,9 @@ class ExitRule(Rule):
         state = self.cluster.job_of(signal, payload, now)
         if state is None or not isinstance(signal.value, int | float):
             return
+        if 0 < payload.fence < state.described.fence:  # an earlier start had this attempt's number
+            self.cluster.count("old attempt")
+            return
         code, rank = int(signal.value), signal.rank
         if code and payload.asked_to_stop:
             code = -15  # it took too long and was killed, or its own handler chose a status
