@@ -68,7 +68,9 @@ class People:
         return is_current and not training.spec.has_bug and self._cluster.is_down(training.label)
 
     def is_stopped(self, job: DownJob) -> bool:
-        return self._cluster.is_stopped_by_people(self._cluster.training_of(job.launch).label)
+        cluster = self._cluster
+        is_training = cluster.is_training(job.launch)
+        return is_training and cluster.is_stopped_by_people(cluster.training_of(job.launch).label)
 
     async def repair(self, node: str) -> None:
         """Repair a node, but not while that could hide that a job ignores the free ones."""
