@@ -37,7 +37,7 @@ def is_idle_on(node: str, qualified: str, cluster: ClusterState, known: CouncilS
     return bool(states) and all(
         state.job.launcher
         and node not in state.node_ranks
-        and known.job(state.key).restart_of(state.attempt) is None
+        and (not (last := known.job(state.key).restart_of(state.attempt)) or last.outcome == "done")
         and (condition := known.trouble_of(state.key)) is not None
         and condition.state in (Lifecycle.WAITING, Lifecycle.FAILED)
         for state in states
