@@ -829,8 +829,12 @@ class Coordinator:
         layout = self.layout
         limit = self._wait_seconds if layout.slots else self.plan.node_seconds
         if slots is not None:
+            # A job that has returned to a node after a move may stay there.
+            returned = set(layout.placement.unwanted).intersection(slots)
+            avoided = tuple(name for name in layout.placement.avoided if name not in returned)
             self.layout = replace(
                 layout,
+                placement=replace(layout.placement, avoided=avoided),
                 attempt=max(layout.attempt + 1, self.plan.first_attempt),
                 slots=slots,
                 ranks=tuple(self.nodes[name].join.ranks for name in slots),

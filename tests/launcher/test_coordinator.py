@@ -768,6 +768,17 @@ def test_a_node_that_an_operator_had_the_job_leave_is_its_last_choice(is_drained
     assert len(job.launchers["n1"].starts) == (1 if is_drained else 2)
 
 
+def test_a_job_that_has_returned_to_a_vacated_node_restarts_there() -> None:
+    job = SimulatedJob(nodes=2, spares=1)
+    placement = Placement(avoided=("n1",), unwanted=("n1",))
+    job.send("n0", RestartOrder(attempt=1, fence=9, without=("n1",), placement=placement))
+    job.kill("n2")
+    job.wait(3)
+    job.exit("n0", 1)
+    job.wait(30)
+    assert (job.coordinator.layout.attempt, job.running_on) == (4, ("n0", "n1"))
+
+
 @pytest.mark.parametrize(("listed_as", "spares"), [("avoided", {"n1"}), ("suspects", set())])
 def test_a_vacated_node_needs_no_replacement_and_a_drained_one_does(listed_as, spares):
     job = SimulatedJob(nodes=2, spares=1)
