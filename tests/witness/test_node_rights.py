@@ -7,6 +7,7 @@ from detectors.witness.intake.node_rights import (
     JOB_COUNTS_SECONDS,
     JOBS_OF_NODE_MAX,
     MAJORITY_SECONDS,
+    REPORT_SECONDS,
     WAIT_SECONDS,
     NodeRights,
 )
@@ -299,3 +300,13 @@ def test_a_rank_that_a_member_gives_up_is_free_for_a_node_that_has_waited():
         admitted_signal.node
         for admitted_signal in site.send("n1", membership(0, world=4, attempt=2))
     ] == ["n1", "n9"]
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_an_exit_waits_until_the_other_nodes_of_a_new_job_have_reported(is_confirmed):
+    site = Site()
+    site.send("n1", description("n1", "n2"))
+    assert site.send("n1", about("process_exit", job="j", rank=0, value=1)) == []
+    later = site.send("n2", description("n1", "n2")) if is_confirmed else site.wait(REPORT_SECONDS)
+    assert [signal.kind for signal in later] == ["job"] * 2 * is_confirmed + ["process_exit"]
+    assert "foreign_rank" not in site.rights.refused

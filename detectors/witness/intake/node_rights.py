@@ -60,6 +60,8 @@ JOB_COUNTS_SECONDS: Final = 60.0
 RETRIED_AT_ONCE_MAX: Final = 64
 
 _NO_REPORTS: Final = JobReports()
+#: Kinds that are reported only once, and show that a rank has ended.
+_RANK_ENDS: Final = frozenset({"process_exit", "rank_error"})
 
 
 @dataclass(slots=True)
@@ -295,8 +297,10 @@ class NodeRights:
                 yield structs.replace(allowed, t=now)
             elif now - received < WAIT_SECONDS or waiting.reports:
                 waiting.signals.append((received, signal))
-            else:
+            elif job in self._jobs:
                 self.refused["foreign_rank"] += 1
+            else:
+                yield structs.replace(signal, t=now)
         if not waiting.reports and not waiting.signals:
             queues = self._waiting.get(job, {})
             queues.pop(node, None)
@@ -307,9 +311,10 @@ class NodeRights:
         """Return what a node may report of its ranks, or of a job that it is a member of."""
         key = self._key_of(signal)
         job = self._jobs.get(key)
-        if job is None:
-            return signal  # nothing is judged of an unknown job
         rank = signal.rank
+        if job is None:  # nothing is judged of it, but its other nodes may be about to report it
+            report = self._reports.get(key, _NO_REPORTS).get(node)
+            return None if signal.kind in _RANK_ENDS and report and rank in report.ranks else signal
         if rank is not None and 0 <= rank < len(job.slots) and job.slots[rank][0] == node:
             return signal
         if node not in self._members(key):
