@@ -106,6 +106,7 @@ class _Requeue:
     required: list[str] = field(default_factory=list)
     excluded: set[str] = field(default_factory=set)
     problem: str = ""
+    has_held: bool = False
     has_run: bool = False
     earlier_result: Done | None = None
 
@@ -336,14 +337,18 @@ class SlurmScheduler:
     async def _end_attempt(self, requeue: _Requeue, waited: float) -> Done | bool:
         """Bring the job into the queue and hold it there, until its steps have ended."""
         job = await self._api.job(requeue.number)
-        if "RUNNING" in job.states and job.restarts > requeue.restarts:
-            return _moved_on(job)
+        # A job that was pending starts without another restart, also just before its hold.
+        if "RUNNING" in job.states and (done := _if_started(job, requeue)):
+            if requeue.has_held and job.held:
+                await self._api.command("release", job.reference)
+            return done
         # COMPLETING hides that a person has cancelled the job, and a requeue would undo that.
         may_be_over = not _is_requeued(job) and job.states & {"COMPLETING", *ENDED}
         if not (may_be_over or (_is_requeued(job) and job.held)):
             if done := self._if_superseded(job, requeue.order):
                 return done
             _check_can_be_requeued(job)
+            requeue.has_held = True
             job = await self._hold(job)  # has no effect if the job has ended since it was read
         if "COMPLETING" not in job.states and job.states & {"PENDING", *ENDED}:
             return True
@@ -665,6 +670,10 @@ def _check_can_be_requeued(job: SlurmJob) -> None:
     if job_state(job.states) is None:
         reason = f"job {job.job_id} has the unknown state {'+'.join(sorted(job.states))}"
         raise SchedulerError(reason, "strange_answer", again=True)
+
+
+def _if_started(job: SlurmJob, requeue: _Requeue) -> Done | None:
+    return _moved_on(job) if job.restarts > requeue.restarts else _already_done(job, requeue.order)
 
 
 def _moved_on(job: SlurmJob) -> Done:
