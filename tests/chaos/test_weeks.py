@@ -408,6 +408,7 @@ def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
         2700513,
         2800608,
         2900739,
+        3000212,
         3000756,
     ],
 )

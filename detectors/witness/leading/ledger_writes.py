@@ -50,6 +50,7 @@ from outrider.incidents import (
     Progress,
     RestartTarget,
     shifted,
+    short_hash,
 )
 from outrider.job_keys import by_key, by_name, name_of
 from outrider.node_conditions import NodeChange
@@ -437,7 +438,7 @@ class LedgerWrites:
         waited = before is not None and before.reason_code == STORAGE_HANGS
         if waits != waited and (job := self._jobs.get(change.job)) is not None:
             seconds = (found.until or self.now) - self.now if found and waits else 0.0
-            name = f"{change.incident}.hold.{round(self.now * 1000)}"
+            name = f"{change.incident}.hold.{short_hash(change.job, self.now)}"
             self.orders += webhook_bodies.hold_orders(name, job, max(0.0, seconds))
 
     def _progress(self, progress: Progress) -> None:
