@@ -197,7 +197,7 @@ async def test_a_job_that_is_held_after_a_failed_start_has_one_incident_until_th
     assert (incident.state, incident.fault) == ("confirmed", "job.standing")
     assert incident.explanation == "notebook is down: it has failed to start"
     assert site.council.state.jobs["@7"].condition.turn == "person"
-    assert {(action.action, action.target.subject.job) for action in site.actions()} <= {
+    assert {(action.action, action.target.subject.job) for action in site.actions()} == {
         ("page", "7")
     }
     scheduler.jobs = later
