@@ -5,7 +5,7 @@ together at intervals. Only one that is in trouble, or that does not run, is rea
 """
 
 from collections import Counter
-from collections.abc import Collection, Set
+from collections.abc import Collection, Iterator, Set
 from math import inf
 from typing import Final
 
@@ -49,8 +49,10 @@ KEPT_SECONDS: Final = 300.0
 JOBS_MAX: Final = 32
 #: New jobs in one view, which may have 1 MiB in the ledger.
 NEW_JOBS_MAX: Final = 1000
-#: Records of listed jobs that do not run. Further ones get theirs when they start.
+#: A listed job that does not run gets a record while fewer such records exist. A long queue thus
+#: leaves room for failed jobs, and both leave room for those that need a warning.
 NOT_RUNNING_MAX: Final = 500
+_NOT_RUNNING_MAX_OF: Final = {"failed": 750, "failed_to_start": 1000}
 #: Drained nodes asked for their jobs in one turn, and the interval while they have some.
 NODES_MAX: Final = 32
 BOUND_SECONDS: Final = 60.0
@@ -235,14 +237,12 @@ class SchedulerWatch:
         counts = Counter(node for job in set(running.values()) for node in job.nodes)
         self._shared = tuple(sorted(node for node in self._fleet if counts[node] > 1))
         new = [job for key, job in jobs.items() if key == job.id and job.is_on(self._fleet)]
-        states = (record.listed.state for record in council.jobs.values() if record.listed)
-        room = max(0, NOT_RUNNING_MAX - sum(state != "running" for state in states))
         self._new = [
             msgspec.structs.replace(job, scheduler=self._scheduler.name)
             for job in (
                 *without_ranks.values(),
                 *(job for job in new if job.state == "running" and job.nodes),
-                *[job for job in new if job.state != "running"][:room],
+                *_with_room([job for job in new if job.state != "running"], council),
             )
         ]
 
@@ -340,6 +340,16 @@ class SchedulerWatch:
             return True
         is_foreign = job.state == "gone" and not (job.reason or key in self._listed)
         return not is_foreign and job.state not in ("running", "unknown")
+
+
+def _with_room(not_running: list[ListedJob], council: CouncilView) -> Iterator[ListedJob]:
+    """Yield those that may get a record."""
+    listed = (record.listed for record in council.jobs.values() if record.listed)
+    records = sum(job.state != "running" for job in listed)
+    for job in not_running:
+        if records < _NOT_RUNNING_MAX_OF.get(job.state, NOT_RUNNING_MAX):
+            records += 1
+            yield job
 
 
 async def _read_job(

@@ -1,5 +1,6 @@
 """A job gets its record from its scheduler's list, whether or not its ranks are ever found."""
 
+from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -225,6 +226,27 @@ async def test_a_long_queue_leaves_room_for_the_jobs_that_run():
     await site.follow(35)
     states = site.states()
     assert (states.pop("7"), len(states)) == ("running", watch.NOT_RUNNING_MAX)
+
+
+async def test_a_long_queue_and_a_failing_sweep_leave_room_for_a_warning_and_a_job_on_each_gpu():
+    scheduler = Scheduler("s")
+    site = Site(scheduler, fleet=small_fleet(nodes=9, spares=8, gpus=8))
+    for state, count in [("held", 600), ("failed", 600), ("failed_to_start", 1), ("running", 64)]:
+        nodes = ("n5",) if state in ("failed", "running") else ()
+        scheduler.jobs += [ListedJob("t", f"{state}{n}", nodes, state=state) for n in range(count)]
+        await site.follow(40)
+    counts = {"suspended": 500, "failed": 250, "waiting": 1, "running": 64}
+    assert Counter(site.states().values()) == counts
+    assert [incident.fault for incident in site.council.open.values()] == ["job.standing"]
+
+
+async def test_a_full_queue_takes_no_room_from_the_jobs_that_a_fleet_can_run():
+    scheduler = Scheduler("s", *(ListedJob("t", f"9{n}", state="pending") for n in range(600)))
+    site = Site(scheduler, fleet=small_fleet(nodes=81, spares=80, gpus=8))
+    await site.follow(35)
+    scheduler.jobs += [ListedJob("t", f"1{n}", (f"n{2 + n % 80}",)) for n in range(1200)]
+    await site.follow(45)
+    assert Counter(site.states().values()) == {"queued": 500, "running": 1200}
 
 
 async def test_it_is_not_restarted_for_its_lost_node_and_is_not_shown_as_running():

@@ -70,7 +70,7 @@ ENDED_SECONDS = 60.0
 INDIRECT_SOURCES: Final = frozenset({"logs", "trainer"})
 #: Sources that report a job by its running ranks.
 RANK_SOURCES: Final = frozenset({"processes", "agent"})
-#: Jobs kept at once, or more in a large fleet. Ended ones are dropped first, then the smallest.
+#: Jobs kept beyond those that the fleet can run. Ended ones are dropped first, then the smallest.
 JOBS_MAX = 1024
 
 #: Jobs of one node whose ranks' GPUs are kept.
@@ -624,7 +624,7 @@ class ClusterState:
 
     def _index_nodes(self, fleet: Fleet) -> None:
         self.fleet = fleet
-        self._capacity = job_capacity(fleet)
+        self._capacity = JOBS_MAX + job_capacity(fleet)
         self.nodes = [node.node for node in fleet.nodes]
         self.row = {name: row for row, name in enumerate(self.nodes)}
         self.node.update(zip(self.nodes, fleet.nodes, strict=True))
@@ -936,7 +936,7 @@ class ClusterState:
         Returns:
             None if there is no room: it displaces no other job.
         """
-        if len(self.jobs) >= max(JOBS_MAX, self._capacity):
+        if len(self.jobs) >= self._capacity:
             return None
         state = JobState(Job(job="", launch=launch), now)
         self.jobs[state.key] = state
@@ -945,7 +945,7 @@ class ClusterState:
     def _make_room(self) -> None:
         while len(self.replaced) > JOBS_MAX:
             del self.replaced[next(iter(self.replaced))]
-        if len(self.jobs) >= max(JOBS_MAX, self._capacity):
+        if len(self.jobs) >= self._capacity:
             keys = eviction_candidates({key: job.reporter for key, job in self.jobs.items()})
             states = [self.jobs[key] for key in keys]
             ended = [state for state in states if state.ended or state.is_inactive]
