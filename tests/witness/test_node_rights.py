@@ -310,3 +310,12 @@ def test_an_exit_waits_until_the_other_nodes_of_a_new_job_have_reported(is_confi
     later = site.send("n2", description("n1", "n2")) if is_confirmed else site.wait(REPORT_SECONDS)
     assert [signal.kind for signal in later] == ["job"] * 2 * is_confirmed + ["process_exit"]
     assert "foreign_rank" not in site.rights.refused
+
+
+def test_an_exit_also_waits_for_its_job_if_agents_share_a_token():
+    site = Site()
+    site.send(None, msgspec.structs.replace(membership(0, world=2), node="n1"))
+    assert site.send(None, about("process_exit", job="j", node="n1", rank=0, value=1)) == []
+    assert site.wait(1) == []
+    site.send(None, description("n1", "n2"))
+    assert [signal.kind for signal in site.wait(1)] == ["process_exit"]

@@ -131,6 +131,9 @@ class NodeRights:
                 self._note(signal.node, signal, now)
             if self._is_of_other_user(signal):
                 self.refused["foreign_user"] += 1
+            elif self._is_early_end(signal.node, signal):
+                self.on_wait(signal)
+                self.hold(signal, now)
             else:
                 yield signal
             return
@@ -312,9 +315,8 @@ class NodeRights:
         key = self._key_of(signal)
         job = self._jobs.get(key)
         rank = signal.rank
-        if job is None:  # nothing is judged of it, but its other nodes may be about to report it
-            report = self._reports.get(key, _NO_REPORTS).get(node)
-            return None if signal.kind in _RANK_ENDS and report and rank in report.ranks else signal
+        if job is None:  # nothing is judged of it
+            return None if self._is_early_end(node, signal) else signal
         if rank is not None and 0 <= rank < len(job.slots) and job.slots[rank][0] == node:
             return signal
         if node not in self._members(key):
@@ -325,6 +327,14 @@ class NodeRights:
         if signal.kind in READ_IN_LOGS and (report is None or rank not in report.ranks):
             return structs.replace(signal, rank=None)
         return None
+
+    def _is_early_end(self, node: str | None, signal: Signal) -> bool:
+        """Return whether a node's rank has ended before the other nodes have reported its job."""
+        if signal.kind not in _RANK_ENDS or node is None:
+            return False
+        key = self._key_of(signal)
+        report = self._reports.get(key, _NO_REPORTS).get(node)
+        return key not in self._jobs and report is not None and signal.rank in report.ranks
 
     # --- reports of jobs ---
 
