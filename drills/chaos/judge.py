@@ -300,6 +300,8 @@ class Judge:
         decided_t = _monotonic(message.timestamp)
         for down in down_jobs(page):
             if not cluster.is_training(down.launch):
+                if not cluster.scheduler.has_held_by_itself(down.launch):
+                    self._add(PAGES_ARE_TRUE, f"a page says that the spare {down.launch} is down")
                 continue
             training = cluster.training_of(down.launch)
             if training.label in self._jobs:

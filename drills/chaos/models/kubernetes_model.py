@@ -334,6 +334,9 @@ class KubernetesModel:
     def is_held_by_itself(self, job: str) -> bool:
         return False
 
+    def has_held_by_itself(self, launch: str) -> bool:
+        return False
+
     def launch_of(self, job: str) -> str:
         return self._launches[job]
 

@@ -94,6 +94,10 @@ class SchedulerModel(Protocol):
         """Return whether the scheduler keeps a job from starting until a person releases it."""
         ...
 
+    def has_held_by_itself(self, launch: str) -> bool:
+        """Return whether it has ever held the job with this id in that way."""
+        ...
+
     def is_in_service(self, node: str) -> bool: ...
 
     def nodes_for(self, job: str) -> list[str]:

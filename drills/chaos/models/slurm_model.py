@@ -68,6 +68,7 @@ class _Job:
     restarts: int = 0
     comment: str = ""
     hold_reason: str = ""
+    has_failed_prolog: bool = False
     required: tuple[str, ...] = ()
     excluded: tuple[str, ...] = ()
     begin_t: float = 0.0
@@ -219,6 +220,7 @@ class SlurmModel:
             self._nodes[failing[0]].reason = _PROLOG_ERROR
             self._requeue(job)
             job.hold_reason = FAILED_PROLOG
+            job.has_failed_prolog = True
             return
         job.state = "RUNNING"
         job.batch_host = nodes[0]
@@ -311,6 +313,11 @@ class SlurmModel:
     def is_held_by_itself(self, job: str) -> bool:
         found = self._named(job)
         return found.state == "PENDING" and found.hold_reason == FAILED_PROLOG
+
+    def has_held_by_itself(self, launch: str) -> bool:
+        return any(
+            job.has_failed_prolog and str(job.number) == launch for job in self._jobs.values()
+        )
 
     def is_in_service(self, node: str) -> bool:
         return not (self._nodes[node].is_drained or self._nodes[node].is_down)
