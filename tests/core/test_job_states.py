@@ -298,6 +298,8 @@ RESTARTS = {
     "resumed after a failure": order("failed", "suspended") | wanted() | scheduler("running"),
     "spare lost under way": order() | wanted(differs=True, has_lost_spare=True),
     "spare lost after acceptance": order("done") | wanted(has_lost_spare=True),
+    "timed out, a pod is missing": order("timed_out") | wanted() | scheduler("starting"),
+    "failed, a pod waits": order("failed") | wanted() | scheduler("partial") | at(1500.0),
 }
 
 

@@ -521,10 +521,10 @@ def is_repeat_due(facts: JobFacts) -> bool:
     order = facts.order
     if order is None or fails_as(order.error_code, _NOT_REPEATED):
         return False
-    if (
-        facts.scheduler_state not in ("", "running", "failed")
-        or 0 < facts.policy.job_restarts_max <= order.repeats + 1
-    ):
+    # A pod on a lost node is not replaced before an order has removed it.
+    may_be_stuck = order.outcome != "done" and facts.scheduler_state in ("starting", "partial")
+    needs_order = may_be_stuck or facts.scheduler_state in ("", "running", "failed")
+    if not needs_order or 0 < facts.policy.job_restarts_max <= order.repeats + 1:
         return False
     # One that has timed out has reached nobody whose work could still have an effect.
     since = order.outcome_t if order.outcome == "timed_out" else facts.effect_due_t
