@@ -365,7 +365,9 @@ class JobController:
         if is_planned(incident) and not self._is_carried_out(incident):
             # It must not surprise anyone later.
             what = "it" if incident.reason_code == "save" else "the restart"
-            return self._store.close(incident, State.RESOLVED, f"{what} was refused", now)
+            decisions = self._store.close(incident, State.RESOLVED, f"{what} was refused", now)
+            self._forget_refusal(incident, now)
+            return decisions
         if incident.details.left_to_owner and now >= incident.changed_t + NOTICE_SECONDS:
             job = str(incident.subject.job)
             if not self.orders.affected_jobs(incident) and job not in self.outages.jobs:
@@ -381,6 +383,14 @@ class JobController:
                 incident.explanation += "; spares are free again"
                 self._store.confirm(incident, now)
         return []
+
+    def _forget_refusal(self, planned: Incident, now: float) -> None:
+        """Let no refused command count as the cause of a later stop of a healthy job."""
+        for state in filter(None, map(self._store.cluster.jobs.get, planned.jobs)):
+            restart = self.needs.planner.newest_restart(state)
+            is_alone = restart and restart.incident == planned.id and not restart.causes
+            if is_alone and not (self.outages.of(state) or self.needs.asking_incident(state, now)):
+                self._known.job(state.key).restart = None
 
     def _is_carried_out(self, planned: Incident) -> bool:
         if planned.reason_code == "save":
