@@ -100,6 +100,8 @@ class SchedulerWatch:
         #: Of the last list: the jobs whose records do not have it yet, and nodes with several jobs.
         self._new: list[ListedJob] = []
         self._shared: tuple[str, ...] = ()
+        #: What that list says of jobs without ranks that it holds after a failed start.
+        self._held: dict[str, ScheduledJob] = {}
         #: The jobs that were looked for, until the leader has their objects; None: not found.
         self._located: dict[str, JobObject | None] = {}
         #: The last view in the ledger, and when it was written. One of another deliverer may be.
@@ -234,6 +236,11 @@ class SchedulerWatch:
         without_ranks = {key: job for key, job in jobs.items() if key == job.key}
         self._listed |= running.keys() & steady
         self._missing = set(steady - running.keys() - without_ranks.keys())
+        self._held = {
+            job.key: ScheduledJob(state="held", is_by_scheduler=True, launch=job.id, attempt=1)
+            for job in jobs.values()
+            if job.state == "failed_to_start"
+        }
         counts = Counter(node for job in set(running.values()) for node in job.nodes)
         self._shared = tuple(sorted(node for node in self._fleet if counts[node] > 1))
         new = [job for key, job in jobs.items() if key == job.id and job.is_on(self._fleet)]
@@ -291,11 +298,12 @@ class SchedulerWatch:
             )
 
         # Half of a turn is for the most urgent jobs, and half for those that have waited longest.
-        keys = sorted(asked, key=urgency)
+        keys = sorted((key for key in asked if key not in self._held), key=urgency)
         keys[JOBS_MAX // 2 :] = sorted(
             keys[JOBS_MAX // 2 :], key=lambda key: self._asked_t.get(key, -inf)
         )
         found = {key: before[key] for key in keys[JOBS_MAX:] if key in before}
+        found |= {key: job for key, job in self._held.items() if key in asked}
         outage = ""
         for key in keys[:JOBS_MAX]:
             condition = asked[key]

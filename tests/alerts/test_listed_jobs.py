@@ -206,6 +206,17 @@ async def test_a_job_that_is_held_after_a_failed_start_has_one_incident_until_th
     assert (len(site.council.incidents), site.council.open) == (1, {})
 
 
+async def test_jobs_that_are_held_after_a_failed_start_take_no_reads_from_others():
+    held = [ListedJob("t", f"9{number}", state="failed_to_start") for number in range(200)]
+    scheduler = Scheduler("s", *held, NOTEBOOK)
+    site = Site(scheduler)
+    await site.follow(20)
+    assert (len(site.council.open), scheduler.asked) == (200, [])
+    scheduler.jobs, scheduler.answers = held, {"7": "completed"}
+    await site.follow(20)
+    assert site.states()["7"] == "finished"
+
+
 async def test_a_failed_job_stays_failed_when_its_scheduler_forgets_it():
     scheduler = Scheduler("s", ListedJob("short", "7", ("n5",), state="failed"))
     site = Site(scheduler)

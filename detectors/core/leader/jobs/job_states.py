@@ -341,7 +341,7 @@ def _failed_to_start(facts: JobFacts) -> JobAssessment | None:
     if not (job.is_by_scheduler if job else facts.listed_state == "failed_to_start"):
         return None
     why = "Its scheduler holds it, because it has failed to start"
-    why += f" ({job.reason})" if job else ""
+    why += f" ({job.reason})" if job and job.reason else ""
     advice = "see why a node was drained, and release the job with `scontrol release`"
     return JobAssessment(Lifecycle.WAITING, "held", why, advice, _queue_limit(facts))
 
