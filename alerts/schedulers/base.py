@@ -83,6 +83,11 @@ class SchedulerError(Exception):
         self.wait = wait
 
 
+def concerns_all_jobs(error: SchedulerError | InputError) -> bool:
+    """Return whether the scheduler does not answer. Any other error stays with its object."""
+    return isinstance(error, InputError) or error.code in ("unreachable", "busy")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeState:
     """A node as the scheduler reports it.
@@ -204,7 +209,7 @@ class JobLister(Protocol):
     async def list_jobs(
         self, known: Collection[str], fleet: Collection[str]
     ) -> dict[str, ListedJob]:
-        """Return the jobs that run, wait for nodes of the fleet, or have just failed.
+        """Return the jobs that run, wait for nodes of the fleet, or have just ended.
 
         The `known` ones have their keys, and the others their ids.
         """

@@ -62,7 +62,7 @@ from alerts.schedulers.slurm_states import (
     job_state,
 )
 from alerts.webhook_schema import Data
-from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob
+from detectors.core.leader.scheduler_view import LISTED_ENDS, ListedJob, ScheduledJob
 from outrider.catalogue import FAULTS
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import ResultDetail
@@ -209,9 +209,9 @@ class SlurmScheduler:
             if self._clock() >= self._work[0] + WORK_SECONDS:
                 work: dict[str, dict[str, bool]] = {}
                 for job in await self._polls.allocations():
-                    for name in () if job.state == "failed" else job.nodes:
+                    for name in () if job.state in LISTED_ENDS else job.nodes:
                         text = f"job {job.reference} ({job.name}) of user {job.user}"
-                        work.setdefault(name, {})[text] = job.state is None
+                        work.setdefault(name, {})[text] = job.state == "ending"
                 self._work = (self._clock(), work)
         return self._work[1].get(node, {})
 

@@ -22,7 +22,7 @@ import aiohttp
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.drain_reason import read_fence
 from alerts.schedulers.slurm_rate import RequestBudget, RequestLimit, parse_limit
-from alerts.schedulers.slurm_states import ENDED, FAILED, FAILED_STARTS, RUNNING, listed_state
+from alerts.schedulers.slurm_states import ENDED, FAILED_STARTS, RUNNING, listed_state
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
 from detectors.core.leader.scheduler_view import ListedState
@@ -80,7 +80,6 @@ _KEYS: Final = {
 }
 #: Target and user -> the requests that Slurm allows; None: any number.
 _BUDGETS: Final[dict[tuple[str, str], RequestBudget | None]] = {}
-_LISTED: Final = ("PENDING", "RUNNING", "SUSPENDED", "COMPLETING", *sorted(FAILED))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,7 +137,7 @@ class SlurmJob:
 
 @dataclass(frozen=True, slots=True)
 class SlurmAllocation:
-    """A job that holds nodes, waits for some, or has failed. `user`: a name, or a number."""
+    """A job in the list of all, which has ended ones for `MinJobAge`. `user`: a name or number."""
 
     job_id: int
     reference: str
@@ -162,7 +161,6 @@ def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
             job.partition,
         )
         for job in jobs
-        if job.states.intersection(_LISTED)
     ]
 
 
@@ -237,10 +235,7 @@ class ScontrolApi:
             return allocations_of(await self.jobs())
         await self._wait_for_turn(_own_user(), 2)
         mark = secrets.token_hex(4)  # a job's name may have lines that look like other jobs
-        words = (
-            f"--states={','.join(_LISTED)}",
-            f"--format={mark} %A %i %T %Q %u %P %N %r {mark} %j",
-        )
+        words = ("--states=all", f"--format={mark} %A %i %T %Q %u %P %N %r {mark} %j")
         squeue = os.path.join(os.path.dirname(self._program), "squeue")
         text = await self._call("--all", "--noheader", *words, program=squeue)
         row = rf"(?m)^{mark} (\d+) (\S+) (\w+) (\S+) (\S+) (\S*) (\S*) (.*?) {mark} (.{{0,64}})"

@@ -83,10 +83,10 @@ def job_state(words: Set[str]) -> SchedulerState | None:
 
 
 def listed_state(words: Set[str], reason: str, *, is_held: bool) -> ListedState | None:
-    """Return a job's state in the list of all jobs; None: it is ending."""
+    """Return a job's state in the list of all jobs; None: no word is known."""
     match state := job_state(words):
         case "pending" | "held" if is_held or state == "held":
             return "failed_to_start" if reason in FAILED_STARTS else "held"
-        case "running" | "pending" | "suspended" | "failed":
+        case "running" | "pending" | "suspended" | "ending" | "completed" | "cancelled" | "failed":
             return state
     return None

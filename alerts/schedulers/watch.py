@@ -5,7 +5,7 @@ together at intervals. Only one that is in trouble, or that does not run, is rea
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Set
+from collections.abc import Collection, Set
 from math import inf
 from typing import Final
 
@@ -21,13 +21,15 @@ from alerts.schedulers.base import (
     SchedulerError,
     SharedNodes,
     UnstartedWork,
+    concerns_all_jobs,
 )
+from alerts.schedulers.listed_jobs import JobsWithoutRanks
 from detectors.core.leader.scheduler_view import (
+    LISTED_ENDS,
     JobObject,
     ListedJob,
     ScheduledJob,
     SchedulerView,
-    without_record,
 )
 from detectors.ledger.protocol import SCHEDULER_VIEW, SCHEDULERS, Control, Ledger
 from detectors.ledger.views import CouncilView, read_leader_state
@@ -47,12 +49,10 @@ SILENT_SECONDS: Final = 10.0
 KEPT_SECONDS: Final = 300.0
 #: Jobs that are read by themselves in one turn.
 JOBS_MAX: Final = 32
+#: Jobs without ranks that have left the list get the rest of a turn, and at least so many reads.
+LEFT_JOBS_MIN: Final = 8
 #: New jobs in one view, which may have 1 MiB in the ledger.
 NEW_JOBS_MAX: Final = 1000
-#: A listed job that does not run gets a record while fewer such records exist. A long queue thus
-#: leaves room for failed jobs, and both leave room for those that need a warning.
-NOT_RUNNING_MAX: Final = 500
-_NOT_RUNNING_MAX_OF: Final = {"failed": 750, "failed_to_start": 1000}
 #: Drained nodes asked for their jobs in one turn, and the interval while they have some.
 NODES_MAX: Final = 32
 BOUND_SECONDS: Final = 60.0
@@ -97,11 +97,10 @@ class SchedulerWatch:
         self._listed: set[str] = set()
         self._missing: set[str] = set()
         self._listed_t = -inf
-        #: Of the last list: the jobs whose records do not have it yet, and nodes with several jobs.
-        self._new: list[ListedJob] = []
+        #: The nodes with several jobs in the last list.
         self._shared: tuple[str, ...] = ()
-        #: What that list says of jobs without ranks that it holds after a failed start.
-        self._held: dict[str, ScheduledJob] = {}
+        self._without_ranks = JobsWithoutRanks(scheduler.name, fleet)
+        self._has_backlog = False
         #: The jobs that were looked for, until the leader has their objects; None: not found.
         self._located: dict[str, JobObject | None] = {}
         #: The last view in the ledger, and when it was written. One of another deliverer may be.
@@ -149,8 +148,9 @@ class SchedulerWatch:
             bound=await self._read_bound(council.recovery.confirmed_t, now),
             jobs=await self._read_jobs(council, now),
             objects=objects,
-            new_jobs=tuple(self._new[:NEW_JOBS_MAX]),
+            new_jobs=tuple(self._without_ranks.changes(council)[:NEW_JOBS_MAX]),
             shared=self._shared,
+            has_backlog=self._has_backlog,
         )
         if view != self._written[0] or now - self._written[1] >= KEPT_SECONDS / 3:
             body = msgspec.Raw(msgspec.json.encode(view))
@@ -214,44 +214,34 @@ class SchedulerWatch:
                 located[key] = await scheduler.locate(name_of(key), id_of(key), *place)
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
-                if _concerns_all_jobs(error):
+                if concerns_all_jobs(error):
                     break
                 located[key] = None  # it must not hold up the others
         return {key: found for key, found in located.items() if found is not None}
 
-    async def _list_jobs(self, council: CouncilView, steady: Set[str], now: float) -> None:
-        """Find the jobs that lack a record, and the steady ones that have left their state."""
+    async def _list_jobs(
+        self, council: CouncilView, steady: Set[str], now: float
+    ) -> dict[str, ListedJob]:
+        """Return the list if it is due. Note the records that it changes, and those it lacks."""
         self._listed &= steady
         self._missing &= steady
         is_due = now >= self._listed_t + LIST_SECONDS
         if not ((steady or self._fleet) and is_due and isinstance(self._scheduler, JobLister)):
-            return
+            return {}
         self._listed_t = now
+        name = self._scheduler.name
         try:
             jobs = await self._scheduler.list_jobs(council.jobs.keys(), self._fleet)
         except (SchedulerError, InputError) as error:
-            log.warning("scheduler_unreadable", target=self._scheduler.name, error=str(error))
-            return
+            log.warning("scheduler_unreadable", target=name, error=str(error))
+            return {}
         running = {key: job for key, job in jobs.items() if job.state == "running"}
-        without_ranks = {key: job for key, job in jobs.items() if key == job.key}
         self._listed |= running.keys() & steady
-        self._missing = set(steady - running.keys() - without_ranks.keys())
-        self._held = {
-            job.key: ScheduledJob(state="held", is_by_scheduler=True, launch=job.id, attempt=1)
-            for job in jobs.values()
-            if job.state == "failed_to_start"
-        }
+        self._missing = set(steady - running.keys())
         counts = Counter(node for job in set(running.values()) for node in job.nodes)
         self._shared = tuple(sorted(node for node in self._fleet if counts[node] > 1))
-        new = [job for key, job in jobs.items() if key == job.id and job.is_on(self._fleet)]
-        self._new = [
-            msgspec.structs.replace(job, scheduler=self._scheduler.name)
-            for job in (
-                *without_ranks.values(),
-                *(job for job in new if job.state == "running" and job.nodes),
-                *_with_room([job for job in new if job.state != "running"], council),
-            )
-        ]
+        self._without_ranks.note_list(jobs, council)
+        return jobs
 
     async def _read_jobs(self, council: CouncilView, now: float) -> dict[str, ScheduledJob]:
         scheduler = self._scheduler
@@ -260,13 +250,13 @@ class SchedulerWatch:
         down = council.down_jobs(now, now)
         before = by_key(self._written[0].jobs, lambda job: job.launch)
         self._answered &= council.conditions.keys()
-        listed = {key: record.listed for key, record in council.jobs.items() if record.listed}
+        listed = {key for key, record in council.jobs.items() if record.listed}
         troubled = {
             key: condition
             for key, condition in council.conditions.items()
+            if key not in listed
             if key in down
             or _needs_scheduler_state(condition, now, is_answered=key in self._answered)
-            if key not in listed or listed[key].state != "failed"
             if key in down
             or condition.reason_code not in WITHOUT_RANKS
             or condition.turn is Turn.SCHEDULER
@@ -274,10 +264,10 @@ class SchedulerWatch:
         steady = {
             key: record.condition
             for key, record in council.jobs.items()
-            if record.condition and record.condition.state in _STEADY and key not in troubled
+            if record.condition and record.condition.state in _STEADY
+            if key not in troubled and key not in listed
         }
-        await self._list_jobs(council, steady.keys(), now)
-        self._new = self._new and without_record(self._new, council.jobs)
+        in_list = await self._list_jobs(council, steady.keys(), now)
         # Steps outweigh a scheduler that has never listed their job: the id may mean another.
         asked = troubled | {
             key: steady[key]
@@ -298,12 +288,19 @@ class SchedulerWatch:
             )
 
         # Half of a turn is for the most urgent jobs, and half for those that have waited longest.
-        keys = sorted((key for key in asked if key not in self._held), key=urgency)
+        keys = sorted(asked, key=urgency)
         keys[JOBS_MAX // 2 :] = sorted(
             keys[JOBS_MAX // 2 :], key=lambda key: self._asked_t.get(key, -inf)
         )
         found = {key: before[key] for key in keys[JOBS_MAX:] if key in before}
-        found |= {key: job for key, job in self._held.items() if key in asked}
+        for key in in_list.keys() & keys[JOBS_MAX:]:  # the list answers for those that have ended
+            state = in_list[key].state
+            if state in LISTED_ENDS and (key not in found or found[key].state != state):
+                found[key] = ScheduledJob(
+                    state=state, launch=id_of(key), attempt=asked[key].attempt
+                )
+                self._answered.add(key)
+                self._asked_t[key] = now
         outage = ""
         for key in keys[:JOBS_MAX]:
             condition = asked[key]
@@ -311,15 +308,11 @@ class SchedulerWatch:
             problem = outage
             self._asked_t[key] = now
             try:
-                job = (
-                    None
-                    if outage
-                    else await _read_job(scheduler, self._scheduler.name, key, listed.get(key))
-                )
+                job = None if outage else await scheduler.job(name_of(key), id_of(key))
             except (SchedulerError, InputError) as error:
                 log.warning("scheduler_unreadable", target=scheduler.name, error=str(error))
                 problem = str(error)
-                outage = problem if _concerns_all_jobs(error) else ""
+                outage = problem if concerns_all_jobs(error) else ""
             self._missing.discard(key)
             if not problem:
                 self._answered.add(key)
@@ -336,6 +329,11 @@ class SchedulerWatch:
                     problem=problem,
                     question=self._questions.get(key, 0),
                 )
+        self._has_backlog = not outage and any(
+            self._asked_t.get(key, -inf) < condition.since for key, condition in troubled.items()
+        )
+        if not outage:
+            await self._without_ranks.read(scheduler, max(LEFT_JOBS_MIN, JOBS_MAX - len(keys)))
         return by_name(found)
 
     def _is_news(self, key: str, condition: JobCondition, job: ScheduledJob) -> bool:
@@ -348,35 +346,6 @@ class SchedulerWatch:
             return True
         is_foreign = job.state == "gone" and not (job.reason or key in self._listed)
         return not is_foreign and job.state not in ("running", "unknown")
-
-
-def _with_room(not_running: list[ListedJob], council: CouncilView) -> Iterator[ListedJob]:
-    """Yield those that may get a record."""
-    listed = (record.listed for record in council.jobs.values() if record.listed)
-    records = sum(job.state != "running" for job in listed)
-    for job in not_running:
-        if records < _NOT_RUNNING_MAX_OF.get(job.state, NOT_RUNNING_MAX):
-            records += 1
-            yield job
-
-
-async def _read_job(
-    scheduler: JobReader, name: str, key: str, listed: ListedJob | None
-) -> ScheduledJob | None:
-    """Return the state of a job. One that only the list has shown ends when it leaves that."""
-    if listed is None:
-        return await scheduler.job(name_of(key), id_of(key))
-    if listed.scheduler != name:
-        return None
-    job = await scheduler.job(listed.name, listed.id)
-    if job is None or (job.state in ("unknown", "gone") and not job.reason):
-        return ScheduledJob(state="cancelled", reason="it is no longer listed")
-    return ScheduledJob(state="pending", reason=job.reason) if job.state == "starting" else job
-
-
-def _concerns_all_jobs(error: SchedulerError | InputError) -> bool:
-    """Return whether the scheduler does not answer. Any other error stays with its object."""
-    return isinstance(error, InputError) or error.code in ("unreachable", "busy")
 
 
 def _needs_scheduler_state(condition: JobCondition, now: float, *, is_answered: bool) -> bool:

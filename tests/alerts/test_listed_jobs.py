@@ -4,9 +4,10 @@ from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
-from alerts.schedulers import watch
+from alerts.schedulers import listed_jobs, watch
 from alerts.schedulers.base import by_known_keys
 from detectors.core.leader.scheduler_view import (
     LISTED_SECONDS,
@@ -64,11 +65,24 @@ class Site(Cluster):
         views = (read_view(SchedulerView, each.body) for each in self.controls.values())
         self._deliver(self.council.observe(SchedulerViews(views), self.now))
 
+    def start_ranks(self, number):
+        node = f"n{2 + number // 8 % 40}"
+        data = {"launch": str(number), "attempt": 1, "slots": [[node, number % 8]]}
+        self.signal("job", job=f"s{number}", node=node, value=1, source="processes", data=data)
+        return ListedJob(f"s{number}", str(number), (node,))
+
+    def end_ranks(self, job, code):
+        data = {"launch": job.id, "attempt": 1}
+        self.signal("process_exit", job=job.name, node=job.nodes[0], rank=0, value=code, data=data)
+
     async def follow(self, seconds):
         for _ in range(int(seconds / watch.POLL_SECONDS)):
             for reader in self.readers:
                 await reader.once()
             self.run(watch.POLL_SECONDS)
+            for job in self.council.expired_jobs(lambda key, seconds: False, self.now):
+                data = {"launch": job.launch, "over": True}
+                self.signal("job", job=job.name, value=job.attempt, data=data)
 
     def listed(self):
         return read_leader_state(encode_state(self.council.state)).jobs_without_ranks()
@@ -89,7 +103,7 @@ class Site(Cluster):
         ("gone", "finished"),
         ("starting", "queued"),
         ("unknown", "finished"),
-        ("unknown: its pods lack the job's label", "running"),
+        ("unknown: its pods lack the job's label", "finishing"),
         (None, "finished"),
     ],
 )
@@ -236,7 +250,7 @@ async def test_a_long_queue_leaves_room_for_the_jobs_that_run():
     scheduler.jobs.append(NOTEBOOK)
     await site.follow(35)
     states = site.states()
-    assert (states.pop("7"), len(states)) == ("running", watch.NOT_RUNNING_MAX)
+    assert (states.pop("7"), len(states)) == ("running", listed_jobs.GROUP_MAX)
 
 
 async def test_a_long_queue_and_a_failing_sweep_leave_room_for_a_warning_and_a_job_on_each_gpu():
@@ -246,8 +260,9 @@ async def test_a_long_queue_and_a_failing_sweep_leave_room_for_a_warning_and_a_j
         nodes = ("n5",) if state in ("failed", "running") else ()
         scheduler.jobs += [ListedJob("t", f"{state}{n}", nodes, state=state) for n in range(count)]
         await site.follow(40)
-    counts = {"suspended": 500, "failed": 250, "waiting": 1, "running": 64}
-    assert Counter(site.states().values()) == counts
+    counts = Counter(site.states().values())
+    assert counts.pop("failed") > 400
+    assert counts == {"suspended": 500, "waiting": 1, "running": 64}
     assert [incident.fault for incident in site.council.open.values()] == ["job.standing"]
 
 
@@ -294,3 +309,79 @@ async def test_each_of_ten_thousand_gpus_may_have_a_job():
         assert len(site.controls["s"].body) < VALUE_BYTES_MAX
     site.council.advance(site.now)
     assert site.states() == {job.id: "running" for job in jobs}
+
+
+def in_state(jobs, state):
+    return [msgspec.structs.replace(job, state=state) for job in jobs]
+
+
+@pytest.mark.parametrize(("end", "state"), [("completed", "finished"), ("failed", "failed")])
+async def test_ended_jobs_make_room_for_those_that_run_or_wait_and_take_no_reads(end, state):
+    scheduler = Scheduler("s")
+    site = Site(scheduler, fleet=small_fleet(nodes=41, spares=40, gpus=8))
+    running = []
+    for turn in range(8):
+        ended = in_state(running, end)
+        running = [ListedJob("t", f"{turn}-{n}", (f"n{2 + n // 8}",)) for n in range(320)]
+        queued = ListedJob("t", f"{turn}-next", state="pending")
+        scheduler.jobs = [*ended, *running, queued]
+        scheduler.answers[queued.id] = "cancelled"
+        await site.follow(watch.LIST_SECONDS)
+        states = site.states()
+        assert {states[job.id] for job in running} == {"running"}
+        assert {states[job.id] for job in ended} <= {state}
+        assert states[queued.id] == "queued"
+    assert "0-0" not in states
+    assert len(scheduler.asked) == 7
+
+
+async def test_jobs_that_were_queued_again_make_room_too():
+    scheduler = Scheduler("s")
+    site = Site(scheduler, fleet=small_fleet(nodes=41, spares=40, gpus=8))
+    for turn in range(8):
+        running = [ListedJob("t", f"{turn}-{n}", (f"n{2 + n // 8}",)) for n in range(320)]
+        scheduler.jobs = [*in_state(scheduler.jobs, "pending"), *running]
+        await site.follow(watch.LIST_SECONDS)
+    assert Counter(site.states().values())["running"] == 320
+
+
+async def test_ended_jobs_with_ranks_make_room_too():
+    scheduler = Scheduler("s")
+    site = Site(scheduler, fleet=small_fleet(nodes=41, spares=40, gpus=8))
+    for number in range(1700):
+        site.end_ranks(job := site.start_ranks(number), -15)
+        scheduler.jobs += in_state([job], "cancelled")
+    await site.follow(40)
+    scheduler.jobs = [ListedJob("t", f"new{n}", (f"n{2 + n // 8}",)) for n in range(320)]
+    await site.follow(30)
+    assert Counter(site.states().values()) == {"running": 320}
+
+
+async def test_jobs_that_leave_the_list_together_do_not_run_while_they_wait_to_be_read():
+    jobs = [ListedJob("t", str(n), (f"n{2 + n // 8}",)) for n in range(320)]
+    scheduler = Scheduler("s", *jobs)
+    site = Site(scheduler, fleet=small_fleet(nodes=41, spares=40, gpus=8))
+    await site.follow(30)
+    scheduler.jobs, scheduler.answers = [], {job.id: "gone: BackoffLimitExceeded" for job in jobs}
+    await site.follow(5)
+    assert Counter(site.states().values()) == {"failed": 32, "finishing": 288}
+    assert {site.council.state.jobs[job.key].condition.turn for job in jobs[:288]} == {"scheduler"}
+    await site.follow(45)
+    assert (set(site.states().values()), len(scheduler.asked)) == ({"failed"}, 320)
+
+
+@pytest.mark.parametrize("lists_ends", [True, False])
+async def test_of_many_killed_jobs_only_those_that_were_not_cancelled_get_a_warning(lists_ends):
+    scheduler = Scheduler("s")
+    site = Site(scheduler, fleet=small_fleet(nodes=41, spares=40, gpus=8))
+    jobs = scheduler.jobs = [site.start_ranks(number) for number in range(320)]
+    await site.follow(10)
+    ended = in_state(jobs, "cancelled")
+    ended[::40] = in_state(jobs[::40], "failed")
+    scheduler.jobs = ended if lists_ends else []
+    scheduler.answers = {job.id: job.state for job in ended}
+    for job in jobs:
+        site.end_ranks(job, -9)
+    await site.follow(30 if lists_ends else 110)
+    warned = [action.target.subject.job for action in site.actions()]
+    assert sorted(warned) == sorted(job.name for job in jobs[::40])

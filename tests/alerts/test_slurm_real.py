@@ -572,6 +572,22 @@ async def test_the_list_tells_a_held_job_from_a_queued_one(
             _cancel(slurm, job)
 
 
+async def test_the_list_shows_how_jobs_have_ended_and_those_hold_no_node(
+    slurm: SlurmCluster, scheduler: SlurmScheduler
+) -> None:
+    options = {"completed": "--wrap=true", "failed": "--wrap=false", "cancelled": "--wrap=sleep 99"}
+    jobs = {
+        state: slurm.sbatch("--nodelist=gpu1", "--output=/dev/null", option)
+        for state, option in options.items()
+    }
+    await until(lambda: slurm.call("squeue", "-h", "-o%i %T") == f"{jobs['cancelled']} RUNNING\n")
+    _cancel(slurm, jobs["cancelled"])
+    await until(lambda: not slurm.call("squeue", "--noheader"))
+    listed = await scheduler.list_jobs([], ["gpu1"])
+    assert [listed[str(job)].state for job in jobs.values()] == list(jobs)
+    assert await scheduler.work_on("gpu1") == {}
+
+
 @one_setup
 async def test_a_failed_query_does_not_mean_that_the_job_has_ended(
     slurm: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

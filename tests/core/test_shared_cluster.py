@@ -3,8 +3,13 @@
 import msgspec
 import pytest
 
-from detectors.core.leader.orders.pages import ANSWER_SECONDS, Mute
-from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
+from detectors.core.leader.orders.pages import Mute
+from detectors.core.leader.scheduler_view import (
+    ANSWER_SECONDS,
+    ScheduledJob,
+    SchedulerView,
+    SchedulerViews,
+)
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 from outrider.incidents import ActionResult, OperatorEvent, ResultDetail, State

@@ -942,6 +942,10 @@ class ClusterState:
         self.jobs[state.key] = state
         return state
 
+    def surplus(self) -> int:
+        """Return how many jobs must go to keep an eighth of the table free for new ones."""
+        return max(0, len(self.jobs) - self._capacity * 7 // 8)
+
     def _make_room(self) -> None:
         while len(self.replaced) > JOBS_MAX:
             del self.replaced[next(iter(self.replaced))]

@@ -168,8 +168,12 @@ class Council:
 
     def expired_jobs(self, is_gone: Callable[[str, float], bool], now: float) -> list[JobState]:
         """Return the jobs that all witnesses are to forget; see `JobController.has_expired`."""
-        jobs = self.cluster.jobs.values()
-        return [state for state in jobs if self.jobs.has_expired(state, is_gone, now)]
+        surplus = self._arrivals.surplus()
+        return [
+            state
+            for key, state in self.cluster.jobs.items()
+            if key in surplus or self.jobs.has_expired(state, is_gone, now)
+        ]
 
     def muted_by(self, incident: str, now: float) -> Mute | None:
         """Return what keeps an incident from operators now; None: nothing does."""

@@ -29,7 +29,7 @@ from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.signals import CheckOccasion
 
 #: `stored_state` reads the earlier versions.
-STATE_VERSION: Final = 10
+STATE_VERSION: Final = 11
 
 
 # --- orders ---

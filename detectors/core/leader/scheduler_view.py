@@ -32,9 +32,24 @@ SchedulerState = Literal[
     "unknown",
 ]
 #: `failed_to_start`: its scheduler holds it for that. `held`: for any other reason.
-ListedState = Literal["running", "pending", "held", "failed_to_start", "suspended", "failed"]
+ListedState = Literal[
+    "running",
+    "pending",
+    "held",
+    "failed_to_start",
+    "suspended",
+    "ending",
+    "completed",
+    "cancelled",
+    "failed",
+]
+LISTED_ENDS: Final = ("completed", "cancelled", "failed")
 #: How long a job without ranks keeps its record after it has left its nodes, seconds.
 LISTED_SECONDS: Final = 600.0
+#: How long a scheduler's word on a job's exits is waited for, seconds.
+ANSWER_SECONDS: Final = 15.0
+#: The same while it answers, and the job's turn to be read has not come.
+BACKLOG_SECONDS: Final = 600.0
 
 
 class JobObject(msgspec.Struct, frozen=True, array_like=True):
@@ -47,7 +62,7 @@ class JobObject(msgspec.Struct, frozen=True, array_like=True):
     uid: str
 
 
-class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
+class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A job in its scheduler.
 
     Attributes:
@@ -99,6 +114,7 @@ class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
         nodes: those on which it may use GPUs.
         parts: the ids under which its ranks are reported, if not `id`: its pods' nearest owners.
         scheduler: the name of the target that has listed it.
+        has_left: the list no longer has it. It is `ending` until it is read by itself.
         lifecycle: the state in its record; only answers to operators have it.
     """
 
@@ -111,6 +127,12 @@ class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
     lifecycle: str = ""
     state: ListedState = "running"
     parts: tuple[str, ...] = ()
+    has_left: bool = False
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it neither runs nor waits any more."""
+        return self.state in LISTED_ENDS
 
     @property
     def key(self) -> str:
@@ -140,7 +162,7 @@ class _Record(Protocol):
 
 def without_record(jobs: Iterable[ListedJob], records: Mapping[str, _Record]) -> list[ListedJob]:
     """Return those of a scheduler's jobs that no record shows as they are."""
-    shown = {record.listed for record in records.values() if not record.is_inactive}
+    shown = {record.listed for record in records.values()}
     taken: set[str] = set()
     for key, record in records.items():
         if record.listed is None:
@@ -163,6 +185,7 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
         objects: key of a job whose object the leader has not stored yet -> that object.
         new_jobs: the listed ones whose record is missing or outdated.
         shared: the nodes that have several jobs.
+        has_backlog: it answers, but some jobs in trouble have not been read yet.
     """
 
     name: str = ""
@@ -175,6 +198,7 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
     objects: dict[str, JobObject] = {}
     new_jobs: tuple[ListedJob, ...] = ()
     shared: tuple[str, ...] = ()
+    has_backlog: bool = False
 
 
 class SchedulerViews:
@@ -189,6 +213,7 @@ class SchedulerViews:
         self.new_jobs: list[ListedJob] = []
         self.names: set[str] = set()
         self.has_scheduler = False
+        self._has_backlog = False
         self._jobs: dict[str, ScheduledJob] = {}
         for view in views:
             self.drained |= view.drained
@@ -198,6 +223,7 @@ class SchedulerViews:
             self.objects |= view.objects
             self.new_jobs += view.new_jobs
             self.names.add(view.name)
+            self._has_backlog |= view.has_backlog
             self.has_scheduler |= all(job.reported_t is None for job in view.jobs.values())
             for form, job in view.jobs.items():
                 key = from_short_form(form, job.launch)
@@ -210,6 +236,10 @@ class SchedulerViews:
         job = self.job(state)
         is_open = job is None or bool(job.problem) or job.state == "ending"
         return self.has_scheduler and bool(state.launch) and is_open
+
+    def answer_seconds(self, state: JobState) -> float:
+        """Return how long a scheduler's word on a job's exits is waited for."""
+        return BACKLOG_SECONDS if self._has_backlog and not self.job(state) else ANSWER_SECONDS
 
     def job(self, state: JobState) -> ScheduledJob | None:
         """Return what its scheduler reports of a job's present attempt; None: nothing."""

@@ -1,5 +1,7 @@
 """Follow the jobs that start, start again and end, by their scheduler's list and their ranks."""
 
+import heapq
+
 from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import JobRecord
 from detectors.core.leader.crash_loops import FailureCount
@@ -13,7 +15,7 @@ from detectors.core.leader.scheduler_view import (
     aliases_of,
     without_record,
 )
-from outrider.incidents import Decision, State
+from outrider.incidents import Decision, Lifecycle, State
 from outrider.job_keys import name_of
 from outrider.signals import JobOwner, JobPayload, PhasePayload, Signal, SnapshotPayload
 
@@ -87,7 +89,7 @@ class JobArrivals:
         for job in views.new_jobs and without_record(views.new_jobs, self._known.jobs):
             decisions += self._forget(job.key, now) if job.key in self._known.jobs else []
             if job.is_on(self._cluster.row):  # a queued one may have started elsewhere
-                self._add_listed(job, JobRecord(listed=job, began_t=now))
+                self._add_listed(job, JobRecord(listed=job, began_t=now, is_inactive=job.has_ended))
         return decisions
 
     def _add_listed(self, job: ListedJob, record: JobRecord) -> None:
@@ -127,13 +129,30 @@ class JobArrivals:
         """Forget the jobs that have ended while no witness led, and outdated ones without ranks."""
         keys = self._known.jobs.keys() - self._cluster.jobs.keys()
         schedulers = self._nodes.table.schedulers.names
+        surplus = self.surplus()
         for key, record in self._known.jobs.items():
-            if record.listed is not None:
-                left = self._known.trouble_of(key)
-                is_old = left and left.reason_code != "held" and now >= left.since + LISTED_SECONDS
-                if is_old or record.listed.scheduler not in schedulers:
+            if (job := record.listed) is not None:
+                is_old = (job.has_ended or job.has_left) and now >= record.began_t + LISTED_SECONDS
+                if is_old or key in surplus or job.scheduler not in schedulers:
                     keys.add(key)
         return [decision for key in sorted(keys) for decision in self._forget(key, now)]
+
+    def surplus(self) -> set[str]:
+        """Return the jobs that make room for new ones: ended before waiting ones, oldest first."""
+        if not (count := self._cluster.surplus()):
+            return set()
+        # These show who has shared a broken node; see `hit_without_ranks`.
+        broken = {node for incident in self._store.open.values() for node in incident.nodes}
+        kept = {key for node in broken for key in self._cluster.listed_on.get(node, ())}
+        ends = (Lifecycle.FINISHED, Lifecycle.FAILED)
+        found = (
+            (not record.is_inactive, max(record.began_t, condition.since), key)
+            for key, record in self._known.jobs.items()
+            if (condition := record.condition) and key not in kept
+            if (record.is_inactive and condition.state in ends)
+            or (record.listed and record.listed.state in ("pending", "held"))
+        )
+        return {key for *_, key in heapq.nsmallest(count, found)}
 
     def _note_attempt(self, state: JobState) -> None:
         """Record when an attempt began, or take that from the leader before."""

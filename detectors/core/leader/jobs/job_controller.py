@@ -31,7 +31,7 @@ from detectors.core.leader.jobs.successors import Successors
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
-from detectors.core.leader.orders.pages import ANSWER_SECONDS
+from detectors.core.leader.scheduler_view import ANSWER_SECONDS
 from outrider.catalogue import FAULTS
 from outrider.incidents import (
     CONFIRMED,
@@ -224,7 +224,7 @@ class JobController:
         if outage is None or outage.given_up:
             return False
         has_ended = outage.kind == "dead" or facts.has_ended_in_scheduler
-        if condition.reason_code != PROGRAM_FAILED or not has_ended:
+        if condition.reason_code != PROGRAM_FAILED or not has_ended or facts.is_awaited:
             outage.left_to_owner_t = None
         elif outage.left_to_owner_t is None:
             outage.left_to_owner_t = facts.now

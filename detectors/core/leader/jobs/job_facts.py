@@ -20,7 +20,6 @@ from detectors.core.leader.jobs.restart_needs import (
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
-from detectors.core.leader.orders.pages import ANSWER_SECONDS
 from detectors.core.leader.orders.requests import OrderRequest
 from outrider.catalogue import FAULTS
 from outrider.incidents import Incident, JobStop, Lifecycle, State
@@ -88,7 +87,7 @@ class FactFinder:
             else None,
             scheduled=self._nodes.schedulers.job(state),
             is_awaited=stop is not None
-            and stop.seconds < ANSWER_SECONDS
+            and stop.seconds < self._nodes.schedulers.answer_seconds(state)
             and self._nodes.schedulers.is_awaited(state),
             listed_state=record.listed.state if record.listed else "",
             restart=restart,

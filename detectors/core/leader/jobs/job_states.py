@@ -317,7 +317,23 @@ _PROGRAM_FAILED: Final = JobAssessment(
 )
 
 
+_LISTED_AS: Final = {
+    "running": JobAssessment(Lifecycle.RUNNING),
+    "pending": JobAssessment(Lifecycle.QUEUED),
+    "held": JobAssessment(Lifecycle.SUSPENDED),
+    "suspended": JobAssessment(Lifecycle.SUSPENDED),
+    "ending": JobAssessment(Lifecycle.FINISHING, turn=Turn.SCHEDULER),
+    "completed": JobAssessment(Lifecycle.FINISHED),
+    "cancelled": JobAssessment(Lifecycle.FINISHED),
+    "failed": JobAssessment(Lifecycle.FAILED),
+}
+
+
 # --- people and schedulers win ---
+
+
+def _has_no_ranks(facts: JobFacts) -> JobAssessment | None:
+    return _LISTED_AS.get(facts.listed_state)
 
 
 def _cancelled(facts: JobFacts) -> JobAssessment | None:
@@ -338,7 +354,7 @@ def _cancelled(facts: JobFacts) -> JobAssessment | None:
 
 def _failed_to_start(facts: JobFacts) -> JobAssessment | None:
     job = facts.scheduled
-    if not (job.is_by_scheduler if job else facts.listed_state == "failed_to_start"):
+    if not (facts.listed_state == "failed_to_start" or (job and job.is_by_scheduler)):
         return None
     why = "Its scheduler holds it, because it has failed to start"
     why += f" ({job.reason})" if job and job.reason else ""
@@ -745,7 +761,7 @@ def _starts(facts: JobFacts) -> JobAssessment | None:
 
 def _has_ended_silently(facts: JobFacts) -> JobAssessment | None:
     """Believe the scheduler if neither steps nor exits are heard. A failed job can be requeued."""
-    has_failed = (facts.scheduler_state or facts.listed_state) == "failed"
+    has_failed = facts.scheduler_state == "failed"
     if facts.has_steps or not (has_failed or facts.has_ended_in_scheduler):
         return None
     if has_failed:
@@ -757,17 +773,12 @@ def _has_ended_silently(facts: JobFacts) -> JobAssessment | None:
     return JobAssessment(Lifecycle.FINISHED, "cancelled", why, step=ControllerStep.GIVE_UP)
 
 
-def _is_listed_as_waiting(facts: JobFacts) -> JobAssessment | None:
-    if facts.listed_state in ("held", "suspended"):
-        return JobAssessment(Lifecycle.SUSPENDED)
-    return JobAssessment(Lifecycle.QUEUED) if facts.listed_state == "pending" else None
-
-
 def _trains(facts: JobFacts) -> JobAssessment | None:
     return JobAssessment(Lifecycle.TRAINING) if facts.has_steps else None
 
 
 RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
+    _has_no_ranks,
     _cancelled,
     _failed_to_start,
     _suspended,
@@ -792,7 +803,6 @@ RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _is_quiet,
     _starts,
     _has_ended_silently,
-    _is_listed_as_waiting,
     _trains,
 )
 
@@ -801,7 +811,7 @@ def derive(facts: JobFacts) -> tuple[JobCondition, ControllerStep]:
     """Return the state of a job and its next step. A state that outlasts its limit is `failed`."""
     found = next(filter(None, (rule(facts) for rule in RULES)), JobAssessment(Lifecycle.RUNNING))
     if not found.reason_code:
-        turn = _USUAL_TURNS.get(found.state, Turn.NOBODY)
+        turn = found.turn or _USUAL_TURNS.get(found.state, Turn.NOBODY)
         return JobCondition(state=found.state, attempt=facts.attempt, turn=turn), found.step
     is_overdue = found.until is not None and facts.now > found.until + TEARDOWN_SECONDS
     condition = JobCondition(

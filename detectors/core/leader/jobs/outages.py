@@ -193,12 +193,17 @@ class Outages:
         ]
         job = self._nodes.schedulers.job(state)
         is_silent = all(stop.kind == "quiet" for stop in stops) if stops else not state.reported
-        if job is None or not is_silent:
-            return stops
         record = self._known.job(state.key)
         restart = record.restart_of(state.attempt)
-        is_lost = restart is not None and job.state in ("pending", "held", "failed", "gone")
-        if not (is_lost or job.is_by_scheduler or (job.state == "failed" and record.is_attached)):
+        if record.listed is not None:
+            is_down = record.listed.state == "failed_to_start"
+        else:
+            is_down = job is not None and (
+                job.is_by_scheduler
+                or (job.state == "failed" and record.is_attached)
+                or (restart is not None and job.state in ("pending", "held", "failed", "gone"))
+            )
+        if not (is_silent and is_down):
             return stops
         known_seconds = now - (restart.decided_t if restart else state.began_t)
         seconds = min((stop.seconds for stop in stops), default=known_seconds)

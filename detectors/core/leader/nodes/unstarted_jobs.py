@@ -55,12 +55,13 @@ def hit_without_ranks(node: str, incident: Incident, store: IncidentStore, now: 
     is_recent = now < incident.opened_t + LISTED_SECONDS - ENDED_SECONDS
     if not (ends_jobs and is_recent) or incident.jobs or incident.fault in store.policy.faults:
         return ""
+    keys = (*store.cluster.node_jobs.get(node, ()), *store.cluster.listed_on.get(node, ()))
     present = [
-        known.job(key).listed
-        for key in (*store.cluster.node_jobs.get(node, ()), *store.cluster.listed_on.get(node, ()))
-        if (end := known.trouble_of(key)) is None
+        record.listed
+        for record in map(known.job, keys)
+        if (end := record.condition) is None
         or end.state not in (Lifecycle.FINISHED, Lifecycle.FAILED)
-        or end.since > incident.opened_t - ENDED_SECONDS
+        or max(end.since, record.began_t) > incident.opened_t - ENDED_SECONDS
     ]
     job = present[0] if len(present) == 1 else None
     return f"{job.namespace}/{job.name}" if job else ""

@@ -5,7 +5,6 @@ Of every other confirmed incident, operators get a notice
 """
 
 from enum import Enum, auto
-from typing import Final
 
 from detectors.core.leader.incidents.causality import is_exit
 from detectors.core.leader.incidents.incident_store import IncidentStore
@@ -15,9 +14,6 @@ from detectors.core.leader.orders.requests import OrderRequest, WantedOrder
 from detectors.core.leader.scheduler_view import SchedulerViews
 from outrider.incidents import OPEN, Incident, PageTarget, with_job_name
 from outrider.refusals import OBSERVED
-
-#: How long operators are not notified of an exit while the job's scheduler is asked, seconds.
-ANSWER_SECONDS: Final = 15.0
 
 
 class Mute(Enum):
@@ -42,9 +38,10 @@ def _is_schedulers_turn(
     if state is None or state.job.launcher or state.attempt != incident.jobs.get(state.key):
         return False
     job = schedulers.job(state)
-    has_ended_it = job is not None and (job.state == "cancelled" or job.is_evicted)
-    is_open = has_ended_it or schedulers.is_awaited(state)
-    return is_open and now < incident.opened_t + ANSWER_SECONDS
+    if job is not None and (job.state == "cancelled" or job.is_evicted):
+        return True  # the job controller closes the incident
+    is_recent = now < incident.opened_t + schedulers.answer_seconds(state)
+    return is_recent and schedulers.is_awaited(state)
 
 
 def wanted_page(
