@@ -17,11 +17,14 @@ from detectors.core.leader.scheduler_view import (
     SchedulerViews,
 )
 from detectors.core.leader.stored_state import encode_state
+from detectors.core.witness.witness_views import EXTRA_VIEWS_MAX
 from detectors.ledger.etcd_client import VALUE_BYTES_MAX
 from detectors.ledger.views import read_leader_state, read_view
 from detectors.witness.intake.scheduler_stops import SchedulerStops
 from detectors.witness.status.metrics import listed_job_states
 from drills.harness.core_cluster import Cluster, small_fleet
+from outrider.incidents import WitnessView
+from outrider.signals import Signal
 
 NOTEBOOK = ListedJob("notebook", "7", ("n5",), "ann")
 
@@ -385,3 +388,18 @@ async def test_of_many_killed_jobs_only_those_that_were_not_cancelled_get_a_warn
     await site.follow(30 if lists_ends else 110)
     warned = [action.target.subject.job for action in site.actions()]
     assert sorted(warned) == sorted(job.name for job in jobs[::40])
+
+
+def test_jobs_that_fail_together_do_not_each_cost_a_view_of_all_jobs():
+    site = Site(fleet=small_fleet(nodes=41, spares=40, gpus=8))
+    jobs = [site.start_ranks(number) for number in range(320)]
+    site.run(2)
+    engine = site.engines["w1"]
+    decisions = []
+    for job in jobs:
+        data = {"launch": job.id, "attempt": 1}
+        fields = {"job": job.name, "node": job.nodes[0], "rank": 0, "value": -9, "data": data}
+        decisions += engine.observe(Signal(t=site.now, kind="process_exit", **fields), site.now)
+    assert sum(isinstance(each, WitnessView) for each in decisions) == EXTRA_VIEWS_MAX
+    (view,) = (each for each in engine.advance(site.now + 1) if isinstance(each, WitnessView))
+    assert [stop.kind for stop in view.stops.values()].count("dead") == len(jobs)

@@ -17,6 +17,8 @@ from outrider.job_keys import from_short_form
 
 #: Interval of `WitnessView`s: well below `vote_seconds`, and short compared with a probe.
 VIEW_SECONDS = 1.0
+#: Further views between two regular ones. Each looks at all jobs, and thousands can fail at once.
+EXTRA_VIEWS_MAX = 8
 #: Nodes listed in a view; more are only counted (`quiet_count`), and the mass-failure circuit
 #: breaker is responsible.
 VIEW_NODES_MAX = 2_000
@@ -44,6 +46,7 @@ class WitnessViews(Rule):
         #: Jobs that the last view had as stopped.
         self._stops: dict[str, JobStop] = {}
         self._viewed_t = NEVER
+        self._extra_views = 0
 
     def job_advanced(self, state: JobState, now: float) -> None:
         """Send a view at once after the first step of a new attempt: the council waits for it."""
@@ -55,6 +58,7 @@ class WitnessViews(Rule):
         if now < self._due:
             return self.along_with(decisions, now)
         self._due = now + VIEW_SECONDS
+        self._extra_views = 0
         return [self._view(now)]
 
     def postpone(self, seconds: float) -> None:
@@ -63,7 +67,11 @@ class WitnessViews(Rule):
 
     def along_with(self, decisions: list[Decision], now: float) -> list[WitnessView]:
         """Return a view if one must go with these decisions."""
-        return [self._view(now)] if decisions and self._has_new_stop(decisions, now) else []
+        may_view = decisions and self._extra_views < EXTRA_VIEWS_MAX
+        if not (may_view and self._has_new_stop(decisions, now)):
+            return []
+        self._extra_views += 1
+        return [self._view(now)]
 
     def _stop_of(self, state: JobState, now: float) -> JobStop | None:
         hangs = state.key in self._hangs.suspected

@@ -213,6 +213,9 @@ class NodeStateKeeper:
         return NodeCondition(ServiceState.NO_NEW_JOBS, reason) if reason else None
 
     def _suspects(self, now: float) -> set[str]:
-        jobs = (job for job in self._known.jobs.values() if not job.is_inactive)
-        records = filter(None, (job.first_failures for job in jobs))
-        return {node for record in records for node in record.suspects(now)}
+        return {
+            node
+            for job in self._known.jobs.values()
+            if job.first_failures is not None and not job.is_inactive
+            for node in job.first_failures.suspects(now)
+        }
