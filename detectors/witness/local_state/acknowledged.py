@@ -67,6 +67,11 @@ class _Line(msgspec.Struct, frozen=True, omit_defaults=True):
     waits: bool = False
     summary: Signal | None = None
 
+    @property
+    def voted_job(self) -> str | None:
+        """The job that its vote is about alone."""
+        return self.vote.subject.job if self.vote and self.vote.fault.startswith("job.") else None
+
     def signals(self) -> list[Signal]:
         """Return its signals. Those of a summary are as much older as `signal` has become."""
         if self.signal is None or self.summary is None:
@@ -107,6 +112,8 @@ class AcknowledgedStore:
         #: Node, or job -> its signals by key, the oldest first.
         self._by_node: dict[str | None, dict[str, Signal]] = {}
         self._by_job: dict[str | None, dict[str, Signal]] = {}
+        #: Job -> the keys of the votes on it alone.
+        self._job_votes: dict[str, set[str]] = {}
         self._unwritten: dict[str, _Line] = {}
         #: Lines in the file; None: it must be written again, because its end may be partially
         #: written.
@@ -226,11 +233,8 @@ class AcknowledgedStore:
 
     def forget_job(self, job: str) -> None:
         """Forget a job that is over, its signals, and the votes on it alone."""
-        for key in [f"job {job}", *self._by_job.get(job, ())]:
+        for key in [f"job {job}", *self._by_job.get(job, ()), *self._job_votes.get(job, ())]:
             self._delete(key)
-        for key, line in list(self._lines.items()):
-            if line.vote and line.vote.subject.job == job and line.vote.fault.startswith("job."):
-                self._delete(key)
 
     def _forget_events(self, node: str) -> None:
         for key, signal in list(self._by_node.get(node, {}).items()):
@@ -267,7 +271,13 @@ class AcknowledgedStore:
         return votes
 
     def _put(self, line: _Line) -> None:
-        self._lines[line.key] = self._unwritten[line.key] = line
+        self._unwritten[line.key] = line
+        self._hold(line)
+
+    def _hold(self, line: _Line) -> None:
+        self._lines[line.key] = line
+        if job := line.voted_job:
+            self._job_votes.setdefault(job, set()).add(line.key)
 
     def _delete(self, key: str) -> None:
         self._recalled.pop(key, None)
@@ -275,6 +285,10 @@ class AcknowledgedStore:
         if (line := self._lines.pop(key, None)) is None:
             return
         self._unwritten[key] = _Line(key, 0.0)
+        if job := line.voted_job:
+            self._job_votes[job].discard(key)
+            if not self._job_votes[job]:
+                del self._job_votes[job]
         if line.signal is not None:
             self.signals -= 1
             for index, name in (
@@ -307,7 +321,7 @@ class AcknowledgedStore:
                 self._keep_signal(replace(line, signal=signal), signal)
             elif line.vote is not None and age <= VOTE_KEPT_SECONDS:
                 vote = line.vote.shifted(now - age - line.vote.t)
-                self._lines[key] = replace(line, vote=vote)
+                self._hold(replace(line, vote=vote))
                 due = replace(vote, t=now - vote.expires_seconds)
                 self._recalled[key] = _Recalled(due, now + RECALLED_SECONDS)
         return [line.job for line in self._lines.values() if line.job is not None]
