@@ -460,13 +460,14 @@ class RecentState:
         return not all(self._has_booted_since(node, history.heard_t) for node in beating & nodes)
 
     def _evict(self) -> None:
-        """Drop one history, if possible not that of a running job."""
+        """Drop the oldest histories of ended jobs, or else one of a running job."""
         names = eviction_candidates({name: job.reporter for name, job in self.jobs.items()})
         histories = (self.jobs[name] for name in names)
         idle = (history.key for history in histories if not history.slots or history.ended)
-        history = self.jobs.pop(next(idle, names[0]))
-        if not history.ended:
-            self._running_evicted_t = self._clock.monotonic()
+        # Several, because this looks at all of them.
+        for key in list(islice(idle, max(1, len(names) // 100))) or names[:1]:
+            if not self.jobs.pop(key).ended:
+                self._running_evicted_t = self._clock.monotonic()
 
     def _add_to_history(self, signal: Signal) -> None:
         key = self._key_of(signal)
