@@ -119,6 +119,16 @@ class IncidentStore:
         faults = filter(None, map(self.incidents.get, self.known.node_faults.get(node, ())))
         return [fault for fault in faults if fault.culprit == "gpu"]
 
+    def gpu_faults_at(self, node: str, t: float) -> list[Incident]:
+        """Return those too that began before `t`, if the node has been released since."""
+        is_released = self._ordered.released_t.get(node, t) > t
+        return self.gpu_faults(node) + [
+            fault
+            for fault in (self.incidents.values() if is_released else ())
+            if fault.culprit == "gpu" and fault.confirmed_t is not None and fault.since <= t
+            if node in (fault.details.released or ())
+        ]
+
     def moving_to(self, node: str) -> list[JobState]:
         """Return the jobs whose restart under way moves a slot to a node."""
         return [

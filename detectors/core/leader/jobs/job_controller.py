@@ -295,7 +295,7 @@ class JobController:
             if is_exit(incident) and is_bystander(fault, state.key) and calls_for_restart(fault):
                 self._store.add_job(fault, state.key, state.attempt)  # it may have had that GPU
                 self._known.job(state.key).stopped_by = fault.id
-        if is_program_error(incident) and not self._asks_for_restarts(state, incident):
+        if is_program_error(incident) and not self._asks_for_restarts(state, incident, now):
             incident.details.left_to_owner = True
         else:
             decisions = self.suspects.note_failure(incident, state, now)
@@ -324,11 +324,12 @@ class JobController:
             for decision in self._store.close(other, State.RESOLVED, reason, now)
         ]
 
-    def _asks_for_restarts(self, state: JobState, incident: Incident) -> bool:
+    def _asks_for_restarts(self, state: JobState, incident: Incident, now: float) -> bool:
         """Return whether a restart is wanted after an error that may be the program's own."""
         policy = self._policy
         rule = policy.faults.get(incident.fault)
-        broken_gpus = self._store.gpu_faults(incident.subject.node or "")
+        stopped_t = self.outages.first_stop_t(state, now)  # without a quorum, that was long ago
+        broken_gpus = self._store.gpu_faults_at(incident.subject.node or "", stopped_t)
         return (
             policy.format < 2
             or any(fault.response == "restart" for fault in broken_gpus)

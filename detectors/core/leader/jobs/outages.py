@@ -161,6 +161,11 @@ class Outages:
         """Return why a job makes no progress, if most witnesses see a reason."""
         return self._most_informative(self._stops(state, now))
 
+    def first_stop_t(self, state: JobState, now: float) -> float:
+        """Return the earliest time at which a witness has seen a job's ranks fail, or `now`."""
+        stops = (stop for stop in self._stops(state, now) if stop.kind in ("failed", "dead"))
+        return now - max((stop.seconds for stop in stops), default=0.0)
+
     def _agreed_outage(
         self, state: JobState, is_outage: StopTest, now: float, since: float = float("-inf")
     ) -> JobStop | None:
