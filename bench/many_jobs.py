@@ -14,6 +14,7 @@ from typing import Final
 
 from detectors.witness.logs import set_up_logs
 from drills.harness.settings import node_settings
+from outrider.config.site_format import FORMAT
 from outrider.signals import Signal
 from testbed.stepped_witness import SteppedClock, SteppedWitness
 
@@ -22,10 +23,11 @@ TURNS: Final = 10
 
 
 async def measure(folder: Path, jobs: int) -> None:
-    """Start the jobs, let them run, fail a GPU under one, and print the figures."""
+    """Start the jobs, let them run, fail a GPU under one, end many, and print the figures."""
     clock = SteppedClock()
     fleet = "".join(node_settings(f"n{node}", gpus=GPUS) for node in range(-(-jobs // GPUS)))
-    witness = SteppedWitness(folder, f'[site]\nmode = "act"\n{fleet}', clock, 50_000)
+    site = f'[site]\nformat = {FORMAT}\nmode = "act"\n'
+    witness = SteppedWitness(folder, site + fleet, clock, 50_000)
     async with witness.leading():
         began = time.process_time()
         for number in range(jobs):
@@ -63,6 +65,37 @@ async def measure(folder: Path, jobs: int) -> None:
         state = (await witness.ledger.leader_state()).council or b""
         memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e3
         print(f"state {len(state) / 1e3:.0f} kB, peak memory {memory:.0f} MB")
+        for code in (0, 1):
+            numbers = range(GPUS + code, jobs, 5)
+            seconds = await end_together(witness, clock, numbers, code)
+            print(f"{len(numbers)} jobs exit with {code}, the longest turn: {seconds:.1f} CPU s")
+
+
+async def end_together(
+    witness: SteppedWitness, clock: SteppedClock, numbers: range, code: int
+) -> float:
+    """Let jobs exit at once, and return the CPU seconds of the longest turn of the next minute."""
+    began = time.process_time()
+    for number in numbers:
+        witness.hear(
+            Signal(
+                t=clock.now,
+                kind="process_exit",
+                value=code,
+                job=f"slurm-{number}",
+                node=f"n{number // GPUS}",
+                rank=0,
+                source="processes",
+                data={"launch": str(number), "attempt": 1},
+            )
+        )
+    longest = 0.0
+    for _ in range(20):
+        clock.now += 3.0
+        await witness.turn()
+        longest = max(longest, time.process_time() - began)
+        began = time.process_time()
+    return longest
 
 
 def main() -> None:
