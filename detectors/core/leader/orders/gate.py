@@ -78,13 +78,20 @@ class OrderGate:
             refusal = self.limiter.refusal(request, now)
             if self.is_refused_as_before(request, refusal):
                 continue
-            actions.append(self._action(order, refusal, actions, now))
+            earlier = [action for action in actions if self._must_precede(action, request)]
+            actions.append(self._action(order, refusal, earlier, now))
             self._record(request, actions[-1])
             if refusal is None and request.takes_nodes and request.action != "restart":
                 removed.add(request.about)
         if removed:
             self.limiter.count_removal(removed, now)
         return actions
+
+    def _must_precede(self, action: Action, request: OrderRequest) -> bool:
+        """Let no drain wait for a plain job's snapshot: meanwhile, its node would get new jobs."""
+        job = self._known.jobs.get(action.job_key or "")
+        is_plain = action.action == "snapshot" and job is not None and not job.is_attached
+        return not (is_plain and request.action == "drain")
 
     def _action(
         self, order: WantedOrder, refusal: ActionRefusal | None, earlier: list[Action], now: float
