@@ -27,6 +27,8 @@ FRESH_SECONDS: Final = 5.0
 RELIST_SECONDS: Final = 1800.0
 #: Workloads that are remembered after their last pod has gone.
 SEEN_MAX: Final = 32768
+#: How long a workload whose last pod has failed stays in the list, seconds.
+FAILED_SECONDS: Final = 300.0
 #: Chains of owners that are read at once. Each is read once, when its first pod is seen.
 READS_MAX: Final = 16
 _GPU: Final = re.compile(r"/(gpu|mig-)")
@@ -41,6 +43,7 @@ class _Pod(NamedTuple):
         node: empty if a drain does not wait for it.
         owner: the reference to its nearest owner, if it has GPUs.
         has_crashed: a container with GPUs has failed, though the pod's phase may be `Running`.
+        gpus: the whole ones that it requests by number.
     """
 
     job: ListedJob
@@ -51,6 +54,7 @@ class _Pod(NamedTuple):
     owner: JsonObject | None
     is_labelled: bool
     has_crashed: bool
+    gpus: int
 
 
 @dataclass(slots=True)
@@ -76,24 +80,23 @@ class Workloads:
         self._pods: dict[str, list[_Pod]] = {}
         #: Uid that agents report -> the top owner, if that workload has GPUs.
         self.tops: dict[str, JobObject] = {}
-        #: Workload that has had pods -> whether it was a single pod, and has failed.
-        self._seen: dict[str, bool] = {}
+        #: Workload that has had pods -> its last phase, if it was a single pod that has ended.
+        self._seen: dict[str, str] = {}
+        #: Uid that agents report -> when its last pod with GPUs was seen to fail, and that pod.
+        self._failed: dict[str, tuple[float, _Pod]] = {}
 
     def listed(self) -> list[ListedJob]:
-        """Return the workloads that have a pod that runs, or that wait for their GPUs."""
-        jobs = []
+        """Return the workloads with a pod that runs, waits for GPUs, ends, or has just failed."""
+        jobs = {}
+        for _, pod in self._failed.values():
+            job = self._top_job(pod)
+            parts = tuple({pod.job.id} - {job.id})
+            jobs[job.id] = replace(job, nodes=(pod.node,), state="failed", parts=parts)
         for uid, pods in self._pods.items():
             job = self._top_job(pods[0])
-            live = [pod for pod in pods if pod.phase == "Running"]
-            nodes = tuple(sorted({pod.node for pod in live if pod.has_gpus}))
-            is_queued = not nodes and any(pod.has_gpus and pod.phase == "Pending" for pod in pods)
-            if job.id == uid and (live or is_queued):
-                parts = tuple(sorted({pod.job.id for pod in live or pods} - {uid}))
-                has_failed = nodes and all(pod.has_crashed for pod in live if pod.has_gpus)
-                state: ListedState = "pending" if is_queued else "running"
-                state = "failed" if has_failed else state
-                jobs.append(replace(job, nodes=nodes, state=state, parts=parts))
-        return jobs
+            if job.id == uid and uid not in jobs and (found := _with_state(job, pods)):
+                jobs[uid] = found
+        return list(jobs.values())
 
     def _top_job(self, pod: _Pod) -> ListedJob:
         top = self.tops.get(pod.job.id)
@@ -114,8 +117,10 @@ class Workloads:
             return ScheduledJob(state="running")
         if phases or uid not in self._seen:
             return None
-        if self._seen[uid]:
+        if self._seen[uid] == "Failed":
             return ScheduledJob(state="gone", reason="its pod has failed")
+        if self._seen[uid] == "Succeeded":
+            return ScheduledJob(state="completed")
         return ScheduledJob(state="cancelled", reason="it has no pods left")
 
     def busy_nodes(self) -> set[str]:
@@ -131,14 +136,21 @@ class Workloads:
             if error and not (isinstance(error, SchedulerError) and error.code == "unauthorised"):
                 raise error
         pods = [pod for known in self._collections.values() for pod in known.pods.values()]
-        await self._find_tops({pod.job.id: pod for pod in pods if pod.owner})
+        failed = [pod for _, pod in self._failed.values()]
+        await self._find_tops({pod.job.id: pod for pod in (*failed, *pods) if pod.owner})
         self._read_t = time.monotonic()
         self._pods = {}
         for pod in pods:
             for uid in {pod.job.id, self._top_job(pod).id}:
                 self._pods.setdefault(uid, []).append(pod)
+        self._failed = {
+            uid: (t, pod)
+            for uid, (t, pod) in self._failed.items()
+            if self._read_t < t + FAILED_SECONDS
+            if not any(other.phase for other in self._pods.get(self._top_job(pod).id, ()))
+        }
         gone = [uid for uid in self._seen if uid not in self._pods]
-        self._seen = {uid: self._seen.get(uid, False) for uid in (*gone[-SEEN_MAX:], *self._pods)}
+        self._seen = {uid: self._seen.get(uid, "") for uid in (*gone[-SEEN_MAX:], *self._pods)}
 
     async def _find_tops(self, pods: dict[str, _Pod]) -> None:
         """Follow the owners of those pods whose top owner is not known yet."""
@@ -166,10 +178,19 @@ class Workloads:
                 uid = pod["metadata"].get("uid", "")
                 if kind in ("ADDED", "MODIFIED") and is_live(pod):
                     known.pods[uid] = _summary(pod, self._label)
-                elif (last := known.pods.pop(uid, None)) and last.job.id == uid:
-                    self._seen[uid] = bool(last.phase) and pod_phase(pod) == "Failed"
+                elif last := known.pods.pop(uid, None):
+                    self._note_end(uid, last, pod_phase(pod) if last.phase else "")
         except Expired:
             await self._list(path)
+
+    def _note_end(self, uid: str, pod: _Pod, phase: str) -> None:
+        """Note how a pod has ended. `phase` is empty if it was being deleted."""
+        if pod.job.id == uid:
+            self._seen[uid] = phase
+        if phase == "Failed" and pod.has_gpus and pod.node:
+            self._failed[pod.job.id] = (time.monotonic(), pod)
+        elif phase == "Succeeded":
+            self._failed.pop(pod.job.id, None)
 
     async def _list(self, path: str) -> None:
         listed = _Collection(listed_t=time.monotonic())
@@ -177,6 +198,30 @@ class Workloads:
             listed.version = version
             listed.pods |= {pod["metadata"]["uid"]: _summary(pod, self._label) for pod in pods}
         self._collections[path] = listed
+
+
+def _with_state(job: ListedJob, pods: list[_Pod]) -> ListedJob | None:
+    """Return a workload as its pods show it; None: none of them runs or has GPUs."""
+    live = [pod for pod in pods if pod.phase == "Running"]
+    with_gpus = [pod for pod in pods if pod.has_gpus]
+    placed = [pod for pod in with_gpus if pod.phase == "Running"]
+    state: ListedState = "running"
+    if placed:
+        state = "failed" if all(pod.has_crashed for pod in placed) else "running"
+    elif any(pod.phase == "Pending" for pod in with_gpus):
+        state = "pending"
+    elif not live:  # on a lost node, a pod's deletion never ends
+        state = "ending"
+        placed = [pod for pod in with_gpus if pod.node]
+    if not (live or with_gpus):
+        return None
+    return replace(
+        job,
+        nodes=tuple(sorted({pod.node for pod in placed})),
+        state=state,
+        parts=tuple(sorted({pod.job.id for pod in live or pods} - {job.id})),
+        gpus=min((pod.gpus for pod in placed), default=0),
+    )
 
 
 def _summary(pod: JsonObject, label: str) -> _Pod:
@@ -195,7 +240,14 @@ def _summary(pod: JsonObject, label: str) -> _Pod:
         controller_of(pod) if has_gpus else None,
         label in (meta.get("labels") or {}),
         any(has_crashed(status) for status in statuses if status["name"] in with_gpus),
+        sum(map(_whole_gpus, spec.get("containers", ()))),
     )
+
+
+def _whole_gpus(container: JsonObject) -> int:
+    limits = container.get("resources", {}).get("limits", {})
+    counts = (str(count) for name, count in limits.items() if name.endswith("/gpu"))
+    return sum(int(count) for count in counts if count.isdecimal())
 
 
 def _has_gpus(container: JsonObject) -> bool:

@@ -59,6 +59,7 @@ from alerts.schedulers.slurm_states import (
     RUNNING,
     SUSPENDED,
     UNFIT_NODES,
+    end_reason,
     job_state,
 )
 from alerts.webhook_schema import Data
@@ -193,7 +194,9 @@ class SlurmScheduler:
             await self.nodes()
         partitions = {name for node in fleet for name in self._partitions.get(node, ())}
         listed = [
-            ListedJob(job.name, str(job.job_id), job.nodes, job.user, state=job.state)
+            ListedJob(
+                job.name, str(job.job_id), job.nodes, job.user, state=job.state, reason=job.reason
+            )
             for job in jobs
             if job.state is not None
             if job.nodes or not partitions.isdisjoint(job.partitions.split(","))
@@ -862,10 +865,8 @@ def _scheduled(job: SlurmJob) -> ScheduledJob:
         return ScheduledJob(state="held", reason=reason, is_by_scheduler=is_by_slurm)
     if state is None:
         return ScheduledJob(state="unknown", reason="+".join(sorted(job.states)))
-    if state == "cancelled":  # a time limit or a pre-emption is named
-        return ScheduledJob(
-            state=state, reason="+".join(sorted(job.states & ENDED - {"CANCELLED"}))
-        )
+    if state == "cancelled":
+        return ScheduledJob(state=state, reason=end_reason(job.states))
     reason = job.reason if state in ("pending", "held") else ""
     is_blocked = reason.replace("_", " ").startswith(BLOCKING_REASONS)  # scontrol joins words
     return ScheduledJob(state=state, reason=reason, is_blocked=is_blocked, start=job.restarts + 1)

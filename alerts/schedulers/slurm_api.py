@@ -22,7 +22,7 @@ import aiohttp
 from alerts.schedulers.base import SchedulerError
 from alerts.schedulers.drain_reason import read_fence
 from alerts.schedulers.slurm_rate import RequestBudget, RequestLimit, parse_limit
-from alerts.schedulers.slurm_states import ENDED, FAILED_STARTS, RUNNING, listed_state
+from alerts.schedulers.slurm_states import ENDED, FAILED_STARTS, RUNNING, end_reason, listed_state
 from alerts.secret_files import read_token
 from alerts.sender import make_session, read_text
 from detectors.core.leader.scheduler_view import ListedState
@@ -146,6 +146,7 @@ class SlurmAllocation:
     nodes: tuple[str, ...]
     state: ListedState | None
     partitions: str
+    reason: str
 
 
 def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
@@ -159,6 +160,7 @@ def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
             job.nodes,
             listed_state(job.states, job.reason, is_held=job.held),
             job.partition,
+            end_reason(job.states),
         )
         for job in jobs
     ]
@@ -249,6 +251,7 @@ class ScontrolApi:
                 _node_list(nodes),
                 listed_state({state}, reason, is_held=priority == "0"),
                 partitions,
+                end_reason({state}),
             )
             for number, job, state, priority, user, partitions, nodes, reason, name in rows
         ]

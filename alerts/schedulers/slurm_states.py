@@ -82,6 +82,11 @@ def job_state(words: Set[str]) -> SchedulerState | None:
     return next((meaning for word, meaning in JOB_STATES.items() if word in words), None)
 
 
+def end_reason(words: Set[str]) -> str:
+    """Return Slurm's word for a time limit or a pre-emption; empty for any other state."""
+    return "+".join(sorted(words & ENDED - {"CANCELLED", "COMPLETED"}))
+
+
 def listed_state(words: Set[str], reason: str, *, is_held: bool) -> ListedState | None:
     """Return a job's state in the list of all jobs; None: no word is known."""
     match state := job_state(words):

@@ -297,7 +297,10 @@ class SchedulerWatch:
             state = in_list[key].state
             if state in LISTED_ENDS and (key not in found or found[key].state != state):
                 found[key] = ScheduledJob(
-                    state=state, launch=id_of(key), attempt=asked[key].attempt
+                    state=state,
+                    reason=in_list[key].reason,
+                    launch=id_of(key),
+                    attempt=asked[key].attempt,
                 )
                 self._answered.add(key)
                 self._asked_t[key] = now

@@ -627,13 +627,13 @@ class CouncilView(msgspec.Struct):
         return {node for node, row in self.nodes.items() if row.is_host_down}
 
     def jobs_without_ranks(self) -> list[ListedJob]:
-        """Return them with their states. Kubernetes lists a lost host's pods as running."""
+        """Return them with their states. Kubernetes keeps listing a lost host's pods."""
         down = self.down_hosts()
         jobs = []
         for record in self.jobs.values():
             if (job := record.listed) is not None and (found := record.condition) is not None:
                 is_lost = bool(job.nodes) and down.issuperset(job.nodes)
-                is_unseen = found.state is Lifecycle.RUNNING and is_lost
+                is_unseen = found.state in (Lifecycle.RUNNING, Lifecycle.FINISHING) and is_lost
                 lifecycle = "unknown" if is_unseen else str(found.state)
                 jobs.append(msgspec.structs.replace(job, lifecycle=lifecycle))
         return jobs

@@ -45,7 +45,7 @@ class Scheduler:
             if job.id == launch and job.state == "failed_to_start":
                 return ScheduledJob(state="held", reason="Prolog", is_by_scheduler=True)
             if job.id == launch:
-                return ScheduledJob(state=job.state)
+                return ScheduledJob(state=job.state, reason=job.reason)
         state, _, reason = (self.answers.get(launch) or "").partition(": ")
         return ScheduledJob(state=state, reason=reason) if state else None
 
@@ -278,9 +278,12 @@ async def test_a_full_queue_takes_no_room_from_the_jobs_that_a_fleet_can_run():
     assert Counter(site.states().values()) == {"queued": 500, "running": 1200}
 
 
-async def test_it_is_not_restarted_for_its_lost_node_and_is_not_shown_as_running():
-    site = Site(Scheduler("s", NOTEBOOK))
+@pytest.mark.parametrize("state", ["running", "ending"])
+async def test_it_is_not_restarted_for_its_lost_node_and_is_not_shown_as_running(state):
+    scheduler = Scheduler("s", NOTEBOOK)
+    site = Site(scheduler)
     await site.follow(10)
+    scheduler.jobs = in_state([NOTEBOOK], state)
     site.beat_to["n5"] = set()
     site.answers["n5"] = "timeout"
     await site.follow(60)
@@ -388,6 +391,22 @@ async def test_of_many_killed_jobs_only_those_that_were_not_cancelled_get_a_warn
     await site.follow(30 if lists_ends else 110)
     warned = [action.target.subject.job for action in site.actions()]
     assert sorted(warned) == sorted(job.name for job in jobs[::40])
+
+
+async def test_the_list_names_a_time_limit_like_a_single_read():
+    scheduler = Scheduler("s")
+    site = Site(scheduler, fleet=small_fleet(nodes=41, spares=40, gpus=8))
+    jobs = scheduler.jobs = [site.start_ranks(number) for number in range(100)]
+    await site.follow(25)
+    scheduler.jobs = [
+        msgspec.structs.replace(job, state="cancelled", reason="TIMEOUT") for job in jobs
+    ]
+    for job in jobs:
+        site.end_ranks(job, -15)
+    await site.follow(15)
+    whys = Counter(condition.why for condition in site.council.state.conditions.values())
+    assert whys == {"Its scheduler has ended it (TIMEOUT)": 100}
+    assert len(scheduler.asked) < 100
 
 
 def test_jobs_that_fail_together_do_not_each_cost_a_view_of_all_jobs():

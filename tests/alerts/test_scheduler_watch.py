@@ -249,7 +249,7 @@ async def test_a_workload_without_a_label_runs_for_as_long_as_it_has_pods(
     (uid,) = kube.become_deployment("5d4f")
     keys = {f"web@{uid}", "web@other"}
     web = ListedJob(
-        "web", "web-uid", tuple(sorted(kube.slots.values())), "", "default", parts=(uid,)
+        "web", "web-uid", tuple(sorted(kube.slots.values())), "", "default", parts=(uid,), gpus=1
     )
     assert await scheduler.list_jobs(keys, ()) == {f"web@{uid}": web}
     assert await scheduler.list_jobs((), ()) == {"web-uid": web}
@@ -301,6 +301,40 @@ async def test_a_workload_whose_gpu_containers_have_crashed_does_not_run(start_k
     assert (await scheduler.list_jobs((), ()))["web-uid"].state == state
 
 
+@pytest.mark.parametrize(
+    ("tries", "states"),
+    [
+        ([["Pending", "Failed"]], ["failed"]),
+        ([["Running", "Failed"], ["Running"]], ["running"]),
+        ([["Running", "Failed"], ["Running", "Succeeded"]], []),
+        ([["Running", "Running deleted"]], ["ending"]),
+        ([["Running", "Running deleted", "Failed deleted"]], []),
+    ],
+    ids=["fails between two lists", "is tried again", "succeeds then", "is stuck", "is deleted"],
+)
+async def test_the_list_shows_how_the_last_pod_of_a_workload_ends(
+    start_kube, monkeypatch, tries, states
+):
+    monkeypatch.setattr(kube_workloads, "FRESH_SECONDS", 0.0)
+    monkeypatch.setattr(kube_workloads, "WATCH_SECONDS", 60.0)
+    kube, _, scheduler = await start_kube("Job")
+    kube.become_deployment("a1")
+    template = next(iter(kube.pods.values()))
+    kube.pods.clear()
+    assert await scheduler.list_jobs((), ()) == {}
+    for number, changes in enumerate(tries):
+        for phase, _, deleted in (change.partition(" ") for change in changes):
+            meta = template["metadata"] | {"uid": f"pod{number}", "deletionTimestamp": deleted}
+            pod = template | {"metadata": meta, "status": {"phase": phase}}
+            kube.events.append((10**6 + len(kube.events), "pods", "MODIFIED", pod))
+    kube.watch_ends.append("")
+    jobs = (await scheduler.list_jobs((), ())).values()
+    node = template["spec"]["nodeName"]
+    assert [(job.id, job.state, job.nodes) for job in jobs] == [
+        ("web-uid", state, (node,)) for state in states
+    ]
+
+
 async def test_each_revision_is_located_as_its_deployment_which_cannot_be_read(start_kube):
     kube, _, scheduler = await start_kube("Job")
     uids = kube.become_deployment("a1", "b2")
@@ -313,7 +347,7 @@ async def test_each_revision_is_located_as_its_deployment_which_cannot_be_read(s
     ("changes", "state"),
     [
         ([("MODIFIED", "Pending", False)], "starting"),
-        ([("MODIFIED", "Succeeded", False)], "cancelled"),
+        ([("MODIFIED", "Succeeded", False)], "completed"),
         ([("MODIFIED", "Failed", False)], "gone"),
         ([("MODIFIED", "Failed", False), ("DELETED", "Failed", True)], "gone"),
         ([("MODIFIED", "Running", True)], "unknown"),

@@ -46,7 +46,7 @@ class ReadOnlySlurm:
 
     async def allocations(self):
         return [
-            SlurmAllocation(job, str(job), "j", "ann", ("n1",), "running", "gpu")
+            SlurmAllocation(job, str(job), "j", "ann", ("n1",), "running", "gpu", "")
             for job in (17, 18)
         ]
 

@@ -467,29 +467,72 @@ def test_a_failed_program_does_not_fail_its_job_before_the_scheduler_has_answere
     assert state_of(cluster) == "failed"
 
 
-@pytest.mark.parametrize(
-    ("neighbour", "xid", "moved"),
-    [("", 79, ["team/a"]), ("listed", 79, []), ("ranks", 79, []), ("", 64, [])],
-    ids=["alone", "its neighbour ends", "beside ranks", "a fault that ends no job"],
-)
-def test_a_job_without_ranks_leaves_a_lost_gpu_only_if_it_had_the_node_to_itself(
-    cluster, neighbour, xid, moved
-):
-    def report_view(**fields):
-        cluster.council.observe(SchedulerViews([SchedulerView(name="s", **fields)]), cluster.now)
-        cluster.run(2)
+def list_on_n1(cluster, bound=None, **fields):
+    job = ListedJob("a", "a", ("n1",), "", "team", "s", **fields)
+    view = SchedulerView(name="s", new_jobs=(job,), bound=bound or {})
+    cluster.council.observe(SchedulerViews([view]), cluster.now)
+    cluster.run(2)
 
-    names = ["a", "b"][: 1 + (neighbour == "listed")]
-    report_view(new_jobs=tuple(ListedJob(name, name, ("n1",), "", "team", "s") for name in names))
-    if neighbour == "ranks":
-        start(cluster, "b", 1)
+
+@pytest.mark.parametrize(
+    ("gpus", "xid", "moved"),
+    [(4, 79, ["team/a"]), (3, 79, []), (0, 79, []), (4, 64, [])],
+    ids=["all GPUs", "some GPUs", "a claim", "a fault that ends no job"],
+)
+def test_a_job_without_ranks_leaves_a_lost_gpu_only_if_it_must_have_it(cluster, gpus, xid, moved):
     cluster.signal("xid", node="n1", gpu=2, value=xid)
     cluster.run(3)
-    ended = {"@b": ScheduledJob(state="cancelled", launch="b", attempt=1)}
-    report_view(jobs=ended, bound={"n1": {"team/a": True}})
+    list_on_n1(cluster, {"n1": {"team/a": True}}, gpus=gpus)
     cluster.run(700)
     removals = [action.target for action in cluster.actions() if action.node == "n1"]
     assert removals and [name for target in removals for name in target.idle or ()] == moved
+
+
+@pytest.mark.parametrize(
+    ("node", "state", "warnings"),
+    [("n1", "failed", 1), ("n2", "failed", 0), ("n1", "completed", 0)],
+)
+def test_a_job_without_ranks_that_fails_beside_a_broken_gpu_gets_a_warning(
+    cluster, node, state, warnings
+):
+    cluster.signal("xid", node=node, gpu=2, value=79)
+    cluster.run(3)
+    list_on_n1(cluster, state=state)
+    cluster.run(90)
+    found = [each.explanation for each in cluster.council.open.values() if each.subject.job]
+    assert found == ["a is down: it has failed on n1, which has a broken GPU"] * warnings
+    assert not cluster.council.state.jobs["@a"].condition.needs_person
+    assert not [action for action in cluster.actions() if action.job_key]
+    cluster.run(600)
+    assert not [each for each in cluster.council.open.values() if each.subject.job]
+
+
+@pytest.mark.parametrize("has_sdk", [True, False])
+def test_a_drain_waits_only_for_the_snapshot_of_a_job_that_can_save(cluster, has_sdk):
+    start(cluster, "b", 1)
+    start(cluster, "a", 2)
+    if has_sdk:
+        send(cluster, "phase", "a", "train")
+    cluster.run(2)
+    lose_gpu(cluster, 2)
+    found = {action.action: action for action in cluster.actions()}
+    assert (found["snapshot"].decision_id in found["drain"].after) == has_sdk
+    assert found["snapshot"].decision_id in found["restart"].after
+
+
+def test_a_release_ends_the_incident_of_a_job_that_only_its_owner_can_start_again(cluster):
+    start(cluster, "a", 2)
+    cluster.run(2)
+    lose_gpu(cluster, 2)
+    send(cluster, "process_exit", "a", 1, rank=0)
+    cluster.run(2)
+    (restart,) = (action for action in cluster.actions() if action.action == "restart")
+    cluster.result(restart, "failed", reason_code="not_supported", error="only batch jobs")
+    cluster.run(120)
+    assert [incident.fault for incident in cluster.council.open.values()] == ["gpu.fallen_off_bus"]
+    cluster.release("n1")
+    cluster.run(5)
+    assert not cluster.council.open
 
 
 @pytest.mark.parametrize(("top", "shown"), [("web", {"8"}), ("another", {"7", "8"})])

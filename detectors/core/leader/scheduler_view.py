@@ -114,6 +114,8 @@ class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
         nodes: those on which it may use GPUs.
         parts: the ids under which its ranks are reported, if not `id`: its pods' nearest owners.
         scheduler: the name of the target that has listed it.
+        gpus: how many whole ones it has on each node at least; 0: unknown.
+        reason: why its scheduler has ended it, unless a person has.
         has_left: the list no longer has it. It is `ending` until it is read by itself.
         lifecycle: the state in its record; only answers to operators have it.
     """
@@ -128,6 +130,8 @@ class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
     state: ListedState = "running"
     parts: tuple[str, ...] = ()
     has_left: bool = False
+    gpus: int = 0
+    reason: str = ""
 
     @property
     def has_ended(self) -> bool:

@@ -141,14 +141,11 @@ class JobArrivals:
         """Return the jobs that make room for new ones: ended before waiting ones, oldest first."""
         if not (count := self._cluster.surplus()):
             return set()
-        # These show who has shared a broken node; see `hit_without_ranks`.
-        broken = {node for incident in self._store.open.values() for node in incident.nodes}
-        kept = {key for node in broken for key in self._cluster.listed_on.get(node, ())}
         ends = (Lifecycle.FINISHED, Lifecycle.FAILED)
         found = (
             (not record.is_inactive, max(record.began_t, condition.since), key)
             for key, record in self._known.jobs.items()
-            if (condition := record.condition) and key not in kept
+            if (condition := record.condition)
             if (record.is_inactive and condition.state in ends)
             or (record.listed and record.listed.state in ("pending", "held"))
         )

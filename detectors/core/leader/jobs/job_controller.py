@@ -232,7 +232,9 @@ class JobController:
             return False
         is_submitted_again = self.successors.is_replaced(state, outage.since, facts.now)
         is_old = facts.now >= outage.left_to_owner_t + WARNING_SECONDS
-        return facts.is_left_to_owner or is_submitted_again or is_old
+        cause = self._store.open.get(outage.incident)  # it is also the ticket of its nodes
+        is_repaired = bool(cause and cause.details.released and not still_faulty(cause))
+        return facts.is_left_to_owner or is_submitted_again or is_old or is_repaired
 
     def _set_condition(self, state: JobState, condition: JobCondition, facts: JobFacts) -> None:
         if facts.is_given_up or (facts.stop is not None and facts.stop.ranks_left == 0):

@@ -20,6 +20,7 @@ from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
 from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, VIEW_LAG_SECONDS
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
+from detectors.core.leader.scheduler_view import ListedJob
 from outrider.catalogue.faults import FAULTS, with_symptom
 from outrider.incidents import (
     CONFIRMED,
@@ -201,7 +202,7 @@ class Outages:
         record = self._known.job(state.key)
         restart = record.restart_of(state.attempt)
         if record.listed is not None:
-            is_down = record.listed.state == "failed_to_start"
+            is_down = bool(self._listed_failure(record.listed))
         else:
             is_down = job is not None and (
                 job.is_by_scheduler
@@ -214,6 +215,13 @@ class Outages:
         seconds = min((stop.seconds for stop in stops), default=known_seconds)
         dead = JobStop(kind="dead", incarnation=state.incarnation, seconds=seconds, ranks_left=0)
         return [dead] * self._quorum.needed
+
+    def _listed_failure(self, job: ListedJob) -> str:
+        """Return how a job without ranks has failed, unless that can only be its own error."""
+        if job.state == "failed_to_start":
+            return "it has failed to start"
+        broken = filter(self._store.gpu_faults, job.nodes if job.state == "failed" else ())
+        return next((f"it has failed on {node}, which has a broken GPU" for node in broken), "")
 
     def _needs_all_ranks(self, state: JobState) -> bool:
         """Return whether one failed rank is an outage, although the others may be independent."""
@@ -269,8 +277,8 @@ class Outages:
         if stop is None or is_unseen or now < outage.quiet_until:
             return []
         if own is None:
-            is_listed = self._known.job(state.key).listed is not None
-            why = "it has failed to start" if is_listed else _WORDS[stop.kind]
+            listed = self._known.job(state.key).listed
+            why = self._listed_failure(listed) if listed else _WORDS[stop.kind]
             reason = f"{self._name(state)} is down: {why}"
             response = "restart" if self.keeps_restart(state) else self._response()
             own = self._store.open_suspected(

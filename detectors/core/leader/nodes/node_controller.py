@@ -143,7 +143,7 @@ class NodeController:
         # The explanation of a closed incident ends with "resolved", but the node is still broken.
         cause = incident.explanation if incident.state in OPEN else FAULTS[incident.fault].summary
         reason = cause + again
-        idle = tuple(name for name in unstarted if self._cannot_work(node, name, incident, now))
+        idle = tuple(name for name in unstarted if self._cannot_work(node, name, incident))
         target = NodeTarget(node=node, unstarted=unstarted or UNSET, idle=idle or UNSET)
         return WantedOrder(request, target, reason, times_removed=times)
 
@@ -165,7 +165,7 @@ class NodeController:
         found = []
         cluster, policy = self._store.cluster, self._store.policy
         for name, pods_run in sorted(self.table.schedulers.bound.get(node, {}).items()):
-            may_work = pods_run and not self._cannot_work(node, name, incident, now)
+            may_work = pods_run and not self._cannot_work(node, name, incident)
             if may_work and (action == "drain" or has_ranks(name, cluster)):
                 continue  # it may finish there, or the job controller moves it
             jobs = jobs_called(name, cluster, policy)
@@ -176,9 +176,9 @@ class NodeController:
                 found.append(name)
         return tuple(found)
 
-    def _cannot_work(self, node: str, qualified: str, incident: Incident, now: float) -> bool:
+    def _cannot_work(self, node: str, qualified: str, incident: Incident) -> bool:
         store = self._store
-        is_hit = hit_without_ranks(node, incident, store, now) == qualified
+        is_hit = qualified in hit_without_ranks(node, incident, store)
         return is_hit or is_idle_on(node, qualified, store.cluster, self._known)
 
     def _is_in_service(self, node: str) -> bool:

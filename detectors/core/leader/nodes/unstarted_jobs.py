@@ -3,11 +3,10 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from detectors.core.cluster.state import ENDED_SECONDS, ClusterState, JobState
+from detectors.core.cluster.state import ClusterState, JobState
 from detectors.core.leader.council_state import CouncilState
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.modes import OwnedJob
-from detectors.core.leader.scheduler_view import LISTED_SECONDS
 from outrider.catalogue import FAULTS
 from outrider.config.policy import Policy
 from outrider.incidents import Incident, Lifecycle
@@ -44,27 +43,20 @@ def is_idle_on(node: str, qualified: str, cluster: ClusterState, known: CouncilS
     )
 
 
-def hit_without_ranks(node: str, incident: Incident, store: IncidentStore, now: float) -> str:
-    """Return the job without ranks, as `namespace/name`, that was alone at a GPU's fault.
+def hit_without_ranks(node: str, incident: Incident, store: IncidentStore) -> set[str]:
+    """Return the jobs without ranks, as `namespace/name`, that must have a node's broken GPU.
 
-    Empty: there is none, or the fault is not one that ends a job on a single report.
+    Only one with all of its GPUs must. None is hit by a fault that needs a second report.
     """
-    entry, known = FAULTS[incident.fault], store.known
+    entry, cluster = FAULTS[incident.fault], store.cluster
     ends_jobs = entry.culprit == "gpu" and entry.response == "restart" and entry.decisive
-    # Later, the records of those that have shared the node may be gone.
-    is_recent = now < incident.opened_t + LISTED_SECONDS - ENDED_SECONDS
-    if not (ends_jobs and is_recent) or incident.jobs or incident.fault in store.policy.faults:
-        return ""
-    keys = (*store.cluster.node_jobs.get(node, ()), *store.cluster.listed_on.get(node, ()))
-    present = [
-        record.listed
-        for record in map(known.job, keys)
-        if (end := record.condition) is None
-        or end.state not in (Lifecycle.FINISHED, Lifecycle.FAILED)
-        or max(end.since, record.began_t) > incident.opened_t - ENDED_SECONDS
-    ]
-    job = present[0] if len(present) == 1 else None
-    return f"{job.namespace}/{job.name}" if job else ""
+    if not ends_jobs or incident.fault in store.policy.faults:
+        return set()
+    jobs = filter(None, (store.known.job(key).listed for key in cluster.listed_on.get(node, ())))
+    running = (job for job in jobs if job.state == "running")
+    return {
+        f"{job.namespace}/{job.name}" for job in running if job.gpus >= cluster.node[node].gpus > 0
+    }
 
 
 def jobs_called(qualified: str, cluster: ClusterState, policy: Policy) -> Sequence[OwnedJob]:
