@@ -82,7 +82,8 @@ class Workloads:
         self.tops: dict[str, JobObject] = {}
         #: Workload that has had pods -> its last phase, if it was a single pod that has ended.
         self._seen: dict[str, str] = {}
-        #: Uid that agents report -> when its last pod with GPUs was seen to fail, and that pod.
+        #: Uid that agents report -> when its last pod with GPUs was seen to end, and that pod. Only
+        #: after a failure: the next try may succeed before a list has shown it running.
         self._failed: dict[str, tuple[float, _Pod]] = {}
 
     def listed(self) -> list[ListedJob]:
@@ -91,7 +92,8 @@ class Workloads:
         for _, pod in self._failed.values():
             job = self._top_job(pod)
             parts = tuple({pod.job.id} - {job.id})
-            jobs[job.id] = replace(job, nodes=(pod.node,), state="failed", parts=parts)
+            state: ListedState = "failed" if pod.phase == "Failed" else "completed"
+            jobs[job.id] = replace(job, nodes=(pod.node,), state=state, parts=parts)
         for uid, pods in self._pods.items():
             job = self._top_job(pods[0])
             if job.id == uid and uid not in jobs and (found := _with_state(job, pods)):
@@ -187,10 +189,9 @@ class Workloads:
         """Note how a pod has ended. `phase` is empty if it was being deleted."""
         if pod.job.id == uid:
             self._seen[uid] = phase
-        if phase == "Failed" and pod.has_gpus and pod.node:
-            self._failed[pod.job.id] = (time.monotonic(), pod)
-        elif phase == "Succeeded":
-            self._failed.pop(pod.job.id, None)
+        has_recovered = phase == "Succeeded" and pod.job.id in self._failed
+        if (phase == "Failed" or has_recovered) and pod.has_gpus and pod.node:
+            self._failed[pod.job.id] = (time.monotonic(), pod._replace(phase=phase))
 
     async def _list(self, path: str) -> None:
         listed = _Collection(listed_t=time.monotonic())

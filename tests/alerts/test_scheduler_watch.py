@@ -306,11 +306,19 @@ async def test_a_workload_whose_gpu_containers_have_crashed_does_not_run(start_k
     [
         ([["Pending", "Failed"]], ["failed"]),
         ([["Running", "Failed"], ["Running"]], ["running"]),
-        ([["Running", "Failed"], ["Running", "Succeeded"]], []),
+        ([["Running", "Failed"], ["Running", "Succeeded"]], ["completed"]),
+        ([["Running", "Succeeded"]], []),
         ([["Running", "Running deleted"]], ["ending"]),
         ([["Running", "Running deleted", "Failed deleted"]], []),
     ],
-    ids=["fails between two lists", "is tried again", "succeeds then", "is stuck", "is deleted"],
+    ids=[
+        "fails between two lists",
+        "is tried again",
+        "succeeds then",
+        "succeeds",
+        "is stuck",
+        "is deleted",
+    ],
 )
 async def test_the_list_shows_how_the_last_pod_of_a_workload_ends(
     start_kube, monkeypatch, tries, states
