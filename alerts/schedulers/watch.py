@@ -293,14 +293,10 @@ class SchedulerWatch:
             keys[JOBS_MAX // 2 :], key=lambda key: self._asked_t.get(key, -inf)
         )
         found = {key: before[key] for key in keys[JOBS_MAX:] if key in before}
-        for key in in_list.keys() & keys[JOBS_MAX:]:  # the list answers for those that have ended
-            state = in_list[key].state
-            if state in LISTED_ENDS and (key not in found or found[key].state != state):
-                found[key] = ScheduledJob(
-                    state=state,
-                    reason=in_list[key].reason,
-                    launch=id_of(key),
-                    attempt=asked[key].attempt,
+        for key in in_list.keys() & keys[JOBS_MAX:]:
+            if job := _answer_of_list(in_list[key], found.get(key)):
+                found[key] = msgspec.structs.replace(
+                    job, launch=id_of(key), attempt=asked[key].attempt
                 )
                 self._answered.add(key)
                 self._asked_t[key] = now
@@ -349,6 +345,14 @@ class SchedulerWatch:
             return True
         is_foreign = job.state == "gone" and not (job.reason or key in self._listed)
         return not is_foreign and job.state not in ("running", "unknown")
+
+
+def _answer_of_list(job: ListedJob, known: ScheduledJob | None) -> ScheduledJob | None:
+    """Return what the list adds for a job whose turn has not come: its end, or that it waits."""
+    state = job.state
+    if state in LISTED_ENDS and (known is None or known.state != state):
+        return ScheduledJob(state=state, reason=job.reason)
+    return ScheduledJob(state="pending") if state == "pending" and known is None else None
 
 
 def _needs_scheduler_state(condition: JobCondition, now: float, *, is_answered: bool) -> bool:

@@ -393,6 +393,19 @@ async def test_of_many_killed_jobs_only_those_that_were_not_cancelled_get_a_warn
     assert sorted(warned) == sorted(job.name for job in jobs[::40])
 
 
+async def test_jobs_with_ranks_that_are_queued_together_are_shown_so_by_the_next_list():
+    scheduler = Scheduler("s")
+    site = Site(scheduler, fleet=small_fleet(nodes=41, spares=40, gpus=8))
+    jobs = scheduler.jobs = [site.start_ranks(number) for number in range(320)]
+    await site.follow(10)
+    scheduler.jobs = in_state(jobs, "pending")
+    for job in jobs:
+        site.end_ranks(job, -15)
+    await site.follow(watch.LIST_SECONDS)
+    states = Counter(condition.state for condition in site.council.state.conditions.values())
+    assert (states, site.actions()) == ({"queued": 320}, [])
+
+
 async def test_the_list_names_a_time_limit_like_a_single_read():
     scheduler = Scheduler("s")
     site = Site(scheduler, fleet=small_fleet(nodes=41, spares=40, gpus=8))
