@@ -9,6 +9,7 @@ the final state. The cost of a pass grows with the number of jobs, not with thei
 import shlex
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from detectors.core.cluster.state import JobState
@@ -293,7 +294,10 @@ class JobController:
         if is_commanded(incident):
             self.outages.request_restart(state)
             state.is_inactive = self._known.job(state.key).is_inactive = False
-        for fault in self._store.open_on_node(incident.subject.node or ""):
+        # Also its other nodes: the exit of a peer may be heard first.
+        broken = state.node_ranks.keys() & self._known.node_faults.keys()
+        nodes = sorted({incident.subject.node or "", *broken})
+        for fault in chain.from_iterable(map(self._store.open_on_node, nodes)):
             if is_exit(incident) and is_bystander(fault, state.key) and calls_for_restart(fault):
                 self._store.add_job(fault, state.key, state.attempt)  # it may have had that GPU
                 self._known.job(state.key).stopped_by = fault.id
