@@ -520,6 +520,19 @@ def test_a_drain_waits_only_for_the_snapshot_of_a_job_that_can_save(cluster, has
     assert found["snapshot"].decision_id in found["restart"].after
 
 
+@pytest.mark.parametrize(("last", "state"), [("failed", "failed"), ("running", "finished")])
+def test_a_failed_job_that_is_forgotten_before_its_restart_stays_failed(cluster, last, state):
+    start(cluster, "a", 2)
+    cluster.run(2)
+    lose_gpu(cluster, 2)
+    send(cluster, "process_exit", "a", 1, rank=0)
+    report(cluster, last)
+    (restart,) = (action for action in cluster.actions() if action.action == "restart")
+    cluster.result(restart, "done", result="job_over")
+    cluster.run(5)
+    assert state_of(cluster) == state
+
+
 def test_a_release_ends_the_incident_of_a_job_that_only_its_owner_can_start_again(cluster):
     start(cluster, "a", 2)
     cluster.run(2)

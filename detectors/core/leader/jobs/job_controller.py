@@ -497,7 +497,10 @@ class JobController:
             return []  # its script has hidden the failure, so its owner is told
         if "job_over" in (result.detail.result, code):  # it was cancelled, or its time was over
             is_meant = incident.jobs.get(state.key, 0) >= state.attempt
-            return self.give_up(state.key, f"{state.name} has ended", now) if is_meant else []
+            last = self._nodes.schedulers.job(state)  # Slurm forgets a failed job within minutes
+            has_failed = last is not None and last.state == "failed"
+            reason = f"{state.name} has ended"
+            return self.give_up(state.key, reason, now, has_failed=has_failed) if is_meant else []
         if result.outcome == "done":
             self.suspects.note_placed(state.key, set(filter(None, result.detail.nodes or ())))
             return store.progress(incident, State.RECOVERING, now) if is_under_way else []
