@@ -549,11 +549,16 @@ def test_lightning_saves_the_step_before_a_stop_moves_the_model(start, tmp_path,
 @pytest.mark.slow
 def test_transformers_continues_from_the_agents_copy(start, undisturbed, tmp_path, monkeypatch):
     from outrider.sdk import attaching
+    from outrider.sdk.save.launcher_area import RankArea
     from tests.sdk.sdk_fakes import FakeAgent, until
 
     def copied(folder, between_steps):
         def after_copy(done):
-            until(lambda: attaching.runs[-1].copier.newest(done - 1))
+            copier = attaching.runs[-1].copier
+            if done == 1:  # until the agent has answered, copies go to the rank's own memory
+                until(lambda: copier._area and not isinstance(copier._area, RankArea))
+            else:
+                until(lambda: copier.newest(done - 1))
             between_steps(done)
 
         return with_transformers(folder, after_copy)
