@@ -25,7 +25,6 @@ from alerts.schedulers.base import (
 )
 from alerts.schedulers.listed_jobs import JobsWithoutRanks
 from detectors.core.leader.scheduler_view import (
-    LISTED_ENDS,
     JobObject,
     ListedJob,
     ScheduledJob,
@@ -59,6 +58,10 @@ BOUND_SECONDS: Final = 60.0
 #: A job that was stopped is asked about for this long: it may be queued again, seconds.
 STOPPED_SECONDS: Final = 120.0
 _STEADY: Final = (Lifecycle.TRAINING, Lifecycle.RUNNING, Lifecycle.QUEUED, Lifecycle.SUSPENDED)
+_LISTED_ALIKE: Final = ("running", "pending", "held", "suspended", "ending", "unknown")
+_GONE: Final = ScheduledJob(state="gone")
+#: Slurm forgets a failed job within minutes, and cannot requeue it from then on.
+_FORGOTTEN: Final = ScheduledJob(state="gone", reason="it has failed, and was purged")
 
 log = structlog.get_logger()
 
@@ -320,6 +323,8 @@ class SchedulerWatch:
                 job = before.get(key)
                 if job is None or job.attempt != condition.attempt:
                     job = ScheduledJob(state="unknown")
+            if job == _GONE and key in down and key in before and before[key].has_failed:
+                job = _FORGOTTEN
             if job and self._is_news(key, condition, job):
                 found[key] = msgspec.structs.replace(
                     job,
@@ -348,11 +353,17 @@ class SchedulerWatch:
 
 
 def _answer_of_list(job: ListedJob, known: ScheduledJob | None) -> ScheduledJob | None:
-    """Return what the list adds for a job whose turn has not come: its end, or that it waits."""
-    state = job.state
-    if state in LISTED_ENDS and (known is None or known.state != state):
-        return ScheduledJob(state=state, reason=job.reason)
-    return ScheduledJob(state="pending") if state == "pending" and known is None else None
+    """Return what the list adds for a job whose turn has not come; None: `known` still holds."""
+    if job.state == "failed_to_start":
+        answer = ScheduledJob(state="held", is_by_scheduler=True)
+    else:
+        answer = ScheduledJob(state=job.state, reason=job.reason)
+    if known is None:
+        return answer if answer.state != "running" else None
+    # The list shows neither what the owner of pods says, nor why Slurm passes a job over.
+    is_finer = known.state not in _LISTED_ALIKE or known.is_evicted or known.is_pinned
+    is_news = job.has_ended or not (is_finer or job.state == "ending")
+    return answer if is_news and answer.state != known.state else None
 
 
 def _needs_scheduler_state(condition: JobCondition, now: float, *, is_answered: bool) -> bool:

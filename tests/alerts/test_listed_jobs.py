@@ -23,6 +23,7 @@ from detectors.ledger.views import read_leader_state, read_view
 from detectors.witness.intake.scheduler_stops import SchedulerStops
 from detectors.witness.status.metrics import listed_job_states
 from drills.harness.core_cluster import Cluster, small_fleet
+from outrider.config.policy import Policy
 from outrider.incidents import WitnessView
 from outrider.signals import Signal
 
@@ -53,8 +54,8 @@ class Scheduler:
 class Site(Cluster):
     """A council that is also the ledger of its schedulers' readers."""
 
-    def __init__(self, *schedulers, fleet=None):
-        super().__init__(fleet)
+    def __init__(self, *schedulers, fleet=None, policy=None):
+        super().__init__(fleet, policy)
         self.clock = SimpleNamespace(monotonic=lambda: self.now)
         self.controls = {}
         nodes = set(self.council.cluster.row)
@@ -406,6 +407,41 @@ async def test_jobs_with_ranks_that_are_queued_together_are_shown_so_by_the_next
     assert (states, site.actions()) == ({"queued": 320}, [])
 
 
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"suspended": "suspended", "running": "running"},
+        {"held": "suspended", "pending": "queued", "running": "running"},
+        {"failed_to_start": "waiting"},
+    ],
+)
+async def test_jobs_with_ranks_that_change_together_are_shown_so_by_each_list(changes):
+    scheduler = Scheduler("s")
+    site = Site(scheduler, fleet=small_fleet(nodes=41, spares=40, gpus=8))
+    jobs = scheduler.jobs = [site.start_ranks(number) for number in range(640)]
+    await site.follow(10)
+    for listed, shown in changes.items():
+        scheduler.jobs = in_state(jobs, listed)
+        await site.follow(watch.LIST_SECONDS + watch.POLL_SECONDS)
+        records = (site.council.state.jobs[f"{job.name}@{job.id}"] for job in jobs)
+        assert Counter(record.condition.state for record in records) == {shown: len(jobs)}
+
+
+@pytest.mark.parametrize(
+    "known",
+    [
+        ScheduledJob(state="partial"),
+        ScheduledJob(state="cancelled"),
+        ScheduledJob(state="suspended", is_evicted=True),
+        ScheduledJob(state="pending", is_pinned=True),
+    ],
+)
+def test_only_an_end_in_the_list_replaces_what_no_list_can_show(known):
+    states = ("running", "pending", "held", "ending", "failed")
+    answers = (watch._answer_of_list(*in_state([NOTEBOOK], state), known) for state in states)
+    assert [answer.state for answer in answers if answer] == ["failed"]
+
+
 async def test_the_list_names_a_time_limit_like_a_single_read():
     scheduler = Scheduler("s")
     site = Site(scheduler, fleet=small_fleet(nodes=41, spares=40, gpus=8))
@@ -435,3 +471,16 @@ def test_jobs_that_fail_together_do_not_each_cost_a_view_of_all_jobs():
     assert sum(isinstance(each, WitnessView) for each in decisions) == EXTRA_VIEWS_MAX
     (view,) = (each for each in engine.advance(site.now + 1) if isinstance(each, WitnessView))
     assert [stop.kind for stop in view.stops.values()].count("dead") == len(jobs)
+
+
+async def test_no_approval_is_asked_for_once_slurm_has_forgotten_a_failed_job():
+    scheduler = Scheduler("s")
+    site = Site(scheduler, policy=Policy(mode="advise"))
+    (job,) = scheduler.jobs = [site.start_ranks(0)]
+    await site.follow(10)
+    site.signal("xid", node=job.nodes[0], gpu=0, value=79)
+    site.end_ranks(job, 1)
+    scheduler.jobs = []
+    for scheduler.answers["0"], advice in (("failed", "outrider approve"), ("gone", "submit it")):
+        await site.follow(30)
+        assert advice in site.council.state.outages["s0@0"].shown.advice

@@ -14,6 +14,7 @@ from detectors.core.leader.stored_state import decode_state, encode_state
 from detectors.ledger.views import JobStatus, read_leader_state
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
+from outrider.outage_text import SUBMIT_AGAIN
 
 
 @pytest.fixture
@@ -531,6 +532,8 @@ def test_a_failed_job_that_is_forgotten_before_its_restart_stays_failed(cluster,
     cluster.result(restart, "done", result="job_over")
     cluster.run(5)
     assert state_of(cluster) == state
+    down = [outage.shown for outage in cluster.council.state.outages.values() if outage.shown]
+    assert [shown.advice for shown in down] == [SUBMIT_AGAIN] * (state == "failed")
 
 
 def test_a_release_ends_the_incident_of_a_job_that_only_its_owner_can_start_again(cluster):

@@ -106,6 +106,11 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         """Whether it has come to an end that no person has asked for."""
         return self.state in ("failed", "completed", "gone")
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether its scheduler counts it as failed, even if it cannot start it again."""
+        return self.state == "failed" or (self.state == "gone" and bool(self.reason))
+
 
 class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
     """A job in its scheduler's list.

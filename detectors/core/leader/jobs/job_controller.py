@@ -474,10 +474,14 @@ class JobController:
             return store.progress(incident, State.RECOVERING, now) if is_under_way else []
         record = self._known.job(state.key)
         code = result.detail.reason_code or ""
+        error = result.detail.error
+        scheduled = self._nodes.schedulers.job(state)
+        is_over = "job_over" in (result.detail.result, code)  # cancelled, or its time was over
+        if is_over and scheduled and scheduled.has_failed and self.outages.is_down(state):
+            is_over, code, error = False, "job_failed", "its scheduler has forgotten it"
         if (restart := record.restart) is not None and restart.decision_id == result.decision_id:
-            restart.outcome = result.outcome
-            restart.error = result.detail.error or code
-            scheduled = self._nodes.schedulers.job(state)
+            restart.outcome = "failed" if code == "job_failed" else result.outcome
+            restart.error = error or code
             if code == NO_START and scheduled is not None and scheduled.state == "suspended":
                 code = "suspended"  # its launchers are too, and get the order when it is resumed
             elif code == NO_START and _waits_for_request(state, restart, incident):
@@ -495,13 +499,10 @@ class JobController:
         outage = self.outages.of(state)
         if code == JOB_COMPLETED and outage and outage.kind in ("failed", "dead"):
             return []  # its script has hidden the failure, so its owner is told
-        if "job_over" in (result.detail.result, code):  # it was cancelled, or its time was over
+        if is_over:
             is_meant = incident.jobs.get(state.key, 0) >= state.attempt
-            last = self._nodes.schedulers.job(state)  # Slurm forgets a failed job within minutes
-            has_failed = last is not None and last.state == "failed"
-            reason = f"{state.name} has ended"
-            return self.give_up(state.key, reason, now, has_failed=has_failed) if is_meant else []
-        if result.outcome == "done":
+            return self.give_up(state.key, f"{state.name} has ended", now) if is_meant else []
+        if result.outcome == "done" and code != "job_failed":
             self.suspects.note_placed(state.key, set(filter(None, result.detail.nodes or ())))
             return store.progress(incident, State.RECOVERING, now) if is_under_way else []
         # Another spare follows one that has failed its check, and the scheduler the launchers.

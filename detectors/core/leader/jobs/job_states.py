@@ -347,7 +347,7 @@ def _cancelled(facts: JobFacts) -> JobAssessment | None:
         why = f"Its scheduler has ended it ({job.reason})" if job.reason else "It was cancelled"
     elif not facts.is_given_up:
         return None
-    elif facts.scheduler_state == "failed" or facts.scheduler_failure:
+    elif job is not None and job.has_failed:
         why = "It has failed, and Outrider does not start it again"
     else:
         why = "It is over, and Outrider does not start it again"
@@ -665,7 +665,7 @@ def _ends(facts: JobFacts) -> JobAssessment | None:
     stop = facts.stop
     if stop is None or stop.kind != "finished":
         return None
-    if not stop.ranks_left and (facts.scheduler_state == "failed" or facts.scheduler_failure):
+    if not stop.ranks_left and facts.scheduled and facts.scheduled.has_failed:
         return _PROGRAM_FAILED  # a later part of its script has
     if not stop.ranks_left:
         return _ended(facts, "finished", "All of its ranks have ended well")
