@@ -323,7 +323,7 @@ class SchedulerWatch:
                 job = before.get(key)
                 if job is None or job.attempt != condition.attempt:
                     job = ScheduledJob(state="unknown")
-            if job == _GONE and key in down and key in before and before[key].has_failed:
+            if job == _GONE and key in before and before[key].has_failed:
                 job = _FORGOTTEN
             if job and self._is_news(key, condition, job):
                 found[key] = msgspec.structs.replace(

@@ -484,3 +484,19 @@ async def test_no_approval_is_asked_for_once_slurm_has_forgotten_a_failed_job():
     for scheduler.answers["0"], advice in (("failed", "outrider approve"), ("gone", "submit it")):
         await site.follow(30)
         assert advice in site.council.state.outages["s0@0"].shown.advice
+
+
+@pytest.mark.parametrize("code", [0, -15, None])
+async def test_jobs_that_slurm_counts_as_failed_stay_failed_however_their_ranks_have_ended(code):
+    scheduler = Scheduler("s")
+    site = Site(scheduler, fleet=small_fleet(nodes=41, spares=40, gpus=8))
+    jobs = scheduler.jobs = [site.start_ranks(number) for number in range(160)]
+    await site.follow(5)
+    for job in jobs if code is not None else ():
+        site.end_ranks(job, code)
+    scheduler.answers = {job.id: "gone" for job in jobs}
+    for scheduler.jobs in (in_state(jobs, "failed"), []):
+        await site.follow(60)
+        records = (site.council.state.jobs[f"{job.name}@{job.id}"] for job in jobs)
+        assert Counter(record.condition.state for record in records) == {"failed": len(jobs)}
+    assert not site.actions()

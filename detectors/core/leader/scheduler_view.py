@@ -246,9 +246,10 @@ class SchedulerViews:
         is_open = job is None or bool(job.problem) or job.state == "ending"
         return self.has_scheduler and bool(state.launch) and is_open
 
-    def answer_seconds(self, state: JobState) -> float:
-        """Return how long a scheduler's word on a job's exits is waited for."""
-        return BACKLOG_SECONDS if self._has_backlog and not self.job(state) else ANSWER_SECONDS
+    def is_still_awaited(self, state: JobState, seconds: float) -> bool:
+        """Return whether that word is worth waiting for, so long after the job's exits."""
+        limit = BACKLOG_SECONDS if self._has_backlog and not self.job(state) else ANSWER_SECONDS
+        return seconds < limit and self.is_awaited(state)
 
     def job(self, state: JobState) -> ScheduledJob | None:
         """Return what its scheduler reports of a job's present attempt; None: nothing."""

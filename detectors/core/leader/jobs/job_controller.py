@@ -32,7 +32,6 @@ from detectors.core.leader.jobs.successors import Successors
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.orders.gate import OrderGate
-from detectors.core.leader.scheduler_view import ANSWER_SECONDS
 from outrider.catalogue import FAULTS
 from outrider.incidents import (
     CONFIRMED,
@@ -147,8 +146,7 @@ class JobController:
             return False
         stop = self.outages.agreed_stop(state, now)
         has_ended_well = stop is not None and stop.kind == "finished" and stop.ranks_left == 0
-        is_recent = stop is not None and stop.seconds < ANSWER_SECONDS
-        is_awaited = is_recent and self._nodes.schedulers.is_awaited(state)
+        is_awaited = stop and self._nodes.schedulers.is_still_awaited(state, stop.seconds)
         may_go_on = is_awaited or found.reason_code in WITHOUT_RANKS
         is_old = found.state is Lifecycle.FINISHED and now >= found.since + KEPT_SECONDS
         return (has_ended_well and not may_go_on) or is_old or is_gone(state.key, KEPT_SECONDS)

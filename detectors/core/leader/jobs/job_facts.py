@@ -86,9 +86,7 @@ class FactFinder:
             if state.phase in (None, "init", "compile", "train")
             else None,
             scheduled=self._nodes.schedulers.job(state),
-            is_awaited=stop is not None
-            and stop.seconds < self._nodes.schedulers.answer_seconds(state)
-            and self._nodes.schedulers.is_awaited(state),
+            is_awaited=bool(stop and self._nodes.schedulers.is_still_awaited(state, stop.seconds)),
             listed_state=record.listed.state if record.listed else "",
             restart=restart,
             is_saving=restart is not None and self._is_saving(state, restart),

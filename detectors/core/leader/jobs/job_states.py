@@ -665,8 +665,6 @@ def _ends(facts: JobFacts) -> JobAssessment | None:
     stop = facts.stop
     if stop is None or stop.kind != "finished":
         return None
-    if not stop.ranks_left and facts.scheduled and facts.scheduled.has_failed:
-        return _PROGRAM_FAILED  # a later part of its script has
     if not stop.ranks_left:
         return _ended(facts, "finished", "All of its ranks have ended well")
     why = "Its training is over, but not all of its ranks have exited"
@@ -678,6 +676,8 @@ def _ends(facts: JobFacts) -> JobAssessment | None:
 
 def _ended(facts: JobFacts, reason_code: str, why: str) -> JobAssessment:
     """Return the state of a job without ranks. Its scheduler may still run it, or queue it."""
+    if facts.scheduled and facts.scheduled.has_failed:
+        return _PROGRAM_FAILED  # another part of its script has
     if facts.is_awaited:
         why += ", and its scheduler has yet to report its end"
         return JobAssessment(Lifecycle.FINISHING, reason_code, why, turn=Turn.SCHEDULER)

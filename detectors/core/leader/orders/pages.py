@@ -40,8 +40,7 @@ def _is_schedulers_turn(
     job = schedulers.job(state)
     if job is not None and (job.state == "cancelled" or job.is_evicted):
         return True  # the job controller closes the incident
-    is_recent = now < incident.opened_t + schedulers.answer_seconds(state)
-    return is_recent and schedulers.is_awaited(state)
+    return schedulers.is_still_awaited(state, now - incident.opened_t)
 
 
 def wanted_page(
