@@ -64,7 +64,12 @@ def is_later_job(owners: Sequence[Owner], order: Data, *, is_identified: bool) -
     top = owners[-1]
     if not is_identified and is_uid(order.launch) and FENCE not in top.annotations:
         return True
-    created = top.body["metadata"].get("creationTimestamp")
+    return is_newer(top.body, order)
+
+
+def is_newer(item: JsonObject, order: Data) -> bool:
+    """Return whether an object was created after the decision on an order."""
+    created = item["metadata"].get("creationTimestamp")
     if not (created and isinstance(order, TimedOrder)):
         return False
     return datetime.fromisoformat(created) > order.decided

@@ -38,7 +38,13 @@ from alerts.schedulers.base import (
 from alerts.schedulers.drain_reason import reason_text
 from alerts.schedulers.kube_api import Conflict, KubeApi, Missing
 from alerts.schedulers.kube_events import node_object, write_event
-from alerts.schedulers.kube_identity import are_of_another_launch, has_launch, is_later_job, is_uid
+from alerts.schedulers.kube_identity import (
+    are_of_another_launch,
+    has_launch,
+    is_later_job,
+    is_newer,
+    is_uid,
+)
 from alerts.schedulers.kube_jobs import JobFinder
 from alerts.schedulers.kube_nodes import KubeNodes, is_workload
 from alerts.schedulers.kube_objects import (
@@ -319,7 +325,7 @@ class KubernetesScheduler(KubeNodes):
         if read_number(owner.annotations, REPLACED_FENCE, -1) > order.fence:
             yield Done(status="old_fence", note="a later order has replaced pods")
         if _has_moved_by_itself(order, owner, pods):
-            yield Done(status="old_attempt", note=f"all pods of {job} run on other nodes by now")
+            yield Done(status="old_attempt", note=f"all pods of {job} have been replaced since")
         if _keeps_other_pods(order, chain, pods):
             steps = self._replace_pods(order, owner, pods)
         else:
@@ -635,9 +641,15 @@ def _has_moved_by_itself(order: Data, owner: Owner, pods: list[JsonObject]) -> b
         owner.annotations.get(STAGE) == "ending" or str(order.fence) in owner.annotations.values()
     )
     is_wanted_anywhere = order.fault == "job.planned_stop" and not order.replace
-    return bool(placed and pods and not (is_wanted_anywhere or is_begun)) and all(
-        pod_phase(pod) == "Running" and pod["spec"].get("nodeName") not in placed for pod in pods
-    )
+    left = order.suspects().union(item.from_ for item in order.replace)
+
+    def is_replacement(pod: JsonObject) -> bool:
+        node = pod["spec"].get("nodeName")
+        if is_newer(pod, order):
+            return bool(node) and node not in left
+        return not is_wanted_anywhere and pod_phase(pod) == "Running" and node not in placed
+
+    return bool(placed and pods and not is_begun) and all(map(is_replacement, pods))
 
 
 def _keeps_other_pods(order: Data, chain: list[Owner], pods: list[JsonObject]) -> bool:

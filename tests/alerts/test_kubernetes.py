@@ -263,6 +263,25 @@ async def test_an_order_leaves_a_job_alone_that_was_created_after_it(
     assert (await carry_out(scheduler, message)).status == status
 
 
+@pytest.mark.parametrize(
+    ("new", "status"),
+    [
+        ({"n1": "n1", "n2": "n9", "n3": "n3"}, "old_attempt"),
+        ({"n1": "n1", "n2": "n2", "n3": "n3"}, "done"),
+        ({"n2": "n9", "n3": "n3"}, "done"),
+    ],
+    ids=["all", "again on the broken node", "one old pod is left"],
+)
+async def test_an_order_spares_pods_that_have_replaced_all_of_its_attempt(start, new, status):
+    kube, scheduler = await start("Job")
+    for pod in kube.pods.values():
+        if node := new.get(pod["spec"]["nodeName"]):
+            pod["spec"]["nodeName"] = node
+            pod["metadata"]["creationTimestamp"] = "2026-01-01T00:00:09Z"
+    message = Message(type="job.restart.requested", timestamp="2026-01-01T00:00:08Z", data=RESTART)
+    assert (await carry_out(scheduler, message)).status == status
+
+
 async def test_a_job_of_another_namespace_is_not_taken_for_deleted(both) -> None:
     launch = "11111111-2222-3333-4444-555555555555"
     with pytest.raises(SchedulerError, match="namespace vision: add it"):

@@ -500,3 +500,25 @@ async def test_jobs_that_slurm_counts_as_failed_stay_failed_however_their_ranks_
         records = (site.council.state.jobs[f"{job.name}@{job.id}"] for job in jobs)
         assert Counter(record.condition.state for record in records) == {"failed": len(jobs)}
     assert not site.actions()
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"cancelled": "finished"},
+        {"suspended": "suspended", "running": "running", "cancelled": "finished"},
+        {"ending": "finishing", "failed": "failed"},
+    ],
+)
+async def test_a_notebook_follows_its_scheduler_after_a_program_in_it_has_failed(changes):
+    scheduler = Scheduler("s")
+    site = Site(scheduler)
+    jobs = scheduler.jobs = [site.start_ranks(0)]
+    await site.follow(10)
+    site.end_ranks(jobs[0], -9)
+    await site.follow(300)
+    for listed, shown in changes.items():
+        scheduler.jobs = in_state(jobs, listed)
+        await site.follow(40)
+        assert site.council.state.jobs["s0@0"].condition.state == shown
+    assert len(site.actions()) == 1

@@ -340,7 +340,7 @@ def _has_no_ranks(facts: JobFacts) -> JobAssessment | None:
 
 
 def _cancelled(facts: JobFacts) -> JobAssessment | None:
-    if facts.is_given_up and facts.is_left_to_owner:
+    if facts.is_given_up and facts.is_left_to_owner and facts.scheduler_state != "cancelled":
         return _left_to_owner(facts)
     job = facts.scheduled
     if job is not None and job.state == "cancelled":
@@ -420,6 +420,10 @@ def _left_to_owner(facts: JobFacts) -> JobAssessment:
         advice = "wait for that, and see its log or incident if it fails again"
         state = Lifecycle.RUNNING if job.state == "starting" else Lifecycle.QUEUED
         return JobAssessment(state, PROGRAM_FAILED, why, advice, turn=Turn.SCHEDULER)
+    if facts.scheduler_state in ("suspended", "held", "ending"):
+        why = f"A program in it has failed or was killed, and it is {facts.scheduler_state}"
+        state = _LISTED_AS[facts.scheduler_state].state
+        return JobAssessment(state, PROGRAM_FAILED, why, turn=Turn.SCHEDULER)
     has_ranks = facts.stop is not None and facts.stop.kind != "dead"
     if facts.scheduler_state == "running" and not has_ranks:
         why = "A program in it has failed or was killed, and its scheduler still runs the job"
