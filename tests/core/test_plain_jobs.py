@@ -536,6 +536,19 @@ def test_a_failed_job_that_is_forgotten_before_its_restart_stays_failed(cluster,
     assert [shown.advice for shown in down] == [SUBMIT_AGAIN] * (state == "failed")
 
 
+def test_a_job_that_slurm_is_slow_to_end_for_its_restart_waits_and_wakes_a_person(cluster):
+    start(cluster, "a", 2)
+    cluster.run(2)
+    lose_gpu(cluster, 2)
+    report(cluster, "ending")
+    (restart,) = (action for action in cluster.actions() if action.action == "restart")
+    cluster.result(restart, "timed_out")
+    cluster.run(65)
+    condition = cluster.council.state.jobs["a@7"].condition
+    assert (condition.state, condition.reason_code) == ("waiting", "ending")
+    assert condition.needs_person
+
+
 def test_a_release_ends_the_incident_of_a_job_that_only_its_owner_can_start_again(cluster):
     start(cluster, "a", 2)
     cluster.run(2)

@@ -621,6 +621,10 @@ def _order_has_failed(facts: JobFacts) -> JobAssessment | None:
     order = facts.order
     if order is None or not (facts.is_down or facts.may_be_down):
         return None
+    if facts.scheduler_state == "ending":
+        why = "Its restart waits for its scheduler, which has not ended its processes yet"
+        advice = "see in its scheduler which node holds that up"
+        return JobAssessment(Lifecycle.WAITING, "ending", why, advice, _wait_limit(facts))
     advice = facts.advice
     if order.outcome in ("failed", "timed_out"):
         error = order.error or order.outcome.replace("_", " ")

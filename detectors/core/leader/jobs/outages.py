@@ -208,6 +208,7 @@ class Outages:
                 job.is_by_scheduler
                 or (job.state == "failed" and record.is_attached)
                 or (restart is not None and job.state in ("pending", "held", "failed", "gone"))
+                or (restart is not None and restart.refusal is None and job.state == "ending")
             )
         if not (is_silent and is_down):
             return stops
