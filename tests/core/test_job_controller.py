@@ -16,7 +16,7 @@ from detectors.core.leader.scheduler_view import (
     SchedulerView,
     SchedulerViews,
 )
-from detectors.core.leader.stored_state import encode_state
+from detectors.core.leader.stored_state import decode_state, encode_state
 from detectors.ledger.views import CouncilView
 from drills.harness.core_cluster import WITNESSES, Cluster, small_fleet
 from outrider.config.policy import FaultRule, Policy, ScopeRule
@@ -100,6 +100,17 @@ def test_a_start_that_takes_much_longer_than_earlier_ones_is_paged_but_not_resta
     cluster.stepping = True
     cluster.run(10)
     assert condition(cluster) is None
+
+
+def test_a_new_leader_without_views_does_not_take_a_job_that_trains_for_one_that_starts():
+    cluster = running()
+    cluster.signal("phase", job="j1", value="init")
+    cluster.run(100)
+    known = decode_state(encode_state(cluster.council.state))
+    council = Council(cluster.fleet, cluster.policy, WITNESSES, known)
+    council.observe(Signal(t=cluster.now, kind="phase", job="j1", value="init"), cluster.now)
+    council.advance(cluster.now)
+    assert [record.condition.state for record in council.state.jobs.values()] == ["training"]
 
 
 def test_a_late_fault_does_not_restart_an_attempt_that_has_left_the_node():

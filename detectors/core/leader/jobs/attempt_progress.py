@@ -32,8 +32,11 @@ class AttemptProgress:
         return any(state.key in seen.view.moving for seen in self._views.values())
 
     def is_starting(self, state: JobState) -> bool:
-        """Return whether steps are expected of an attempt, and it has finished none."""
-        return (state.reported or state.job.launcher) and self._newest_step(state) is None
+        """Return whether steps are expected of an attempt, and it has finished none.
+
+        The record tells, because a new leader has no views yet.
+        """
+        return (state.reported or state.job.launcher) and not self.has_steps(state)
 
     def is_in_first_steps(self, state: JobState) -> bool:
         """Return whether an attempt may still compile."""
@@ -81,7 +84,7 @@ class AttemptProgress:
         """
         record = self._known.job(state.key)
         was_starting, record.is_starting = record.is_starting, self.is_starting(state)
-        if was_starting and self._newest_step(state) is not None:
+        if was_starting and self.has_steps(state):
             longest = self._known.start_seconds
             longest[state.run] = max(longest.pop(state.run, 0.0), round(now - state.began_t, 1))
             if len(longest) > RUNS_MAX:
