@@ -17,6 +17,8 @@ from alerts.schedulers.spare_check import refuse_unfit_spares
 from alerts.sender import Attempt
 from alerts.webhook_schema import Data, read_message
 from detectors.ledger.protocol import Ledger, OrderTo, OutboxRow
+from detectors.ledger.views import read_leader_state
+from detectors.witness.leading.snapshot_waits import job_of_row
 from outrider.config.alerts import SpareCheck
 from outrider.incidents import NO_START, ResultDetail
 from outrider.job_keys import job_key
@@ -72,8 +74,11 @@ class LauncherRestarts:
         if not known.is_after(order):
             if refusal := await refuse_unfit_spares(self._check, order):
                 return refusal
-            await self._ledger.put_orders(_orders(row, order, known))
             placement = order.placement or Placement()
+            if await self._is_unsaved(row, order):
+                placement = msgspec.structs.replace(placement, graceful=True)
+                order = msgspec.structs.replace(order, placement=placement)
+            await self._ledger.put_orders(_orders(row, order, known))
             seconds = self._start_seconds + (SAVE_SECONDS if placement.graceful else 0)
             seen = [known]
 
@@ -91,6 +96,27 @@ class LauncherRestarts:
             reason_code="done",
             detail=ResultDetail(result="done", attempt=known.attempt, nodes=known.nodes),
         )
+
+    async def _is_unsaved(self, row: OutboxRow, order: Data) -> bool:
+        """Return whether an attempt has made steps, and no rank has answered its snapshot.
+
+        That order expires, also while no witness can pass it on. A wait during which ranks have
+        written is longer, or was ended.
+        """
+        rows = await self._ledger.list_rows(incident=row.incident) if row.after else []
+        key = job_key(order.job or "", order.launch)
+        if not any(
+            other.decision_id in row.after
+            and other.awaits_effect
+            and other.state != "done"
+            and 0 < other.deadline_seconds < SAVE_SECONDS
+            and job_of_row(other) == key
+            for other in rows
+        ):
+            return False
+        record = read_leader_state((await self._ledger.leader_state()).council).jobs.get(key)
+        first = record.failures.first_step if record else None
+        return first is not None and first.attempt == order.attempt
 
     async def wait_for_nodes(self, row: OutboxRow) -> None:
         """Pass on an order that needs new nodes: its launchers must not start on the old ones.

@@ -8,6 +8,9 @@ import pytest
 from alerts.deliverer import Deliverer
 from alerts.registry import make_senders
 from alerts.schedulers.launcher import LauncherRestarts
+from detectors.core.leader.council_state import CouncilState, JobRecord
+from detectors.core.leader.crash_loops import FailureCount, FirstStep
+from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.protocol import Control, OutboxRow
 from outrider.config.alerts import AlertsConfig, SpareCheck
 from outrider.config.targets import Target
@@ -95,6 +98,38 @@ async def test_a_spare_in_the_allocation_is_checked_before_the_launchers_get_the
     refusal = await LauncherRestarts(leader.ledger, check=check).restart(order)
     assert (refusal.reason_code, refusal.detail.nodes) == ("spare_unfit", ("n3",))
     assert await restart_ordered(leader, "n1") is None
+
+
+@pytest.mark.parametrize(
+    ("snapshot", "steps_in", "is_graceful"),
+    [
+        ("unanswered", 2, True),
+        ("unanswered", 1, False),
+        ("of another job", 2, False),
+        ("committed", 2, False),
+        ("stalled", 2, False),
+        ("too slow", 2, False),
+    ],
+)
+async def test_ranks_that_have_not_answered_their_snapshot_save_before_they_end(
+    leader: Leader, snapshot: str, steps_in: int, is_graceful: bool
+) -> None:
+    await report_job(leader, 2, "n1 n2", "n3")
+    job = "vit" if snapshot == "of another job" else "llm"
+    order = row("r1", after=("s1",), job="llm", attempt=2, placement={"in_allocation": True})
+    record = JobRecord(failures=FailureCount(first_step=FirstStep(steps_in, 1, 0.0)))
+    await leader.commit(
+        outbox=(row("s1", "job.snapshot.requested", deadline=5.0, job=job), order),
+        council=encode_state(CouncilState(jobs={"llm": record})),
+        waits_extended=(("s1", 600.0),) if snapshot in ("stalled", "too slow") else (),
+        waits_ended=("s1",) if snapshot == "stalled" else (),
+    )
+    if snapshot == "committed":
+        await leader.confirm_snapshot("s1")
+    task = asyncio.create_task(LauncherRestarts(leader.ledger, 600.0).restart(order))
+    await until(lambda: restart_ordered(leader, "n1"))
+    task.cancel()
+    assert (await restart_ordered(leader, "n1")).placement.graceful is is_graceful
 
 
 async def test_launchers_that_start_nothing_are_reported_to_the_controller(leader: Leader) -> None:

@@ -415,6 +415,7 @@ def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
         3100893,
         3400867,
         3400253,
+        3600150,
         3600255,
     ],
 )
