@@ -521,11 +521,13 @@ def test_a_restarted_witness_sees_the_next_program_of_a_job(code, over, made_t, 
     assert engine.epoch_of(msgspec.structs.replace(job(1, "processes"), t=made_t)) == epoch
 
 
-@pytest.mark.parametrize("code", [None, -9, -15])
+@pytest.mark.parametrize(
+    ("code", "is_repeated"), [(None, False), (-9, False), (-15, False), (-15, True), (0, True)]
+)
 @pytest.mark.parametrize(
     ("lives", "spared"), [([10], True), ([100], False), ([100, 10], False), ([40, 40], False)]
 )
-def test_restarts_of_a_witness_do_not_make_an_old_end_recent(code, lives, spared):
+def test_restarts_of_a_witness_do_not_make_an_old_end_recent(code, is_repeated, lives, spared):
     fleet = Fleet(nodes=(Node(node="n1", gpus=4),), witnesses=("w1",))
     data = {"attempt": 1, "slots": [["n1", 0]], "synchronous": False}
     jobs = [msgspec.structs.replace(job(1, "processes"), job=name, data=data) for name in "jk"]
@@ -536,9 +538,11 @@ def test_restarts_of_a_witness_do_not_make_an_old_end_recent(code, lives, spared
             engine.observe(signal, 1.0)
         if memory is not None:
             engine.recall(memory, 1.0)
-        elif code is not None:
-            engine.observe(ended(0, code), 2.0)
-        engine.observe(Signal(t=3.0, kind="ended_jobs", data={"jobs": ["j"]}), 3.0)
+        if code is not None and (memory is None or is_repeated):
+            end = ended(0, code)
+            end.data.update({"reason": "cancelled"} if code and is_repeated else {})
+            engine.observe(end, 2.0)
+        engine.observe(Signal(t=3.0, kind="ended_jobs", data={"jobs": ["j"] * (code != 0)}), 3.0)
         for t in range(4, seconds):
             engine.advance(float(t))
         memory = engine.memory()

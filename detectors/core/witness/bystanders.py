@@ -24,7 +24,7 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     newest_t = max([fault_t - ENDED_SECONDS, *(state.began_t for state in listed)])
     jobs = cluster.latest_on(str(gpu.node), newest_t)
     uses = {state.key: _uses(state, gpu, cluster) for state in listed}
-    has_had_other = _left_t(str(gpu.node), cluster) >= newest_t
+    has_had_other = _left_t(str(gpu.node), cluster, fault_t - ENDED_SECONDS) >= newest_t
     is_shared = len(jobs) > 1 or has_had_other or gpu.node in cluster.shared_nodes
     unknown = [state for state in jobs if uses[state.key] is None and is_shared]
     spared = unknown + [state for state in listed if uses[state.key] is False]
@@ -38,10 +38,14 @@ def with_bystanders(vote: Vote, cluster: ClusterState) -> Vote:
     return replace(vote, reason=reason, details=details)
 
 
-def _left_t(node: str, cluster: ClusterState) -> float:
-    """Return when a job last left a node. After an outage, that may be heard before its cause."""
+def _left_t(node: str, cluster: ClusterState, since: float) -> float:
+    """Return when a job last left a node. After an outage, that may be heard before its cause.
+
+    A restarted witness dates ends anew. Those that it knows to lie before `since` do not count.
+    """
     states = map(cluster.jobs.__getitem__, cluster.node_jobs.get(node, ()))
-    return max([cluster.left_t.get(node, NEVER), *(job.ended_t for job in states if job.ended)])
+    recent = (job for job in states if job.ended and (job.left_t is None or job.left_t >= since))
+    return max([cluster.left_t.get(node, NEVER), *(job.ended_t for job in recent)])
 
 
 def _uses(state: JobState, gpu: Subject, cluster: ClusterState) -> bool | None:

@@ -81,7 +81,7 @@ class JobProgressRule(Rule):
                 for node in state.node_ranks.keys() & self.cluster.row.keys():
                     left_t[node] = max(ended_t, left_t.get(node, ended_t))
                 state.left_t = ended_t if state.left_t is None else state.left_t
-            elif state.key not in ended:
+            elif state.key not in ended and not state.ended:
                 state.left_t = None
             state.is_inactive = state.key in ended
 
