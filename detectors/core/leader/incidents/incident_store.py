@@ -279,6 +279,10 @@ class IncidentStore:
         for job in sorted(name for name in names if name in self.cluster.jobs):
             current = self.cluster.jobs[job].attempt
             incident.jobs.setdefault(job, current if attempt is None else attempt)
+        if incident.fault == "storage.hang":  # it blocks processes, and ends none
+            incident.jobs = {
+                job: at for job, at in incident.jobs.items() if not self._is_left_to_owner(job, at)
+            }
         incident.details.update(vote.details)
         incident.details.bystanders = sorted(bystanders) or None
         self.derive_response(incident)
@@ -313,6 +317,10 @@ class IncidentStore:
         modes = {mode_of(self.policy, incident.fault, [job], incident.nodes) for job in jobs}
         is_offered = modes == {"advise"} and not any(job.is_watched for job in jobs)
         return is_offered or self.restart_ordered(incident)
+
+    def _is_left_to_owner(self, job: str, attempt: int) -> bool:
+        own = (other for other in self.open_on_job(job) if other.details.left_to_owner)
+        return any(other.jobs.get(job) == attempt for other in own)
 
     def _was_over_before(self, job: JobState, incident: Incident) -> bool:
         """Return whether a job had ended for good too long ago for a fault to be the reason."""
