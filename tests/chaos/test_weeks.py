@@ -188,7 +188,7 @@ def lose_the_emergency_snapshot(patch):
 
 PUT_BACK = [
     (kill_ranks_when_their_scheduler_stops_the_job, "no step lost", 349),
-    (lose_the_emergency_snapshot, "no step lost", 194),
+    (lose_the_emergency_snapshot, "no step lost", 196),
     (give_up_on_a_pod_that_waits_for_a_node, "every page is true", 20134),
     (fail_the_job_with_a_deleted_pod, "every page is true", 189),
     (never_leave_a_node_without_an_xid, "trains again", 5),
@@ -331,7 +331,7 @@ PUT_BACK_AMONG_OTHERS = [
     (know_one_job_of_each_name, "a job that is down is paged", 21),
     (ignore_a_lower_job_id, "a job that is down is paged", 2734),
     (count_every_restart_as_a_removal, "a broken node is never offered", 12339),
-    (count_reserved_nodes_as_taken, "trains again", 902),
+    (count_reserved_nodes_as_taken, "needs no person", 902),
     (take_a_preempted_job_for_running, "no decision of a person undone", 1708),
 ]
 
