@@ -585,6 +585,7 @@ async def test_the_list_shows_how_jobs_have_ended_and_those_hold_no_node(
     await until(lambda: not slurm.call("squeue", "--noheader"))
     listed = await scheduler.list_jobs([], ["gpu1"])
     assert [listed[str(job)].state for job in jobs.values()] == list(jobs)
+    assert listed[str(jobs["failed"])].nodes == ("gpu1",)
     assert await scheduler.work_on("gpu1") == {}
 
 

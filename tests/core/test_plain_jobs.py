@@ -501,11 +501,33 @@ def test_a_job_without_ranks_that_fails_beside_a_broken_gpu_gets_a_warning(
     list_on_n1(cluster, state=state)
     cluster.run(90)
     found = [each.explanation for each in cluster.council.open.values() if each.subject.job]
-    assert found == ["a is down: it has failed on n1, which has a broken GPU"] * warnings
+    assert found == ["a is down: it has failed on n1, which is broken"] * warnings
     assert not cluster.council.state.jobs["@a"].condition.needs_person
     assert not [action for action in cluster.actions() if action.job_key]
     cluster.run(600)
     assert not [each for each in cluster.council.open.values() if each.subject.job]
+
+
+@pytest.mark.parametrize(
+    ("listed_t", "warnings"),
+    [(60, 1), (0, 1), (-20, 0)],
+    ids=["after the verdict", "before the verdict", "before the silence"],
+)
+def test_a_job_without_ranks_that_fails_with_a_lost_node_gets_a_warning(
+    cluster, listed_t, warnings
+):
+    if listed_t < 0:
+        list_on_n1(cluster, state="failed")
+        cluster.run(-listed_t)
+    cluster.silence("n1")
+    if listed_t >= 0:
+        cluster.run(listed_t)
+        assert ("node.lost" in cluster.confirmed()) == bool(listed_t)
+        list_on_n1(cluster, state="failed")
+    cluster.run(120)
+    assert "node.lost" in cluster.confirmed()
+    found = [each.explanation for each in cluster.council.open.values() if each.subject.job]
+    assert found == ["a is down: it has failed on n1, which is broken"] * warnings
 
 
 @pytest.mark.parametrize("has_sdk", [True, False])

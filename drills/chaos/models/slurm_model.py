@@ -64,6 +64,8 @@ class _Job:
     submission: Submission
     state: str = "PENDING"
     tasks: dict[str, ProcessModel] = field(default_factory=dict)
+    #: Those of its last start. Slurm still shows them after its end.
+    last_nodes: tuple[str, ...] = ()
     batch_host: str = ""
     restarts: int = 0
     comment: str = ""
@@ -223,6 +225,7 @@ class SlurmModel:
             job.has_failed_prolog = True
             return
         job.state = "RUNNING"
+        job.last_nodes = tuple(nodes)
         job.batch_host = nodes[0]
         self._note(
             f"slurm: job {job.number} ({submission.spec.label}) starts on {', '.join(nodes)}"
@@ -390,7 +393,7 @@ class SlurmModel:
             name=job.submission.spec.name,
             user=USER_IDS[job.submission.spec.user],
             states=frozenset({"COMPLETING" if job.is_completing else job.state}),
-            nodes=tuple(sorted(job.tasks)),
+            nodes=tuple(sorted(job.tasks)) or (() if job.state in _ACTIVE else job.last_nodes),
             restarts=job.restarts,
             comment=job.comment,
             partition="train",

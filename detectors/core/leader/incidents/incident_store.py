@@ -114,10 +114,13 @@ class IncidentStore:
         """Return the open incidents about a node."""
         return [self.open[name] for name in self._index.on_node.get(node, ())]
 
+    def faults_of(self, node: str) -> list[Incident]:
+        """Return the incidents that keep a node broken, also the closed ones."""
+        return list(filter(None, map(self.incidents.get, self.known.node_faults.get(node, ()))))
+
     def gpu_faults(self, node: str) -> list[Incident]:
-        """Return the incidents about GPUs that keep a node broken, also the closed ones."""
-        faults = filter(None, map(self.incidents.get, self.known.node_faults.get(node, ())))
-        return [fault for fault in faults if fault.culprit == "gpu"]
+        """Return those that are about its GPUs."""
+        return [fault for fault in self.faults_of(node) if fault.culprit == "gpu"]
 
     def gpu_faults_at(self, node: str, t: float) -> list[Incident]:
         """Return those too that began before `t`, if the node has been released since."""

@@ -178,7 +178,9 @@ class JobController:
     def _in_trouble(self) -> list[JobState]:
         """Return the jobs that do not simply train, but for those that were given up before."""
         stopped = {key for seen in self._quorum.views.values() for key in seen.view.stops}
-        found = stopped.union(self.outages.jobs)
+        listed_on = self._store.cluster.listed_on
+        on_broken_nodes = (listed_on.get(node, ()) for node in self._known.node_faults)
+        found = stopped.union(self.outages.jobs, *on_broken_nodes)
         return [
             state
             for key, state in sorted(self._store.cluster.jobs.items())

@@ -334,7 +334,7 @@ _LISTED_AS: Final = {
 
 def _has_no_ranks(facts: JobFacts) -> JobAssessment | None:
     if facts.listed_state == "failed" and facts.is_down:
-        why = "It has failed on a node with a broken GPU, and Outrider does not start it again"
+        why = "It has failed on a broken node, and Outrider does not start it again"
         return replace(_PROGRAM_FAILED, why=why, advice=SUBMIT_AGAIN)
     return _LISTED_AS.get(facts.listed_state)
 

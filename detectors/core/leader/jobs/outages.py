@@ -202,7 +202,7 @@ class Outages:
         record = self._known.job(state.key)
         restart = record.restart_of(state.attempt)
         if record.listed is not None:
-            is_down = bool(self._listed_failure(record.listed))
+            is_down = bool(self._listed_failure(record.listed, record.began_t))
         else:
             is_down = job is not None and (
                 job.is_by_scheduler
@@ -217,12 +217,15 @@ class Outages:
         dead = JobStop(kind="dead", incarnation=state.incarnation, seconds=seconds, ranks_left=0)
         return [dead] * self._quorum.needed
 
-    def _listed_failure(self, job: ListedJob) -> str:
+    def _listed_failure(self, job: ListedJob, listed_t: float) -> str:
         """Return how a job without ranks has failed, unless that can only be its own error."""
         if job.state == "failed_to_start":
             return "it has failed to start"
-        broken = filter(self._store.gpu_faults, job.nodes if job.state == "failed" else ())
-        return next((f"it has failed on {node}, which has a broken GPU" for node in broken), "")
+        for node in job.nodes if job.state == "failed" else ():
+            faults = self._store.faults_of(node)
+            if any((fault.details.silent_since or fault.since) <= listed_t for fault in faults):
+                return f"it has failed on {node}, which is broken"
+        return ""
 
     def _needs_all_ranks(self, state: JobState) -> bool:
         """Return whether one failed rank is an outage, although the others may be independent."""
@@ -278,8 +281,9 @@ class Outages:
         if stop is None or is_unseen or now < outage.quiet_until:
             return []
         if own is None:
-            listed = self._known.job(state.key).listed
-            why = self._listed_failure(listed) if listed else _WORDS[stop.kind]
+            record = self._known.job(state.key)
+            listed = record.listed
+            why = self._listed_failure(listed, record.began_t) if listed else _WORDS[stop.kind]
             reason = f"{self._name(state)} is down: {why}"
             response = "restart" if self.keeps_restart(state) else self._response()
             own = self._store.open_suspected(

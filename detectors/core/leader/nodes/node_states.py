@@ -55,6 +55,7 @@ class NodeStateKeeper:
     """Writes the table."""
 
     def __init__(self, lifecycle: IncidentLifecycle, gate: OrderGate, table: NodeTable) -> None:
+        self._store = lifecycle.store
         self._known = lifecycle.store.known
         self._ordered = self._known.recovery
         self._quorum = lifecycle.quorum
@@ -80,7 +81,7 @@ class NodeStateKeeper:
             node,
             (
                 fault
-                for fault in self._faults(node)
+                for fault in self._store.faults_of(node)
                 if self._removed_by(node) == fault.id
                 or fault.state in OPEN
                 or fault.opened_t >= boot_t
@@ -104,7 +105,8 @@ class NodeStateKeeper:
         suspects: set[str] | None = None
         for node in nodes:
             self._keep_faults(
-                node, (fault for fault in self._faults(node) if self._lasts(fault, node, now))
+                node,
+                (fault for fault in self._store.faults_of(node) if self._lasts(fault, node, now)),
             )
             row = self._broken(node, now) or self._takes_no_jobs(node)
             if row is None:
@@ -127,11 +129,6 @@ class NodeStateKeeper:
             else:
                 self._known.nodes[node] = row
         return changes
-
-    def _faults(self, node: str) -> list[Incident]:
-        return list(
-            filter(None, map(self._known.incidents.get, self._known.node_faults.get(node, ())))
-        )
 
     def _keep_faults(self, node: str, faults: Iterable[Incident]) -> None:
         if names := [fault.id for fault in faults]:
@@ -159,10 +156,13 @@ class NodeStateKeeper:
         if "operator" not in FAULTS[fault.fault].ends:
             return ballot is not None
         # Of a part that fails again and again, the newest incident is enough.
-        return fault is [other for other in self._faults(node) if other.fault == fault.fault][-1]
+        return (
+            fault
+            is [other for other in self._store.faults_of(node) if other.fault == fault.fault][-1]
+        )
 
     def _broken(self, node: str, now: float) -> NodeCondition | None:
-        faults = self._faults(node)
+        faults = self._store.faults_of(node)
         name = self._removed_by(node) or (faults[-1].id if faults else None)
         if name is None:
             return None
