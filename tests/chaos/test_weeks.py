@@ -328,8 +328,8 @@ PUT_BACK_AMONG_OTHERS = [
     (list_all_jobs_before_a_drain, "a broken node is never offered", 1349),
     (take_a_prologs_hold_for_a_persons, "trains again", 5155),
     (take_a_drained_node_for_broken, "every page is true", 15477),
-    (know_one_job_of_each_name, "a job that is down is paged", 21),
-    (ignore_a_lower_job_id, "a job that is down is paged", 2734),
+    (know_one_job_of_each_name, "a job that is down is paged", 155),
+    (ignore_a_lower_job_id, "a job that is down is paged", 132),
     (count_every_restart_as_a_removal, "a broken node is never offered", 12339),
     (count_reserved_nodes_as_taken, "needs no person", 902),
     (take_a_preempted_job_for_running, "no decision of a person undone", 1708),
@@ -419,6 +419,8 @@ def test_a_failed_week_is_shrunk_to_the_events_that_it_needs():
         3600255,
         3700728,
         3800873,
+        3900213,
+        3900393,
     ],
 )
 def test_jobs_without_the_sdk_come_back_and_their_neighbours_are_left_alone(tmp_path, seed):

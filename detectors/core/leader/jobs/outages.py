@@ -221,11 +221,19 @@ class Outages:
         """Return how a job without ranks has failed, unless that can only be its own error."""
         if job.state == "failed_to_start":
             return "it has failed to start"
-        for node in job.nodes if job.state == "failed" else ():
+        for node in job.nodes if job.state == "failed" and not self._is_spare(job) else ():
             faults = self._store.faults_of(node)
             if any((fault.details.silent_since or fault.since) <= listed_t for fault in faults):
                 return f"it has failed on {node}, which is broken"
         return ""
+
+    def _is_spare(self, job: ListedJob) -> bool:
+        """Return whether a job's launchers have requested it: it fails with that job."""
+        name, _, suffix = job.name.rpartition("-")
+        return suffix == "spare" and any(
+            state.job.launcher and job.user in (str(state.user), state.owner.user)
+            for state in self._store.cluster.named(name)
+        )
 
     def _needs_all_ranks(self, state: JobState) -> bool:
         """Return whether one failed rank is an outage, although the others may be independent."""
@@ -270,6 +278,8 @@ class Outages:
     ) -> list[Decision]:
         """See to it that an open incident carries an outage."""
         own = self._store.open.get(outage.incident)
+        if own is not None and self._is_spent(own, state):
+            own, outage.incident = None, ""
         if own is not None and own.state in CONFIRMED:
             return []
         if (cause := self._cause(state)) is not None:
@@ -343,7 +353,16 @@ class Outages:
         restart = self._known.job(state.key).restart_of(state.attempt)
         found = self._causes(state)
         decided = (incident for incident in found if restart and incident.id == restart.incident)
-        return self.first_cause(state) or next(decided, found[0] if found else None)
+        ranked = filter(None, (self.first_cause(state), *decided, *found))
+        return next((cause for cause in ranked if not self._is_spent(cause, state)), None)
+
+    def _is_spent(self, incident: Incident, state: JobState) -> bool:
+        """Return whether an earlier attempt's incident cannot ask for the restart that is kept."""
+        return (
+            incident.jobs.get(state.key, state.attempt) < state.attempt
+            and self._known.job(state.key).stopped_by not in self._store.open
+            and self.keeps_restart(state)
+        )
 
     def _causes(self, state: JobState) -> list[Incident]:
         """Return the confirmed incidents that are about the job's stop and notify operators."""
