@@ -242,6 +242,12 @@ STATES = {
     "quiet": (stop("quiet"), "training", "quiet", None),
     "pauses": (stop("quiet", is_expected=True) | {"should_step": True}, "training", "quiet", None),
     "starts": (STARTING | stop("quiet"), "starting", "starting", PHASE_END),
+    "fails for good as it starts": (
+        STARTING | scheduler("gone", "Limit"),
+        "failed",
+        "program_failed",
+        None,
+    ),
     "start is over": (STARTING | at(PHASE_END), "running", "", None),
     "no steps": (NO_STEPS, "running", "", None),
     "no steps, failed unheard": (NO_STEPS | scheduler("failed"), "failed", "job_failed", None),

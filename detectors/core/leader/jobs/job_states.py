@@ -763,7 +763,7 @@ def _is_quiet(facts: JobFacts) -> JobAssessment | None:
 
 def _starts(facts: JobFacts) -> JobAssessment | None:
     limit_t = facts.since + facts.phase_seconds
-    if not facts.is_starting or facts.now >= limit_t:
+    if not facts.is_starting or facts.now >= limit_t or facts.scheduler_failure:
         return None
     return JobAssessment(
         Lifecycle.STARTING, "starting", "It has not finished a step yet", until=limit_t
