@@ -242,12 +242,6 @@ STATES = {
     "quiet": (stop("quiet"), "training", "quiet", None),
     "pauses": (stop("quiet", is_expected=True) | {"should_step": True}, "training", "quiet", None),
     "starts": (STARTING | stop("quiet"), "starting", "starting", PHASE_END),
-    "fails for good as it starts": (
-        STARTING | scheduler("gone", "Limit"),
-        "failed",
-        "program_failed",
-        None,
-    ),
     "start is over": (STARTING | at(PHASE_END), "running", "", None),
     "no steps": (NO_STEPS, "running", "", None),
     "no steps, failed unheard": (NO_STEPS | scheduler("failed"), "failed", "job_failed", None),
@@ -267,6 +261,12 @@ def test_the_facts_give_the_state_with_its_reason_and_limit(case):
     assert isinstance(condition.advice, str) and bool(condition.why) == bool(condition.reason_code)
     needs_a_person = condition.state in ("failed", "suspended", "queued", "stalled", "finishing")
     assert condition.advice or not needs_a_person
+
+
+def test_a_job_that_has_failed_for_good_is_not_starting():
+    condition, step = derive(replace(BASE, **STARTING | scheduler("gone", "PodFailurePolicy")))
+    assert (condition.state, condition.reason_code) == ("failed", "program_failed")
+    assert step is ControllerStep.GIVE_UP
 
 
 PINNED = {"scheduled": ScheduledJob(state="pending", is_pinned=True)}
