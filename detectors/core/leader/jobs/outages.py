@@ -221,7 +221,9 @@ class Outages:
         """Return how a job without ranks has failed, unless that can only be its own error."""
         if job.state == "failed_to_start":
             return "it has failed to start"
-        for node in job.nodes if job.state == "failed" and not self._is_spare(job) else ():
+        if job.state != "failed" or self._is_spare(job):
+            return ""
+        for node in job.nodes:
             faults = self._store.faults_of(node)
             if any((fault.details.silent_since or fault.since) <= listed_t for fault in faults):
                 return f"it has failed on {node}, which is broken"

@@ -156,10 +156,8 @@ class NodeStateKeeper:
         if "operator" not in FAULTS[fault.fault].ends:
             return ballot is not None
         # Of a part that fails again and again, the newest incident is enough.
-        return (
-            fault
-            is [other for other in self._store.faults_of(node) if other.fault == fault.fault][-1]
-        )
+        alike = [other for other in self._store.faults_of(node) if other.fault == fault.fault]
+        return fault is alike[-1]
 
     def _broken(self, node: str, now: float) -> NodeCondition | None:
         faults = self._store.faults_of(node)
