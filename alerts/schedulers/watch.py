@@ -345,7 +345,7 @@ class SchedulerWatch:
         if key in self._questions and (job.is_stopped or job.switched_wall):
             return True
         if condition.state is Lifecycle.STARTING:
-            return job.state == "failed"
+            return job.has_no_ranks or job.state == "cancelled"
         if condition.reason_code or condition.state not in _STEADY:
             return True
         is_foreign = job.state == "gone" and not (job.reason or key in self._listed)

@@ -1,6 +1,5 @@
 """The deliverer keeps what a scheduler says in the ledger, and reads only jobs in doubt singly."""
 
-from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -169,14 +168,16 @@ async def test_a_jobset_whose_pods_no_deliverer_has_seen_is_read_by_the_name_tha
     assert view.jobs["llm"].state == state
 
 
-async def test_of_a_job_that_starts_only_a_failure_is_passed_on(leader, council, tmp_path):
-    slurm = SlurmModel(machines("n1"), tmp_path, print)
-    slurm.submit(sleeping_job("llm"))
+@pytest.mark.parametrize(
+    "state", ["running", "gone", "failed", "completed", "cancelled", "pending", "held"]
+)
+async def test_of_a_job_that_starts_only_the_end_of_its_ranks_is_passed_on(leader, council, state):
     council.conditions["llm@1"] = JobCondition(state=Lifecycle.STARTING, launch="1")
-    assert (await view_after_a_turn(leader, slurm)).jobs == {}
-    failed = replace(await slurm.job(1), states=frozenset({"FAILED"}))
-    slurm.job = AsyncMock(return_value=failed)
-    assert (await view_after_a_turn(leader, slurm)).jobs["llm"].state == "failed"
+    scheduler = ListingScheduler({"1": state})
+    scheduler.nodes = AsyncMock(return_value={})
+    view = await view_after_a_turn(leader, SimpleNamespace(adapter=lambda: scheduler))
+    shown = [job.state for job in view.jobs.values()]
+    assert shown == ([] if state in ("running", "gone") else [state])
 
 
 class ListingScheduler:

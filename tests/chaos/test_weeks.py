@@ -59,6 +59,7 @@ FOUND = {
 }
 FOUND_AMONG_OTHERS = {
     13: "a lost GPU ended a job for good before its restart could be approved",
+    44: "witnesses disagreed on the start of a job that had failed for good, so no page said so",
     139: "a job that Slurm held after a failed Prolog had no page",
     150: "a restarted witness dated a pause from its host's boot",
     174: "a pod on a lost node was deleted gracefully, and never ended",

@@ -60,8 +60,7 @@ def _quiet_since(state: JobState) -> float:
 
 def _is_quiet(state: JobState, policy: Policy, now: float) -> bool:
     """Return whether a job that reports its progress has reported none for several steps."""
-    is_busy = state.reported and state.phase not in ("idle", "end")
     since = _quiet_since(state)
     step_seconds = state.steps.value or 0.0
     early_seconds = max(QUIET_SECONDS, QUIET_STEPS * step_seconds)
-    return is_busy and now >= since + min(early_seconds, pause_seconds(policy, step_seconds))
+    return state.is_busy and now >= since + min(early_seconds, pause_seconds(policy, step_seconds))

@@ -460,6 +460,11 @@ class JobState:
         return 0 < self.size == len(self.without_launcher)
 
     @property
+    def is_busy(self) -> bool:
+        """Whether it reports its progress, and is in a phase that makes some."""
+        return self.reported and self.phase not in ("idle", "end")
+
+    @property
     def is_watched(self) -> bool:
         """Whether progress is expected: this attempt has reported some, or one before it has."""
         return self.reported or (self.attempt > 1 and len(self.steps) > 0)

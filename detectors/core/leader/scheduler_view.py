@@ -99,7 +99,12 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     @property
     def is_stopped(self) -> bool:
         """Whether its scheduler keeps it from working. Ranks that save at their end do not hang."""
-        return self.state in ("suspended", "ending") or self.is_evicted
+        return self.has_no_ranks or self.state in ("suspended", "ending") or self.is_evicted
+
+    @property
+    def has_no_ranks(self) -> bool:
+        """Whether it has left its nodes. An id that a scheduler does not know may be another's."""
+        return self.has_failed or self.state in ("completed", "pending", "held")
 
     @property
     def has_ended(self) -> bool:

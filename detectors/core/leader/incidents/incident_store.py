@@ -178,10 +178,12 @@ class IncidentStore:
         if is_of_earlier_epoch(vote.incarnation, state.launch, attempt, state.epoch):
             return True
         outage = self.known.outages.get(job)
-        is_given_up = outage and outage.given_up and outage.incarnation == vote.incarnation
+        if attempt < state.attempt or outage is None or outage.incarnation != vote.incarnation:
+            return attempt < state.attempt
+        if outage.kind == "dead" and vote.decisive and FAULTS[vote.fault].symptom == "stall":
+            return True  # time alone shows no hang of a job without ranks
         is_of_attempt = vote.fault in JOB_EFFECTS or is_about_job(vote)
-        is_moot = is_given_up and is_of_attempt and vote.fault not in _LOST_WORK
-        return attempt < state.attempt or bool(is_moot)
+        return outage.given_up and is_of_attempt and vote.fault not in _LOST_WORK
 
     def restart_ordered(self, incident: Incident) -> bool:
         """Return whether a restart was ordered for the incident."""

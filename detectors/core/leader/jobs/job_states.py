@@ -228,6 +228,11 @@ class JobFacts:
         return restart_advice(self.job, "", self.holds)
 
 
+def lacks_exits(stop: JobStop) -> bool:
+    """Return whether a witness takes a job's ranks for alive, only because no exit was heard."""
+    return stop.kind in ("quiet", "hang") or (stop.kind == "finished" and bool(stop.ranks_left))
+
+
 def is_outage(facts: JobFacts, stop: JobStop) -> bool:
     """Return whether a stop that a witness reports is one that operators must learn of."""
     overdue = 0 < facts.policy.queue_seconds < stop.seconds
@@ -243,7 +248,8 @@ def is_outage(facts: JobFacts, stop: JobStop) -> bool:
         case "ending" if not facts.was_ordered and stop.kind in ("stopped", "quiet"):
             return stop.seconds > PARTIAL_SECONDS
     if stop.kind == "finished":
-        return bool(stop.ranks_left) and stop.seconds > facts.phase_seconds
+        has_ranks = stop.ranks_left and not (facts.scheduled and facts.scheduled.has_no_ranks)
+        return bool(has_ranks) and stop.seconds > facts.phase_seconds
     if stop.kind not in ("stopped", "quiet", "cancelled") or facts.scheduler_failure:
         return True
     if stop.kind != "cancelled" and _was_stopped_for_a_fault(facts, stop):
@@ -343,8 +349,11 @@ def _cancelled(facts: JobFacts) -> JobAssessment | None:
     if facts.is_given_up and facts.is_left_to_owner and facts.scheduler_state != "cancelled":
         return _left_to_owner(facts)
     job = facts.scheduled
+    is_silent = lacks_exits(facts.stop) if facts.stop else facts.has_steps and not facts.should_step
     if job is not None and job.state == "cancelled":
         why = f"Its scheduler has ended it ({job.reason})" if job.reason else "It was cancelled"
+    elif facts.scheduler_state == "completed" and is_silent:
+        why = "Its scheduler reports that it has ended"
     elif not facts.is_given_up:
         return None
     elif job is not None and job.has_failed:
@@ -763,7 +772,7 @@ def _is_quiet(facts: JobFacts) -> JobAssessment | None:
 
 def _starts(facts: JobFacts) -> JobAssessment | None:
     limit_t = facts.since + facts.phase_seconds
-    if not facts.is_starting or facts.now >= limit_t or facts.scheduler_failure:
+    if not facts.is_starting or facts.now >= limit_t:
         return None
     return JobAssessment(
         Lifecycle.STARTING, "starting", "It has not finished a step yet", until=limit_t
@@ -772,14 +781,13 @@ def _starts(facts: JobFacts) -> JobAssessment | None:
 
 def _has_ended_silently(facts: JobFacts) -> JobAssessment | None:
     """Believe the scheduler if neither steps nor exits are heard. A failed job can be requeued."""
-    has_failed = facts.scheduler_state == "failed"
-    if facts.has_steps or not (has_failed or facts.has_ended_in_scheduler):
+    if facts.has_steps or not facts.has_ended_in_scheduler:
         return None
-    if has_failed:
+    if facts.scheduler_failure and not facts.is_attached:
+        return replace(_PROGRAM_FAILED, step=ControllerStep.GIVE_UP)
+    if facts.scheduled and facts.scheduled.has_failed:
         why = "Its scheduler reports that it has failed"
         return JobAssessment(Lifecycle.FAILED, "job_failed", why, SUBMIT_AGAIN)
-    if facts.scheduler_failure:
-        return replace(_PROGRAM_FAILED, step=ControllerStep.GIVE_UP)
     why = "Its scheduler reports that it has ended"
     return JobAssessment(Lifecycle.FINISHED, "cancelled", why, step=ControllerStep.GIVE_UP)
 
@@ -811,9 +819,9 @@ RULES: Final[tuple[Callable[[JobFacts], JobAssessment | None], ...]] = (
     _ends,
     _is_down,
     _was_stopped,
+    _has_ended_silently,
     _is_quiet,
     _starts,
-    _has_ended_silently,
     _trains,
 )
 

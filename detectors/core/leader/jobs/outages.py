@@ -17,7 +17,7 @@ from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import Outage
 from detectors.core.leader.incidents.causality import is_exit
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
-from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, VIEW_LAG_SECONDS
+from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, VIEW_LAG_SECONDS, lacks_exits
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
 from detectors.core.leader.scheduler_view import ListedJob
@@ -34,6 +34,7 @@ from outrider.incidents import (
     JobStop,
     OutageChange,
     State,
+    WitnessView,
     vote_key,
 )
 from outrider.job_keys import name_of
@@ -198,7 +199,11 @@ class Outages:
             and (stop.kind != "failed" or self._needs_all_ranks(state))
         ]
         job = self._nodes.schedulers.job(state)
-        is_silent = all(stop.kind == "quiet" for stop in stops) if stops else not state.reported
+        if job is not None and job.has_failed and (up := self._views_up(now)):
+            has_exits = 2 * len(stops) > len(up) and not all(map(lacks_exits, stops))
+            is_silent = not (has_exits or self._is_moving(state, now))
+        else:
+            is_silent = all(stop.kind == "quiet" for stop in stops) if stops else not state.reported
         record = self._known.job(state.key)
         restart = record.restart_of(state.attempt)
         if record.listed is not None:
@@ -206,13 +211,13 @@ class Outages:
         else:
             is_down = job is not None and (
                 job.is_by_scheduler
-                or (job.state == "failed" and record.is_attached)
+                or (job.has_failed and record.is_attached)
                 or (restart is not None and job.state in ("pending", "held", "failed", "gone"))
                 or (restart is not None and restart.refusal is None and job.state == "ending")
             )
         if not (is_silent and is_down):
             return stops
-        known_seconds = now - (restart.decided_t if restart else state.began_t)
+        known_seconds = now - (restart.decided_t if restart else max(state.began_t, state.phase_t))
         seconds = min((stop.seconds for stop in stops), default=known_seconds)
         dead = JobStop(kind="dead", incarnation=state.incarnation, seconds=seconds, ranks_left=0)
         return [dead] * self._quorum.needed
@@ -252,17 +257,23 @@ class Outages:
             return f"{state.name} was started again"
         if outage.given_up:
             return ""
-        needed = self._quorum.needed
-        moving = sum(
-            state.key in received.view.moving and self._quorum.is_up(witness, now)
-            for witness, received in self._quorum.views.items()
-        )
-        if moving >= needed:
+        if self._is_moving(state, now):
             return "the job moves again"
         wanted = [stop.kind for stop in self._stops(state, now) if not is_outage(stop)]
-        if len(wanted) >= needed:
+        if len(wanted) >= self._quorum.needed:
             return "the job has moved since" if "quiet" in wanted else f"{state.name} has ended"
         return ""
+
+    def _is_moving(self, state: JobState, now: float) -> bool:
+        """Return whether most witnesses see progress. They take an idle job's for granted."""
+        job = self._nodes.schedulers.job(state)
+        if job is not None and job.has_failed and not state.is_busy:
+            return False
+        return sum(state.key in view.moving for view in self._views_up(now)) >= self._quorum.needed
+
+    def _views_up(self, now: float) -> list[WitnessView]:
+        views = self._quorum.views.items()
+        return [received.view for witness, received in views if self._quorum.is_up(witness, now)]
 
     def _end(self, job: str, reason: str, now: float) -> list[Decision]:
         outage = self.jobs.pop(job)

@@ -1,0 +1,96 @@
+"""A job's exits were lost, so that only its scheduler knows that its ranks have ended."""
+
+import msgspec
+import pytest
+
+from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
+from detectors.witness.intake.scheduler_stops import suspension_signal
+from drills.harness.core_cluster import Cluster, small_fleet
+from outrider.config.policy import Policy
+
+START = {"launch": "7", "attempt": 1}
+LIMIT_SECONDS = 60.0
+STAGES = ["init", "train", "eval", "end", "end under a launcher"]
+
+
+def job_in(stage, limit_seconds=LIMIT_SECONDS):
+    limits = ("init", "compile", "train", "eval", "checkpoint")
+    policy = Policy(mode="act", **{f"{phase}_seconds": limit_seconds for phase in limits})
+    cluster = Cluster(msgspec.structs.replace(small_fleet(nodes=3), jobs=()), policy)
+    cluster.stepping = False
+
+    def send(kind, value, **data):
+        cluster.signal(kind, job="a", node="n1", rank=0, value=value, data=START | data)
+
+    send("job", 1, slots=[["n1", 0]], launcher="launcher" in stage)
+    send("phase", "init", progress=0)
+    if stage != "init":
+        for step in range(30):
+            send("step", step, step_s=0.5, age_s=0.0)
+            cluster.run(0.5)
+        send("phase", stage.split()[0], progress=99)
+    return cluster
+
+
+def answer(cluster, state, reason="", *, is_asked=True):
+    """Report a state for longer than any limit; only a connected scheduler is asked."""
+    job = ScheduledJob(state=state, reason=reason, **START)
+    cluster.council.observe(SchedulerViews([SchedulerView(jobs={"a": job})]), cluster.now)
+    for _ in range(int(2 * LIMIT_SECONDS)):
+        asked = len(cluster.copies())
+        cluster.run(1)
+        signal = suspension_signal("a", job, cluster.now, cluster.now)
+        if signal and is_asked and cluster.copies()[asked:]:
+            cluster.deliver(signal)
+    return cluster.council.state.jobs["a@7"].condition
+
+
+def restarts(cluster):
+    return [action for action in cluster.actions() if action.action == "restart"]
+
+
+@pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.parametrize(
+    ("answered", "state", "is_asked"),
+    [
+        ("completed", "finished", True),
+        ("completed", "finished", False),
+        ("pending", "queued", True),
+        ("held", "suspended", True),
+    ],
+)
+def test_a_job_that_has_left_its_nodes_does_not_hang(stage, answered, state, is_asked):
+    cluster = job_in(stage)
+    assert answer(cluster, answered, is_asked=is_asked).state == state
+    assert (cluster.confirmed(), cluster.actions()) == ([], [])
+
+
+@pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.parametrize(
+    ("answered", "reason", "is_asked"),
+    [("failed", "", True), ("failed", "", False), ("gone", "BackoffLimitExceeded", True)],
+)
+def test_a_job_that_has_failed_is_reported_once_as_down(stage, answered, reason, is_asked):
+    cluster = job_in(stage)
+    condition = answer(cluster, answered, reason, is_asked=is_asked)
+    assert (condition.state, condition.needs_person) == ("failed", True)
+    assert (cluster.confirmed(), restarts(cluster)) == (["job.standing"], [])
+
+
+@pytest.mark.parametrize(
+    ("answered", "faults"), [("completed", []), ("pending", []), ("failed", ["job.standing"])]
+)
+def test_a_hang_is_withdrawn_when_the_scheduler_answers_late(answered, faults):
+    cluster = job_in("train", limit_seconds=2 * LIMIT_SECONDS)
+    cluster.run(40)
+    assert cluster.confirmed() == ["job.hang"]
+    answer(cluster, answered)
+    assert [incident.fault for incident in cluster.council.open.values()] == faults
+    assert not restarts(cluster)
+
+
+@pytest.mark.parametrize("answered", ["running", "unknown", "gone"])
+def test_a_job_that_its_scheduler_runs_or_does_not_know_can_hang(answered):
+    cluster = job_in("train")
+    answer(cluster, answered)
+    assert set(cluster.confirmed()) == {"job.hang"} and restarts(cluster)
