@@ -8,8 +8,9 @@ leaves it, such as a webhook or an order, has the name and the id as two fields.
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
+from typing import Final, TypeVar
 
+_SPARE_OF: Final = "outrider-spare-of="
 _Row = TypeVar("_Row")
 
 
@@ -33,6 +34,18 @@ def id_of(key: str) -> str:
 def job_id_of(launch: str) -> str:
     """Return the id that a scheduler lists. The example scripts add `.taskN` within an array."""
     return launch.partition(".task")[0]
+
+
+def spare_comment(launch: str) -> str:
+    """Return the Slurm comment of a spare that a job requests; empty: its id is not Slurm's."""
+    number = job_id_of(launch)
+    return f"{_SPARE_OF}{number}" if number.isdecimal() else ""
+
+
+def spare_of(comment: str) -> str:
+    """Return the id of the job that has requested a spare with this comment; empty: none has."""
+    number = comment.removeprefix(_SPARE_OF)
+    return number if comment.startswith(_SPARE_OF) and number.isdecimal() else ""
 
 
 def may_be_same(key: str, other: str) -> bool:

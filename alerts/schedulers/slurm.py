@@ -67,7 +67,7 @@ from detectors.core.leader.scheduler_view import LISTED_ENDS, ListedJob, Schedul
 from outrider.catalogue import FAULTS
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import ResultDetail
-from outrider.job_keys import id_of, job_id_of, name_of
+from outrider.job_keys import id_of, job_id_of, name_of, spare_of
 
 #: How long steps on healthy nodes may take to end, seconds. After that, silent nodes are set
 #: DOWN, so that the job can leave them.
@@ -198,11 +198,18 @@ class SlurmScheduler:
                 job.name, str(job.job_id), job.nodes, job.user, state=job.state, reason=job.reason
             )
             for job in jobs
-            if job.state is not None
+            if job.state is not None and (job.state == "running" or not spare_of(job.comment))
             if job.nodes or not partitions.isdisjoint(job.partitions.split(","))
         ]
         ids = {key: str(self._number(name_of(key), id_of(key))) for key in known}
-        return by_known_keys(listed, ids)
+        found = by_known_keys(listed, ids)
+        # A requested spare holds a node as a part of its job, but does not answer for that job.
+        parts = {str(job.job_id): (of,) for job in jobs if (of := spare_of(job.comment))}
+        return found | {
+            key: msgspec.structs.replace(job, parts=parts[job.id])
+            for key, job in found.items()
+            if job.id in parts
+        }
 
     async def empty(self, nodes: Collection[NodeState]) -> set[str]:
         return {node.node for node in nodes if not node.busy}

@@ -147,6 +147,7 @@ class SlurmAllocation:
     state: ListedState | None
     partitions: str
     reason: str
+    comment: str = ""
 
 
 def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
@@ -161,6 +162,7 @@ def allocations_of(jobs: list[SlurmJob]) -> list[SlurmAllocation]:
             listed_state(job.states, job.reason, is_held=job.held),
             job.partition,
             end_reason(job.states),
+            job.comment,
         )
         for job in jobs
     ]
@@ -237,11 +239,11 @@ class ScontrolApi:
             return allocations_of(await self.jobs())
         await self._wait_for_turn(_own_user(), 2)
         mark = secrets.token_hex(4)  # a job's name may have lines that look like other jobs
-        words = ("--states=all", f"--format={mark} %A %i %T %Q %u %P %N %r {mark} %j")
+        words = ("--states=all", f"--format={mark} %A %i %T %Q %u %P %N %r {mark} %32k{mark} %j")
         squeue = os.path.join(os.path.dirname(self._program), "squeue")
         text = await self._call("--all", "--noheader", *words, program=squeue)
-        row = rf"(?m)^{mark} (\d+) (\S+) (\w+) (\S+) (\S+) (\S*) (\S*) (.*?) {mark} (.{{0,64}})"
-        rows = re.findall(row, text)
+        row = rf"(?m)^{mark} (\d+) (\S+) (\w+) (\S+) (\S+) (\S*) (\S*) (.*?) {mark} "
+        rows = re.findall(rf"{row}((?s:.*?)){mark} (.{{0,64}})", text)
         return [
             SlurmAllocation(
                 int(number),
@@ -252,8 +254,9 @@ class ScontrolApi:
                 listed_state({state}, reason, is_held=priority == "0"),
                 partitions,
                 end_reason({state}),
+                note.rstrip(),
             )
-            for number, job, state, priority, user, partitions, nodes, reason, name in rows
+            for number, job, state, priority, user, partitions, nodes, reason, note, name in rows
         ]
 
     async def update(self, *words: str) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from outrider.errors import InputError
+from outrider.job_keys import spare_comment
 from outrider.launcher.coordinator import JobPlan
 from outrider.launcher.job_secrets import AUTO, NONE, SECRET_VARIABLE
 from outrider.launcher.messages import Preflight
@@ -250,8 +251,9 @@ def spare_script(
         # The site selects a job's mode by these, and the spare's own allocation may have others.
         *(f"{name}={os.environ[name]}" for name in _OWNER_IN_SLURM if name in os.environ),
     ]
+    mark = f"#SBATCH --comment={comment}\n" if (comment := spare_comment(launch)) else ""
     return (
-        "#!/bin/sh\n"
+        f"#!/bin/sh\n{mark}"
         "#SBATCH --open-mode=append\n"  # a requeue would empty the spare's log
         f"cd {shlex.quote(os.getcwd())} || exit\n"
         "unset SLURM_PROCID PET_NODE PET_NODE_RANK PET_LOCAL_ADDR\n"  # those of the node that asks

@@ -25,6 +25,7 @@ from detectors.witness.intake.scheduler_stops import suspension_signal
 from drills.harness.slurm import SlurmCluster, slurm_major_version
 from outrider.config.targets import SlurmTarget
 from outrider.incidents import Replace
+from outrider.job_keys import spare_comment
 from testbed.deliveries import until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
@@ -570,6 +571,31 @@ async def test_the_list_tells_a_held_job_from_a_queued_one(
     finally:
         for job in jobs.values():
             _cancel(slurm, job)
+
+
+async def test_the_list_knows_a_requested_spare_by_its_comment(
+    slurm: SlurmCluster, scheduler: SlurmScheduler
+) -> None:
+    def submit(option: str, comment: str) -> int:
+        words = (option, f"--comment={comment}", "-Jj", "--output=/dev/null", "--wrap=sleep 99")
+        return slurm.sbatch(*words)
+
+    mark = spare_comment("999999.task3")
+    jobs = spare, request, other = (
+        submit("-wgpu1", mark),
+        submit("--hold", mark),
+        submit("--hold", "two\nlines, größer " * 9),
+    )
+    try:
+        await until(lambda: "JobState=RUNNING" in slurm.scontrol("show", "job", str(spare)))
+        listed = await scheduler.list_jobs(["llm@999999"], ["gpu1"])
+        assert listed.keys().isdisjoint(("llm@999999", str(request)))
+        shown = [(listed[str(job)].name, listed[str(job)].parts) for job in (spare, other)]
+        assert shown == [("j", ("999999",)), ("j", ())]
+    finally:
+        for job in jobs:
+            _cancel(slurm, job)
+        await until(lambda: not slurm.call("squeue", "--noheader"))
 
 
 async def test_the_list_shows_how_jobs_have_ended_and_those_hold_no_node(

@@ -530,21 +530,13 @@ def test_a_job_without_ranks_that_fails_with_a_lost_node_gets_a_warning(
     assert found == ["a is down: it has failed on n1, which is broken"] * warnings
 
 
-@pytest.mark.parametrize(
-    ("name", "user", "has_launchers", "warnings"),
-    [
-        ("a-spare", "ada", True, 0),
-        ("a-spare", "bob", True, 1),
-        ("a-spare", "ada", False, 1),
-        ("b-spare", "ada", True, 1),
-    ],
-)
+@pytest.mark.parametrize(("parts", "warnings"), [(("7",), 0), (("6",), 1), ((), 1)])
 def test_a_requested_spare_that_fails_on_a_broken_node_gets_no_warning_of_its_own(
-    cluster, name, user, has_launchers, warnings
+    cluster, parts, warnings
 ):
-    send(cluster, "job", "a", 1, slots=[["n2", 0]], launcher=has_launchers, owner={"user": "ada"})
+    send(cluster, "job", "a", 1, slots=[["n2", 0]], launcher=True, owner={"user": "ada"})
     lose_gpu(cluster, 2)
-    job = ListedJob(name, "8", ("n1",), user, scheduler="s", state="failed")
+    job = ListedJob("a-spare", "8", ("n1",), "ada", scheduler="s", state="failed", parts=parts)
     cluster.council.observe(SchedulerViews([SchedulerView(name="s", new_jobs=(job,))]), cluster.now)
     cluster.run(90)
     assert [each.subject.job for each in cluster.council.open.values()].count("@8") == warnings

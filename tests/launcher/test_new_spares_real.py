@@ -81,7 +81,8 @@ def test_lost_nodes_are_replaced_by_nodes_from_the_queue(tmp_path: Path) -> None
                     slurm.scontrol("update", "NodeName=gpu3", "State=RESUME")
             wait((tmp_path / "status").exists)
             assert not slurm.call("squeue", "--noheader", "--states=PENDING")
-            assert slurm.call("squeue", "--noheader", "--states=CANCELLED").count("\n") == 1
+            comments = slurm.call("squeue", "--noheader", "--states=CANCELLED", "--format=%k")
+            assert comments == f"outrider-spare-of={job}\n"
         finally:
             slurm.stop()
     assert nodes == ["gpu1", "gpu2", "gpu3"]

@@ -122,7 +122,8 @@ class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         nodes: those on which it may use GPUs.
-        parts: the ids under which its ranks are reported, if not `id`: its pods' nearest owners.
+        parts: the ids under which its ranks are reported, if not `id`: its pods' nearest owners,
+            or the job that has requested it as a spare.
         scheduler: the name of the target that has listed it.
         gpus: how many whole ones it has on each node at least; 0: unknown.
         reason: why its scheduler has ended it, unless a person has.

@@ -34,6 +34,7 @@ from drills.chaos.models.scheduler_model import (
 from drills.chaos.models.training import HEALTHY_UNTOUCHED
 from drills.chaos.story import USER_IDS, ClusterSpec, Violation
 from outrider.config.targets import SlurmTarget
+from outrider.job_keys import spare_comment
 from outrider.launcher.coordinator import NO_NODE
 
 #: A requeued job waits this long, unless its start time is set, seconds.
@@ -258,7 +259,8 @@ class SlurmModel:
 
     def submit(self, submission: Submission) -> None:
         number = self._numbers.pop()
-        self._jobs[number] = _Job(number, submission)
+        comment = submission.spare_of and spare_comment(self.launch_of(submission.spare_of))
+        self._jobs[number] = _Job(number, submission, comment=comment)
 
     def cancel(self, job: str) -> None:
         found = self._named(job)

@@ -226,21 +226,13 @@ class Outages:
         """Return how a job without ranks has failed, unless that can only be its own error."""
         if job.state == "failed_to_start":
             return "it has failed to start"
-        if job.state != "failed" or self._is_spare(job):
+        if job.state != "failed":
             return ""
         for node in job.nodes:
             faults = self._store.faults_of(node)
             if any((fault.details.silent_since or fault.since) <= listed_t for fault in faults):
                 return f"it has failed on {node}, which is broken"
         return ""
-
-    def _is_spare(self, job: ListedJob) -> bool:
-        """Return whether a job's launchers have requested it: it fails with that job."""
-        name, _, suffix = job.name.rpartition("-")
-        return suffix == "spare" and any(
-            state.job.launcher and job.user in (str(state.user), state.owner.user)
-            for state in self._store.cluster.named(name)
-        )
 
     def _needs_all_ranks(self, state: JobState) -> bool:
         """Return whether one failed rank is an outage, although the others may be independent."""
