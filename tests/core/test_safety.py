@@ -158,6 +158,23 @@ def test_no_action_if_half_of_the_fleet_falls_silent() -> None:
     assert "monitor.blind" in cluster.confirmed()
 
 
+def test_an_agent_that_stays_down_after_many_were_silent_gets_its_own_alert() -> None:
+    cluster = Cluster(small_fleet(nodes=12, spares=2))
+    cluster.run(6.0)
+    silent = [node.node for node in cluster.fleet.nodes[:9]]
+    for node in silent:
+        cluster.answers[node] = "refused"
+        cluster.silence(node)
+    cluster.run(60.0)
+    assert [incident.fault for incident in cluster.council.open.values()] == ["monitor.blind"]
+    for node in silent[1:]:
+        cluster.beat_to[node] = set(cluster.engines)
+    cluster.run(90.0)
+    found = [(each.fault, each.subject.node) for each in cluster.council.open.values()]
+    assert found == [("agent.lost", "n1")]
+    assert cluster.confirmed().count("agent.lost") == 1
+
+
 def test_rack_with_repeated_faults_is_left_to_operators() -> None:
     driver = CouncilDriver(a_fleet(40, rack_size=10), rack_actions_per_hour=2, brake_nodes=100)
     for node in ("n0", "n1", "n2", "n11"):

@@ -108,7 +108,8 @@ class IncidentLifecycle:
         ):
             return []
         asks_for_more = RESPONSES.index(vote.response) > RESPONSES.index(cause.asked)
-        if not asks_for_more or self.store.restart_ordered(cause):
+        was_hidden = cause.fault == "monitor.blind" and vote.response == cause.asked
+        if not (asks_for_more or was_hidden) or self.store.restart_ordered(cause):
             return []
         self.store.split(cause, ballot.key)
         return self._open(tally, now)
