@@ -334,7 +334,8 @@ class JobStop(msgspec.Struct, frozen=True, kw_only=True):
         seconds: for how long.
         step_seconds: its usual step; 0: unknown.
         ranks_left: of a job that ends, how many ranks have not exited yet; None: unknown.
-        is_unseen: all of its agents are silent, so it may be making steps.
+        is_unseen: all of its agents are silent, so it may be making steps. If it has ended: it is
+            not known how.
         has_seen_progress: if not, `quiet` counts from when the witness first heard of the attempt.
         launchers_left: the launchers of all ranks have left on a signal.
         limit_seconds, limit_reason: of a stall, by what its ranks do; 0: that of its phase.

@@ -304,8 +304,12 @@ class SlurmScheduler:
         """Find the job, and what is left to do for it. This step changes nothing."""
         order = requeue.order
         job = await self._find_job(order_job(order), order)
-        if job is None or (order.launch == str(job.job_id) and job.states & ENDED):
-            state = "+".join(sorted(job.states)) if job is not None else "forgotten by Slurm"
+        if job is None:
+            note = f"job {order.launch} has ended (forgotten by Slurm)"
+            detail = ResultDetail(reason_code="no_such_job")
+            return Done(status="job_over", note=note, detail=detail)
+        if order.launch == str(job.job_id) and job.states & ENDED:
+            state = "+".join(sorted(job.states))
             return job_over(f"job {order.launch} has ended ({state})", "COMPLETED" in state)
         if self._target.check_user and order.user not in (None, 0, job.user):
             reason = f"{order.job} runs as user {order.user}, who did not submit job {job.job_id}"

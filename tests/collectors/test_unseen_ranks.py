@@ -7,9 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from collectors.agent.base.slots import ConnectedRank, NodeSlots
+from collectors.agent.base.slots import ConnectedRank, NodeSlots, Slot
 from collectors.agent.jobs.ranks import RankManager
 from collectors.runtime.pidfd import process_start_ticks
+from outrider.protocol.cells import SideCell
 from outrider.system.clock import ManualClock
 
 
@@ -46,3 +47,25 @@ def test_only_a_running_rank_that_does_not_connect_is_idle(tmp_path, what, phase
         later()
         process.kill()
     assert [signal.value for signal in sent if signal.kind == "phase"] == phases
+
+
+@pytest.mark.parametrize(("farewell", "code"), [("end", 0), ("exception", None), ("none", None)])
+def test_a_rank_that_has_ended_meanwhile_gets_no_code_after_an_exception(
+    tmp_path, monkeypatch, farewell, code
+):
+    rank = ConnectedRank(job="j", slot=0, rank=0, boot="b", pid=os.getpid(), start_ticks=1)
+    NodeSlots(tmp_path, "b").assign(rank, lambda *_: None)
+    monkeypatch.setattr(Slot, "side", lambda _: SideCell(farewell=farewell))
+    sent = []
+    RankManager(
+        loop=Mock(clock=ManualClock(0.0), call_later=lambda _, call: call()),
+        node="n1",
+        boot="b",
+        table=NodeSlots(tmp_path, "b"),
+        emit=sent.append,
+        step_seconds=0.0,
+        launchers=lambda: 0,
+        partner=Mock(resolve=str, partners=1, rack="", destination=""),
+        on_change=Mock(),
+    ).adopt()
+    assert [signal.value for signal in sent if signal.kind == "process_exit"] == [code]

@@ -94,3 +94,86 @@ def test_a_job_that_its_scheduler_runs_or_does_not_know_can_hang(answered):
     cluster = job_in("train")
     answer(cluster, answered)
     assert set(cluster.confirmed()) == {"job.hang"} and restarts(cluster)
+
+
+def end_unseen(cluster, **data):
+    cluster.signal("process_exit", job="a", node="n1", rank=0, data=START | data)
+
+
+@pytest.mark.parametrize("stage", ["init", "train", "eval"])
+@pytest.mark.parametrize(
+    ("answered", "state", "is_down", "is_restarted"),
+    [
+        ("running", "running", False, False),
+        ("completed", "finished", False, False),
+        ("pending", "queued", False, False),
+        ("failed", "saving", True, True),
+        ("unknown", "failed", True, False),
+        ("gone", "failed", True, False),
+    ],
+)
+def test_its_scheduler_decides_on_a_job_whose_exit_code_is_unknown(
+    stage, answered, state, is_down, is_restarted
+):
+    cluster = job_in(stage)
+    end_unseen(cluster)
+    assert answer(cluster, answered).state == state
+    assert cluster.confirmed() == ["job.standing"] * is_down
+    assert len(restarts(cluster)) == is_restarted
+
+
+def test_without_a_scheduler_such_a_job_is_restarted():
+    cluster = job_in("train")
+    end_unseen(cluster)
+    cluster.run(30)
+    assert (cluster.confirmed(), len(restarts(cluster))) == (["job.standing"], 1)
+
+
+def test_what_an_earlier_start_has_left_on_another_node_ends_nothing():
+    cluster = job_in("eval")
+    cluster.signal("process_exit", job="a", node="n2", rank=0, data=START)
+    cluster.run(30)
+    assert cluster.changes() == []
+
+
+def test_a_job_that_was_asked_to_stop_is_not_restarted():
+    cluster = job_in("train")
+    end_unseen(cluster, asked_to_stop=True)
+    answer(cluster, "failed")
+    assert (cluster.confirmed(), cluster.actions()) == ([], [])
+
+
+def test_a_code_that_its_launcher_reports_later_counts():
+    cluster = job_in("train")
+    end_unseen(cluster)
+    cluster.run(2)
+    cluster.signal("process_exit", job="a", node="n1", rank=0, value=1, data=START)
+    cluster.run(30)
+    assert cluster.confirmed() == ["job.rank_exit"]
+
+
+def test_the_next_program_of_such_a_job_can_hang():
+    cluster = job_in("train")
+    end_unseen(cluster)
+    answer(cluster, "running")
+    cluster.signal("phase", job="a", node="n1", rank=0, value="init", data=START | {"progress": 0})
+    answer(cluster, "running")
+    assert set(cluster.confirmed()) == {"job.hang"}
+
+
+def test_the_page_of_a_failed_job_outlasts_its_agents_return():
+    cluster = job_in("train")
+    answer(cluster, "failed")
+    (page,) = cluster.council.open
+    end_unseen(cluster)
+    answer(cluster, "failed")
+    assert list(cluster.council.open) == [page]
+
+
+def test_a_job_that_has_crashed_stays_down_if_slurm_has_forgotten_it():
+    cluster = job_in("train")
+    cluster.signal("process_exit", job="a", node="n1", rank=0, value=1, data=START)
+    cluster.run(5)
+    cluster.result(*restarts(cluster), "done", result="job_over", reason_code="no_such_job")
+    assert answer(cluster, "gone").state == "failed"
+    assert len(cluster.council.open) == 1

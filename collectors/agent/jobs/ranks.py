@@ -774,7 +774,8 @@ class RankManager:
         if side is not None:
             data["farewell"] = side.farewell
             data["asked_to_stop"] = side.situation == "sigterm"
-            if code is None and side.farewell != "none":
+            # After an exception it is the script that chooses the code.
+            if code is None and side.farewell not in ("none", "exception"):
                 code = side.exit_code
                 data["seen_by"] = "farewell"
         self._report_exit(rank.job, rank.attempt, rank.rank, rank.pid, code, data)

@@ -23,6 +23,9 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
     if state.outcome is not None:
         kind = state.outcome
         since = state.failed_t if kind == "dead" and state.failed_t is not None else state.ended_t
+    elif state.has_ended_unseen:
+        kind = "stopped"
+        since = state.unseen_exit_t
     elif state.failed_t is not None and (state.synchronous or not state.reported):
         kind = "failed"
         since = state.failed_t
@@ -37,13 +40,15 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
         since = _quiet_since(state)
     else:
         return None
+    ranks_left = state.size - len(state.exits) if state.knows_exits else None
     return JobStop(
         kind=kind,
         incarnation=state.incarnation,
         seconds=round(max(0.0, now - since), 3),
         step_seconds=state.steps.value or 0.0,
         has_seen_progress=state.progress_t != NEVER,
-        ranks_left=state.size - len(state.exits) if state.knows_exits else None,
+        ranks_left=0 if state.has_ended_unseen else ranks_left,
+        is_unseen=state.has_ended_unseen,
         launchers_left=state.launchers_left,
     )
 

@@ -369,6 +369,9 @@ class JobState:
         self.rank_phase_t: dict[int, float] = {}
         #: rank -> (exit code, when).
         self.exits: dict[int, tuple[int, float]] = {}
+        #: Ranks that have ended with an unknown code, and when the last of them was reported.
+        self.unseen_exits: set[int] = set()
+        self.unseen_exit_t = NEVER
         #: Ranks whose nodes have booted since: they have ended, and no exit is reported.
         self.lost_at_boot: set[int] = set()
         #: Ranks whose launchers have left on a signal.
@@ -448,6 +451,17 @@ class JobState:
     def has_no_ranks(self) -> bool:
         """Whether every rank of this attempt has ended, so that it cannot hang."""
         return 0 < self.size == len(self.exits)
+
+    @property
+    def has_ended_unseen(self) -> bool:
+        """Whether all ranks that report progress have ended, and it is not known how."""
+        return (
+            self.reported
+            and self.progress_t <= self.unseen_exit_t
+            and (self.outcome, self.failed_t) == (None, None)
+            and 0 < self.size <= len(self.unseen_exits) + len(self.exits)
+            and self.size == len(self.unseen_exits.union(self.exits))
+        )
 
     @property
     def has_ended_well(self) -> bool:

@@ -477,7 +477,10 @@ class JobController:
         error = result.detail.error
         scheduled = self._nodes.schedulers.job(state)
         is_over = "job_over" in (result.detail.result, code)  # cancelled, or its time was over
-        if is_over and scheduled and scheduled.has_failed and self.outages.is_down(state):
+        outage = self.outages.of(state)
+        has_crashed = outage is not None and outage.kind in ("failed", "dead")
+        is_purged = (scheduled and scheduled.has_failed) or (code == "no_such_job" and has_crashed)
+        if is_over and is_purged and self.outages.is_down(state):
             is_over, code, error = False, "job_failed", "its scheduler has forgotten it"
         if (restart := record.restart) is not None and restart.decision_id == result.decision_id:
             restart.outcome = "failed" if code == "job_failed" else result.outcome
@@ -496,8 +499,7 @@ class JobController:
                 restart.wanted = first_attempt_in(start_of_attempt(restart.attempt) + 1)
             elif fails_as(code, OrderFailure.FREES_SPARES):
                 self._free_spares(state.key, restart.moves)
-        outage = self.outages.of(state)
-        if code == JOB_COMPLETED and outage and outage.kind in ("failed", "dead"):
+        if code == JOB_COMPLETED and has_crashed:
             return []  # its script has hidden the failure, so its owner is told
         if is_over:
             is_meant = incident.jobs.get(state.key, 0) >= state.attempt

@@ -229,8 +229,9 @@ class JobFacts:
 
 
 def lacks_exits(stop: JobStop) -> bool:
-    """Return whether a witness takes a job's ranks for alive, only because no exit was heard."""
-    return stop.kind in ("quiet", "hang") or (stop.kind == "finished" and bool(stop.ranks_left))
+    """Return whether a witness has not heard how a job's ranks have ended, if they have."""
+    is_ending = stop.kind == "finished" and bool(stop.ranks_left)
+    return stop.kind in ("quiet", "hang") or is_ending or stop.is_unseen
 
 
 def is_outage(facts: JobFacts, stop: JobStop) -> bool:
@@ -736,7 +737,7 @@ def _is_down(facts: JobFacts) -> JobAssessment | None:
             until=facts.since + LAUNCHER_SECONDS,
             turn=Turn.LAUNCHERS,
         )
-    why = f"The policy has no restart for {facts.fault or 'a stop without an open cause'}"
+    why = f"The policy has no restart for {facts.fault or 'a stop whose cause is unknown'}"
     return JobAssessment(Lifecycle.FAILED, RefusalKind.POLICY.value, why, facts.advice)
 
 

@@ -199,8 +199,9 @@ class Outages:
             and (stop.kind != "failed" or self._needs_all_ranks(state))
         ]
         job = self._nodes.schedulers.job(state)
+        unseen = [stop.seconds for stop in stops if stop.kind == "stopped" and stop.is_unseen]
         if job is not None and job.has_failed and (up := self._views_up(now)):
-            has_exits = 2 * len(stops) > len(up) and not all(map(lacks_exits, stops))
+            has_exits = 2 * sum(not lacks_exits(stop) for stop in stops) > len(up)
             is_silent = not (has_exits or self._is_moving(state, now))
         else:
             is_silent = all(stop.kind == "quiet" for stop in stops) if stops else not state.reported
@@ -215,12 +216,17 @@ class Outages:
                 or (restart is not None and job.state in ("pending", "held", "failed", "gone"))
                 or (restart is not None and restart.refusal is None and job.state == "ending")
             )
-        if not (is_silent and is_down):
+        is_unexplained = (
+            len(unseen) >= self._quorum.needed
+            and (job is None or job.state in ("unknown", "gone"))
+            and not self._nodes.schedulers.is_still_awaited(state, min(unseen))
+        )
+        if not ((is_silent and is_down) or is_unexplained):
             return stops
         known_seconds = now - (restart.decided_t if restart else max(state.began_t, state.phase_t))
         seconds = min((stop.seconds for stop in stops), default=known_seconds)
         dead = JobStop(kind="dead", incarnation=state.incarnation, seconds=seconds, ranks_left=0)
-        return [dead] * self._quorum.needed
+        return [msgspec.structs.replace(dead, is_unseen=bool(unseen))] * self._quorum.needed
 
     def _listed_failure(self, job: ListedJob, listed_t: float) -> str:
         """Return how a job without ranks has failed, unless that can only be its own error."""
@@ -318,8 +324,17 @@ class Outages:
         if (cause := self._cause(state)) is not None:
             return decisions + self._hand_over(state.key, outage, cause, now)
         outage.uncovered_t = None
+        if self._has_crashed_unseen(state, stop):
+            own.asked = "restart"
         self._store.confirm(own, now)
         return decisions
+
+    def _has_crashed_unseen(self, state: JobState, stop: JobStop) -> bool:
+        """Return whether ranks have ended unasked, and their scheduler, if any, says `failed`."""
+        schedulers = self._nodes.schedulers
+        job = schedulers.job(state)
+        has_failed = job.state == "failed" if job else not schedulers.is_awaited(state)
+        return stop.kind == "dead" and stop.is_unseen and has_failed and self._response() == "page"
 
     def keeps_restart(self, state: JobState) -> bool:
         """Return whether a job that has lost ranks still gets the restart of a closed incident."""

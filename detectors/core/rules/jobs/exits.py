@@ -153,12 +153,21 @@ class ExitRule(Rule):
     def _exit(self, signal: Signal, payload: ProcessExitPayload, now: float) -> None:
         """Judge a rank's process that ended."""
         state = self.cluster.job_of(signal, payload, now)
-        if state is None or not isinstance(signal.value, int | float):
+        if state is None:
             return
         if 0 < payload.fence < state.described.fence:  # an earlier start had this attempt's number
             self.cluster.count("old attempt")
             return
-        code, rank = int(signal.value), signal.rank
+        rank = signal.rank
+        if isinstance(signal.value, int | float):
+            code = int(signal.value)
+        elif payload.asked_to_stop:
+            code = -15
+        else:  # its agent was away, or its parent has reaped it first
+            if rank is not None and rank in state.node_ranks.get(signal.node or "", ()):
+                state.unseen_exits.add(rank)
+                state.unseen_exit_t = now
+            return
         if code and payload.asked_to_stop:
             code = -15  # it took too long and was killed, or its own handler chose a status
         reason = (payload.reason or "").lower().replace(" ", "_").replace("-", "_")

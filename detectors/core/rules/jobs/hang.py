@@ -219,7 +219,9 @@ class HangRule(Rule):
     def _process_exit(self, signal: Signal, payload: Payload, now: float) -> None:
         """Retract the suspicion of a job whose last rank has ended: someone stopped it."""
         state = self.cluster.jobs.get(signal.job or "")
-        if state is not None and state.has_no_ranks and state.key in self.suspected:
+        if state is None or state.key not in self.suspected:
+            return
+        if state.has_no_ranks or state.has_ended_unseen:
             self._release(state, now, "all of its ranks have ended")
 
     def _suspension(self, signal: Signal, payload: SuspensionPayload, now: float) -> None:
@@ -464,6 +466,8 @@ class HangRule(Rule):
 
     def _judge(self, state: JobState, now: float) -> str | None:
         """Judge a job; return the text of its stall if that is new."""
+        if state.has_ended_unseen and not self._timeouts.get(state.key):
+            return None
         if self.thresholds.is_ongoing and self._is_unseen(state, now):
             self._unseen[state.key] = state.moved_t
             self._judge_at(state, now + 1.0)
