@@ -603,7 +603,7 @@ groups:
           cluster: "cluster"
           source: "rules"
         annotations:
-          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job is down and is not being restarted automatically.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
+          summary: "{{ if $labels.standing }}A job is down ({{ $labels.standing }}). {{ end }}A job is down, and no other incident gives the cause.{{ range $k, $v := $labels }}{{ if eq $k \"node\" }} node {{ $v }}{{ end }}{{ if eq $k \"gpu\" }} gpu {{ $v }}{{ end }}{{ if eq $k \"nic\" }} nic {{ $v }}{{ end }}{{ if eq $k \"switch\" }} switch {{ $v }}{{ end }}{{ if eq $k \"job\" }} job {{ $v }}{{ end }}{{ end }}"
           description: "Outrider confirmed job.standing. Repair: investigate. Response, evidence and actions: `outrider incidents`."
           runbook: "outrider explain job.standing"
       - alert: "OutriderJobDesync"
