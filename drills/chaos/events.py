@@ -316,8 +316,8 @@ class Events:
 
     async def _count_gpus(self, machine: Machine) -> None:
         """Report a GPU that is still missing at each reading, as the collector of NVML does."""
-        is_missing = machine.flaw is Flaw.GPU_LOST
-        while is_missing and machine.is_vouched_for:
+        is_missing = machine.flaw is Flaw.GPU_LOST and machine.is_vouched_for
+        while is_missing:
             await asyncio.sleep(PROBE_SECONDS)
             is_missing = machine.flaw is Flaw.GPU_LOST
             data = {"expected": machine.gpus}
