@@ -122,11 +122,12 @@ def test_its_scheduler_decides_on_a_job_whose_exit_code_is_unknown(
     assert len(restarts(cluster)) == is_restarted
 
 
-def test_without_a_scheduler_such_a_job_is_restarted():
-    cluster = job_in("train")
+@pytest.mark.parametrize(("stage", "count"), [("train", 1), ("end", 0)])
+def test_without_a_scheduler_such_a_job_is_restarted_unless_its_training_is_over(stage, count):
+    cluster = job_in(stage)
     end_unseen(cluster)
     cluster.run(30)
-    assert (cluster.confirmed(), len(restarts(cluster))) == (["job.standing"], 1)
+    assert (cluster.confirmed(), len(restarts(cluster))) == (["job.standing"], count)
 
 
 def test_what_an_earlier_start_has_left_on_another_node_ends_nothing():

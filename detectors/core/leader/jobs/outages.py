@@ -330,11 +330,12 @@ class Outages:
         return decisions
 
     def _has_crashed_unseen(self, state: JobState, stop: JobStop) -> bool:
-        """Return whether ranks have ended unasked, and their scheduler, if any, says `failed`."""
+        """Return whether ranks have ended early, and their scheduler, if any, says `failed`."""
         schedulers = self._nodes.schedulers
         job = schedulers.job(state)
         has_failed = job.state == "failed" if job else not schedulers.is_awaited(state)
-        return stop.kind == "dead" and stop.is_unseen and has_failed and self._response() == "page"
+        is_early = stop.kind == "dead" and stop.is_unseen and state.phase != "end"
+        return is_early and has_failed and self._response() == "page"
 
     def keeps_restart(self, state: JobState) -> bool:
         """Return whether a job that has lost ranks still gets the restart of a closed incident."""
