@@ -152,6 +152,7 @@ class SchedulerWatch:
             jobs=await self._read_jobs(council, now),
             objects=objects,
             new_jobs=tuple(self._without_ranks.changes(council)[:NEW_JOBS_MAX]),
+            own_jobs=self._own_jobs(council),
             shared=self._shared,
             has_backlog=self._has_backlog,
         )
@@ -162,6 +163,11 @@ class SchedulerWatch:
             )
             self._written = (view, now)
         return council
+
+    def _own_jobs(self, council: CouncilView) -> tuple[str, ...]:
+        """Return the jobs to note as this scheduler's: it may purge them while no one reads it."""
+        keys = self._listed & council.jobs.keys()
+        return tuple(sorted(key for key in keys if not council.jobs[key].listed_by)[:NEW_JOBS_MAX])
 
     async def _read_nodes(self, now: float, silences: set[str]) -> None:
         """Read all nodes; if the scheduler does not answer, its last report still holds."""
@@ -239,7 +245,9 @@ class SchedulerWatch:
             log.warning("scheduler_unreadable", target=name, error=str(error))
             return {}
         running = {key: job for key, job in jobs.items() if job.state == "running"}
-        self._listed |= running.keys() & steady
+        self._listed |= {
+            key for key in steady if key in running or council.jobs[key].listed_by == name
+        }
         self._missing = set(steady - running.keys())
         counts = Counter(node for job in set(running.values()) for node in job.nodes)
         self._shared = tuple(sorted(node for node in self._fleet if counts[node] > 1))

@@ -467,6 +467,7 @@ class _Incident(msgspec.Struct):
 class _JobRecord(msgspec.Struct):
     condition: JobCondition | None = None
     listed: ListedJob | None = None
+    listed_by: str = ""
     epoch: int = 0
     attempt: int = 0
     is_inactive: bool = False

@@ -522,3 +522,19 @@ async def test_a_notebook_follows_its_scheduler_after_a_program_in_it_has_failed
         await site.follow(40)
         assert site.council.state.jobs["s0@0"].condition.state == shown
     assert len(site.actions()) == 1
+
+
+@pytest.mark.parametrize(("is_purged", "state"), [(True, "finished"), (False, "running")])
+async def test_a_job_that_its_scheduler_has_purged_while_the_site_was_down_is_over(
+    is_purged, state
+):
+    own, other = Scheduler("own"), Scheduler("other")
+    site = Site(own, other)
+    own.jobs = [site.start_ranks(1)]
+    own.answers = other.answers = {"1": "gone"}
+    await site.follow(40)
+    own.jobs = [] if is_purged else own.jobs
+    site.change_leader()
+    site.readers = [watch.SchedulerWatch(site, each, 0.0, {"n2"}) for each in (own, other)]
+    await site.follow(40)
+    assert site.council.state.jobs["s1@1"].condition.state == state

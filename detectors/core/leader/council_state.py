@@ -29,7 +29,7 @@ from outrider.refusals import ActionRefusal, RefusalKind
 from outrider.signals import CheckOccasion
 
 #: `stored_state` reads the earlier versions.
-STATE_VERSION: Final = 11
+STATE_VERSION: Final = 12
 
 
 # --- orders ---
@@ -257,6 +257,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
     Attributes:
         condition: what runs, what is wanted, and whose turn it is; None: it was not derived yet.
         listed: as its scheduler has listed it; None: its ranks have described it.
+        listed_by: the scheduler that has listed such a job as running; empty: none has.
         described, epoch: the attempt of its last description, and its epoch; -1: unknown.
         attempt, began_t: its newest attempt, and when that was first heard of.
         is_starting, is_inactive: of that attempt, at the controller's last look.
@@ -273,6 +274,7 @@ class JobRecord(Struct, kw_only=True, omit_defaults=True):
 
     condition: JobCondition | None = None
     listed: ListedJob | None = None
+    listed_by: str = ""
     described: int = 0
     epoch: int = 0
     attempt: int = 0

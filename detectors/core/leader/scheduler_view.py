@@ -199,6 +199,7 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
             `namespace/name` -> whether those run.
         objects: key of a job whose object the leader has not stored yet -> that object.
         new_jobs: the listed ones whose record is missing or outdated.
+        own_jobs: keys of jobs with ranks that it runs, until their records name a scheduler.
         shared: the nodes that have several jobs.
         has_backlog: it answers, but some jobs in trouble have not been read yet.
     """
@@ -212,6 +213,7 @@ class SchedulerView(msgspec.Struct, frozen=True, kw_only=True):
     jobs: dict[str, ScheduledJob] = {}
     objects: dict[str, JobObject] = {}
     new_jobs: tuple[ListedJob, ...] = ()
+    own_jobs: tuple[str, ...] = ()
     shared: tuple[str, ...] = ()
     has_backlog: bool = False
 
@@ -226,6 +228,7 @@ class SchedulerViews:
         self.bound: dict[str, dict[str, bool]] = {}
         self.objects: dict[str, JobObject] = {}
         self.new_jobs: list[ListedJob] = []
+        self.listed_by: dict[str, str] = {}
         self.names: set[str] = set()
         self.has_scheduler = False
         self._has_backlog = False
@@ -237,6 +240,7 @@ class SchedulerViews:
             self.bound |= view.bound
             self.objects |= view.objects
             self.new_jobs += view.new_jobs
+            self.listed_by |= dict.fromkeys(view.own_jobs, view.name)
             self.names.add(view.name)
             self._has_backlog |= view.has_backlog
             self.has_scheduler |= all(job.reported_t is None for job in view.jobs.values())

@@ -85,6 +85,8 @@ class JobArrivals:
         """Give each listed job a record, and keep its object: the pods that show it can end."""
         for key in views.objects.keys() & self._known.jobs.keys():
             self._known.jobs[key].object = views.objects[key]
+        for key in views.listed_by.keys() & self._known.jobs.keys():
+            self._known.jobs[key].listed_by = views.listed_by[key]
         decisions: list[Decision] = []
         for job in views.new_jobs and without_record(views.new_jobs, self._known.jobs):
             decisions += self._forget(job.key, now) if job.key in self._known.jobs else []
