@@ -416,7 +416,7 @@ def test_farewell_and_needed_copies_outlive_both_rank_and_agent(
     area.CopyArea.open(path).set_label(area.Label(half=1, state="whole", step=7))
     site.start()
     ended = witness.first("process_exit")
-    assert (ended.value, ended.data["farewell"]) == (0, farewell)
+    assert (ended.value, ended.data["farewell"]) == (0 if farewell == "end" else None, farewell)
     if not is_needed:
         witness.wait(lambda _: not path.exists())
         return
