@@ -60,6 +60,7 @@ STOPPED_SECONDS: Final = 120.0
 _STEADY: Final = (Lifecycle.TRAINING, Lifecycle.RUNNING, Lifecycle.QUEUED, Lifecycle.SUSPENDED)
 _LISTED_ALIKE: Final = ("running", "pending", "held", "suspended", "ending", "unknown")
 _GONE: Final = ScheduledJob(state="gone")
+_PURGED: Final = ScheduledJob(state="gone", is_purged=True)
 #: Slurm forgets a failed job within minutes, and cannot requeue it from then on.
 _FORGOTTEN: Final = ScheduledJob(state="gone", reason="it has failed, and was purged")
 
@@ -96,7 +97,7 @@ class SchedulerWatch:
         self._answered: set[str] = set()
         #: Job -> when it was last read by itself.
         self._asked_t: dict[str, float] = {}
-        #: The jobs that it has ever listed as running, and those that its last list lacked.
+        #: The jobs that it has ever shown as running, and those that its last list lacked.
         self._listed: set[str] = set()
         self._missing: set[str] = set()
         self._listed_t = -inf
@@ -232,22 +233,21 @@ class SchedulerWatch:
         self, council: CouncilView, steady: Set[str], now: float
     ) -> dict[str, ListedJob]:
         """Return the list if it is due. Note the records that it changes, and those it lacks."""
-        self._listed &= steady
+        name = self._scheduler.name
+        self._listed &= council.jobs.keys()
+        self._listed |= {key for key, record in council.jobs.items() if record.listed_by == name}
         self._missing &= steady
         is_due = now >= self._listed_t + LIST_SECONDS
         if not ((steady or self._fleet) and is_due and isinstance(self._scheduler, JobLister)):
             return {}
         self._listed_t = now
-        name = self._scheduler.name
         try:
             jobs = await self._scheduler.list_jobs(council.jobs.keys(), self._fleet)
         except (SchedulerError, InputError) as error:
             log.warning("scheduler_unreadable", target=name, error=str(error))
             return {}
         running = {key: job for key, job in jobs.items() if job.state == "running"}
-        self._listed |= {
-            key for key in steady if key in running or council.jobs[key].listed_by == name
-        }
+        self._listed |= steady & running.keys()
         self._missing = set(steady - running.keys())
         counts = Counter(node for job in set(running.values()) for node in job.nodes)
         self._shared = tuple(sorted(node for node in self._fleet if counts[node] > 1))
@@ -333,6 +333,10 @@ class SchedulerWatch:
                     job = ScheduledJob(state="unknown")
             if job == _GONE and key in before and before[key].has_failed:
                 job = _FORGOTTEN
+            elif job == _GONE and key in self._listed:
+                job = _PURGED
+            elif job and job.state == "running":
+                self._listed.add(key)
             if job and self._is_news(key, condition, job):
                 found[key] = msgspec.structs.replace(
                     job,
@@ -356,8 +360,7 @@ class SchedulerWatch:
             return job.has_no_ranks or job.state == "cancelled"
         if condition.reason_code or condition.state not in _STEADY:
             return True
-        is_foreign = job.state == "gone" and not (job.reason or key in self._listed)
-        return not is_foreign and job.state not in ("running", "unknown")
+        return job != _GONE and job.state not in ("running", "unknown")
 
 
 def _answer_of_list(job: ListedJob, known: ScheduledJob | None) -> ScheduledJob | None:

@@ -470,6 +470,7 @@ class _JobRecord(msgspec.Struct):
     listed_by: str = ""
     epoch: int = 0
     attempt: int = 0
+    began_t: float = 0.0
     is_inactive: bool = False
     is_attached: bool = False
     continues: str = ""

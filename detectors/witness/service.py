@@ -537,6 +537,7 @@ class Witness:
             self.recent_state.pass_on_names(self.history.finished_jobs)
             self.history.follow(council.predecessors())
             self._follow_ends(council, now)
+            self._scheduler_stops.began_t = {key: job.began_t for key, job in council.jobs.items()}
             self._down_jobs_due = now + OUTAGE_REFRESH_SECONDS
             self.history.coverage.add(self.coverage.summary(council), self.clock.wall())
         self._end_expired_jobs()

@@ -538,3 +538,21 @@ async def test_a_job_that_its_scheduler_has_purged_while_the_site_was_down_is_ov
     site.readers = [watch.SchedulerWatch(site, each, 0.0, {"n2"}) for each in (own, other)]
     await site.follow(40)
     assert site.council.state.jobs["s1@1"].condition.state == state
+
+
+@pytest.mark.parametrize(("has_run_it", "faults"), [(True, ["job.standing"]), (False, [])])
+async def test_a_job_that_starts_is_down_if_the_scheduler_that_ran_it_has_purged_it(
+    has_run_it, faults
+):
+    scheduler = Scheduler("s")
+    site = Site(scheduler, fleet=msgspec.structs.replace(small_fleet(), jobs=()))
+    data = {"launch": "7", "attempt": 1}
+    site.signal("job", job="a", node="n2", value=1, data=data | {"slots": [["n2", 0]]})
+    site.signal("phase", job="a", node="n2", rank=0, value="init", data=data | {"progress": 0})
+    scheduler.answers = {"7": "running" if has_run_it else "gone"}
+    await site.follow(40)
+    scheduler.answers = {"7": "gone"}
+    site.change_leader()
+    site.readers = [watch.SchedulerWatch(site, scheduler, 0.0, {"n2"})]
+    await site.follow(60)
+    assert site.confirmed() == faults

@@ -141,7 +141,8 @@ async def test_a_witness_gets_one_answer_for_each_question(leader, monkeypatch) 
         sent += stops.signals(await ledger.controls(), 9.0, 9.0)
     assert api.asked == [17, 18]
     assert [(signal.job, signal.value, signal.data) for signal in sent] == [
-        ("j1", "suspended", {"launch": "17", "ran_s": 4, "observed_s": 9.0})
+        ("j1", "suspended", {"launch": "17", "ran_s": 4, "observed_s": 9.0}),
+        ("j1", "suspended", {"launch": "18", "observed_s": 9.0}),  # it was listed, and is purged
     ]
 
 

@@ -4,7 +4,8 @@ import msgspec
 import pytest
 
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
-from detectors.witness.intake.scheduler_stops import suspension_signal
+from detectors.ledger.protocol import SCHEDULER_VIEW, Control
+from detectors.witness.intake.scheduler_stops import SchedulerStops, suspension_signal
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
 
@@ -32,9 +33,9 @@ def job_in(stage, limit_seconds=LIMIT_SECONDS):
     return cluster
 
 
-def answer(cluster, state, reason="", *, is_asked=True):
+def answer(cluster, state, reason="", *, is_asked=True, **more):
     """Report a state for longer than any limit; only a connected scheduler is asked."""
-    job = ScheduledJob(state=state, reason=reason, **START)
+    job = ScheduledJob(state=state, reason=reason, **START, **more)
     cluster.council.observe(SchedulerViews([SchedulerView(jobs={"a": job})]), cluster.now)
     for _ in range(int(2 * LIMIT_SECONDS)):
         asked = len(cluster.copies())
@@ -178,3 +179,86 @@ def test_a_job_that_has_crashed_stays_down_if_slurm_has_forgotten_it():
     cluster.result(*restarts(cluster), "done", result="job_over", reason_code="no_such_job")
     assert answer(cluster, "gone").state == "failed"
     assert len(cluster.council.open) == 1
+
+
+@pytest.mark.parametrize("stage", STAGES)
+def test_a_job_that_its_own_scheduler_has_purged_neither_hangs_nor_trains(stage):
+    cluster = job_in(stage)
+    is_over = stage.startswith("end")
+    assert answer(cluster, "gone", is_purged=True).state == ("finished" if is_over else "failed")
+    assert (cluster.confirmed(), restarts(cluster)) == ([] if is_over else ["job.standing"], [])
+
+
+class Receiver:
+    """Its reports reach the leader and the witnesses as they do through the ledger."""
+
+    def __init__(self, cluster):
+        self.cluster, self.stops, self.controls, self.count = cluster, SchedulerStops(), [], 0
+
+    def report(self, state):
+        job = ScheduledJob(state=state, launch="7", reported_t=self.cluster.now)
+        view = SchedulerView(jobs={"a": job})
+        self.count += 1
+        body = msgspec.Raw(msgspec.json.encode(view))
+        self.controls = [Control(kind=SCHEDULER_VIEW, key="job/a@7", body=body, number=self.count)]
+        self.cluster.council.observe(SchedulerViews([view]), self.cluster.now)
+
+    def run(self, seconds):
+        cluster = self.cluster
+        for _ in range(int(seconds)):
+            record = cluster.council.state.jobs["a@7"]
+            self.stops.began_t = {"a@7": record.began_t}
+            for signal in self.stops.signals(self.controls, cluster.now, cluster.now):
+                cluster.deliver(signal)
+            cluster.run(1)
+        return record.condition.state
+
+
+@pytest.mark.parametrize("stage", ["init", "train", "eval"])
+@pytest.mark.parametrize(("reported", "state"), [("pending", "queued"), ("suspended", "suspended")])
+def test_a_job_does_not_hang_while_a_receiver_holds_it_but_can_afterwards(stage, reported, state):
+    cluster = job_in(stage)
+    receiver = Receiver(cluster)
+    receiver.report(reported)
+    assert receiver.run(5 * LIMIT_SECONDS) == state
+    receiver.report("running")
+    receiver.run(10)
+    assert (cluster.confirmed(), cluster.actions()) == ([], [])
+    receiver.run(2 * LIMIT_SECONDS)
+    assert set(cluster.confirmed()) == {"job.hang"} and restarts(cluster)
+
+
+def test_a_receivers_report_does_not_hide_the_hang_of_the_next_attempt():
+    cluster = job_in("train")
+    receiver = Receiver(cluster)
+    receiver.report("pending")
+    receiver.run(20)
+    again = START | {"attempt": 2}
+    cluster.signal("job", job="a", node="n1", value=2, data=again | {"slots": [["n1", 0]]})
+    cluster.signal("phase", job="a", node="n1", rank=0, value="init", data=again | {"progress": 0})
+    receiver.run(3 * LIMIT_SECONDS)
+    assert set(cluster.confirmed()) == {"job.hang"}
+
+
+@pytest.mark.parametrize(
+    ("code", "state", "faults"),
+    [(None, "saving", ["job.standing"]), (0, "finished", []), (-15, "finished", [])],
+)
+def test_a_receivers_running_is_outdated_when_the_ranks_end(code, state, faults):
+    cluster = job_in("train")
+    receiver = Receiver(cluster)
+    receiver.report("running")
+    receiver.run(2)
+    cluster.signal("process_exit", job="a", node="n1", rank=0, value=code, data=START)
+    assert receiver.run(20) == state
+    assert (cluster.confirmed(), len(restarts(cluster))) == (faults, len(faults))
+
+
+def test_a_receivers_running_counts_if_it_follows_the_end_of_the_ranks():
+    cluster = job_in("train")
+    receiver = Receiver(cluster)
+    end_unseen(cluster)
+    receiver.run(3)
+    receiver.report("running")
+    assert receiver.run(2 * LIMIT_SECONDS) == "running"
+    assert (cluster.confirmed(), cluster.actions()) == ([], [])

@@ -20,10 +20,11 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
         hangs: it is suspected of a hang.
     """
     kind: StopKind
+    has_ended_unseen = state.has_ended_unseen
     if state.outcome is not None:
         kind = state.outcome
         since = state.failed_t if kind == "dead" and state.failed_t is not None else state.ended_t
-    elif state.has_ended_unseen:
+    elif has_ended_unseen:
         kind = "stopped"
         since = state.unseen_exit_t
     elif state.failed_t is not None and (state.synchronous or not state.reported):
@@ -47,8 +48,8 @@ def job_stop(state: JobState, *, hangs: bool, policy: Policy, now: float) -> Job
         seconds=round(max(0.0, now - since), 3),
         step_seconds=state.steps.value or 0.0,
         has_seen_progress=state.progress_t != NEVER,
-        ranks_left=0 if state.has_ended_unseen else ranks_left,
-        is_unseen=state.has_ended_unseen,
+        ranks_left=0 if has_ended_unseen else ranks_left,
+        is_unseen=has_ended_unseen,
         launchers_left=state.launchers_left,
     )
 

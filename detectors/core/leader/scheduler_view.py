@@ -71,6 +71,8 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         problem: why the scheduler cannot be asked now; the state is then its last answer.
         is_by_scheduler: it is held because it failed to start, and not by a person.
         is_blocked: it is pending for a reason that no free node would remove.
+        is_purged: it is `gone` from the scheduler that has run it. Otherwise, the id may be that of
+            another scheduler's job.
         is_pinned: it is pending, and still tied to the nodes that its last restart asked for.
         reported_t: when a webhook receiver reported this, on the ledger's clock. It is about
             whichever attempt ran then. None: the scheduler was asked.
@@ -88,6 +90,7 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     problem: str = ""
     is_by_scheduler: bool = False
     is_blocked: bool = False
+    is_purged: bool = False
     is_pinned: bool = False
     reported_t: float | None = None
     start: int = 0
@@ -96,6 +99,10 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     ran_seconds: float | None = None
     question: int = 0
 
+    def is_reported_since(self, began_t: float) -> bool:
+        """Return whether a webhook receiver has reported this of the attempt that began then."""
+        return self.reported_t is not None and self.reported_t >= began_t
+
     @property
     def is_stopped(self) -> bool:
         """Whether its scheduler keeps it from working. Ranks that save at their end do not hang."""
@@ -103,8 +110,8 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     @property
     def has_no_ranks(self) -> bool:
-        """Whether it has left its nodes. An id that a scheduler does not know may be another's."""
-        return self.has_failed or self.state in ("completed", "pending", "held")
+        """Whether it has left its nodes."""
+        return self.has_failed or self.is_purged or self.state in ("completed", "pending", "held")
 
     @property
     def has_ended(self) -> bool:
@@ -265,5 +272,5 @@ class SchedulerViews:
         """Return what its scheduler reports of a job's present attempt; None: nothing."""
         job = self._jobs.get(state.key)
         if job is not None and job.reported_t is not None:
-            return job if job.reported_t >= state.began_t else None
+            return job if job.is_reported_since(state.began_t) else None
         return job if job is not None and job.attempt == state.attempt else None

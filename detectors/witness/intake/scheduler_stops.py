@@ -1,12 +1,18 @@
 """Tell a witness's rules which jobs and nodes a scheduler has stopped, and which are shared."""
 
 from collections.abc import Iterable, Iterator
+from math import inf
+from typing import Final
 
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
+from detectors.core.rules.jobs.hang import SUSPENSION_SECONDS
 from detectors.ledger.protocol import SCHEDULER_VIEW, Control
 from detectors.ledger.views import read_view
 from outrider.job_keys import from_short_form, name_of
 from outrider.signals import Signal, SignalData
+
+#: A webhook receiver cannot be asked again, so its report is repeated at this interval, seconds.
+REPEAT_SECONDS: Final = SUSPENSION_SECONDS / 3
 
 
 class SchedulerStops:
@@ -14,11 +20,16 @@ class SchedulerStops:
 
     Attributes:
         maintained: the empty nodes that others have drained, by the reports that still count.
+        began_t: job -> when its present attempt began, by its record.
     """
 
     def __init__(self) -> None:
         self.maintained: set[str] = set()
+        self.began_t: dict[str, float] = {}
         self._read = 0
+        #: Key of a receiver's report -> the key of its job, and what it says of that.
+        self._reported: dict[str, tuple[str, ScheduledJob]] = {}
+        self._repeat_t = -inf
         self._by_scheduler: dict[str, tuple[str, ...]] = {}
         self._shared: dict[str, tuple[str, ...]] = {}
 
@@ -35,9 +46,17 @@ class SchedulerStops:
             if view.shared or control.key in shared:
                 shared[control.key] = view.shared
             for form, job in view.jobs.items():
-                name = name_of(from_short_form(form, job.launch))
-                if job.question and (signal := suspension_signal(name, job, now, wall)):
+                key = from_short_form(form, job.launch)
+                if job.reported_t is not None:
+                    self._reported[control.key] = key, job
+                    yield from self._of_report(key, job, now, wall)
+                elif job.question and (signal := suspension_signal(name_of(key), job, now, wall)):
                     yield signal
+        if now >= self._repeat_t:
+            self._repeat_t = now + REPEAT_SECONDS
+            self._reported = {key: said for key, said in self._reported.items() if key in reports}
+            for key, job in self._reported.values():
+                yield from self._of_report(key, job, now, wall)
         if current != self._by_scheduler:
             self._by_scheduler = current
             self.maintained = {node for nodes in current.values() for node in nodes}
@@ -47,6 +66,10 @@ class SchedulerStops:
             self._shared = shared
             data = {"nodes": sorted({node for nodes in shared.values() for node in nodes})}
             yield Signal(t=now, kind="shared_nodes", source="scheduler", data=data)
+
+    def _of_report(self, key: str, job: ScheduledJob, now: float, wall: float) -> list[Signal]:
+        signal = suspension_signal(name_of(key), job, now, wall)
+        return [signal] if signal and job.is_reported_since(self.began_t.get(key, inf)) else []
 
 
 def suspension_signal(name: str, job: ScheduledJob, now: float, wall: float) -> Signal | None:

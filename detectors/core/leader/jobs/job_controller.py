@@ -75,7 +75,7 @@ class JobController:
         store = self._store = lifecycle.store
         self.outages = Outages(lifecycle, nodes)
         self.needs = RestartNeeds(lifecycle, gate, nodes, self.outages)
-        self.successors = Successors(store, nodes, self.outages)
+        self.successors = Successors(store, self.outages)
         self.progress = self.needs.progress
         self.suspects = NodeSuspects(store, nodes, self.needs, self.progress)
         self._finder = FactFinder(store, gate, nodes, self.outages, self.needs, self.progress)

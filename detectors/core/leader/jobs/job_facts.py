@@ -85,7 +85,7 @@ class FactFinder:
             start_seconds=starts.get(state.run, starts.get(state.name))
             if state.phase in (None, "init", "compile", "train")
             else None,
-            scheduled=self._nodes.schedulers.job(state),
+            scheduled=self._outages.scheduled(state, now),
             is_awaited=bool(stop and self._nodes.schedulers.is_still_awaited(state, stop.seconds)),
             listed_state=record.listed.state if record.listed else "",
             restart=restart,

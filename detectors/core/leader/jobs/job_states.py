@@ -228,12 +228,6 @@ class JobFacts:
         return restart_advice(self.job, "", self.holds)
 
 
-def lacks_exits(stop: JobStop) -> bool:
-    """Return whether a witness has not heard how a job's ranks have ended, if they have."""
-    is_ending = stop.kind == "finished" and bool(stop.ranks_left)
-    return stop.kind in ("quiet", "hang") or is_ending or stop.is_unseen
-
-
 def is_outage(facts: JobFacts, stop: JobStop) -> bool:
     """Return whether a stop that a witness reports is one that operators must learn of."""
     overdue = 0 < facts.policy.queue_seconds < stop.seconds
@@ -350,10 +344,9 @@ def _cancelled(facts: JobFacts) -> JobAssessment | None:
     if facts.is_given_up and facts.is_left_to_owner and facts.scheduler_state != "cancelled":
         return _left_to_owner(facts)
     job = facts.scheduled
-    is_silent = lacks_exits(facts.stop) if facts.stop else facts.has_steps and not facts.should_step
     if job is not None and job.state == "cancelled":
         why = f"Its scheduler has ended it ({job.reason})" if job.reason else "It was cancelled"
-    elif facts.scheduler_state == "completed" and is_silent:
+    elif facts.stop is not None and facts.stop.kind == "finished" and facts.stop.is_unseen:
         why = "Its scheduler reports that it has ended"
     elif not facts.is_given_up:
         return None
@@ -781,10 +774,10 @@ def _starts(facts: JobFacts) -> JobAssessment | None:
 
 
 def _has_ended_silently(facts: JobFacts) -> JobAssessment | None:
-    """Believe the scheduler if neither steps nor exits are heard. A failed job can be requeued."""
-    if facts.has_steps or not facts.has_ended_in_scheduler:
+    """Follow the scheduler for a plain job whose end is no outage. A failed one can be requeued."""
+    if facts.has_steps or facts.is_attached or not facts.has_ended_in_scheduler:
         return None
-    if facts.scheduler_failure and not facts.is_attached:
+    if facts.scheduler_failure:
         return replace(_PROGRAM_FAILED, step=ControllerStep.GIVE_UP)
     if facts.scheduled and facts.scheduled.has_failed:
         why = "Its scheduler reports that it has failed"

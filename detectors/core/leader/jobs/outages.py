@@ -17,10 +17,11 @@ from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import Outage
 from detectors.core.leader.incidents.causality import is_exit
 from detectors.core.leader.incidents.lifecycle import IncidentLifecycle
-from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, VIEW_LAG_SECONDS, lacks_exits
+from detectors.core.leader.jobs.job_ends import lacks_exits, unheard_end
+from detectors.core.leader.jobs.job_states import CAUSE_SECONDS, VIEW_LAG_SECONDS
 from detectors.core.leader.modes import mode_of
 from detectors.core.leader.nodes.node_table import NodeTable
-from detectors.core.leader.scheduler_view import ListedJob
+from detectors.core.leader.scheduler_view import ListedJob, ScheduledJob
 from outrider.catalogue.faults import FAULTS, with_symptom
 from outrider.incidents import (
     CONFIRMED,
@@ -34,6 +35,7 @@ from outrider.incidents import (
     JobStop,
     OutageChange,
     State,
+    StopKind,
     WitnessView,
     vote_key,
 )
@@ -189,7 +191,14 @@ class Outages:
 
         Where they have missed its ranks' exits, its scheduler's word counts for them.
         """
-        stops = [
+        stops = self._heard_stops(state, now, since)
+        end = self._unheard_end(state, stops, now)
+        return stops if end is None else [end] * self._quorum.needed
+
+    def _heard_stops(
+        self, state: JobState, now: float, since: float = float("-inf")
+    ) -> list[JobStop]:
+        return [
             msgspec.structs.replace(stop, seconds=stop.seconds + now - received.arrived)
             for witness, received in self._quorum.views.items()
             if (stop := received.view.stops.get(state.key)) is not None
@@ -198,35 +207,49 @@ class Outages:
             and self._quorum.is_up(witness, now)
             and (stop.kind != "failed" or self._needs_all_ranks(state))
         ]
-        job = self._nodes.schedulers.job(state)
-        unseen = [stop.seconds for stop in stops if stop.kind == "stopped" and stop.is_unseen]
-        if job is not None and job.has_failed and (up := self._views_up(now)):
-            has_exits = 2 * sum(not lacks_exits(stop) for stop in stops) > len(up)
-            is_silent = not (has_exits or self._is_moving(state, now))
-        else:
-            is_silent = all(stop.kind == "quiet" for stop in stops) if stops else not state.reported
+
+    def _unheard_end(self, state: JobState, stops: list[JobStop], now: float) -> JobStop | None:
+        """Return how a job has ended, if most witnesses have neither its exits nor its steps."""
         record = self._known.job(state.key)
         restart = record.restart_of(state.attempt)
+        lost = [stop.seconds for stop in stops if stop.kind == "stopped" and stop.is_unseen]
+        kind: StopKind | None
         if record.listed is not None:
-            is_down = bool(self._listed_failure(record.listed, record.began_t))
+            kind = "dead" if self._listed_failure(record.listed, record.began_t) else None
         else:
-            is_down = job is not None and (
-                job.is_by_scheduler
-                or (job.has_failed and record.is_attached)
-                or (restart is not None and job.state in ("pending", "held", "failed", "gone"))
-                or (restart is not None and restart.refusal is None and job.state == "ending")
+            kind = unheard_end(
+                self.scheduled(state, now),
+                restart,
+                is_attached=record.is_attached,
+                has_lost_ranks=len(lost) >= self._quorum.needed
+                and not self._nodes.schedulers.is_still_awaited(state, min(lost)),
+                is_training_over=state.phase == "end",
             )
-        is_unexplained = (
-            len(unseen) >= self._quorum.needed
-            and (job is None or job.state in ("unknown", "gone"))
-            and not self._nodes.schedulers.is_still_awaited(state, min(unseen))
-        )
-        if not ((is_silent and is_down) or is_unexplained):
-            return stops
+        if kind is None:
+            return None
+        up = self._views_up(now)
+        has_exits = 2 * sum(not lacks_exits(stop) for stop in stops) > len(up)
+        if has_exits or self._is_moving(state, now) or (state.reported and not up):
+            return None
         known_seconds = now - (restart.decided_t if restart else max(state.began_t, state.phase_t))
-        seconds = min((stop.seconds for stop in stops), default=known_seconds)
-        dead = JobStop(kind="dead", incarnation=state.incarnation, seconds=seconds, ranks_left=0)
-        return [msgspec.structs.replace(dead, is_unseen=bool(unseen))] * self._quorum.needed
+        return JobStop(
+            kind=kind,
+            incarnation=state.incarnation,
+            seconds=min((stop.seconds for stop in stops), default=known_seconds),
+            ranks_left=0,
+            is_unseen=bool(lost) or kind == "finished",
+        )
+
+    def scheduled(self, state: JobState, now: float) -> ScheduledJob | None:
+        """Return what its scheduler says of a job.
+
+        A webhook receiver is not asked again, so its `running` is outdated once the ranks end.
+        """
+        job = self._nodes.schedulers.job(state)
+        if job is None or job.reported_t is None or job.state != "running":
+            return job
+        ends = [now - end.seconds for end in self._heard_stops(state, now) if end.ranks_left == 0]
+        return None if ends and min(ends) >= job.reported_t else job
 
     def _listed_failure(self, job: ListedJob, listed_t: float) -> str:
         """Return how a job without ranks has failed, unless that can only be its own error."""
@@ -265,7 +288,7 @@ class Outages:
     def _is_moving(self, state: JobState, now: float) -> bool:
         """Return whether most witnesses see progress. They take an idle job's for granted."""
         job = self._nodes.schedulers.job(state)
-        if job is not None and job.has_failed and not state.is_busy:
+        if job is not None and job.has_no_ranks and not state.is_busy:
             return False
         return sum(state.key in view.moving for view in self._views_up(now)) >= self._quorum.needed
 
@@ -324,16 +347,15 @@ class Outages:
         if (cause := self._cause(state)) is not None:
             return decisions + self._hand_over(state.key, outage, cause, now)
         outage.uncovered_t = None
-        if self._has_crashed_unseen(state, stop):
+        if self._has_crashed_unseen(state, stop, now):
             own.asked = "restart"
         self._store.confirm(own, now)
         return decisions
 
-    def _has_crashed_unseen(self, state: JobState, stop: JobStop) -> bool:
+    def _has_crashed_unseen(self, state: JobState, stop: JobStop, now: float) -> bool:
         """Return whether ranks have ended early, and their scheduler, if any, says `failed`."""
-        schedulers = self._nodes.schedulers
-        job = schedulers.job(state)
-        has_failed = job.state == "failed" if job else not schedulers.is_awaited(state)
+        job = self.scheduled(state, now)
+        has_failed = job.state == "failed" if job else not self._nodes.schedulers.is_awaited(state)
         is_early = stop.kind == "dead" and stop.is_unseen and state.phase != "end"
         return is_early and has_failed and self._response() == "page"
 

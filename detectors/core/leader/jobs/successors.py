@@ -6,7 +6,6 @@ from detectors.core.cluster.state import JobState
 from detectors.core.leader.incidents.incident_store import IncidentStore
 from detectors.core.leader.jobs.attempt_progress import RUNS_MAX
 from detectors.core.leader.jobs.outages import Outages
-from detectors.core.leader.nodes.node_table import NodeTable
 
 _ENDS: Final = ("cancelled", "completed", "failed", "gone", "ending")
 
@@ -14,9 +13,8 @@ _ENDS: Final = ("cancelled", "completed", "failed", "gone", "ending")
 class Successors:
     """Decides who continues whom. Charts and accounts read that from the records."""
 
-    def __init__(self, store: IncidentStore, nodes: NodeTable, outages: Outages) -> None:
+    def __init__(self, store: IncidentStore, outages: Outages) -> None:
         self._store = store
-        self._nodes = nodes
         self._outages = outages
 
     def replaced_by(self, new: JobState, now: float) -> list[JobState]:
@@ -54,7 +52,7 @@ class Successors:
 
     def _replaces(self, new: JobState, old: JobState, now: float) -> bool:
         """Return whether `old` has stopped for good, and is not just a sibling in a sweep."""
-        scheduled = self._nodes.schedulers.job(old)
+        scheduled = self._outages.scheduled(old, now)
         is_alive = scheduled is not None and scheduled.state not in _ENDS
         if is_alive or self._outages.is_given_up(old):
             return False
