@@ -137,6 +137,8 @@ class SlurmScheduler:
         self._reading_work = asyncio.Lock()
         #: Of each node, at the last reading of all.
         self._partitions: dict[str, tuple[str, ...]] = {}
+        #: Id of a job with a record -> the nodes that any list has shown for it.
+        self._listed_nodes: dict[str, set[str]] = {}
         self._sleep = sleep
         self._clock = clock
         self._folder = Path(target.rank_map_dir)
@@ -203,6 +205,11 @@ class SlurmScheduler:
         ]
         ids = {key: str(self._number(name_of(key), id_of(key))) for key in known}
         found = by_known_keys(listed, ids)
+        self._listed_nodes = {
+            job.id: self._listed_nodes.get(job.id, set()).union(job.nodes)
+            for key, job in found.items()
+            if key in ids
+        }
         # A requested spare holds a node as a part of its job, but does not answer for that job.
         parts = {str(job.job_id): (of,) for job in jobs if (of := spare_of(job.comment))}
         return found | {
@@ -324,7 +331,8 @@ class SlurmScheduler:
             reason = f"job {job.job_id} has none of the nodes on which {order.job} ran"
             if job.states & RUNNING and job.restarts >= (order.attempt or 1):
                 return Done(status="old_attempt", note=reason)  # Slurm has moved it by itself
-            raise SchedulerError(reason, "foreign_job", again=False)
+            if self._listed_nodes.get(str(job.job_id), set()).isdisjoint(nodes_before(order)):
+                raise SchedulerError(reason, "foreign_job", again=False)
         requeue.number = job.job_id
         async with self._releasing:  # an earlier order may have released the job since
             job = await self._api.job(job.job_id)
