@@ -96,6 +96,10 @@ async def test_the_example_receiver_brings_a_job_back_and_reports_its_end(
                     with pytest.raises(aiohttp.ClientResponseError) as refused:
                         await example["report_state"](witness, key, name, None, state)
                     assert refused.value.status == status
+                await example["report_state"](witness, secret, "llm", None, "pending")
+                await until(lambda: job()["lifecycle"] == "queued")
+                await example["report_state"](witness, secret, "llm", None, "running")
+                await until(lambda: "it is starting" in job()["condition"]["why"])
                 await example["report_state"](witness, secret, "llm", None, "cancelled")
                 await until(lambda: job()["lifecycle"] == "finished")
                 assert len(pids()) == 2

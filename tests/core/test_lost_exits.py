@@ -5,6 +5,7 @@ import pytest
 
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
 from detectors.ledger.protocol import SCHEDULER_VIEW, Control
+from detectors.witness.api.job_states import START_SECONDS, ReportedState, report_to_store
 from detectors.witness.intake.scheduler_stops import SchedulerStops, suspension_signal
 from drills.harness.core_cluster import Cluster, small_fleet
 from outrider.config.policy import Policy
@@ -194,9 +195,13 @@ class Receiver:
 
     def __init__(self, cluster):
         self.cluster, self.stops, self.controls, self.count = cluster, SchedulerStops(), [], 0
+        self.last, self.until = None, float("inf")
 
     def report(self, state):
-        job = ScheduledJob(state=state, launch="7", reported_t=self.cluster.now)
+        report = ReportedState(job="a", launch="7", state=state)
+        is_hit = bool(restarts(self.cluster))
+        job, seconds = report_to_store(report, self.cluster.now, self.last, is_hit=is_hit)
+        self.last, self.until = job, self.cluster.now + seconds
         view = SchedulerView(jobs={"a": job})
         self.count += 1
         body = msgspec.Raw(msgspec.json.encode(view))
@@ -206,6 +211,9 @@ class Receiver:
     def run(self, seconds):
         cluster = self.cluster
         for _ in range(int(seconds)):
+            if cluster.now >= self.until and self.controls:
+                self.controls = []
+                cluster.council.observe(SchedulerViews(), cluster.now)
             record = cluster.council.state.jobs["a@7"]
             self.stops.began_t = {"a@7": record.began_t}
             for signal in self.stops.signals(self.controls, cluster.now, cluster.now):
@@ -224,7 +232,7 @@ def test_a_job_does_not_hang_while_a_receiver_holds_it_but_can_afterwards(stage,
     receiver.report("running")
     receiver.run(10)
     assert (cluster.confirmed(), cluster.actions()) == ([], [])
-    receiver.run(2 * LIMIT_SECONDS)
+    receiver.run(START_SECONDS * (reported == "pending") + 2 * LIMIT_SECONDS)
     assert set(cluster.confirmed()) == {"job.hang"} and restarts(cluster)
 
 
@@ -262,3 +270,60 @@ def test_a_receivers_running_counts_if_it_follows_the_end_of_the_ranks():
     receiver.report("running")
     assert receiver.run(2 * LIMIT_SECONDS) == "running"
     assert (cluster.confirmed(), cluster.actions()) == ([], [])
+
+
+def kill(cluster):
+    cluster.signal("process_exit", job="a", node="n1", rank=0, value=-9, data=START)
+
+
+def pages(cluster):
+    return [action for action in cluster.actions() if action.action == "page"]
+
+
+def test_a_job_that_a_receiver_pre_empts_with_sigkill_waits_quietly_until_its_start_is_overdue():
+    cluster = job_in("train")
+    receiver = Receiver(cluster)
+    receiver.report("pending")
+    receiver.run(5)
+    kill(cluster)
+    assert receiver.run(400) == "queued"
+    receiver.report("running")
+    assert receiver.run(START_SECONDS - 5) == "queued"
+    assert (restarts(cluster), pages(cluster), cluster.council.open) == ([], [], {})
+    assert receiver.run(30) == "failed"
+    assert (restarts(cluster), len(pages(cluster))) == ([], 1)
+
+
+def restarted_by_receiver(before=None):
+    cluster = job_in("train")
+    receiver = Receiver(cluster)
+    kill(cluster)
+    if before:
+        receiver.report(before)
+    receiver.run(5)
+    cluster.result(*restarts(cluster), "done")
+    receiver.run(1)
+    return cluster, receiver
+
+
+def test_a_restart_that_a_receiver_queues_is_paged_after_a_minute_and_not_ordered_twice():
+    cluster, receiver = restarted_by_receiver()
+    receiver.report("pending")
+    assert receiver.run(5) == "queued"
+    receiver.run(60)
+    assert cluster.council.state.jobs["a@7"].condition.needs_person
+    receiver.run(600)
+    receiver.report("running")
+    receiver.run(START_SECONDS - 5)
+    assert len(restarts(cluster)) == 1
+
+
+def test_a_failure_that_was_reported_before_the_order_does_not_hasten_another():
+    cluster, receiver = restarted_by_receiver(before="failed")
+    assert (receiver.run(120), len(restarts(cluster))) == ("recovering", 1)
+
+
+def test_a_job_that_has_completed_unseen_stays_listed():
+    cluster = job_in("train")
+    answer(cluster, "completed")
+    assert not cluster.council.expired_jobs(lambda key, seconds: False, cluster.now)

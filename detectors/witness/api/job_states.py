@@ -3,6 +3,7 @@
 It signs the request with the secret of its webhooks. The report is stored as a `SchedulerView`.
 """
 
+import sys
 import time
 from collections.abc import Sequence
 from typing import Annotated, Final, Literal
@@ -13,8 +14,8 @@ from standardwebhooks.webhooks import WebhookVerificationError
 
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
 from detectors.ledger.incident_record import iso
-from detectors.ledger.protocol import SCHEDULER_VIEW, AuditRecord, Control
-from detectors.ledger.views import read_leader_state
+from detectors.ledger.protocol import SCHEDULER_VIEW, AuditRecord, Control, Ledger
+from detectors.ledger.views import read_leader_state, read_view
 from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer
 from detectors.witness.webhook_bodies import TYPES
 from detectors.witness.webhook_signatures import read_secrets, verify
@@ -28,6 +29,8 @@ BODY_BYTES_MAX: Final = 4096
 #: How long a report of a job that waits holds, and any other, seconds.
 WAITING_SECONDS: Final = 7 * 86_400.0
 KEPT_SECONDS: Final = 3600.0
+#: How long `pending` still holds after `running`, unless new ranks start sooner, seconds.
+START_SECONDS: Final = 300.0
 _WAITING: Final = ("pending", "suspended")
 
 
@@ -38,6 +41,35 @@ class ReportedState(msgspec.Struct, frozen=True, kw_only=True):
     state: Literal["pending", "running", "suspended", "cancelled", "completed", "failed"]
     launch: str | None = None
     reason: Annotated[str, msgspec.Meta(max_length=300)] = ""
+
+
+def report_to_store(
+    report: ReportedState, now: float, last: ScheduledJob | None, *, is_hit: bool
+) -> tuple[ScheduledJob, float]:
+    """Return what a report says of a job, and for how many seconds that holds.
+
+    Args:
+        last: the report that holds for its present attempt so far.
+        is_hit: that attempt is down or to be restarted. If not, `pending` is a pre-emption.
+    """
+    if report.state == "running" and last is not None and last.state == "pending":
+        return msgspec.structs.replace(last, reason="it is starting"), START_SECONDS
+    job = ScheduledJob(
+        state=report.state,
+        reason=" ".join(report.reason.split()),
+        launch=report.launch or "",
+        reported_t=now,
+        is_evicted=report.state == "pending" and not is_hit,
+    )
+    return job, WAITING_SECONDS if report.state in _WAITING else KEPT_SECONDS
+
+
+async def _last_report(ledger: Ledger, key: str, began_t: float) -> ScheduledJob | None:
+    for control in await ledger.controls(jobs_after=sys.maxsize):
+        if (control.kind, control.key) == (SCHEDULER_VIEW, f"job/{key}"):
+            jobs = read_view(SchedulerView, control.body).jobs.values()
+            return next((job for job in jobs if job.is_reported_since(began_t)), None)
+    return None
 
 
 def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
@@ -57,16 +89,17 @@ def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
             raise Refusal(400, "body", str(error)) from None
         ledger = routes.ledger
         key = job_key(report.job, report.launch)
-        if key not in read_leader_state((await ledger.leader_state()).council).jobs:
+        council = read_leader_state((await ledger.leader_state()).council)
+        if (record := council.jobs.get(key)) is None:
             raise Refusal(404, "job", f"no job {key!r} is known")
-        job = ScheduledJob(
-            state=report.state,
-            reason=" ".join(report.reason.split()),
-            launch=report.launch or "",
-            reported_t=ledger.clock.monotonic(),
+        has_restart = record.restart is not None and record.restart.attempt == record.attempt
+        job, seconds = report_to_store(
+            report,
+            ledger.clock.monotonic(),
+            await _last_report(ledger, key, record.began_t),
+            is_hit=has_restart or key in council.standstills,
         )
         view = msgspec.Raw(msgspec.json.encode(SchedulerView(jobs=by_name({key: job}))))
-        seconds = WAITING_SECONDS if report.state in _WAITING else KEPT_SECONDS
         await ledger.put_control(
             Control(kind=SCHEDULER_VIEW, key=f"job/{key}", body=view, seconds_left=seconds)
         )

@@ -145,7 +145,9 @@ class JobController:
         if is_queued or (outage and outage.shown and now >= outage.quiet_until):
             return False
         stop = self.outages.agreed_stop(state, now)
-        has_ended_well = stop is not None and stop.kind == "finished" and stop.ranks_left == 0
+        has_ended_well = bool(
+            stop and stop.kind == "finished" and stop.ranks_left == 0 and not stop.is_unseen
+        )
         is_awaited = stop and self._nodes.schedulers.is_still_awaited(state, stop.seconds)
         may_go_on = is_awaited or found.reason_code in WITHOUT_RANKS
         is_old = found.state is Lifecycle.FINISHED and now >= found.since + KEPT_SECONDS

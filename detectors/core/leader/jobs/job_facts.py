@@ -1,5 +1,7 @@
 """Collect all that is known of a job's present attempt, for `job_states` to judge."""
 
+from math import inf
+
 from detectors.core.cluster.state import JobState
 from detectors.core.leader.council_state import NewestRestart
 from detectors.core.leader.incidents.causality import is_about_job, is_commanded, is_program_error
@@ -118,7 +120,12 @@ class FactFinder:
         """Return until when an order may start an attempt; one can fail before it is seen."""
         due_t = effect_due_t(restart, self._policy)
         job = self._nodes.schedulers.job(state)
-        if restart.outcome == "done" and job and job.state == "failed" and not job.problem:
+        if restart.outcome != "done" or job is None or job.problem:
+            return due_t
+        # A webhook receiver is not asked again, and cannot answer an order with `pending`.
+        if job.reported_t is not None and job.state == "pending":
+            return min(due_t, job.reported_t)
+        if job.state == "failed" and (job.reported_t or inf) > restart.outcome_t:
             return min(due_t, restart.outcome_t + REPEAT_SECONDS)  # the report is newer by then
         return due_t
 

@@ -54,8 +54,10 @@ class RestartNeeds:
         It is about that attempt, or about one of its nodes that is leaving service.
         """
         has_hit = self.has_hit(incident, state)
+        scheduled = self._nodes.schedulers.job(state)
         if (
             not calls_for_restart(incident)
+            or (scheduled is not None and scheduled.is_evicted and is_exit(incident))
             # Its exit may have been taken for its own error, because the fault was reported later.
             or (state.is_inactive and not (has_hit and self._outages.is_down(state)))
             or self.may_stay(incident, state)
