@@ -216,8 +216,10 @@ def _with_state(job: ListedJob, pods: list[_Pod]) -> ListedJob | None:
         placed = [pod for pod in with_gpus if pod.node]
     if not (live or with_gpus):
         return None
+    is_partial = state == "running" and any(pod.why_waiting for pod in with_gpus if pod.phase)
     return replace(
         job,
+        reason="some of its pods wait" if is_partial else "",
         nodes=tuple(sorted({pod.node for pod in placed})),
         state=state,
         parts=tuple(sorted({pod.job.id for pod in live or pods} - {job.id})),

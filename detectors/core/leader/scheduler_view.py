@@ -133,7 +133,7 @@ class ListedJob(msgspec.Struct, frozen=True, omit_defaults=True):
             or the job that has requested it as a spare.
         scheduler: the name of the target that has listed it.
         gpus: how many whole ones it has on each node at least; 0: unknown.
-        reason: why its scheduler has ended it, unless a person has.
+        reason: why its scheduler has ended it, unless a person has; or why only a part of it runs.
         has_left: the list no longer has it. It is `ending` until it is read by itself.
         lifecycle: the state in its record; only answers to operators have it.
     """

@@ -90,6 +90,7 @@ class FactFinder:
             scheduled=self._outages.scheduled(state, now),
             is_awaited=bool(stop and self._nodes.schedulers.is_still_awaited(state, stop.seconds)),
             listed_state=record.listed.state if record.listed else "",
+            listed_reason=record.listed.reason if record.listed else "",
             restart=restart,
             is_saving=restart is not None and self._is_saving(state, restart),
             restart_fault=decided.fault if decided and not is_about_job(decided) else "",

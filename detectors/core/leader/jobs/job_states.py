@@ -113,6 +113,7 @@ class JobFacts:
         start_seconds: its slowest start so far; None: unknown, or it neither starts nor trains.
         scheduled: what its scheduler reports; None: nothing. `is_awaited`: it has yet to answer.
         listed_state: in its scheduler's list; empty: its ranks have described it.
+        listed_reason: see `ListedJob.reason`.
         restart: the last decision on its restart; `is_saving`: that waits for a snapshot.
         restart_fault: the class of that decision's incident, if that is not about the job itself.
         effect_due_t: by when an ordered restart must have started the next attempt.
@@ -149,6 +150,7 @@ class JobFacts:
     scheduled: ScheduledJob | None = None
     is_awaited: bool = False
     listed_state: str = ""
+    listed_reason: str = ""
     restart: NewestRestart | None = None
     is_saving: bool = False
     restart_fault: str = ""
@@ -337,6 +339,10 @@ def _has_no_ranks(facts: JobFacts) -> JobAssessment | None:
     if facts.listed_state == "failed" and facts.is_down:
         why = "It has failed on a broken node, and Outrider does not start it again"
         return replace(_PROGRAM_FAILED, why=why, advice=SUBMIT_AGAIN)
+    if facts.listed_state == "running" and facts.listed_reason:
+        why = f"Only a part of it runs: {facts.listed_reason}"
+        advice = "see what they wait for with `kubectl describe`"
+        return JobAssessment(Lifecycle.RUNNING, "queued", why, advice, turn=Turn.SCHEDULER)
     return _LISTED_AS.get(facts.listed_state)
 
 
