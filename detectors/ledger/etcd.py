@@ -307,6 +307,9 @@ class EtcdLedger:
     async def controls(self, jobs_after: int = 0) -> list[Control]:
         return statements.controls(self._follower.database(), time.monotonic(), jobs_after)
 
+    async def control(self, kind: str, key: str) -> Control | None:
+        return statements.control(self._follower.database(), time.monotonic(), kind, key)
+
     async def incidents(
         self, limit: int = 200, *, since: str = "", until: str = "", state: str = ""
     ) -> list[StoredIncident]:

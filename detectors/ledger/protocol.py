@@ -451,6 +451,10 @@ class Ledger(Outbox, Protocol):
         """Return all valid entries by number; jobs, which are large, only above `jobs_after`."""
         ...
 
+    async def control(self, kind: str, key: str) -> Control | None:
+        """Return one entry, if it is valid."""
+        ...
+
     async def incidents(
         self, limit: int = 200, *, since: str = "", until: str = "", state: str = ""
     ) -> list[StoredIncident]:

@@ -306,6 +306,11 @@ class SqliteLedger:
             lambda database: statements.controls(database, time.monotonic(), jobs_after)
         )
 
+    async def control(self, kind: str, key: str) -> Control | None:
+        return await self._read_at_once(
+            lambda database: statements.control(database, time.monotonic(), kind, key)
+        )
+
     async def incidents(
         self, limit: int = 200, *, since: str = "", until: str = "", state: str = ""
     ) -> list[StoredIncident]:

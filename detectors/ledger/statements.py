@@ -791,10 +791,21 @@ def put_control(
 
 def controls(database: sqlite3.Connection, now: float, jobs_after: int) -> list[Control]:
     """Return all valid entries by number; jobs only above `jobs_after`."""
+    return _valid_controls(database, now, "(kind != 'job' OR number > ?)", jobs_after)
+
+
+def control(database: sqlite3.Connection, now: float, kind: str, key: str) -> Control | None:
+    """Return one entry, if it is valid."""
+    return next(iter(_valid_controls(database, now, "kind = ? AND key = ?", kind, key)), None)
+
+
+def _valid_controls(
+    database: sqlite3.Connection, now: float, condition: str, *values: str | int
+) -> list[Control]:
     rows = database.execute(
-        "SELECT number, kind, key, body, until FROM controls WHERE (until IS NULL OR until > ?)"
-        " AND (kind != 'job' OR number > ?) ORDER BY number",
-        (now, jobs_after),
+        "SELECT number, kind, key, body, until FROM controls WHERE (until IS NULL OR until > ?)"  # noqa: S608 - fixed texts
+        f" AND {condition} ORDER BY number",
+        (now, *values),
     ).fetchall()
     return [
         Control(

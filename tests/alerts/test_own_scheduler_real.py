@@ -96,13 +96,18 @@ async def test_the_example_receiver_brings_a_job_back_and_reports_its_end(
                     with pytest.raises(aiohttp.ClientResponseError) as refused:
                         await example["report_state"](witness, key, name, None, state)
                     assert refused.value.status == status
-                await example["report_state"](witness, secret, "llm", None, "pending")
+                for _ in range(2):
+                    await example["report_state"](witness, secret, "llm", None, "pending")
                 await until(lambda: job()["lifecycle"] == "queued")
                 await example["report_state"](witness, secret, "llm", None, "running")
                 await until(lambda: "it is starting" in job()["condition"]["why"])
                 await example["report_state"](witness, secret, "llm", None, "cancelled")
                 await until(lambda: job()["lifecycle"] == "finished")
                 assert len(pids()) == 2
+                audited = [entry["why"] for entry in site.ask("/v1/audit?what=job_state")]
+                assert audited == [
+                    f"llm is {state}" for state in ("cancelled", "running", "pending")
+                ]
             finally:
                 await receiver.close()
                 os.kill(pids()[-1], signal.SIGKILL)

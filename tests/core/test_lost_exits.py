@@ -1,10 +1,14 @@
 """A job's exits were lost, so that only its scheduler knows that its ranks have ended."""
 
+from dataclasses import replace
+from math import inf
+
 import msgspec
 import pytest
 
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
-from detectors.ledger.protocol import SCHEDULER_VIEW, Control
+from detectors.core.leader.stored_state import encode_state
+from detectors.ledger.views import read_leader_state, read_view
 from detectors.witness.api.job_states import START_SECONDS, ReportedState, report_to_store
 from detectors.witness.intake.scheduler_stops import SchedulerStops, suspension_signal
 from drills.harness.core_cluster import Cluster, small_fleet
@@ -193,20 +197,24 @@ def test_a_job_that_its_own_scheduler_has_purged_neither_hangs_nor_trains(stage)
 class Receiver:
     """Its reports reach the leader and the witnesses as they do through the ledger."""
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, repeat_seconds=None):
         self.cluster, self.stops, self.controls, self.count = cluster, SchedulerStops(), [], 0
-        self.last, self.until = None, float("inf")
+        self.until = inf
+        self.repeat_seconds, self.state, self.reported_t = repeat_seconds, None, 0.0
 
     def report(self, state):
+        cluster, now = self.cluster, self.cluster.now
+        stored = next((replace(old, seconds_left=self.until - now) for old in self.controls), None)
+        council = read_leader_state(encode_state(cluster.council.state))
         report = ReportedState(job="a", launch="7", state=state)
-        is_hit = bool(restarts(self.cluster))
-        job, seconds = report_to_store(report, self.cluster.now, self.last, is_hit=is_hit)
-        self.last, self.until = job, self.cluster.now + seconds
-        view = SchedulerView(jobs={"a": job})
+        control = report_to_store(report, council, stored, now)
         self.count += 1
-        body = msgspec.Raw(msgspec.json.encode(view))
-        self.controls = [Control(kind=SCHEDULER_VIEW, key="job/a@7", body=body, number=self.count)]
-        self.cluster.council.observe(SchedulerViews([view]), self.cluster.now)
+        self.controls, self.until = (
+            [replace(control, number=self.count)],
+            now + control.seconds_left,
+        )
+        self.state, self.reported_t = state, now
+        cluster.council.observe(SchedulerViews([read_view(SchedulerView, control.body)]), now)
 
     def run(self, seconds):
         cluster = self.cluster
@@ -214,6 +222,8 @@ class Receiver:
             if cluster.now >= self.until and self.controls:
                 self.controls = []
                 cluster.council.observe(SchedulerViews(), cluster.now)
+            if self.state and cluster.now >= self.reported_t + (self.repeat_seconds or inf):
+                self.report(self.state)
             record = cluster.council.state.jobs["a@7"]
             self.stops.began_t = {"a@7": record.began_t}
             for signal in self.stops.signals(self.controls, cluster.now, cluster.now):
@@ -280,9 +290,15 @@ def pages(cluster):
     return [action for action in cluster.actions() if action.action == "page"]
 
 
-def test_a_job_that_a_receiver_pre_empts_with_sigkill_waits_quietly_until_its_start_is_overdue():
+once_or_repeatedly = pytest.mark.parametrize("repeat_seconds", [None, 7])
+
+
+@once_or_repeatedly
+def test_a_job_that_a_receiver_pre_empts_with_sigkill_waits_quietly_until_its_start_is_overdue(
+    repeat_seconds,
+):
     cluster = job_in("train")
-    receiver = Receiver(cluster)
+    receiver = Receiver(cluster, repeat_seconds)
     receiver.report("pending")
     receiver.run(5)
     kill(cluster)
@@ -294,9 +310,9 @@ def test_a_job_that_a_receiver_pre_empts_with_sigkill_waits_quietly_until_its_st
     assert (restarts(cluster), len(pages(cluster))) == ([], 1)
 
 
-def restarted_by_receiver(before=None):
+def restarted_by_receiver(repeat_seconds, before=None):
     cluster = job_in("train")
-    receiver = Receiver(cluster)
+    receiver = Receiver(cluster, repeat_seconds)
     kill(cluster)
     if before:
         receiver.report(before)
@@ -306,8 +322,11 @@ def restarted_by_receiver(before=None):
     return cluster, receiver
 
 
-def test_a_restart_that_a_receiver_queues_is_paged_after_a_minute_and_not_ordered_twice():
-    cluster, receiver = restarted_by_receiver()
+@once_or_repeatedly
+def test_a_restart_that_a_receiver_queues_is_paged_after_a_minute_and_not_ordered_twice(
+    repeat_seconds,
+):
+    cluster, receiver = restarted_by_receiver(repeat_seconds)
     receiver.report("pending")
     assert receiver.run(5) == "queued"
     receiver.run(60)
@@ -318,8 +337,9 @@ def test_a_restart_that_a_receiver_queues_is_paged_after_a_minute_and_not_ordere
     assert len(restarts(cluster)) == 1
 
 
-def test_a_failure_that_was_reported_before_the_order_does_not_hasten_another():
-    cluster, receiver = restarted_by_receiver(before="failed")
+@once_or_repeatedly
+def test_a_failure_that_was_reported_before_the_order_does_not_hasten_another(repeat_seconds):
+    cluster, receiver = restarted_by_receiver(repeat_seconds, before="failed")
     assert (receiver.run(120), len(restarts(cluster))) == ("recovering", 1)
 
 

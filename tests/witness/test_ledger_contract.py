@@ -376,10 +376,13 @@ async def test_keeps_controls_until_they_are_deleted(pair: tuple[Ledger, Ledger]
         ("maintenance", "n1"),
         ("pause", "*"),
     ]
+    assert (await second.control("maintenance", "n1")).origin == (await first.controls())[0].origin
+    assert await second.control("maintenance", "*") is None
     await second.put_control(
         Control(kind="maintenance", key="n1", body=encoded({}), seconds_left=0)
     )
     assert [control.kind for control in await first.controls()] == ["pause"]
+    assert await first.control("maintenance", "n1") is None
 
 
 async def test_a_job_that_is_known_is_not_read_again_until_it_changes(

@@ -3,9 +3,9 @@
 It signs the request with the secret of its webhooks. The report is stored as a `SchedulerView`.
 """
 
-import sys
 import time
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -14,8 +14,8 @@ from standardwebhooks.webhooks import WebhookVerificationError
 
 from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView
 from detectors.ledger.incident_record import iso
-from detectors.ledger.protocol import SCHEDULER_VIEW, AuditRecord, Control, Ledger
-from detectors.ledger.views import read_leader_state, read_view
+from detectors.ledger.protocol import SCHEDULER_VIEW, AuditRecord, Control
+from detectors.ledger.views import CouncilView, read_leader_state, read_view
 from detectors.witness.api.server import HttpRoutes, Refusal, Role, answer
 from detectors.witness.webhook_bodies import TYPES
 from detectors.witness.webhook_signatures import read_secrets, verify
@@ -44,32 +44,43 @@ class ReportedState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def report_to_store(
-    report: ReportedState, now: float, last: ScheduledJob | None, *, is_hit: bool
-) -> tuple[ScheduledJob, float]:
-    """Return what a report says of a job, and for how many seconds that holds.
+    report: ReportedState, council: CouncilView, stored: Control | None, now: float
+) -> Control:
+    """Return the ledger's entry for a report on a job that the council has a record of.
+
+    A receiver may report a state again and again, which must not renew any of its limits.
 
     Args:
-        last: the report that holds for its present attempt so far.
-        is_hit: that attempt is down or to be restarted. If not, `pending` is a pre-emption.
+        stored: the job's entry so far.
     """
-    if report.state == "running" and last is not None and last.state == "pending":
-        return msgspec.structs.replace(last, reason="it is starting"), START_SECONDS
-    job = ScheduledJob(
-        state=report.state,
-        reason=" ".join(report.reason.split()),
-        launch=report.launch or "",
-        reported_t=now,
-        is_evicted=report.state == "pending" and not is_hit,
-    )
-    return job, WAITING_SECONDS if report.state in _WAITING else KEPT_SECONDS
+    key = job_key(report.job, report.launch)
+    last = _last_report(council, key, stored)
+    reason = " ".join(report.reason.split())
+    seconds = WAITING_SECONDS if report.state in _WAITING else KEPT_SECONDS
+    if stored and last and (last.state, report.state) == ("pending", "running"):
+        job = msgspec.structs.replace(last, reason="it is starting")
+        seconds = min(START_SECONDS, stored.seconds_left or START_SECONDS)
+    elif last and last.state == report.state != "running":
+        job = msgspec.structs.replace(last, reason=reason)
+    else:
+        record = council.jobs[key]
+        has_restart = record.restart is not None and record.restart.attempt == record.attempt
+        is_hit = has_restart or key in council.standstills
+        job = ScheduledJob(
+            state=report.state,
+            reason=reason,
+            launch=report.launch or "",
+            reported_t=now,
+            is_evicted=report.state == "pending" and not is_hit,
+        )
+    view = msgspec.Raw(msgspec.json.encode(SchedulerView(jobs=by_name({key: job}))))
+    return Control(kind=SCHEDULER_VIEW, key=f"job/{key}", body=view, seconds_left=seconds)
 
 
-async def _last_report(ledger: Ledger, key: str, began_t: float) -> ScheduledJob | None:
-    for control in await ledger.controls(jobs_after=sys.maxsize):
-        if (control.kind, control.key) == (SCHEDULER_VIEW, f"job/{key}"):
-            jobs = read_view(SchedulerView, control.body).jobs.values()
-            return next((job for job in jobs if job.is_reported_since(began_t)), None)
-    return None
+def _last_report(council: CouncilView, key: str, stored: Control | None) -> ScheduledJob | None:
+    """Return the report that holds for a job's present attempt."""
+    jobs = read_view(SchedulerView, stored.body).jobs.values() if stored else ()
+    return next((job for job in jobs if job.is_reported_since(council.jobs[key].began_t)), None)
 
 
 def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
@@ -77,6 +88,8 @@ def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
     schedulers = [
         target for target in targets if not target.types or TYPES["restart"] in target.types
     ]
+    # Decoding is most of a report's cost, and reports can be far more frequent than changes.
+    read_council = lru_cache(maxsize=1)(read_leader_state)
 
     async def report_state(request: web.Request) -> web.Response:
         if not 0 < (request.content_length or 0) <= BODY_BYTES_MAX:
@@ -89,23 +102,16 @@ def add_route(routes: HttpRoutes, targets: Sequence[Target]) -> None:
             raise Refusal(400, "body", str(error)) from None
         ledger = routes.ledger
         key = job_key(report.job, report.launch)
-        council = read_leader_state((await ledger.leader_state()).council)
-        if (record := council.jobs.get(key)) is None:
+        council = read_council((await ledger.leader_state()).council)
+        if key not in council.jobs:
             raise Refusal(404, "job", f"no job {key!r} is known")
-        has_restart = record.restart is not None and record.restart.attempt == record.attempt
-        job, seconds = report_to_store(
-            report,
-            ledger.clock.monotonic(),
-            await _last_report(ledger, key, record.began_t),
-            is_hit=has_restart or key in council.standstills,
-        )
-        view = msgspec.Raw(msgspec.json.encode(SchedulerView(jobs=by_name({key: job}))))
-        await ledger.put_control(
-            Control(kind=SCHEDULER_VIEW, key=f"job/{key}", body=view, seconds_left=seconds)
-        )
-        why = f"{key} is {report.state}"
-        entry = AuditRecord(who=signer, what="job_state", wall=iso(time.time()), why=why)
-        await ledger.put_audit([entry])
+        stored = await ledger.control(SCHEDULER_VIEW, f"job/{key}")
+        await ledger.put_control(report_to_store(report, council, stored, ledger.clock.monotonic()))
+        last = _last_report(council, key, stored)
+        if last is None or last.state != report.state:  # repeats would push out other entries
+            why = f"{key} is {report.state}"
+            entry = AuditRecord(who=signer, what="job_state", wall=iso(time.time()), why=why)
+            await ledger.put_audit([entry])
         return answer({"job": key, "state": report.state})
 
     routes.add("POST", PATH, report_state, Role.ANYONE)
