@@ -6,7 +6,12 @@ from math import inf
 import msgspec
 import pytest
 
-from detectors.core.leader.scheduler_view import ScheduledJob, SchedulerView, SchedulerViews
+from detectors.core.leader.scheduler_view import (
+    LISTED_SECONDS,
+    ScheduledJob,
+    SchedulerView,
+    SchedulerViews,
+)
 from detectors.core.leader.stored_state import encode_state
 from detectors.ledger.views import read_leader_state, read_view
 from detectors.witness.api.job_states import START_SECONDS, ReportedState, report_to_store
@@ -282,6 +287,48 @@ def test_a_receivers_running_counts_if_it_follows_the_end_of_the_ranks():
     assert (cluster.confirmed(), cluster.actions()) == ([], [])
 
 
+def end_well(before):
+    cluster = job_in("end")
+    receiver = Receiver(cluster)
+    if before:
+        receiver.report(before)
+    receiver.run(2)
+    cluster.signal("process_exit", job="a", node="n1", rank=0, value=0, data=START)
+    return cluster, receiver
+
+
+def has_record(cluster):
+    return not cluster.council.expired_jobs(lambda key, seconds: False, cluster.now)
+
+
+@pytest.mark.parametrize("before", [None, "running"])
+@pytest.mark.parametrize(
+    ("reported", "state", "is_kept"),
+    [
+        ("running", "running", True),
+        ("pending", "queued", True),
+        ("failed", "failed", True),
+        ("completed", "finished", False),
+        ("cancelled", "finished", False),
+    ],
+)
+def test_a_receiver_can_report_after_the_ranks_have_ended_well(before, reported, state, is_kept):
+    cluster, receiver = end_well(before)
+    assert (receiver.run(90), has_record(cluster)) == ("finished", True)
+    receiver.report(reported)
+    assert (receiver.run(10), has_record(cluster)) == (state, is_kept)
+    assert (cluster.confirmed(), cluster.actions()) == ([], [])
+
+
+@pytest.mark.parametrize("before", [None, "running"])
+def test_a_job_that_has_ended_well_waits_for_a_receiver_only_while_it_is_listed(before):
+    cluster, receiver = end_well(before)
+    receiver.run(LISTED_SECONDS - 5)
+    assert has_record(cluster)
+    receiver.run(10)
+    assert not has_record(cluster)
+
+
 def kill(cluster):
     cluster.signal("process_exit", job="a", node="n1", rank=0, value=-9, data=START)
 
@@ -346,4 +393,4 @@ def test_a_failure_that_was_reported_before_the_order_does_not_hasten_another(re
 def test_a_job_that_has_completed_unseen_stays_listed():
     cluster = job_in("train")
     answer(cluster, "completed")
-    assert not cluster.council.expired_jobs(lambda key, seconds: False, cluster.now)
+    assert has_record(cluster)

@@ -148,7 +148,7 @@ class JobController:
         has_ended_well = bool(
             stop and stop.kind == "finished" and stop.ranks_left == 0 and not stop.is_unseen
         )
-        is_awaited = stop and self._nodes.schedulers.is_still_awaited(state, stop.seconds)
+        is_awaited = stop and self._nodes.schedulers.may_still_tell(state, stop.seconds)
         may_go_on = is_awaited or found.reason_code in WITHOUT_RANKS
         is_old = found.state is Lifecycle.FINISHED and now >= found.since + KEPT_SECONDS
         return (has_ended_well and not may_go_on) or is_old or is_gone(state.key, KEPT_SECONDS)
@@ -219,7 +219,8 @@ class JobController:
         if self.outages.is_given_up(state):
             return code in ("cancelled", PROGRAM_FAILED)
         has_news = self.outages.is_down(state) or self._nodes.schedulers.job(state) is not None
-        return code in WITHOUT_RANKS and not has_news
+        has_ended_well = condition and condition.state is Lifecycle.FINISHED and code == "finished"
+        return bool(has_ended_well or code in WITHOUT_RANKS) and not has_news
 
     def _has_told_owner(self, state: JobState, condition: JobCondition, facts: JobFacts) -> bool:
         """Return whether a job has been over by its own error for as long as a notice takes."""
