@@ -117,6 +117,10 @@ class KubernetesModel:
         for key in ("resourceVersion", "uid"):
             if patch.get("metadata", {}).get(key, metadata[key]) != metadata[key]:
                 raise Conflict(name)
+        if conditions := patch.get("status", {}).get("conditions"):  # these are merged by type
+            before = body["status"].get("conditions", ())
+            by_type = {each["type"]: each for each in (*before, *conditions)}
+            patch = patch | {"status": {"conditions": list(by_type.values())}}
         _change(body, patch)
         spec = body.get("spec", {})
         if name in self._by_people and not (spec.get("unschedulable") or spec.get("suspend")):
