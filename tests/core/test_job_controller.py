@@ -611,7 +611,7 @@ def test_a_job_whose_ranks_have_ended_runs_until_its_scheduler_ends_it(code, end
 
     cluster = running()
     cluster.submit("7")
-    scheduler_says(cluster)
+    scheduler_says(cluster, name="slurm", own_jobs=("j1@7",))
     stop_all_ranks(cluster, code)
     assert is_kept()
     scheduler_says(cluster, "running")

@@ -329,6 +329,15 @@ def test_a_job_that_has_ended_well_waits_for_a_receiver_only_while_it_is_listed(
     assert not has_record(cluster)
 
 
+@pytest.mark.parametrize("is_own", [False, True])
+def test_a_receiver_is_waited_for_unless_a_connected_scheduler_has_listed_the_job(is_own):
+    cluster, _ = end_well(None)
+    view = SchedulerView(name="slurm", own_jobs=("a@7",) * is_own)
+    cluster.council.observe(SchedulerViews([view]), cluster.now)
+    assert answer(cluster, "gone").state == "finished"
+    assert has_record(cluster) != is_own
+
+
 def kill(cluster):
     cluster.signal("process_exit", job="a", node="n1", rank=0, value=-9, data=START)
 

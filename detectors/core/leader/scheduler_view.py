@@ -268,15 +268,11 @@ class SchedulerViews:
         limit = BACKLOG_SECONDS if self._has_backlog and not self.job(state) else ANSWER_SECONDS
         return seconds < limit and self.is_awaited(state)
 
-    def may_still_tell(self, state: JobState, seconds: float) -> bool:
-        """Return whether a job's end may yet be reported, so long after its ranks have ended.
-
-        A webhook receiver cannot be asked, so it has the time for which the job stays listed.
-        """
-        if self.has_scheduler:
-            return self.is_still_awaited(state, seconds)
+    def may_be_reported(self, state: JobState, seconds: float) -> bool:
+        """Return whether a webhook receiver may yet report a job's end, so long after its exits."""
         job = self.job(state)
-        return seconds < LISTED_SECONDS and (job.state == "running" if job else bool(state.launch))
+        is_open = job.state in ("running", "gone") if job else bool(state.launch)
+        return is_open and seconds < LISTED_SECONDS
 
     def job(self, state: JobState) -> ScheduledJob | None:
         """Return what its scheduler reports of a job's present attempt; None: nothing."""

@@ -148,7 +148,12 @@ class JobController:
         has_ended_well = bool(
             stop and stop.kind == "finished" and stop.ranks_left == 0 and not stop.is_unseen
         )
-        is_awaited = stop and self._nodes.schedulers.may_still_tell(state, stop.seconds)
+        schedulers = self._nodes.schedulers
+        is_listed = bool(self._known.job(state.key).listed_by)
+        is_awaited = stop and (
+            schedulers.is_still_awaited(state, stop.seconds)
+            or (not is_listed and schedulers.may_be_reported(state, stop.seconds))
+        )
         may_go_on = is_awaited or found.reason_code in WITHOUT_RANKS
         is_old = found.state is Lifecycle.FINISHED and now >= found.since + KEPT_SECONDS
         return (has_ended_well and not may_go_on) or is_old or is_gone(state.key, KEPT_SECONDS)
