@@ -814,7 +814,8 @@ def _already_done(job: SlurmJob, order: Data) -> Done | None:
     if attempt > order.attempt and job.states & RUNNING:
         return Done(status="old_attempt", note=f"job {job.job_id} already runs attempt {attempt}")
     # A failed Prolog counts as a restart too, and leaves the job with the earlier order's lists.
-    still_waits = "PENDING" in job.states and _was_released_for(job, order)
+    is_ours = _was_released_for(job, order) or _may_be_released(job)
+    still_waits = "PENDING" in job.states and is_ours
     if attempt > order.attempt + 1 and not still_waits:
         return Done(status="old_attempt", note=f"job {job.job_id} is at attempt {attempt}")
     return None
