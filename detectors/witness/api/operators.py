@@ -524,9 +524,7 @@ async def check_job(ledger: Ledger, fleet: Fleet, name: str, scope: JobScope) ->
 
 
 async def _in_maintenance(ledger: Ledger, name: str) -> bool:
-    return any(
-        control.kind == "maintenance" and control.key == name for control in await ledger.controls()
-    )
+    return await ledger.control("maintenance", name) is not None
 
 
 def check_restart(
